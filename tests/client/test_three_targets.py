@@ -259,7 +259,9 @@ async def test_a_rate_limit_allows_exactly_its_limit(kv: KV, algorithm: Algorith
     decided = await asyncio.gather(*(kv.rate_limit(rule) for _ in range(40)))
     assert sum(map(bool, decided)) == 20
     refused = next(one for one in decided if not one)
-    assert 0 < refused.retry_after <= 86_400
+    # sliding_counter waits for midnight, and then until a twentieth of the old day has passed.
+    longest = 86_400 * 21 / 20 if algorithm == "sliding_counter" else 86_400
+    assert 0 < refused.retry_after <= longest
     assert 0 < refused.reset_after <= 2 * 86_400  # sliding_counter uses two windows
     assert refused.remaining == 0
 
