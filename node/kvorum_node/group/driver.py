@@ -5,11 +5,12 @@ in the next turn (group commit):
 
     take in   messages, unreachable peers, ticks and queued requests are passed to the cores
     write     entries, terms and votes: one write to the log engine and one fsync for all groups
-    finish    promises are sent, committed entries are applied, callers are answered
+    promise   votes and acknowledgements are sent
+    finish    committed entries are applied, callers are answered
 
-`_write` and `_finish` follow the ordering rules of `Ready`. They are the only place where a running
-node decides about durability. Turns are callbacks of the event loop, because a switch to a task
-would cost each call one more iteration.
+`_write`, `_promise` and `_finish` follow the ordering rules of `Ready`. They are the only place
+where a running node decides about durability. Turns are callbacks of the event loop, because a
+switch to a task would cost each call one more iteration.
 
 The driver stops when the disk fails. After a failed fsync, the next one may succeed although data
 was lost, so the node cannot know what is on the disk.
@@ -99,7 +100,7 @@ class Driver:
         self._has_input = True
         if not self._busy:
             self._busy = True
-            self._loop.call_soon(self._turn)
+            self._loop.call_soon(self._execute, self._begin)
 
     def receive(self, group: GroupId, message: Message) -> None:
         """Take a message from a peer."""
@@ -194,15 +195,12 @@ class Driver:
             if is_due and self._ticks_of_sync < settings.election_ticks:
                 self._send(group.id, group.raft.heartbeats_during_sync())
 
-    def _turn(self) -> None:
-        """Finish the turn that has waited for the disk, if there is one, and start the next one."""
+    def _execute(self, phase: Callable[[], None]) -> None:
+        """Run a phase of a turn, unless the driver has ended. An error ends the driver."""
         if self._ended.done():
             return
         try:
-            if self._syncing and self._finish(self._syncing):
-                self._loop.call_soon(self._turn)
-            elif not self._ended.done():
-                self._begin()
+            phase()
         except (KeyboardInterrupt, SystemExit):
             raise
         except BaseException as error:  # noqa: BLE001 - includes panics of RocksDB; `run` raises it
@@ -221,9 +219,11 @@ class Driver:
         if self._syncing:
             return  # `_synced` continues the turn
         if has_input or work:
+            self._promise(work)
             self._finish(work)
         if self._has_input or any(group.raft.has_ready() for group in work):
-            self._loop.call_soon(self._turn)  # input that arrives before that joins the next turn
+            # Input that arrives before the next iteration joins the next turn.
+            self._loop.call_soon(self._execute, self._begin)
         else:
             self._busy = False
 
@@ -286,10 +286,32 @@ class Driver:
 
     def _synced(self, seconds: float) -> None:
         self._figures.sync.observe(seconds)
-        self._turn()
+        self._execute(self._after_sync)
+
+    def _after_sync(self) -> None:
+        self._promise(self._syncing)
+        if any(ready.promises and ready.committed for ready in self._syncing.values()):
+            # The transport sends in the next iteration of the event loop. If this node applied
+            # entries first, the leader would have to wait that long for the acknowledgement.
+            self._loop.call_soon(self._execute, self._finish_and_begin)
+        else:
+            self._finish_and_begin()
+
+    def _finish_and_begin(self) -> None:
+        """Finish the turn that has waited for the disk, and start the next one."""
+        if self._finish(self._syncing):
+            self._loop.call_soon(self._execute, self._begin)
+        elif not self._ended.done():
+            self._begin()
+
+    def _promise(self, work: Mapping[Group, Ready]) -> None:
+        """Send the messages that require everything in `work` to be durable."""
+        for group, ready in work.items():
+            group.install(ready)  # first, because the log now starts after the old state
+            self._send(group.id, ready.promises)
 
     def _finish(self, work: Mapping[Group, Ready]) -> bool:
-        """Execute the effects that require everything in `work` to be durable.
+        """Apply committed entries and answer callers. Requires that `work` is durable.
 
         Returns whether reads were answered. Unary and embedded reads use the state in the next
         iteration of the event loop. No entries are applied before that, so that they all see the
@@ -297,8 +319,6 @@ class Driver:
         """
         self._syncing, answered = {}, False
         for group, ready in work.items():
-            group.install(ready)  # first, because the log now starts after the old state
-            self._send(group.id, ready.promises)
             answered = group.apply(ready) or answered
             group.raft.advance(ready)
             for node in ready.snapshots_to:

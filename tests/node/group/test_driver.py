@@ -2,6 +2,7 @@
 
 import asyncio
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
@@ -12,6 +13,7 @@ from kvorum_node.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     Heartbeat,
+    Message,
     RequestVote,
     RequestVoteReply,
 )
@@ -103,6 +105,23 @@ async def test_a_follower_applies_entries_only_after_the_sync() -> None:
         assert n1.group.machine.applied == 0
         disk.release()
         await eventually(lambda: n1.group.machine.applied == 1)
+
+
+async def test_an_acknowledgement_can_leave_before_entries_are_applied() -> None:
+    """The transport sends a message in the next iteration of the event loop."""
+    applied_when_sent = []
+
+    def send(_: GroupId, messages: Iterable[Message]) -> None:
+        for _message in messages:
+            asyncio.get_running_loop().call_soon(
+                lambda: applied_when_sent.append(n1.group.machine.applied)
+            )
+
+    async with DrivenNode() as n1:
+        n1.driver._send = send
+        n1.hear(append(1, log="1@1 2@1", commit=1))
+        await eventually(lambda: applied_when_sent and n1.group.machine.applied == 1)
+        assert applied_when_sent == [0]
 
 
 async def test_a_leader_sends_entries_during_its_own_sync() -> None:
