@@ -395,7 +395,8 @@ ELSEWHERE: Final = {
         "tests.node.services.test_errors.test_an_error_fits_into_trailing_metadata"
     ),
     "MAX_BATCH_BYTES": "tests.node.group.test_group.test_entries_stop_growing_at_their_limit",
-    "MAX_BATCH_CALLS": "tests.client.test_coalescing.test_the_calls_in_a_message_are_limited",
+    "MAX_BATCH_CALLS": "tests.client.test_embedded.test_the_calls_in_a_batch_are_limited",
+    "MAX_MESSAGE_CALLS": "tests.client.test_coalescing.test_the_calls_in_a_message_are_limited",
     "MAX_PART_BYTES": "tests.client.test_parts.test_a_large_call_travels_in_parts",
     "MAX_LARGE_CALLS": "tests.client.test_parts.test_concurrent_large_calls_are_limited",
     "MAX_SNAPSHOT_CHUNK_BYTES": (

@@ -98,13 +98,13 @@ def decode_key(key: bytes) -> str:
 
 def codec_of(value_type: object) -> Codec[Any]:
     """Raises `InvalidArgument` if the value type is not valid, or its library is not installed."""
+    if isinstance(value_type, str) and value_type in _CODECS:
+        return _CODECS[value_type]
     match value_type:
         case Codec():
             return value_type
         case "msgpack":
             return _msgpack()
-        case str() if value_type in _CODECS:
-            return _CODECS[value_type]
         case type() if (codec := _codec_of_model(value_type)) is not None:
             return codec
     raise InvalidArgument(
@@ -224,11 +224,14 @@ def _keep_messages(work: Callable[[A], B]) -> Callable[[A], B]:
     return working
 
 
+_BUFFERS: Final = (bytes, bytearray, memoryview)
+
+
 def _advice(value: object) -> str:
     """Suggest what to do with a value that cannot be encoded."""
     if isawaitable(value):
         return ": await it first"
-    if isinstance(value, bytes | bytearray | memoryview):
+    if isinstance(value, _BUFFERS):
         return ': use type="bytes", or "msgpack" for bytes within other values'
     return ": convert it first, or make it a field of a pydantic or msgspec model"
 
@@ -278,7 +281,7 @@ def _encode_text(value: Any) -> bytes:
 
 
 def _encode_bytes(value: Any) -> bytes:
-    if not isinstance(value, bytes | bytearray | memoryview):
+    if not isinstance(value, _BUFFERS):
         raise Unfit(f"it is {value.__class__.__name__}, not bytes")
     return bytes(value)
 

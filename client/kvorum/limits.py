@@ -136,9 +136,11 @@ MAX_BATCH_BYTES: Final = 1 * MIB
 """A batch of this size gets no further elements: calls in a message, commands in a log entry, or
 log entries in a message."""
 MAX_BATCH_CALLS: Final = 128
-"""For one message of a session. The calls share the overhead of the message, and the client and the
-node can still work at the same time. With 256 gets in flight, a limit of 256 instead of 128 halves
-the throughput."""
+"""How many calls an embedded store executes together. The event loop of the program does nothing
+else while they are applied."""
+MAX_MESSAGE_CALLS: Final = 512
+"""For one message of a session. More calls would hardly reduce the overhead per call, but other
+clients of the node would wait longer."""
 MAX_PART_BYTES: Final = 256 * KIB
 """For the parts of calls and replies above `MAX_BATCH_BYTES`. A small call waits for at most one
 part, which takes 2 ms at 1 Gbit/s. The overhead of a part is below 10 % of its cost."""

@@ -16,8 +16,8 @@ async def test_calls_of_one_iteration_of_the_event_loop_share_a_message(
 ) -> None:
     n1, _, _ = nodes
     await kv.put("warm", 1)
-    await asyncio.gather(*(kv.put(f"k{i}", i) for i in range(limits.MAX_BATCH_CALLS)))
-    assert [len(message.calls) for message in n1.messages] == [1, limits.MAX_BATCH_CALLS]
+    await asyncio.gather(*(kv.put(f"k{i}", i) for i in range(100)))
+    assert [len(message.calls) for message in n1.messages] == [1, 100]
 
 
 async def test_calls_made_while_one_is_in_flight_share_the_next_message(
@@ -59,8 +59,34 @@ async def test_an_unanswered_call_does_not_delay_others(
 async def test_the_calls_in_a_message_are_limited(nodes: Nodes, kv: KV) -> None:
     n1, _, _ = nodes
     await kv.put("warm", 1)
-    await asyncio.gather(*(kv.put(f"k{i}", i) for i in range(limits.MAX_BATCH_CALLS + 1)))
-    assert [len(message.calls) for message in n1.messages] == [1, limits.MAX_BATCH_CALLS, 1]
+    await asyncio.gather(*(kv.put(f"k{i}", i) for i in range(3 * limits.MAX_MESSAGE_CALLS)))
+    assert max(len(message.calls) for message in n1.messages) == limits.MAX_MESSAGE_CALLS
+
+
+@pytest.mark.parametrize(
+    ("method", "sizes"),
+    [
+        ("get", [63]),
+        ("get", [32, 32]),
+        ("get", [33, 32]),
+        ("delete", [127]),
+        ("delete", [64, 64]),
+        ("delete", [301, 300]),
+    ],
+)
+async def test_many_calls_are_sent_in_two_halves_without_waiting(
+    nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch, method: str, sizes: list[int]
+) -> None:
+    n1, _, _ = nodes
+    await kv.put("warm", 1)
+    monkeypatch.setattr(session_stream, "SEND_INTERVAL_SECONDS", 3600.0)
+    n1.script = silent
+    calls = asyncio.gather(*(getattr(kv, method)("k") for _ in range(sum(sizes))))
+    await eventually(lambda: len(n1.calls) == 1 + sum(sizes))
+    for call in n1.calls[1:]:
+        n1.answer(call)
+    await calls
+    assert [len(message.calls) for message in n1.messages] == [1, *sizes]
 
 
 async def test_the_size_of_a_message_is_limited(nodes: Nodes, kv: KV) -> None:

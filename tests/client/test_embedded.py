@@ -143,3 +143,16 @@ async def test_a_closed_store_refuses_watches() -> None:
     await kv.close()
     with pytest.raises(Closed):
         await anext(watch)
+
+
+async def test_the_calls_in_a_batch_are_limited(kv: KV, monkeypatch: pytest.MonkeyPatch) -> None:
+    next_batch, sizes = EmbeddedBackend._next_batch, []
+
+    def counted(backend: EmbeddedBackend) -> object:
+        batch = next_batch(backend)
+        sizes.append(len(batch))
+        return batch
+
+    monkeypatch.setattr(EmbeddedBackend, "_next_batch", counted)
+    await asyncio.gather(*(kv.put("k", 1) for _ in range(limits.MAX_BATCH_CALLS + 1)))
+    assert sizes == [limits.MAX_BATCH_CALLS, 1]

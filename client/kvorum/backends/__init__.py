@@ -5,6 +5,7 @@
     survey.py           the status of several nodes
     channels.py         gRPC channels, and what a fork does to them
     session_stream.py   one stream of calls to one node
+    framing.py          joins serialized calls or replies to a message
     parts.py            large calls and replies on such a stream
     cluster_identity.py makes sure that a store uses only one cluster
     leadership.py       which node is the leader

@@ -108,7 +108,9 @@ class PendingCall:
         """Set the fields of the call that differ between attempts."""
         remaining_ms = int((self.deadline - now) * 1000)
         self.call.id = self.id
-        self.call.timeout_ms = min(max(remaining_ms, 1), limits.MAX_CALL_TIMEOUT_MS)
+        if not 0 < remaining_ms <= limits.MAX_CALL_TIMEOUT_MS:
+            remaining_ms = 1 if remaining_ms <= 0 else limits.MAX_CALL_TIMEOUT_MS
+        self.call.timeout_ms = remaining_ms
         if self.window is not None and self.origin is not None:
             self.origin.acknowledged = self.window.acknowledged
 

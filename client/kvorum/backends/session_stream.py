@@ -7,6 +7,8 @@ collected:
   others of the same iteration of the event loop.
 - Otherwise new calls wait until this is so, but at most for SEND_INTERVAL_SECONDS, so that a slow
   call does not delay the others.
+- Many calls travel in two halves, so that the client handles the replies to one half while the node
+  executes the other. Calls do not wait if they are half of all unanswered calls.
 - If flow control delays a message, the next calls wait for it.
 - A call above limits.MAX_BATCH_BYTES is sent in parts (parts.py), one with each message, so that
   small calls do not wait for all of it.
@@ -17,19 +19,23 @@ handles the calls that are still unanswered.
 
 import asyncio
 from collections.abc import Iterable, Iterator
-from functools import lru_cache
 from itertools import chain, count, islice
 from typing import Final, Protocol
 
 import grpc.aio
 
 from kvorum import limits
+from kvorum.backends.framing import element_header
 from kvorum.backends.parts import LargeCalls, ReplyAssembly
 from kvorum.backends.pending import PendingCall
 from kvorum.errors import Unavailable
 from kvorumpb.v1.kv_pb2 import Leadership, Reply, SessionRequest, SessionResponse
 
 SEND_INTERVAL_SECONDS: Final = 0.004
+MIN_HALF_READS: Final = 32
+MIN_HALF_WRITES: Final = 64
+"""Fewer calls are not worth a message of their own. A message with writes costs more, because each
+node syncs its log for it."""
 
 _METHOD: Final = "/kvorumpb.v1.KV/Session"
 
@@ -77,8 +83,10 @@ class SessionStream:
     def submit(self, pending: PendingCall) -> None:
         """Send the call as soon as the rules above allow it."""
         pending.move(self.unsent, next(self._ids))
-        # For other numbers, the writer is already awake or has set its timer.
-        if len(self.unsent) in (1, limits.MAX_BATCH_CALLS):
+        # After the first call, the writer is awake or has set its timer. It is woken again from
+        # time to time, because the calls may have become a half.
+        unsent = len(self.unsent)
+        if unsent == 1 or unsent % MIN_HALF_READS == 0:
             self._wake.set()
 
     def silent_for(self) -> float:
@@ -157,8 +165,9 @@ class SessionStream:
         if response.HasField("part") and (reply := self._arriving.take(response.part)) is not None:
             replies = (*replies, reply)
         for reply in replies:
-            self._awaited.discard(reply.id)
-            pending = self.in_flight.get(reply.id) or self._large.waiting.get(reply.id)
+            call = reply.id
+            self._awaited.discard(call)
+            pending = self.in_flight.get(call) or self._large.waiting.get(call)
             if pending is not None:
                 pending.move(None)
                 self._owner.on_reply(self, pending, reply)
@@ -196,18 +205,27 @@ class SessionStream:
     def _may_send(self, now: float) -> bool:
         """Return whether calls may be sent now. If not, set the timer that wakes the writer."""
         due = self._sent_at + SEND_INTERVAL_SECONDS
-        if self._awaited and now < due and len(self.unsent) < limits.MAX_BATCH_CALLS:
+        # Of an odd number of calls, the second half has one call less.
+        if self._awaited and now < due and len(self.unsent) + 1 < self._full_message_calls():
             if self._timer is None:
                 self._timer = self._loop.call_at(due, self._on_timer)
             return False
         return True
+
+    def _full_message_calls(self) -> int:
+        """Return how many calls fill the next message: half of all, unless there are few."""
+        unanswered = len(self.unsent) + len(self.in_flight)
+        minimum = MIN_HALF_WRITES if next(iter(self.unsent.values())).is_write else MIN_HALF_READS
+        if unanswered < 2 * minimum:
+            return 2 * minimum
+        return min((unanswered + 1) // 2, limits.MAX_MESSAGE_CALLS)
 
     def _next_calls(self, now: float) -> bytes:
         """Serialize the calls of the next message."""
         fields: list[bytes] = []
         awaited: set[int] = set()
         size = 0
-        for pending in tuple(islice(self.unsent.values(), limits.MAX_BATCH_CALLS)):
+        for pending in tuple(islice(self.unsent.values(), self._full_message_calls())):
             if pending.future.done():
                 pending.move(None)
                 continue
@@ -222,7 +240,7 @@ class SessionStream:
             pending.move(self.in_flight, pending.id)
             pending.sent, pending.sent_at = True, now
             awaited.add(pending.id)
-            fields += (_header(len(data)), data)
+            fields += (element_header(len(data)), data)
         if awaited:
             self._sent_at, self._awaited = now, awaited
         return b"".join(fields)
@@ -230,14 +248,3 @@ class SessionStream:
     def _on_timer(self) -> None:
         self._timer = None
         self._wake.set()
-
-
-@lru_cache(maxsize=1024)
-def _header(size_bytes: int) -> bytes:
-    """Return the tag and length before a call of this size in SessionRequest.calls."""
-    header = bytearray(b"\x0a")
-    while size_bytes > 0x7F:
-        header.append(size_bytes & 0x7F | 0x80)
-        size_bytes >>= 7
-    header.append(size_bytes)
-    return bytes(header)
