@@ -2,11 +2,12 @@
 
 The writes of a batch share a log entry, its reads share a read round, and all calls share the
 overhead of the dispatch. A batch is dispatched when it contains half of all unanswered calls, while
-the other half is being executed. If there are only a few calls, none of them waits.
+the other half is being executed. If there are only a few calls, none of them waits. If the
+other half is slow, a batch waits only while it grows, and for a limited time.
 """
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final, NoReturn
 
 from kvorum import limits
@@ -16,8 +17,10 @@ from kvorum_node.requests.auditing import Answer
 from kvorum_node.requests.dispatch import Dispatcher, create_replies
 from kvorumpb.v1.kv_pb2 import Call, Reply
 
-MAX_WAIT_SECONDS: Final = 0.005
-"""A batch is dispatched after this time, however few calls it has."""
+WAIT_SECONDS: Final = 0.005
+"""A batch is dispatched if it has not grown for this time."""
+MAX_WAITS: Final = 4
+"""A batch that keeps growing is dispatched after this many times WAIT_SECONDS."""
 MAX_FEW_CALLS: Final = 8
 """With at most this many unanswered calls, no call waits for others."""
 
@@ -57,20 +60,29 @@ class Batches:
             self._end(credentials, batch)
             batch = None
         if batch is None:
-            batch = self._open[credentials] = _Batch(caller)
-            batch.timer = asyncio.get_running_loop().call_later(
-                MAX_WAIT_SECONDS, self._dispatch, credentials, batch
-            )
+            batch = self._open[credentials] = _Batch(caller, answered=self._on_answers)
         self._unanswered += 1
         reply = batch.add(call, size_bytes, known=known)
-        reply.add_done_callback(self._on_answer)
         if self._is_due(batch):
             self._end(credentials, batch)
+        elif batch.timer is None and not batch.has_ended:
+            self._wait(credentials, batch, calls_before=0, waits=0)
         return reply
 
-    def _on_answer(self, reply: asyncio.Future[Reply]) -> None:
-        del reply
-        self._unanswered -= 1
+    def _wait(
+        self, credentials: Credentials | None, batch: "_Batch", calls_before: int, waits: int
+    ) -> None:
+        """Wait for more calls if the batch has grown since the last wait. Otherwise end it."""
+        calls = len(batch.calls)
+        if calls > calls_before and waits < MAX_WAITS:
+            batch.timer = asyncio.get_running_loop().call_later(
+                WAIT_SECONDS, self._wait, credentials, batch, calls, waits + 1
+            )
+        else:
+            self._end(credentials, batch)
+
+    def _on_answers(self, count: int) -> None:
+        self._unanswered -= count
         for credentials, batch in self._open.items():
             if self._is_due(batch):
                 self._end(credentials, batch)
@@ -82,7 +94,8 @@ class Batches:
         """Dispatch the batch in the next iteration of the event loop."""
         if batch.timer is not None:
             batch.timer.cancel()
-            batch.timer = None
+        if not batch.has_ended:
+            batch.has_ended = True
             asyncio.get_running_loop().call_soon(self._dispatch, credentials, batch)
 
     def _dispatch(self, credentials: Credentials | None, batch: "_Batch") -> None:
@@ -97,13 +110,16 @@ class Batches:
 class _Batch:
     """Calls, and the futures of their replies. The ID of a call is its position."""
 
-    def __init__(self, caller: Caller | None) -> None:
+    def __init__(self, caller: Caller | None, *, answered: Callable[[int], None]) -> None:
+        """`answered` is called with the number of calls that have just got their replies."""
         self.caller = caller
         self.calls: list[Call] = []
         self.size_bytes = 0
         self.all_known = True
         self.timer: asyncio.TimerHandle | None = None
-        """Set until the dispatch is due."""
+        self.has_ended = False
+        """Whether its dispatch is scheduled."""
+        self._answered = answered
         self._replies: dict[int, asyncio.Future[Reply]] = {}
 
     def add(self, call: Call, size_bytes: int, *, known: bool) -> asyncio.Future[Reply]:
@@ -116,10 +132,12 @@ class _Batch:
         return reply
 
     def emit(self, answers: Iterable[Answer]) -> None:
-        for reply in create_replies(answers):
+        replies = create_replies(answers)
+        for reply in replies:
             future = self._replies.pop(reply.id)
             if not future.done():  # the caller may be gone
                 future.set_result(reply)
+        self._answered(len(replies))
 
 
 def _no_common_credentials() -> NoReturn:

@@ -1,6 +1,7 @@
 """Tests that unary calls that arrive together share a dispatch."""
 
 import asyncio
+from unittest.mock import Mock
 
 import pytest
 
@@ -9,7 +10,7 @@ from kvorum.errors import PermissionDenied, Unavailable
 from kvorum.security.tokens import create_token
 from kvorum_node.access.keeper import Caller, Credentials, Keeper
 from kvorum_node.requests.auditing import Emit
-from kvorum_node.requests.batches import Batches
+from kvorum_node.requests.batches import MAX_WAITS, Batches
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorumpb.v1.access_pb2 import AccessRules, Permission
 from kvorumpb.v1.kv_pb2 import Call, Reply
@@ -122,7 +123,7 @@ async def test_calls_are_collected_while_many_others_are_running(
     rules: Rules, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They then share a dispatch, and its log entry or read round."""
-    monkeypatch.setattr("kvorum_node.requests.batches.MAX_WAIT_SECONDS", 3600)
+    monkeypatch.setattr("kvorum_node.requests.batches.WAIT_SECONDS", 3600)
     carried_out: list[tuple[list[Call], Emit]] = []
 
     class Slow:
@@ -141,3 +142,28 @@ async def test_calls_are_collected_while_many_others_are_running(
     await asyncio.gather(*first)
     await eventually(lambda: len(carried_out) == 2)
     assert [len(calls) for calls, _ in carried_out] == [20, 3]
+
+
+@pytest.mark.parametrize(
+    ("arrivals", "size"), [([0], 1), ([2, 0], 3), ([1] * MAX_WAITS, 1 + MAX_WAITS)]
+)
+async def test_a_batch_waits_for_slow_calls_only_while_it_grows(
+    rules: Rules, monkeypatch: pytest.MonkeyPatch, arrivals: list[int], size: int
+) -> None:
+    """`arrivals` has the number of new calls during each wait."""
+    never_answers, call_later = Mock(), Mock()
+    batches = Batches(never_answers, rules.keeper)
+    for _ in range(20):
+        add(batches, get(0, b"slow"))
+    await asyncio.sleep(0)
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio.get_running_loop(), "call_later", call_later)
+        add(batches, get(0, b"a"))
+        for count in arrivals:
+            assert never_answers.dispatch.call_count == 1
+            for _ in range(count):
+                add(batches, get(0, b"a"))
+            _, on_timer, *arguments = call_later.call_args.args
+            on_timer(*arguments)
+            await asyncio.sleep(0)
+    assert [len(call.args[0]) for call in never_answers.dispatch.call_args_list] == [20, size]
