@@ -1,6 +1,7 @@
 """From a decoded call to a command of the group.
 
-dispatch.py     validates calls, turns them into commands and reads, and builds the replies
+dispatch.py     starts the writes and reads of calls, and builds the replies
+translation.py  validates a call, and turns it into a command or a read
 replies.py      the replies to writes
 batches.py      collects unary calls that arrive together, so that they share a dispatch
 admission.py    limits the memory that large calls and replies use at a time

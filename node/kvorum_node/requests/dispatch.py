@@ -12,13 +12,11 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import NamedTuple
 
 from kvorum import limits
 from kvorum.errors import (
     Compacted,
     DeadlineExceeded,
-    InvalidArgument,
     KvorumError,
     Overloaded,
     PermissionDenied,
@@ -39,35 +37,27 @@ from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.auditing import Answer, Emit, audited
 from kvorum_node.requests.replies import refusals, result_reply
 from kvorum_node.requests.space import takes_space
+from kvorum_node.requests.translation import (
+    PendingRead,
+    PendingWrite,
+    add_command,
+    only_reads,
+    returns_records,
+    validated_read,
+)
 from kvorumpb.v1.command_pb2 import (
-    Command,
     CommandBatch,
-    Transaction,
     TransactionResult,
 )
 from kvorumpb.v1.kv_pb2 import (
     LEASE,
     STALE,
     Call,
-    DeleteRequest,
     GetRequest,
     GetResponse,
-    ListRequest,
-    PutRequest,
     Reply,
     TxnRequest,
 )
-
-
-class _PendingWrite(NamedTuple):  # a frozen dataclass takes three times as long to create
-    """The part of a write that its reply needs. The call itself would keep the value in memory."""
-
-    call: int
-    """The ID of the call."""
-    request: str | None
-    """The name of the field that contains the request."""
-    reading: bool
-    """Whether it may return records."""
 
 
 @dataclass(slots=True)
@@ -155,39 +145,39 @@ class Dispatcher:
             calls = tuple(calls)
             emit = audited(self.audit, calls, caller, emit)
         refused: list[Reply] = []
-        reads: list[Call] = []
-        writes: list[_PendingWrite] = []
+        reads: list[PendingRead] = []
+        writes: list[PendingWrite] = []
         commands = CommandBatch()
         shortage = self._group.shortage()
         allowed, rejection = _permissions(caller)
         rules = None if caller is None else caller.rules
-        timeout_ms = 0
+        timeouts_ms: set[int] = set()
+        must_check = (
+            rejection is not None or self._draining or not known or not allowed.is_administrator
+        )
         for call in calls:
+            request = call.WhichOneof("request")
+            timeouts_ms.add(call.timeout_ms)
             try:
-                if rejection is not None:
-                    raise rejection
-                self._require_servable(call, allowed, known=known)
+                if must_check:
+                    self._require_servable(call, allowed, rejection, known=known)
                 if shortage is not None and takes_space(call):
                     raise shortage
-                request = call.WhichOneof("request")
-                if only_reads(call):
-                    _validate_read(call, request)
-                    reads.append(call)
+                if only_reads(call, request):
+                    reads.append(validated_read(call, request))
                 else:
-                    reading = request == "txn" and _returns_records(call.txn.transaction)
+                    reading = request == "txn" and returns_records(call.txn.transaction)
                     if reading and self._refuses_reading_transactions():
                         raise _too_many_reading_transactions()
-                    _add_command(call, request, commands)
-                    writes.append(_PendingWrite(call.id, request, reading))
+                    add_command(call, request, commands)
+                    writes.append(PendingWrite(call.id, request, reading))
                     self._reading_transactions += reading
             except KvorumError as error:
                 refused.append(Reply(id=call.id, error=to_status(error)))
-                (self._figures.reads if only_reads(call) else self._figures.writes).refuse(
-                    error.code
-                )
-            timeout_ms = max(timeout_ms, call.timeout_ms or limits.MAX_CALL_TIMEOUT_MS)
+                figures = self._figures.reads if only_reads(call, request) else self._figures.writes
+                figures.refuse(error.code)
         arrived = loop.time()
-        deadline = arrived + _timeout_seconds(timeout_ms)
+        deadline = arrived + max(map(_timeout_seconds, timeouts_ms), default=0)
         if writes:
             self._write(writes, commands, _Message(began, arrived, deadline, emit, allowed))
         if reads:
@@ -216,8 +206,12 @@ class Dispatcher:
 
         settled.add_done_callback(begin)
 
-    def _require_servable(self, call: Call, allowed: Permissions, *, known: bool) -> None:
+    def _require_servable(
+        self, call: Call, allowed: Permissions, rejection: KvorumError | None, *, known: bool
+    ) -> None:
         """Raise an error unless this node can execute the call for the user."""
+        if rejection is not None:
+            raise rejection
         if self._draining:
             raise ShuttingDown("the node is shutting down")
         if not known:
@@ -234,8 +228,7 @@ class Dispatcher:
 
     def _send_to_leader(self, call: Call) -> KvorumError:
         """The error that makes the client, or this node, ask the leader."""
-        is_read = call.WhichOneof("request") in ("get", "list")
-        if is_read and _read_request(call).consistency == STALE:
+        if STALE in (call.get.consistency, call.list.consistency):
             return TooStale("the leader knows the newest permissions")
         return self._group.not_leader()
 
@@ -264,9 +257,7 @@ class Dispatcher:
         too_many = self._reading_transactions >= limits.MAX_READING_TRANSACTIONS
         return too_many or self._admission.replies.is_exhausted
 
-    def _write(
-        self, writes: list[_PendingWrite], commands: CommandBatch, message: _Message
-    ) -> None:
+    def _write(self, writes: list[PendingWrite], commands: CommandBatch, message: _Message) -> None:
         data = commands.SerializeToString()
         if len(data) > limits.MAX_TRANSACTION_BYTES and len(writes) > 1:
             # An entry must fit into one message to a peer.
@@ -300,19 +291,18 @@ class Dispatcher:
 
         future.add_done_callback(answer)
 
-    def _read_by_consistency(self, calls: list[Call], message: _Message) -> None:
-        linearizable: list[Call] = []
-        lease: list[Call] = []
-        stale: list[Call] = []
-        for call in calls:
-            request = None if call.WhichOneof("request") == "txn" else _read_request(call)
-            if request is None or request.consistency not in (LEASE, STALE):
-                linearizable.append(call)
-            elif request.consistency == LEASE or (request.max_staleness_ms and self._group.leads):
+    def _read_by_consistency(self, reads: list[PendingRead], message: _Message) -> None:
+        linearizable: list[PendingRead] = []
+        lease: list[PendingRead] = []
+        stale: list[PendingRead] = []
+        for read in reads:
+            if read.consistency not in (LEASE, STALE):
+                linearizable.append(read)
+            elif read.consistency == LEASE or (read.max_staleness_ms and self._group.leads):
                 # A leader cannot measure its staleness, so it must confirm that it still leads.
-                lease.append(call)
+                lease.append(read)
             else:
-                stale.append(call)
+                stale.append(read)
         if linearizable:
             self._read(linearizable, message, lease=False)
         if lease:
@@ -320,36 +310,39 @@ class Dispatcher:
         if stale:
             message.emit(self._answers(stale, message, self._stale_reply))
 
-    def _read(self, calls: list[Call], message: _Message, *, lease: bool) -> None:
+    def _read(self, reads: list[PendingRead], message: _Message, *, lease: bool) -> None:
         figures = self._figures.reads
         message.arrived_ms = message.arrived_ms or self._group.now_ms()
         try:
             future = self._group.read(deadline=message.deadline, lease=lease)
         except KvorumError as error:
-            figures.refuse(error.code, len(calls))
-            message.emit(refusals([call.id for call in calls], error))
+            figures.refuse(error.code, len(reads))
+            message.emit(refusals([read.call.id for read in reads], error))
             return
 
         def answer(future: asyncio.Future[None]) -> None:
             error = future.exception()
             if error is None:
-                message.emit(self._answers(calls, message, self._current_reply))
+                message.emit(self._answers(reads, message, self._current_reply))
             else:
-                figures.seconds.observe(clock() - message.began, len(calls))
-                message.emit(refusals([call.id for call in calls], error, figures))
+                figures.seconds.observe(clock() - message.began, len(reads))
+                message.emit(refusals([read.call.id for read in reads], error, figures))
 
         future.add_done_callback(answer)
 
     def _answers(
-        self, calls: list[Call], message: _Message, make: Callable[[Call, _Message], Reply | None]
+        self,
+        reads: list[PendingRead],
+        message: _Message,
+        make: Callable[[PendingRead, _Message], Reply | None],
     ) -> Iterator[Answer]:
         """Functions that create the replies to reads. Call each one before taking the next one."""
-        for call in calls:
-            yield partial(make, call, message)
-        count, message.answered_separately = len(calls) - message.answered_separately, 0
+        for read in reads:
+            yield partial(make, read, message)
+        count, message.answered_separately = len(reads) - message.answered_separately, 0
         self._figures.reads.seconds.observe(clock() - message.began, count)
 
-    def _current_reply(self, call: Call, message: _Message) -> Reply | None:
+    def _current_reply(self, read: PendingRead, message: _Message) -> Reply | None:
         """Like `_read_reply`, but never with a record that had expired when the read arrived.
 
         The group ensures this when it answers the read. But the reply may be created later, when
@@ -358,34 +351,31 @@ class Dispatcher:
         """
         if self._group.machine.has_expiring(message.arrived_ms):
             message.answered_separately += 1
-            self._read_by_consistency([call], message)
+            self._read_by_consistency([read], message)
             return None
-        return self._read_reply(call, message)
+        return self._read_reply(read, message)
 
-    def _stale_reply(self, call: Call, message: _Message) -> Reply | None:
+    def _stale_reply(self, read: PendingRead, message: _Message) -> Reply | None:
         try:
-            self._group.require_fresh(_read_request(call).max_staleness_ms)
+            self._group.require_fresh(read.max_staleness_ms)
         except KvorumError as error:
             self._figures.reads.errors[error.code] += 1
-            return Reply(id=call.id, error=to_status(error))
-        return self._read_reply(call, message)
+            return Reply(id=read.call.id, error=to_status(error))
+        return self._read_reply(read, message)
 
-    def _read_reply(self, call: Call, message: _Message) -> Reply | None:
+    def _read_reply(self, read: PendingRead, message: _Message) -> Reply | None:
         """The reply; None for a long list, whose reply is emitted later."""
-        reply = Reply()
+        call, request, reply = read.call, read.request, Reply()
         reply.id = call.id
         try:
             message.require_allowed(call)
-            match call.WhichOneof("request"):
-                case "get":
-                    self._get(call.get, reply.get)
-                case "txn":
-                    result = self._group.machine.read(call.txn.transaction)
-                    return result_reply(
-                        call.id, "txn", result, self._figures.reads, message.allowed
-                    )
-                case _ if not self._list(call, reply, message):
-                    return None
+            if isinstance(request, GetRequest):
+                self._get(request, reply.get)
+            elif isinstance(request, TxnRequest):
+                result = self._group.machine.read(request.transaction)
+                return result_reply(call.id, "txn", result, self._figures.reads, message.allowed)
+            elif not self._list(read, reply, message):
+                return None
         except KvorumError as error:
             self._figures.reads.errors[error.code] += 1
             reply.error.CopyFrom(to_status(error))
@@ -393,15 +383,16 @@ class Dispatcher:
 
     def _get(self, request: GetRequest, response: GetResponse) -> None:
         machine = self._group.machine
-        record = machine.get(request.key, revision=request.revision)
-        response.revision = request.revision or machine.revision
+        revision = request.revision
+        record = machine.get(request.key, revision=revision)
+        response.revision = revision or machine.revision
         response.log_time_ms = machine.log_time_ms
         if record is not None:
             response.record.CopyFrom(record)
 
-    def _list(self, call: Call, reply: Reply, message: _Message) -> bool:
+    def _list(self, read: PendingRead, reply: Reply, message: _Message) -> bool:
         """Fill the reply. False for a long list, whose reply is emitted later."""
-        request = call.list
+        request = read.call.list
         if request.count and len(self._long_lists) >= limits.MAX_LONG_LISTS:
             raise _too_many_long_lists()
         listing = self._group.machine.begin_list(
@@ -414,25 +405,27 @@ class Dispatcher:
             if len(self._long_lists) >= limits.MAX_LONG_LISTS:
                 raise _too_many_long_lists()
         message.answered_separately += 1
-        task = asyncio.create_task(self._finish(listing, call, reply, message))
+        task = asyncio.create_task(self._finish(listing, read, reply, message))
         self._long_lists.add(task)
         task.add_done_callback(self._long_lists.discard)
         return False
 
-    async def _finish(self, listing: Listing, call: Call, reply: Reply, message: _Message) -> None:
+    async def _finish(
+        self, listing: Listing, read: PendingRead, reply: Reply, message: _Message
+    ) -> None:
         """Complete a long list in slices, so that the node can do other work in between."""
         now = asyncio.get_running_loop().time
-        deadline = message.arrived + _timeout_seconds(call.timeout_ms)
+        deadline = message.arrived + _timeout_seconds(read.call.timeout_ms)
         try:
             while not await self._step(listing):
-                message.require_allowed(call)
+                message.require_allowed(read.call)
                 if self._closed:
                     raise ShuttingDown("the node stopped before the list was complete")
                 if now() >= deadline:
                     raise DeadlineExceeded("the list was not complete in time")
         except KvorumError as error:
             if isinstance(error, Compacted) and listing.is_of_newest:
-                self._read_by_consistency([call], message)
+                self._read_by_consistency([read], message)
                 return
             self._figures.reads.errors[error.code] += 1
             reply.error.CopyFrom(to_status(error))
@@ -447,85 +440,9 @@ class Dispatcher:
 
 
 def _timeout_seconds(timeout_ms: int) -> float:
-    return min(timeout_ms or limits.MAX_CALL_TIMEOUT_MS, limits.MAX_CALL_TIMEOUT_MS) / 1000
-
-
-def only_reads(call: Call) -> bool:
-    """Whether the call needs no log entry, because it only reads, whatever its checks decide."""
-    match call.WhichOneof("request"):
-        case "get" | "list":
-            return True
-        case "txn":
-            return all(
-                operation.WhichOneof("operation") in ("get", "list")
-                for branch in (call.txn.transaction.operations, call.txn.transaction.otherwise)
-                for operation in branch
-            )
-        case _:
-            return False
-
-
-def _add_command(call: Call, request: str | None, commands: CommandBatch) -> None:
-    """Add the command of a write. If it raises InvalidArgument, nothing was added."""
-    match request:
-        case "txn":
-            _validate_transaction(call.txn)
-            command = _command_of(call.txn, commands)
-            command.transaction.CopyFrom(call.txn.transaction)
-        case "put":
-            asked = call.put
-            validation.validate_namespace(asked.namespace)
-            validation.validate_put(asked)
-            put = _command_of(asked, commands).transaction.operations.add().put
-            put.key, put.value = asked.key, asked.value
-            # Most puts do not have these fields, and setting them costs as much as the rest.
-            if asked.ttl_ms:
-                put.ttl_ms = asked.ttl_ms
-            if asked.metadata:
-                put.metadata = asked.metadata
-            if asked.index_entries:
-                put.index_entries.extend(asked.index_entries)
-            if asked.keep_ttl:
-                put.keep_ttl = True
-        case "delete":
-            validation.validate_namespace(call.delete.namespace)
-            validation.validate_key(call.delete.key)
-            command = _command_of(call.delete, commands)
-            command.transaction.operations.add().delete.key = call.delete.key
-        case "register_client":
-            validation.validate_namespace(call.register_client.namespace)
-            validation.validate_client(call.register_client.client_id)
-            command = commands.commands.add(client_id=call.register_client.client_id)
-            command.register_client.SetInParent()
-        case _:
-            raise InvalidArgument("the call has no request that this version knows")
-
-
-def _command_of(
-    request: PutRequest | DeleteRequest | TxnRequest, commands: CommandBatch
-) -> Command:
-    """Add a command with the origin of the write.
-
-    If it raises InvalidArgument, nothing was added.
-    """
-    if not request.HasField("origin"):
-        return commands.commands.add()
-    origin = request.origin
-    validation.validate_origin(origin)
-    command = commands.commands.add()
-    command.client_id = origin.client_id
-    command.sequence = origin.sequence
-    command.acknowledged = origin.acknowledged
-    return command
-
-
-def _returns_records(transaction: Transaction) -> bool:
-    """Whether it may return records in addition to the replaced ones, whose size is limited."""
-    return any(
-        operation.WhichOneof("operation") in ("get", "list")
-        for branch in (transaction.operations, transaction.otherwise)
-        for operation in branch
-    )
+    """The timeout of a call. 0 and invalid values mean the maximum."""
+    is_valid = 0 < timeout_ms < limits.MAX_CALL_TIMEOUT_MS
+    return (timeout_ms if is_valid else limits.MAX_CALL_TIMEOUT_MS) / 1000
 
 
 def _too_many_reading_transactions() -> Overloaded:
@@ -548,30 +465,8 @@ def _too_many_long_lists() -> Overloaded:
 
 def create_replies(answers: Iterable[Answer]) -> list[Reply]:
     """The replies. Executes reads now, and skips long lists, whose replies are emitted later."""
-    replies = (one if isinstance(one, Reply) else one() for one in answers)
+    replies = (one() if callable(one) else one for one in answers)
     return [reply for reply in replies if reply is not None]
-
-
-def _read_request(call: Call) -> GetRequest | ListRequest:
-    return call.get if call.WhichOneof("request") == "get" else call.list
-
-
-def _validate_read(call: Call, request: str | None) -> None:
-    match request:
-        case "get":
-            get = call.get
-            validation.validate_namespace(get.namespace)
-            validation.validate_get(get)
-        case "list":
-            validation.validate_namespace(call.list.namespace)
-            validation.validate_list(call.list)
-        case _:
-            _validate_transaction(call.txn)
-
-
-def _validate_transaction(request: TxnRequest) -> None:
-    validation.validate_namespace(request.namespace)
-    validation.validate_transaction(request.transaction)
 
 
 def _permissions(caller: Caller | None) -> tuple[Permissions, KvorumError | None]:

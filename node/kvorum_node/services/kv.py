@@ -21,7 +21,7 @@ from kvorum.status import from_rpc_error, from_status, to_status
 from kvorum_node.node import Node
 from kvorum_node.requests.admission import RETRY_DELAY_MS
 from kvorum_node.requests.batches import Batches
-from kvorum_node.requests.dispatch import only_reads
+from kvorum_node.requests.translation import only_reads
 from kvorum_node.services.authentication import FORWARDED, current_caller, forwarded_credentials
 from kvorum_node.services.errors import abort
 from kvorum_node.services.session import ServerSession
@@ -83,7 +83,7 @@ class KvService:
             try:
                 with self._reserve_for_request(len(data)):
                     call, known = _parse(method, data, _remaining_ms(context))
-                    reads = only_reads(call)
+                    reads = only_reads(call, method.field)
                     replying = self._batches.add(
                         call, len(data), known=known, caller=current_caller()
                     )

@@ -24,6 +24,7 @@ import grpc.aio
 from google.protobuf.message import DecodeError
 
 from kvorum import limits
+from kvorum.backends.framing import element_header
 from kvorum.errors import InvalidArgument, KvorumError, LimitExceeded, Overloaded, Unavailable
 from kvorum.status import to_status
 from kvorum_node.access.keeper import Caller
@@ -361,12 +362,13 @@ class _Replies:
         """Add the next replies to the message. Returns how many replies it completes."""
         now = asyncio.get_running_loop().time
         size, until = 0, now() + FILL_SECONDS
+        fields: list[bytes] = []
         while self._small and size < limits.MAX_BATCH_BYTES:
             answer = next(self._small[0], None)
             if answer is None:
                 self._small.popleft()
                 continue
-            reply = answer if isinstance(answer, Reply) else answer()
+            reply = answer() if callable(answer) else answer
             if reply is None:
                 break  # the read takes long, and its reply will be added later
             data = reply.SerializeToString()  # `ByteSize` would cost as much
@@ -374,9 +376,10 @@ class _Replies:
                 self._add_large(answer, reply.id, data)
                 break  # building it took a while, so send the small replies first
             size += len(data)
-            response.replies.append(reply)
+            fields += (element_header(len(data)), data)
             if now() >= until:
                 break
+        response.MergeFromString(b"".join(fields))
         completed = self._fill_part(response)
         return len(response.replies) + completed
 

@@ -1,0 +1,143 @@
+"""Validates single calls, and translates them: a write into a command, a read into its request."""
+
+from dataclasses import dataclass
+
+from kvorum.errors import InvalidArgument
+from kvorum_node import validation
+from kvorumpb.v1.command_pb2 import Command, CommandBatch, Transaction
+from kvorumpb.v1.kv_pb2 import (
+    LINEARIZABLE,
+    Call,
+    Consistency,
+    DeleteRequest,
+    GetRequest,
+    ListRequest,
+    PutRequest,
+    TxnRequest,
+)
+
+
+@dataclass(slots=True)
+class PendingWrite:
+    """The part of a write that its reply needs. The call itself would keep the value in memory."""
+
+    call: int
+    """The ID of the call."""
+    request: str | None
+    """The name of the field that contains the request."""
+    reading: bool
+    """Whether it may return records."""
+
+
+@dataclass(slots=True)
+class PendingRead:
+    """A read and its request. Finding the request in the call again takes time."""
+
+    call: Call
+    request: GetRequest | ListRequest | TxnRequest
+    consistency: Consistency.ValueType = LINEARIZABLE
+    max_staleness_ms: int = 0
+
+
+def only_reads(call: Call, request: str | None) -> bool:
+    """Whether the call needs no log entry, because it only reads, whatever its checks decide.
+
+    `request` is the name of the field that contains its request.
+    """
+    match request:
+        case "get" | "list":
+            return True
+        case "txn":
+            return all(
+                operation.WhichOneof("operation") in ("get", "list")
+                for branch in (call.txn.transaction.operations, call.txn.transaction.otherwise)
+                for operation in branch
+            )
+        case _:
+            return False
+
+
+def add_command(call: Call, request: str | None, commands: CommandBatch) -> None:
+    """Add the command of a write. If it raises InvalidArgument, nothing was added."""
+    match request:
+        case "txn":
+            _validate_transaction(call.txn)
+            command = _command_of(call.txn, commands)
+            command.transaction.CopyFrom(call.txn.transaction)
+        case "put":
+            asked = call.put
+            validation.validate_namespace(asked.namespace)
+            validation.validate_put(asked)
+            put = _command_of(asked, commands).transaction.operations.add().put
+            put.key, put.value = asked.key, asked.value
+            # Most puts do not have these fields, and setting them costs as much as the rest.
+            if asked.ttl_ms:
+                put.ttl_ms = asked.ttl_ms
+            if asked.metadata:
+                put.metadata = asked.metadata
+            if asked.index_entries:
+                put.index_entries.extend(asked.index_entries)
+            if asked.keep_ttl:
+                put.keep_ttl = True
+        case "delete":
+            validation.validate_namespace(call.delete.namespace)
+            validation.validate_key(call.delete.key)
+            command = _command_of(call.delete, commands)
+            command.transaction.operations.add().delete.key = call.delete.key
+        case "register_client":
+            validation.validate_namespace(call.register_client.namespace)
+            validation.validate_client(call.register_client.client_id)
+            command = commands.commands.add(client_id=call.register_client.client_id)
+            command.register_client.SetInParent()
+        case _:
+            raise InvalidArgument("the call has no request that this version knows")
+
+
+def _command_of(
+    request: PutRequest | DeleteRequest | TxnRequest, commands: CommandBatch
+) -> Command:
+    """Add a command with the origin of the write.
+
+    If it raises InvalidArgument, nothing was added.
+    """
+    if not request.HasField("origin"):
+        return commands.commands.add()
+    origin = request.origin
+    validation.validate_origin(origin)
+    command = commands.commands.add()
+    command.client_id = origin.client_id
+    command.sequence = origin.sequence
+    command.acknowledged = origin.acknowledged
+    return command
+
+
+def returns_records(transaction: Transaction) -> bool:
+    """Whether it may return records in addition to the replaced ones, whose size is limited."""
+    return any(
+        operation.WhichOneof("operation") in ("get", "list")
+        for branch in (transaction.operations, transaction.otherwise)
+        for operation in branch
+    )
+
+
+def validated_read(call: Call, request: str | None) -> PendingRead:
+    """Raises InvalidArgument if the read is not valid."""
+    asked: GetRequest | ListRequest
+    match request:
+        case "get":
+            asked = call.get
+            validation.validate_namespace(asked.namespace)
+            validation.validate_get(asked)
+        case "list":
+            asked = call.list
+            validation.validate_namespace(asked.namespace)
+            validation.validate_list(asked)
+        case _:
+            _validate_transaction(call.txn)
+            return PendingRead(call, call.txn)
+    return PendingRead(call, asked, asked.consistency, asked.max_staleness_ms)
+
+
+def _validate_transaction(request: TxnRequest) -> None:
+    validation.validate_namespace(request.namespace)
+    validation.validate_transaction(request.transaction)
