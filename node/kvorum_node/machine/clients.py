@@ -151,7 +151,8 @@ class Clients:
     ) -> None:
         """Store the result of a write that has run, after `recall` has returned None."""
         window = self._windows[client_id]
-        window.acknowledged = max(window.acknowledged, acknowledged)
+        if acknowledged > window.acknowledged:  # noqa: PLR1730 - faster than max
+            window.acknowledged = acknowledged
         self._changed.add(client_id)
         data = _encode(result)
         window.fresh[sequence] = data if len(data) <= limits.MAX_REMEMBERED_RESULT_BYTES else b""

@@ -14,7 +14,8 @@ transaction writes its key or takes its unique index entry.
 """
 
 from collections.abc import Iterable
-from typing import Final, NamedTuple
+from dataclasses import dataclass
+from typing import Final
 
 from kvorum_node.machine import records
 from kvorum_node.machine.working import OperationFailed, Working
@@ -29,7 +30,8 @@ _EXPIRE: Final = EventKind.EXPIRE
 _PUT_AFTER_EXPIRE: Final = EventKind.PUT_AFTER_EXPIRE
 
 
-class Event(NamedTuple):  # Created for every write: a frozen dataclass takes three times as long.
+@dataclass(slots=True)  # Not frozen, which would make every write slower.
+class Event:
     """A change of a key. The records are in their stored form: see records.py."""
 
     kind: EventKind
@@ -67,7 +69,7 @@ def commit(working: Working) -> list[Event]:
     events: list[Event] = []
     tables, revision, log_time_ms = working.tables, working.revision, working.log_time_ms
     for key, record in working.written.items():
-        data, before = working.stored(key)
+        data, before = working.loaded[key]
         if before is None and record is None:
             continue  # The transaction has created and deleted this record.
         kept = None if record is None else records.store(record, key, tables.values)

@@ -89,8 +89,8 @@ class Execution:
         """Run one command. UnknownInstruction means that all changes must be discarded."""
         self.events = []
         match _kind_of(command, "command"):
-            case "transaction" if command.client_id:
-                return self._transact_once(command)
+            case "transaction" if client_id := command.client_id:
+                return self._transact_once(client_id, command)
             case "transaction":
                 return self.transact(command.transaction)
             case "register_client":
@@ -121,9 +121,9 @@ class Execution:
             trimmed_revision=self.trimmed_revision,
         )
 
-    def _transact_once(self, command: Command) -> TransactionResult:
+    def _transact_once(self, client_id: int, command: Command) -> TransactionResult:
         """Run a client's transaction once. A retry gets the stored result or an error."""
-        clients, client_id, sequence = self._clients, command.client_id, command.sequence
+        clients, sequence = self._clients, command.sequence
         recalled = clients.recall(client_id, sequence)
         if recalled is None:
             result = self.transact(command.transaction)
@@ -147,9 +147,9 @@ class Execution:
             branch = transaction.operations if failed_check is None else transaction.otherwise
             # A slice, because ending an iteration over a few operations costs more than the
             # operations.
-            for position, operation in enumerate(branch[:]):
-                working.position = position
+            for operation in branch[:]:
                 operate(operation, working, result)
+                working.position += 1
             # The bytes that this entry has already replaced.
             before = self.replaced_bytes - self._replaced_before
             if before and before + working.replaced_bytes > limits.MAX_ENTRY_REPLACED_BYTES:

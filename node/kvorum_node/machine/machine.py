@@ -13,8 +13,9 @@ Installing it is one batch, which switches the spaces and empties the old one.
 """
 
 from collections.abc import Callable, Container, Sequence
+from dataclasses import dataclass
 from itertools import islice
-from typing import Final, NamedTuple, TypeAlias, assert_never
+from typing import Final, TypeAlias, assert_never
 
 from kvorum import limits
 from kvorum.errors import StorageError
@@ -43,8 +44,8 @@ Results: TypeAlias = list[list[TransactionResult]]
 _NEVER_ROW: Final = layout.expiry_key(NEVER_MS, ExpiryKind.RECORD, b"")
 
 
-# Created for every write: a frozen dataclass takes three times as long.
-class Transition(NamedTuple):
+@dataclass(slots=True)  # Not frozen, which would make every write slower.
+class Transition:
     """The changes of one revision."""
 
     revision: int

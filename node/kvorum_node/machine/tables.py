@@ -20,26 +20,27 @@ from kvorum_node.storage.layout import Space
 class Table:
     """One family of one space."""
 
-    __slots__ = ("_changed", "_engine", "_family", "_prefix", "_space_end")
+    __slots__ = ("_engine", "_family", "_prefix", "_space_end", "changed")
 
     def __init__(self, engine: Engine, family: Family, prefix: bytes, space_end: bytes) -> None:
         """`prefix` is the start of the space, and `space_end` its end."""
         self._engine = engine
         self._family = family
         self._prefix, self._space_end = prefix, space_end
-        self._changed: dict[bytes, bytes | None] = {}
+        self.changed: dict[bytes, bytes | None] = {}
+        """The unsaved changes. None means that the key is deleted."""
 
     def get(self, key: bytes) -> bytes | None:
-        if key in self._changed:
-            return self._changed[key]
+        if key in self.changed:
+            return self.changed[key]
         return self._engine.get(self._family, self._prefix + key)
 
     def put(self, key: bytes, value: bytes | None) -> None:
         """Write a value. None deletes the key."""
-        self._changed[key] = value
+        self.changed[key] = value
 
     def delete(self, key: bytes) -> None:
-        self._changed[key] = None
+        self.changed[key] = None
 
     def scan(
         self, start: bytes = b"", end: bytes | None = None, *, reverse: bool = False
@@ -60,16 +61,14 @@ class Table:
         )
         changed = {
             key: value
-            for key, value in self._changed.items()
+            for key, value in self.changed.items()
             if start <= key and (end is None or key < end)
         }
         return _merged(stored, changed, reverse=reverse) if changed else stored
 
     def save(self, batch: Batch) -> None:
         """Move the unsaved changes to the batch."""
-        if not self._changed:
-            return
-        family, prefix, changed = self._family, self._prefix, self._changed.items()
+        family, prefix, changed = self._family, self._prefix, self.changed.items()
         puts = [(family, prefix + key, value) for key, value in changed if value is not None]
         batch.puts += puts
         if len(puts) < len(changed):
@@ -78,7 +77,7 @@ class Table:
 
     def discard(self) -> None:
         """Discard the unsaved changes."""
-        self._changed = {}
+        self.changed = {}
 
 
 class ExpiryTable(Table):
@@ -141,7 +140,8 @@ class Tables:
     def save(self, batch: Batch) -> None:
         """Move the unsaved changes to the batch."""
         for table in self._all:
-            table.save(batch)
+            if table.changed:
+                table.save(batch)
 
     def discard(self) -> None:
         """Discard the unsaved changes."""

@@ -46,11 +46,11 @@ class Working:
     """The records for one transaction at a time. Each transaction starts with `begin`."""
 
     __slots__ = (
-        "_loaded",
         "_read_count",
         "_result_bytes",
         "has_rate_limits",
         "limits",
+        "loaded",
         "log_time_ms",
         "position",
         "positions",
@@ -86,15 +86,16 @@ class Working:
         self.replaced_bytes = 0
         """The size of the stored data that the transaction replaces or deletes."""
         self._read_count = 0
-        self._loaded: dict[bytes, Stored] = {}
+        self.loaded: dict[bytes, Stored] = {}
+        """The results of `stored`. It contains all written keys."""
         self._result_bytes = 0
 
     def stored(self, key: bytes) -> Stored:
         """The data in the tables."""
-        if key in self._loaded:
-            return self._loaded[key]
+        if key in self.loaded:
+            return self.loaded[key]
         data = self.tables.data.get(key)
-        stored = self._loaded[key] = _NOTHING if data is None else (data, records.parse(key, data))
+        stored = self.loaded[key] = _NOTHING if data is None else (data, records.parse(key, data))
         return stored
 
     def has_expired(self, record: Record) -> bool:

@@ -30,8 +30,9 @@ class Cache:
 
     def add(self, transition: Transition) -> None:
         size = 0
-        for _, key, record, previous in transition.events:
-            size += _EVENT_BYTES + len(key) + len(record or b"") + len(previous or b"")
+        for event in transition.events:
+            size += _EVENT_BYTES + len(event.key)
+            size += len(event.record or b"") + len(event.previous or b"")
         if size > self._max_bytes:
             return
         self._kept[transition.revision] = transition
