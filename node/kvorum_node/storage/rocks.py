@@ -388,11 +388,18 @@ def _options(budget: EngineBudget, *, create: bool) -> Options:
     options.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
     options.set_write_buffer_size(budget.write_buffer_bytes)
     options.set_max_write_buffer_number(MAX_WRITE_BUFFERS)
+    # Every write reads its key first, and most keys are not in a write buffer. A Bloom filter
+    # avoids the search for them.
+    options.set_memtable_whole_key_filtering(True)
+    options.set_memtable_prefix_bloom_ratio(0.02)
     # RocksDB holds the GIL while it delays a write, so only full write buffers may delay one.
     options.set_level_zero_slowdown_writes_trigger(64)
     options.set_level_zero_stop_writes_trigger(128)
     options.set_target_file_size_base(DEFAULT_WRITE_BUFFER_BYTES)
     options.set_level_compaction_dynamic_level_bytes(True)
+    # Each flushed file has keys of all families, so its compaction rewrites the whole next level.
+    # That level is therefore smaller than RocksDB's default of 256 MiB.
+    options.set_max_bytes_for_level_base(2 * DEFAULT_WRITE_BUFFER_BYTES)
     options.set_max_background_jobs(2)
     options.set_max_open_files(MAX_OPEN_FILES)
     options.set_compression_type(DBCompressionType.lz4())
