@@ -23,7 +23,7 @@ from kvorum import limits
 from kvorum.backends.channels import FAILING_SECONDS, connect
 from kvorum.errors import DataDirectoryLost, KvorumError, RemovedFromCluster
 from kvorum.status import from_rpc_error
-from kvorum_node.figures import Figures, Peer
+from kvorum_node.figures import Figures, Peer, clock
 from kvorum_node.group.snapshot_transfer import Chunk, Header, SnapshotFailed
 from kvorum_node.peers import wire
 from kvorum_node.peers.round_trips import RoundTrips
@@ -37,6 +37,9 @@ STREAM_METHOD = "/kvorumpb.v1.Raft/Stream"
 SNAPSHOT_METHOD = "/kvorumpb.v1.Raft/InstallSnapshot"
 
 _MAX_LANE_MESSAGES = 1024
+_NOTICE_SECONDS = 0.02
+"""The minimum time between two notices to a peer. Reads cause heartbeats much more often than the
+status of a node changes."""
 _RECONNECT_SECONDS = 0.1
 _REFUSED_SECONDS = 5.0
 _REFUSAL_LOG_SECONDS = 60.0
@@ -287,6 +290,7 @@ class _Lane:
         self._connect = connect
         self._hello = hello
         self._notice = notice
+        self._next_notice = 0.0
         self._figures = figures
         self._round_trips = round_trips
         self._unreachable = unreachable
@@ -410,7 +414,8 @@ class _Lane:
                     size += sum(len(entry.data) for entry in entries)
                 case Heartbeat() | HeartbeatReply():
                     beats = True
-        if beats:
+        if beats and (now := clock()) >= self._next_notice:
+            self._next_notice = now + _NOTICE_SECONDS
             message.notice.CopyFrom(self._notice())
             self._round_trips.stamp(message.notice)
         return message

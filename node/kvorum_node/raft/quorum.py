@@ -52,7 +52,11 @@ def vote_result(configuration: Configuration, votes: Mapping[NodeId, bool]) -> V
 
 def is_quorum(configuration: Configuration, nodes: AbstractSet[NodeId]) -> bool:
     """Whether these nodes form a quorum."""
-    return vote_result(configuration, dict.fromkeys(nodes, True)) is VoteResult.WON
+    return _is_majority(configuration.voters, nodes) and _is_majority(configuration.outgoing, nodes)
+
+
+def _is_majority(voters: AbstractSet[NodeId], nodes: AbstractSet[NodeId]) -> bool:
+    return not voters or len(voters & nodes) >= majority(voters)
 
 
 def _reached_by_majority(voters: AbstractSet[NodeId], values: Mapping[NodeId, int]) -> int:

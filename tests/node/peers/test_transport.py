@@ -41,6 +41,7 @@ class Peer:
         self.connections: dict[str, set[str]] = {}
         """The addresses from which each kind of message came."""
         self.streams = 0
+        self.notices = 0
         self.ends_with: grpc.StatusCode | None = None
         """The status that ends a stream after its first message; None: the stream continues."""
         self.refuses_with: KvorumError | None = None
@@ -87,6 +88,7 @@ class Peer:
         self.streams += 1
         try:
             async for message in messages:
+                self.notices += message.HasField("notice")
                 if message.HasField("hello"):
                     self.hellos.append(message.hello)
                 if self.refuses_with is not None:
@@ -141,6 +143,20 @@ async def until_heard(lanes: Transport, peer: Peer, number: int) -> None:
         return number in peer.rounds()
 
     await eventually(arrived)
+
+
+async def test_frequent_heartbeats_do_not_all_have_a_notice(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    now = 100.0
+    monkeypatch.setattr(transport, "clock", lambda: now)
+    async with peer_and_transport() as (peer, lanes, _):
+        for number in (1, 2, 3):
+            await until_heard(lanes, peer, number)
+        assert peer.notices == 1
+        now += 0.1  # the next regular heartbeat
+        await until_heard(lanes, peer, 4)
+        assert peer.notices == 2
 
 
 async def test_each_lane_opens_with_a_hello() -> None:
