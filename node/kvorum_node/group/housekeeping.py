@@ -24,6 +24,8 @@ COMPACTION_EVENTS: Final = 300
 
 PERIOD_SECONDS: Final = 0.1
 """How often to check for work."""
+FOLLOWER_PERIOD_SECONDS: Final = 0.5
+"""The same on a follower, which has no urgent work once it has stored its clock."""
 PAUSES: Final = 8.0
 """How many times longer a pause is than the work before it. Each node then spends a ninth of its
 time on this work; several nodes may share a machine."""
@@ -91,7 +93,7 @@ class Housekeeper:
                 raise
             except KvorumError:  # leadership was lost, or the node is overloaded: retry later
                 worked = False
-            pause = self._pause() if worked else PERIOD_SECONDS
+            pause = self._pause() if worked else self._period()
             if began >= self._next_clock:
                 if self._stored is not None:  # until a clock is stored, check in each round
                     self._next_clock = began + CLOCK_SECONDS
@@ -143,6 +145,11 @@ class Housekeeper:
         self._next_compaction = now + self._compaction_seconds
         revision = machine.revision_at(self._group.now_ms() - self._history_ms)
         return _compaction(revision) if revision > machine.oldest_revision else None
+
+    def _period(self) -> float:
+        """How long to wait if there was no work."""
+        follows = self._group.raft.leader is not None and not self._group.leads
+        return FOLLOWER_PERIOD_SECONDS if follows and self._stored is not None else PERIOD_SECONDS
 
     def _pause(self) -> float:
         """How long to pause after the command that was just applied."""

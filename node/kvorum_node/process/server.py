@@ -97,6 +97,8 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
     # Exclude all imported objects from garbage collection. Otherwise, each full collection would
     # scan them and block the event loop for 30 ms or more.
     gc.freeze()
+    # With the default of 700, collections mostly scan the objects of calls that are still running.
+    gc.set_threshold(10_000)
     try:
         _run_loop(config)
     except KvorumError as error:
