@@ -89,6 +89,17 @@ async def test_many_calls_are_sent_in_two_halves_without_waiting(
     assert [len(message.calls) for message in n1.messages] == [1, *sizes]
 
 
+async def test_calls_after_a_message_of_cancelled_calls_are_sent(nodes: Nodes, kv: KV) -> None:
+    n1, _, _ = nodes
+    await kv.put("warm", 1)
+    calls = [asyncio.create_task(kv.delete("k")) for _ in range(300)]
+    await asyncio.sleep(0)  # the calls are queued, and the writer runs next
+    for call in calls[:299]:
+        call.cancel()
+    await calls[-1]
+    assert len(n1.calls) == 2
+
+
 async def test_the_size_of_a_message_is_limited(nodes: Nodes, kv: KV) -> None:
     n1, _, _ = nodes
     await kv.put("warm", 1)

@@ -8,7 +8,7 @@ collected:
 - Otherwise new calls wait until this is so, but at most for SEND_INTERVAL_SECONDS, so that a slow
   call does not delay the others.
 - Many calls travel in two halves, so that the client handles the replies to one half while the node
-  executes the other. Calls do not wait if they are half of all unanswered calls.
+  executes the other. Calls stop waiting when they are about half of all unanswered calls.
 - If flow control delays a message, the next calls wait for it.
 - A call above limits.MAX_BATCH_BYTES is sent in parts (parts.py), one with each message, so that
   small calls do not wait for all of it.
@@ -197,7 +197,10 @@ class SessionStream:
         if not self.is_open:
             return b""
         now = self._loop.time()
-        message = self._next_calls(now) if self.unsent and self._may_send(now) else b""
+        message = b""
+        # The result is empty if all calls of a message are cancelled or large. Others may follow.
+        while not message and self.unsent and self._may_send(now):
+            message = self._next_calls(now)
         part = self._large.next_part(now)
         # The concatenation of two serialized messages is a message with the fields of both.
         return message if part is None else message + SessionRequest(part=part).SerializeToString()
