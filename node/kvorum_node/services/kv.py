@@ -13,6 +13,7 @@ from typing import Any, Final, NamedTuple, cast
 import grpc
 import grpc.aio
 from google.protobuf.message import DecodeError, Message
+from google.rpc.status_pb2 import Status
 
 from kvorum import limits
 from kvorum.backends.channels import Channels
@@ -82,30 +83,34 @@ class KvService:
         async def serve(data: bytes, context: Context) -> bytes:
             try:
                 with self._reserve_for_request(len(data)):
-                    call, known = _parse(method, data, _remaining_ms(context))
-                    reads = only_reads(call, method.field)
-                    replying = self._batches.add(
-                        call, len(data), known=known, caller=current_caller()
-                    )
-                    del call  # otherwise a large value would stay in memory until the reply
-                    reply = await replying
-                    if not reply.HasField("error"):
-                        answer: bytes = getattr(reply, method.field).SerializeToString()
-                        self._reserve_for_response(len(answer), context, may_be_refused=reads)
-                        return answer
-                    error = from_status(reply.error)
-                    address = error.metadata.get("address")
-                    if isinstance(error, NotLeader) and address and not _was_forwarded(context):
-                        return await self._forward(method, data, address, context)
-                    status = reply.error
+                    outcome = await self._execute(method, data, context)
             except (Overloaded, InvalidArgument) as refusal:
-                status = to_status(refusal, retry_delay_ms=RETRY_DELAY_MS)
+                outcome = to_status(refusal, retry_delay_ms=RETRY_DELAY_MS)
+            if isinstance(outcome, bytes):
+                return outcome
             # The exception that ends a call stays in memory until the next garbage collection, and
-            # so do the local variables of its frames.
+            # so do the local variables of its frames. None of them may be a large value.
             del data
-            await abort(context, status)
+            await abort(context, outcome)
 
         return serve
+
+    async def _execute(self, method: _Unary, data: bytes, context: Context) -> bytes | Status:
+        """Return the response of a unary call, or its error. Raises Overloaded, InvalidArgument."""
+        call, known = _parse(method, data, _remaining_ms(context))
+        reads = only_reads(call, method.field)
+        replying = self._batches.add(call, len(data), known=known, caller=current_caller())
+        del call  # otherwise a large value would stay in memory until the reply
+        reply = await replying
+        if not reply.HasField("error"):
+            answer: bytes = getattr(reply, method.field).SerializeToString()
+            self._reserve_for_response(len(answer), context, may_be_refused=reads)
+            return answer
+        error = from_status(reply.error)
+        address = error.metadata.get("address")
+        if isinstance(error, NotLeader) and address and not _was_forwarded(context):
+            return await self._forward(method, data, address, context)
+        return reply.error
 
     def _reserve_for_request(self, size_bytes: int) -> AbstractContextManager[object]:
         """Reserve memory for a large request. Raises Overloaded."""
@@ -129,7 +134,9 @@ class KvService:
 
             context.add_done_callback(on_sent)  # type: ignore[arg-type]  # the stub expects a class
 
-    async def _forward(self, method: _Unary, data: bytes, address: str, context: Context) -> bytes:
+    async def _forward(
+        self, method: _Unary, data: bytes, address: str, context: Context
+    ) -> bytes | Status:
         """Forward the call to the leader, and return its response or its error."""
         stub: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
         stub = self._channels.to(address).unary_unary(f"/{SERVICE}/{method.name}")
@@ -143,7 +150,7 @@ class KvService:
         except grpc.aio.AioRpcError as error:
             # gRPC reports a broken connection as UNAVAILABLE. An UNAVAILABLE from this node would
             # tell the client that the write was not applied, so the error is converted.
-            await abort(context, to_status(from_rpc_error(error, write=method.writes)))
+            return to_status(from_rpc_error(error, write=method.writes))
 
     async def _session(self, messages: AsyncIterator[bytes], context: Context) -> None:
         session = ServerSession(self._node, context, current_caller())

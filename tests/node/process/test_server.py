@@ -393,10 +393,12 @@ async def test_garbage_collection_skips_imported_objects(
     frozen: list[int] = []
     monkeypatch.setattr(server, "_run_loop", lambda _: frozen.append(gc.get_freeze_count()))
     monkeypatch.setattr(logs, "configure", lambda **_: None)
+    thresholds = gc.get_threshold()
     try:
         assert server.run(config_at(tmp_path / "n1", free_ports(1)[0])) == 0
     finally:
         gc.unfreeze()
+        gc.set_threshold(*thresholds)
     assert frozen[0] > 10_000
 
 

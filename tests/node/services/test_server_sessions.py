@@ -1,6 +1,8 @@
 """Sessions and large calls with a real server."""
 
 import asyncio
+import gc
+import tracemalloc
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -12,6 +14,8 @@ import pytest_asyncio
 
 from kvorum import limits
 from kvorum.cli.processes import free_ports
+from kvorum.errors import Overloaded
+from kvorum_node.requests.admission import ByteBudget
 from kvorumpb.v1 import kv_pb2
 from kvorumpb.v1.command_pb2 import Transaction
 from tests.support import commands
@@ -208,6 +212,27 @@ async def test_large_unary_calls_reserve_and_release_memory(client: WireClient) 
     await client.kv(kv_pb2.PutRequest(key=b"k", value=value), seconds=60)
     got = await client.kv(kv_pb2.GetRequest(key=b"k"), seconds=60)
     assert len(got.record.value) == len(value)
+
+
+async def test_a_refused_response_is_freed_without_garbage_collection(
+    client: WireClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise Overloaded("there is no memory")
+
+    size = 4 * limits.MIB
+    await client.kv(kv_pb2.PutRequest(key=b"k", value=bytes(size)), seconds=60)
+    monkeypatch.setattr(ByteBudget, "reserve", refuse)
+    gc.disable()
+    tracemalloc.start()
+    try:
+        for _ in range(5):
+            error = await failure(client.kv(kv_pb2.GetRequest(key=b"k"), seconds=60))
+            assert details(error)[0].reason == "OVERLOADED"
+        assert tracemalloc.get_traced_memory()[0] < size
+    finally:
+        tracemalloc.stop()
+        gc.enable()
 
 
 async def test_an_invalid_request_is_refused(client: WireClient) -> None:
