@@ -1,6 +1,6 @@
 """Measures the round-trip time to each peer, with messages that are sent anyway.
 
-A message with heartbeats contains the time of the sender's clock. The next message in the other
+The notice in a heartbeat contains the time of the sender's clock. The next notice in the other
 direction returns this time, and how long the peer has kept it. The two clocks therefore need not
 agree (as in RTCP: RFC 3550, section 6.4.1). Each time is returned once. The result is the latency
 of small messages between two event loops: gRPC and the network, without a disk.

@@ -76,7 +76,7 @@ class Transport:
             must_stop: called when a peer reports that this node must stop: with RemovedFromCluster,
                 or with DataDirectoryLost for this node.
             notice: returns the status of this node, which is sent with heartbeats and their
-                replies.
+                replies, at most every _NOTICE_SECONDS.
             port: the port on which every peer listens for peers; 0: the port of its address.
             security: the TLS settings; None: connections are not encrypted.
         """

@@ -714,7 +714,7 @@ class Call(_message.Message):
     id: _builtins.int
     """Chosen by the client. Different from the IDs of all unanswered calls on the stream."""
     timeout_ms: _builtins.int
-    """How long the node may work on the call, in milliseconds. 0 is 30,000, the maximum."""
+    """How long the node may work on the call, in milliseconds. 0 or less is 30,000, the maximum."""
     @_builtins.property
     def get(self) -> Global___GetRequest: ...
     @_builtins.property

@@ -39,7 +39,7 @@ class PeerMessage(_message.Message):
     def messages(self) -> _containers.RepeatedCompositeFieldContainer[Global___RaftMessage]: ...
     @_builtins.property
     def notice(self) -> Global___PeerNotice:
-        """Sent with heartbeats and their replies."""
+        """Sent with heartbeats and their replies, but not with all of them if they are frequent."""
 
     def __init__(
         self,
