@@ -48,14 +48,20 @@ class Member:
     """One node, which can be stopped and started several times."""
 
     def __init__(
-        self, number: int, directory: Path | None, *, log_max_bytes: int, timing: Timing
+        self,
+        number: int,
+        directory: Path | None,
+        *,
+        ports: list[int],
+        log_max_bytes: int,
+        timing: Timing,
     ) -> None:
         self.id = NodeId(number)
         self._log_max_bytes = log_max_bytes
         self._timing = timing
         self._directory = directory and directory / f"n{number}"
         self._memory = Storage.memory(Identity("test", self.id))
-        port, self._port = free_ports(2)
+        port, self._port = ports
         self.address = f"127.0.0.1:{port}"
         self.link = Link(port, self._port)
         self._node: Node | None = None
@@ -178,6 +184,8 @@ class NodeGroup:
         self._log_max_bytes = log_max_bytes
         self._timing = timing
         self.members: dict[int, Member] = {}
+        self._ports: list[int] = []
+        """The ports of all members. For the system, the port of a stopped member is free."""
 
     def __getitem__(self, number: int) -> Member:
         return self.members[number]
@@ -202,8 +210,14 @@ class NodeGroup:
 
     async def make(self, number: int) -> Member:
         """Create a node that is not started and that no other node knows."""
+        ports = free_ports(2, besides=self._ports)
+        self._ports += ports
         member = self.members[number] = Member(
-            number, self._directory, log_max_bytes=self._log_max_bytes, timing=self._timing
+            number,
+            self._directory,
+            ports=ports,
+            log_max_bytes=self._log_max_bytes,
+            timing=self._timing,
         )
         await member.link.__aenter__()
         return member
