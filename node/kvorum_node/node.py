@@ -25,7 +25,7 @@ from kvorum_node.figures import Figures
 from kvorum_node.group.driver import LOG_MAX_ENTRIES, Driver
 from kvorum_node.group.group import Group
 from kvorum_node.group.housekeeping import Housekeeper, compact
-from kvorum_node.group.log_clock import LogClock
+from kvorum_node.group.log_clock import LogClock, last_logged_ms
 from kvorum_node.group.member_changes import MemberChanges
 from kvorum_node.group.members import data_directory_lost, removed_from_cluster
 from kvorum_node.group.newest_state import LeaderCatchUp, wait_for_newest_state
@@ -460,7 +460,7 @@ class Node:
                 steady_ns=_steady_ns,
                 boot=_boot_id(),
                 stored=machine.clock,
-                applied_ms=machine.log_time_ms,
+                logged_ms=last_logged_ms(raft.log, machine),
             ),
             wake=self.driver.wake,
             tick_seconds=self._timing.tick_seconds,

@@ -24,7 +24,7 @@ from kvorum.errors import StorageError
 from kvorum_node.group.driver import Driver
 from kvorum_node.group.group import Group
 from kvorum_node.group.housekeeping import Housekeeper
-from kvorum_node.group.log_clock import LogClock
+from kvorum_node.group.log_clock import LogClock, last_logged_ms
 from kvorum_node.group.members import removed_from_cluster
 from kvorum_node.group.reconciliation import reconcile
 from kvorum_node.group.snapshot_transfer import Chunk, Header
@@ -301,7 +301,7 @@ class Process:
             wall_ms=host.clock.wall_ms,
             steady_ns=lambda: int(host.clock.seconds() * 1e9),
             stored=machine.clock,
-            applied_ms=machine.log_time_ms,
+            logged_ms=last_logged_ms(raft.log, machine),
         )
         return Group(
             GROUP,

@@ -134,6 +134,8 @@ class _Seen:
     configuration: Configuration = field(default_factory=Configuration)
     knows_time: bool = False
     """Whether the node has a stored clock, or has applied an entry since its start."""
+    has_reading: bool = False
+    """Whether the log clock has another source than the wall clock."""
     changed_in: Term | None = None
     """The term of the entry with the configuration. None if the log does not have this entry."""
 
@@ -187,7 +189,7 @@ class Inspector:
         seen = self._seen[host.node]
         seen.states = StateView(host.state_disk.content)
         seen.applied, seen.leads = Index(0), Term(0)
-        seen.knows_time = group.machine.clock is not None
+        seen.knows_time = seen.has_reading = group.machine.clock is not None
         seen.committed = group.machine.applied
         seen.configuration, seen.changed_in = group.raft.configuration, None
         self.ran(host)
@@ -198,6 +200,10 @@ class Inspector:
             return
         seen, group = self._seen[host.node], process.group
         raft = group.raft
+        if not seen.has_reading and group.clock.reading() is not None:
+            seen.has_reading = True
+            if group.leads:
+                self._takes_time_from_log(raft)
         if raft.log.committed > seen.committed:
             self._commits(host.node, raft, seen)
         if isinstance(raft.role, Leader) and seen.leads != raft.term:
@@ -256,6 +262,13 @@ class Inspector:
             return
         if not raft.log.matches(Position(required.index, required.term)):
             self.committed.lacks(node, raft.term, required)
+
+    def _takes_time_from_log(self, raft: Raft) -> None:
+        """A leader without a log time is late by the age of the last entry of another leader."""
+        for entry in reversed(raft.log.entries(raft.log.first_index, 1 << 30)):
+            if entry.kind is EntryKind.COMMANDS and entry.term < raft.term:
+                self.log_time.told(self._now_us() - self._stamped_us[entry.index, entry.term])
+                return
 
     def _learns_time(self, applied: Index, seen: _Seen, *, leads: bool) -> None:
         if leads:

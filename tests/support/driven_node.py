@@ -18,7 +18,7 @@ from typing import Any, Self, TypeVar
 
 from kvorum_node.group.driver import LOG_MAX_ENTRIES, Driver
 from kvorum_node.group.group import Group
-from kvorum_node.group.log_clock import LogClock
+from kvorum_node.group.log_clock import LogClock, last_logged_ms
 from kvorum_node.group.snapshot_transfer import Chunk, Header, SnapshotFailed, Stream
 from kvorum_node.group.waiters import Read, Write
 from kvorum_node.machine import Machine
@@ -110,7 +110,7 @@ class DrivenNode:
                 wall_ms=lambda: self.clock_ms,
                 steady_ns=lambda: self.clock_ms * 1_000_000,
                 stored=machine.clock,
-                applied_ms=machine.log_time_ms,
+                logged_ms=last_logged_ms(raft.log, machine),
             ),
             wake=self.driver.wake,
         )
@@ -213,6 +213,11 @@ class DrivenNode:
 
     async def lead(self) -> None:
         """Become the leader with the vote of n2, and commit an entry of the new term."""
+        await self.win_election()
+        await self.accept()
+
+    async def win_election(self) -> None:
+        """Become the leader with the vote of n2, without committing anything."""
         term = self.raft.term + 1
         self.raft.campaign()
         self.driver.wake()
@@ -221,7 +226,6 @@ class DrivenNode:
         await self.said(RequestVote, lambda one: not one.pre and one.term == term)
         self.hear(vote(term))
         await eventually(lambda: self.leads)
-        await self.accept()
 
     async def accept(self, index: int | None = None) -> None:
         """Let n2 acknowledge the log up to the index, or by default up to its end."""

@@ -31,7 +31,7 @@ from kvorum.errors import (
 )
 from kvorum_node.figures import Figures, clock
 from kvorum_node.group.group_logger import GroupLogger
-from kvorum_node.group.log_clock import LogClock
+from kvorum_node.group.log_clock import LogClock, last_logged_ms
 from kvorum_node.group.members import ChangeOfMembers, Members
 from kvorum_node.group.stalled_followers import StalledFollowers
 from kvorum_node.group.waiters import (
@@ -111,6 +111,8 @@ class Group:
         self._seen: tuple[Term, NodeId | None, Role.ValueType] = (Term(0), None, Role.FOLLOWER)
         self._configurations = (raft.configuration, raft.committed_configuration)
         self._ticks_since_lead = 0
+        self._led_term = Term(0)
+        """The last term in which this node's clock has defined log time."""
 
     # Requests of clients.
 
@@ -261,7 +263,7 @@ class Group:
         self.machine.install(last.index)
         self.logger.info("has switched to the snapshot at %s", last)
         proposals = self._waiters.proposals
-        self._observe_log_time()
+        self.clock.observe(self.machine.log_time_ms)
         for index in [index for index in proposals if index <= last.index]:
             self._fail_as_unknown(proposals.pop(index), "a snapshot of another node was installed")
         self._refuse_replaced(last.term)
@@ -281,7 +283,7 @@ class Group:
             self.apply_seconds = loop.time() - began
             self._figures.apply.observe(clock() - exactly)
             self._figures.entries_per_apply.observe(len(ready.committed))
-            self._observe_log_time()
+            self.clock.observe(self.machine.log_time_ms)
             for entry, outcome in zip(ready.committed, results, strict=True):
                 proposal = proposals.get(entry.index)
                 if proposal is not None and proposal.term == entry.term:
@@ -388,7 +390,12 @@ class Group:
 
     def now_ms(self) -> int:
         """The current log time as far as this node knows. The leader's clock defines it."""
-        return self.clock.now_ms(leads=isinstance(self.raft.role, Leader))
+        leads = isinstance(self.raft.role, Leader)
+        if leads and self._led_term != self.raft.term:
+            # A leader commits its whole log, so its first time must continue that of the log.
+            self._led_term = self.raft.term
+            self.clock.observe(last_logged_ms(self.raft.log, self.machine))
+        return self.clock.now_ms(leads=leads)
 
     def follow_clock(self, leader: NodeId, log_time_ms: int) -> None:
         """Adjust the log clock to the log time that the leader has sent."""
@@ -484,10 +491,6 @@ class Group:
             for confirmed in waiters.reads_confirmed:
                 if not confirmed.has_newer_time:
                     confirmed.index, confirmed.has_newer_time = index, True
-
-    def _observe_log_time(self) -> None:
-        if self.machine.log_time_ms:
-            self.clock.observe(self.machine.log_time_ms)
 
     def _answer_reads(self, confirmed: Sequence[ReadState]) -> bool:
         waiters = self._waiters

@@ -14,8 +14,8 @@ applied. This clock tells the current log time:
   clock does: a constant error of that clock has no effect, and downtime is included. If the wall
   clock has gone backwards, no time is added.
 
-Log time is never behind the last applied entry (`observe`). A new cluster starts with the wall
-clock of its first leader.
+Log time is never behind the last applied entry (`observe`). On the leader, it is not behind any
+entry of the log. A new or restored cluster starts with the wall clock of its first leader.
 
 Accuracy: a change of leader moves log time by no more than the latency of the fastest message from
 the old leader (some milliseconds) plus the difference between two steady clocks since then. A
@@ -27,8 +27,13 @@ Unix epoch.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
+from kvorum_node.machine import Machine, UnknownCommand
+from kvorum_node.machine.commands import decode_batch
+from kvorum_node.raft.log import RaftLog
+from kvorum_node.raft.types import EntryKind, Index
 from kvorum_node.storage.layout import ClockReading
 
 SLEW: Final = 2000
@@ -43,6 +48,16 @@ _NS: Final = 1_000_000
 less than a millisecond at once."""
 
 
+def last_logged_ms(log: RaftLog, machine: Machine) -> int:
+    """The log time of the last entry that has one, whether it is applied or not. 0: none has."""
+    for index in range(log.last_index, max(machine.applied, log.first_index - 1), -1):
+        [entry] = log.entries(Index(index), 0, high=Index(index + 1))
+        if entry.kind is EntryKind.COMMANDS:
+            with suppress(UnknownCommand):  # It only stops the node once it is committed.
+                return max(decode_batch(entry).log_time_ms, machine.log_time_ms)
+    return machine.log_time_ms
+
+
 class LogClock:
     def __init__(
         self,
@@ -51,7 +66,7 @@ class LogClock:
         steady_ns: Callable[[], int],
         boot: str = "",
         stored: ClockReading | None = None,
-        applied_ms: int = 0,
+        logged_ms: int = 0,
     ) -> None:
         """Start the clock, or continue from a stored reading.
 
@@ -61,7 +76,7 @@ class LogClock:
                 also counts while the machine sleeps.
             boot: identifies the boot from which `steady_ns` counts; empty if unknown.
             stored: the last `reading` that was stored; None at the first start.
-            applied_ms: the log time of the state machine.
+            logged_ms: the result of `last_logged_ms`.
         """
         self._wall_ms = wall_ms
         self._steady_ns = steady_ns
@@ -69,11 +84,12 @@ class LogClock:
         # Without a stored clock, the node has only its wall clock. If the node was the leader, it
         # has stamped entries by this clock, and the downtime counts. If it was a follower, it was
         # killed right after its first start, because the Housekeeper stores the first reading at
-        # once. The next message from a leader, or the next applied entry, then corrects the clock.
+        # once. The next message from a leader, or the next new entry, then corrects the clock.
         # One case remains: the node is elected before either, and its wall clock is ahead. Log time
         # then jumps forward, as it may with the first leader of a cluster, and records expire too
-        # early. Starting at `applied_ms` would avoid this. But then the only node of a cluster
-        # would not count its downtime after such a kill.
+        # early. Starting at `logged_ms` would avoid this. But then the only node of a cluster
+        # would not count its downtime after such a kill, nor the age of a restored snapshot.
+        self._logged_ms = logged_ms
         self._known = stored is not None
         self._at_ns = steady_ns()
         now_ns = wall_ms() * _NS
@@ -82,7 +98,7 @@ class LogClock:
             if boot and stored.boot == boot:
                 passed_ns = self._at_ns - stored.steady_ns
             now_ns = stored.log_time_ms * _NS + max(0, passed_ns)
-        self._time_ns = max(now_ns, applied_ms * _NS)
+        self._time_ns = max(now_ns, logged_ms * _NS)
         self._led_since_ms: int | None = None
         """The log time when this node first became the leader."""
         self._term: int | None = None
@@ -110,7 +126,9 @@ class LogClock:
         return time_ns // _NS
 
     def observe(self, log_time_ms: int) -> None:
-        """Take note of the time of an applied entry: log time is never earlier."""
+        """Take note of the time of an entry: log time is never earlier. 0 is ignored."""
+        if not self._known and log_time_ms <= self._logged_ms:
+            return  # An entry from before the start does not tell how long the node was down.
         # Without any other information, the time of an entry is better than the wall clock, which
         # may be wrong. But if this node has stamped the entry itself, the time would go back by as
         # long as the entry took to be committed.

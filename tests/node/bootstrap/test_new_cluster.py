@@ -258,6 +258,16 @@ async def test_log_time_goes_on_from_the_wall_clock_and_never_backwards(tmp_path
             assert found == [is_there, True]
 
 
+async def test_the_time_since_the_snapshot_counts_before_the_first_write(tmp_path: Path) -> None:
+    now_ms = time.time_ns() // 1_000_000
+    machine = Machine(MemoryEngine(), DEFAULT_GROUP)
+    run_one(machine, put(b"k", ttl_ms=3_600_000), log_time_ms=now_ms - 600_000)
+    restore(tmp_path, file_of(machine))
+    async with running(tmp_path) as node:
+        await node.group.read(deadline=asyncio.get_running_loop().time() + DEADLINE_SECONDS)
+        assert node.group.now_ms() >= now_ms
+
+
 # Refused directories and files.
 
 

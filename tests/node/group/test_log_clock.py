@@ -25,14 +25,14 @@ class Machine:
         self.steady_ns += round(ms * rate * 1_000_000)
 
     def clock(
-        self, stored: ClockReading | None = None, applied_ms: int = 0, boot: str = ""
+        self, stored: ClockReading | None = None, logged_ms: int = 0, boot: str = ""
     ) -> LogClock:
         return LogClock(
             boot=boot,
             wall_ms=lambda: self.wall_ms,
             steady_ns=lambda: self.steady_ns,
             stored=stored,
-            applied_ms=applied_ms,
+            logged_ms=logged_ms,
         )
 
 
@@ -112,7 +112,7 @@ def test_a_follower_keeps_up_with_a_slewing_leader(rate: float) -> None:
 
 def test_the_clock_is_never_behind_applied_entries() -> None:
     node = Machine(-HOUR)
-    assert node.clock(applied_ms=NOW).now_ms(leads=True) == NOW
+    assert node.clock(logged_ms=NOW).now_ms(leads=True) == NOW
     clock = node.clock()
     clock.observe(NOW + 5)
     assert clock.now_ms(leads=True) == NOW + 5
@@ -152,7 +152,7 @@ def test_after_a_reboot_the_wall_clock_measures_the_downtime(skew_ms: int) -> No
     stored = clock.reading()
     node.wait(20 * MINUTE)
     node.steady_ns = 3  # the machine has rebooted
-    assert node.clock(stored, applied_ms=NOW).now_ms(leads=True) == NOW + 20 * MINUTE
+    assert node.clock(stored, logged_ms=NOW).now_ms(leads=True) == NOW + 20 * MINUTE
 
 
 @pytest.mark.parametrize("jump_ms", [-DAY, DAY])

@@ -5,6 +5,7 @@ import pytest
 from kvorum.errors import NotLeader
 from kvorum_node.group.waiters import Write
 from kvorum_node.raft.messages import AppendEntries, Heartbeat
+from kvorum_node.storage.memory import MemoryEngine
 from kvorumpb.v1.command_pb2 import (
     Command,
     CommandBatch,
@@ -158,6 +159,37 @@ async def test_a_new_leader_continues_the_log_time_of_the_old_one(skew_ms: int) 
         await n1.accept()
         assert abs(n1.group.machine.log_time_ms - (log_time_ms + 3_000)) <= 2
         assert n1.group.machine.get(b"t") is not None
+
+
+@pytest.mark.parametrize("skew_ms", [-10 * MINUTE, 10 * MINUTE])
+async def test_a_new_leader_continues_the_log_time_of_unapplied_entries(skew_ms: int) -> None:
+    """The first leader has acknowledged a write, and fails before its next heartbeat."""
+    async with DrivenNode() as n1:
+        log_time_ms = 20 * MINUTE
+        n1.clock_ms = log_time_ms + skew_ms
+        n1.hear(append(1, log=entries("1@1", data=batch(log_time_ms, put_for(b"t", 5_000)))))
+        await eventually(lambda: n1.raft.log.stable_index == 1)
+        await n1.win_election()
+        announced_ms = n1.group.now_ms()
+        n1.clock_ms += 1_000
+        n1.submit(put(b"k"))
+        await n1.settle()
+        await n1.accept()
+        assert n1.group.machine.get(b"t") is not None
+        assert abs(n1.group.machine.log_time_ms - (log_time_ms + 1_000)) <= 1
+        assert announced_ms == log_time_ms, "heartbeats pass this time to the followers"
+
+
+@pytest.mark.parametrize("state_is_lost", [False, True])
+async def test_downtime_counts_without_a_stored_clock(state_is_lost: bool) -> None:
+    """The node is killed right after its first write."""
+    async with DrivenNode(voters=1) as n1:
+        await n1.submit(put_for(b"t", MINUTE))
+    state = MemoryEngine() if state_is_lost else None
+    async with DrivenNode(voters=1, storage=n1.storage, state=state, clock_ms=5 * MINUTE) as n1:
+        await n1.read()
+        assert n1.group.now_ms() == 5 * MINUTE
+        assert n1.group.machine.get(b"t") is None
 
 
 async def test_log_time_is_only_accepted_from_the_leader() -> None:
