@@ -7,6 +7,7 @@ same test.
 
 import asyncio
 from contextlib import AsyncExitStack
+from functools import partial
 
 import pytest
 
@@ -14,7 +15,7 @@ import kvorum
 from kvorum import KV
 from kvorum.cli.local_cluster import LocalCluster
 from kvorum.patterns import Cache
-from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.eventually import DEADLINE_SECONDS, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -25,6 +26,8 @@ KEYS = 3
 KILLS = 2
 PROGRESS = 30
 CALLERS = 200
+RACE_EVERY = 4
+"""Every fourth version is certain to be invalidated during a computation. Others may be."""
 
 
 async def truth_of(kv: KV, key: str) -> int:
@@ -42,6 +45,8 @@ class Users:
     def __init__(self, stores: list[KV]) -> None:
         self.settled = [0] * KEYS
         self.read_times = [0] * KEYS
+        self.computed = [0] * KEYS
+        """The newest version that a computation has read."""
         self.writes = 0
         self.stopping = False
         self._stores = stores
@@ -60,18 +65,23 @@ class Users:
                 goal = self.read_times[key] + 2 * READERS * STORES
                 while self.read_times[key] < goal and not self.stopping:  # noqa: ASYNC110 - of many
                     await asyncio.sleep(0.001)
+            elif version % RACE_EVERY == 0:
+                await eventually(lambda: self.computed[key] >= self.settled[key] or self.stopping)
+
+    async def compute(self, store: KV, key: int) -> int:
+        version = await truth_of(store, f"user:{key}")
+        self.computed[key] = max(self.computed[key], version)
+        await truth_of(store, "anything")  # a slow computation
+        if version % RACE_EVERY == 0:
+            await eventually(lambda: self.settled[key] > version or self.stopping)
+        return version
 
     async def read(self, store: KV, cache: Cache[int], first: int) -> None:
         key = first
         while not self.stopping:
             key = (key + 1) % KEYS
             name = f"user:{key}"
-
-            async def compute(name: str = name) -> int:
-                version = await truth_of(store, name)
-                await truth_of(store, "anything")  # a slow computation
-                return version
-
+            compute = partial(self.compute, store, key)
             known = self.settled[key]
             found = await cache.get_or_compute(str(key), compute, tags=[name])
             assert found >= known, f"{name}: {found} was given after {known} was settled"
