@@ -194,6 +194,13 @@ class DrivenNode:
         """Let the driver complete everything that needs no further input."""
         for _ in range(20):
             await asyncio.sleep(0)
+            await eventually(lambda: not self._sync_will_finish())
+
+    def _sync_will_finish(self) -> bool:
+        """Whether a turn waits for the sync thread, and the test does not block the disk."""
+        disk = self.storage.log
+        is_held = isinstance(disk, ScriptedDisk) and disk.is_held
+        return bool(self.driver._syncing) and not is_held and not self.driver._ended.done()
 
     def hear(self, *messages: Message) -> None:
         for message in messages:

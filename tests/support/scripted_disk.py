@@ -35,6 +35,10 @@ class ScriptedDisk:
         self._released = threading.Event()
         self._released.set()
 
+    @property
+    def is_held(self) -> bool:
+        return not self._released.is_set()
+
     def hold(self) -> None:
         self._released.clear()
 
