@@ -320,7 +320,7 @@ class Driver:
         self._syncing, answered = {}, False
         for group, ready in work.items():
             answered = group.apply(ready) or answered
-            group.raft.advance(ready)
+            group.raft.advance(ready, applied=group.machine.applied)
             for node in ready.snapshots_to:
                 self.snapshots.send(group, node)
         taken_in, self._taken_in = self._taken_in, []

@@ -269,7 +269,7 @@ class Group:
         self._refuse_replaced(last.term)
 
     def apply(self, ready: Ready) -> bool:
-        """Apply committed entries and answer their callers.
+        """Apply one run of committed entries and answer their callers. The next Ready has the rest.
 
         Returns whether reads were answered. Their callers then read the current state.
         """
@@ -279,12 +279,12 @@ class Group:
             # The pauses between sweeps depend on the loop's clock, which a simulation controls. The
             # metrics need a finer clock.
             began, exactly = loop.time(), clock()
-            results = self.machine.apply(ready.committed, wanted=proposals.keys())
+            results = self.machine.apply_run(ready.committed, wanted=proposals.keys())
             self.apply_seconds = loop.time() - began
             self._figures.apply.observe(clock() - exactly)
-            self._figures.entries_per_apply.observe(len(ready.committed))
+            self._figures.entries_per_apply.observe(len(results))
             self.clock.observe(self.machine.log_time_ms)
-            for entry, outcome in zip(ready.committed, results, strict=True):
+            for entry, outcome in zip(ready.committed, results, strict=False):
                 proposal = proposals.get(entry.index)
                 if proposal is not None and proposal.term == entry.term:
                     del proposals[entry.index]

@@ -3,10 +3,11 @@
 The rule of `apply`: the records, the applied index, the revision and the log time are written to
 the engine in one batch. After a crash, the state therefore always matches its applied index, and
 the node continues with the next entry. One call of `apply` usually writes one batch, which is
-called a *run*. A run ends early in two cases:
+called a *run*. A run ends early in three cases:
 
 - after an entry with a Verification, because all nodes compare their states at exactly that index
 - when it has replaced so much data that more would need too much memory
+- when it has reached _MAX_RUN_WORK
 
 The state is in one of two spaces (storage/layout.py). A snapshot is received into the other space.
 Installing it is one batch, which switches the spaces and empties the old one.
@@ -14,7 +15,6 @@ Installing it is one batch, which switches the spaces and empties the old one.
 
 from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
-from itertools import islice
 from typing import Final, TypeAlias, assert_never
 
 from kvorum import limits
@@ -42,6 +42,10 @@ Results: TypeAlias = list[list[TransactionResult]]
 """For each entry, one result per command. (An alias, because Machine has a method named `list`.)"""
 
 _NEVER_ROW: Final = layout.expiry_key(NEVER_MS, ExpiryKind.RECORD, b"")
+
+_MAX_RUN_WORK: Final = 30_000
+"""The limit for `Tables.unsaved_work`: about 10,000 puts or deletes. The size of the entries is no
+measure of work, because a range delete of a few bytes changes thousands of rows."""
 
 
 @dataclass(slots=True)  # Not frozen, which would make every write slower.
@@ -121,29 +125,34 @@ class Machine:
                 results are not kept in memory.
 
         Returns one list per entry, with one result per command. The list is empty for entries
-        without commands and for entries that are not `wanted`. The number of entries determines how
-        much is written at once.
+        without commands and for entries that are not `wanted`.
 
         Raises UnknownCommand at an entry that this version does not know, and StorageError if the
         engine fails. The node must stop then. Nothing of the current run is applied, in memory or
         in the engine. Earlier runs of the same call are applied.
         """
         results: Results = []
+        while len(results) < len(entries):
+            results += self.apply_run(entries[len(results) :], wanted=wanted)
+        return results
+
+    def apply_run(
+        self, entries: Sequence[Entry], *, wanted: Container[Index] | None = None
+    ) -> Results:
+        """Like `apply`, but stop after one run. Only the entries of that run have results."""
         try:
-            while len(results) < len(entries):
-                self._apply_run(entries, results, wanted)
+            return self._apply_run(entries, wanted)
         except BaseException:
             self._tables.discard()  # Reads use the tables as well.
             raise
-        return results
 
-    def _apply_run(
-        self, entries: Sequence[Entry], results: Results, wanted: Container[Index] | None
-    ) -> None:
-        """Apply the entries without results, up to the next verification, in one write."""
+    def _apply_run(self, entries: Sequence[Entry], wanted: Container[Index] | None) -> Results:
+        results: Results = []
         run = _Run(self._execution())
         applied = self._standing.applied
-        for entry in islice(entries, len(results), None):
+        for entry in entries:
+            if results and (run.must_end or self._tables.unsaved_work() >= _MAX_RUN_WORK):
+                break
             if entry.index != applied + 1:
                 raise AssertionError(f"entry {entry} does not follow the applied index {applied}")
             applied = entry.index
@@ -155,10 +164,9 @@ class Machine:
                     results.append([])
                 case unexpected:
                     assert_never(unexpected)
-            if run.hash_format is not None or run.replaces_much:
-                break
         self._write(run.execution, applied)
         self._notify(run)
+        return results
 
     def _write(self, execution: Execution, applied: Index) -> None:
         batch = Batch()
@@ -414,8 +422,9 @@ class _Run:
         """The format of the last verification."""
 
     @property
-    def replaces_much(self) -> bool:
-        return self.execution.replaced_bytes > limits.MAX_REPLACED_BYTES
+    def must_end(self) -> bool:
+        replaces_much = self.execution.replaced_bytes > limits.MAX_REPLACED_BYTES
+        return replaces_much or self.hash_format is not None
 
     def run_entry(self, entry: Entry, *, keep_results: bool) -> list[TransactionResult]:
         """Run the commands of an entry. Raises UnknownCommand.

@@ -20,7 +20,7 @@ from kvorum_node.storage.layout import Space
 class Table:
     """One family of one space."""
 
-    __slots__ = ("_engine", "_family", "_prefix", "_space_end", "changed")
+    __slots__ = ("_engine", "_family", "_prefix", "_space_end", "changed", "rescanned")
 
     def __init__(self, engine: Engine, family: Family, prefix: bytes, space_end: bytes) -> None:
         """`prefix` is the start of the space, and `space_end` its end."""
@@ -29,6 +29,8 @@ class Table:
         self._prefix, self._space_end = prefix, space_end
         self.changed: dict[bytes, bytes | None] = {}
         """The unsaved changes. None means that the key is deleted."""
+        self.rescanned = 0
+        """The number of unsaved changes that scans have looked at. Each scan looks at all."""
 
     def get(self, key: bytes) -> bytes | None:
         if key in self.changed:
@@ -49,6 +51,7 @@ class Table:
 
         Changes after the call are not visible to the scan.
         """
+        self.rescanned += len(self.changed)
         skip = len(self._prefix)
         stored = (
             (key[skip:], value)
@@ -78,6 +81,7 @@ class Table:
     def discard(self) -> None:
         """Discard the unsaved changes."""
         self.changed = {}
+        self.rescanned = 0
 
 
 class ExpiryTable(Table):
@@ -136,6 +140,10 @@ class Tables:
             self.limits,
             self.values,
         )
+
+    def unsaved_work(self) -> int:
+        """The number of unsaved rows. A row counts once more for each scan that looked at it."""
+        return sum(len(table.changed) + table.rescanned for table in self._all)
 
     def save(self, batch: Batch) -> None:
         """Move the unsaved changes to the batch."""

@@ -53,7 +53,7 @@ class Ready:
     2. Write `hard_state`, `snapshot` and `entries` in one atomic write, and fsync it.
     3. Send `promises`. None of them may leave before the fsync has finished, because a crash must
        not revoke a vote or an acknowledgement.
-    4. Apply `committed`.
+    4. Apply `committed`, or only its first entries.
     5. Answer those `reads` whose index the state has reached.
     6. Call `advance`. Only then may the host call `ready` again.
     """
@@ -314,10 +314,9 @@ class Raft:
         at_once, later = ([], self._messages) if changed else (self._messages, [])
         committed: Sequence[Entry] = ()
         if self.log.applied < self.log.committed:
+            last = min(self.log.committed, self.log.applied + self.settings.max_apply_entries)
             committed = self.log.entries(
-                Index(self.log.applied + 1),
-                self.settings.max_apply_bytes,
-                high=Index(self.log.committed + 1),
+                Index(self.log.applied + 1), self.settings.max_apply_bytes, high=Index(last + 1)
             )
         ready = Ready(
             messages=tuple(at_once),
@@ -347,13 +346,19 @@ class Raft:
             return leader.heartbeats(self, self.role)
         return ()
 
-    def advance(self, ready: Ready) -> None:
-        """Report that the host has carried out all effects of the Ready."""
+    def advance(self, ready: Ready, *, applied: Index | None = None) -> None:
+        """Report that the host has carried out the effects of the Ready.
+
+        Args:
+            applied: the last entry that the host has applied. The next Ready repeats the later
+                entries of `committed`. None means that all of them are applied.
+        """
         if not self._awaits_advance:
             raise AssertionError("advance without a ready")
         self._awaits_advance = False
         if ready.committed:
-            self.log.applied = max(self.log.applied, ready.committed[-1].index)
+            last = ready.committed[-1].index if applied is None else applied
+            self.log.applied = max(self.log.applied, last)
         self.freshness.applied(self.log.applied)
         if ready.snapshot is not None:
             self.log.installed()

@@ -112,8 +112,9 @@ class Settings:
 
     max_uncommitted_bytes: int = 128 << 20
     max_apply_bytes: int = 4 << 20
-    """The maximum size of the committed entries in one Ready. It prevents a long backlog from
-    delaying other work."""
+    max_apply_entries: int = 1_000
+    """The maximum size and number of the committed entries in one Ready. They prevent a long
+    backlog from delaying other work."""
 
     @property
     def lease_ticks(self) -> int:
