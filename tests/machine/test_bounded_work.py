@@ -272,6 +272,18 @@ def test_the_bytes_that_a_transaction_writes_over(
     assert not run_one(machine, *writes, add(b"n")).HasField("error")
 
 
+def test_an_error_after_all_operations_names_the_last_one(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The error is stored for retries, so all versions must name the same operation."""
+    unique = [indexed("i", b"x", unique=True)]
+    run_one(machine, put(b"expired", bytes(1_000), ttl_ms=1, entries=unique), log_time_ms=1)
+    monkeypatch.setattr(limits, "MAX_REPLACED_BYTES", 999)
+    failed = run_one(machine, put(b"a", entries=unique), put(b"b"), log_time_ms=2)
+    assert _is_too_large(failed)
+    assert failed.error.operation == 1
+
+
 def test_one_record_of_the_largest_size_may_always_be_replaced() -> None:
     largest = limits.MAX_VALUE_BYTES + limits.MAX_KEY_BYTES + limits.MAX_METADATA_BYTES
     largest += limits.MAX_INDEX_ENTRIES * (

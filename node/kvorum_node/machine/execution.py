@@ -147,9 +147,9 @@ class Execution:
             branch = transaction.operations if failed_check is None else transaction.otherwise
             # A slice, because ending an iteration over a few operations costs more than the
             # operations.
-            for operation in branch[:]:
+            for position, operation in enumerate(branch[:]):
+                working.position = position
                 operate(operation, working, result)
-                working.position += 1
             # The bytes that this entry has already replaced.
             before = self.replaced_bytes - self._replaced_before
             if before and before + working.replaced_bytes > limits.MAX_ENTRY_REPLACED_BYTES:
