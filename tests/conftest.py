@@ -16,6 +16,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from hypothesis import settings
 
 from kvorum.cli import processes
 from tests.support import clusters
@@ -33,6 +34,10 @@ os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
+
+# Property-based tests use a fixed seed. `--hypothesis-profile default` makes them random.
+settings.register_profile("seeded", derandomize=True, deadline=None)
+settings.load_profile("seeded")
 
 
 def pytest_configure(config: pytest.Config) -> None:

@@ -5,7 +5,8 @@ is opened again with the data on its disk. After a crash, it applies the log aga
 position, as a node does. After each entry, the test compares results, events, records, every
 readable revision, and the tables of indexes and expiry.
 
-    make model      20,000 runs (KVORUM_MODEL_EXAMPLES)
+    make test       150 runs with a fixed seed
+    make model      20,000 random runs (KVORUM_MODEL_EXAMPLES)
 """
 
 import os
@@ -422,6 +423,7 @@ def test_the_machine_agrees_with_the_model(
             stateful_step_count=20,
             deadline=None,
             database=None,
+            derandomize="KVORUM_MODEL_EXAMPLES" not in os.environ,
             print_blob=True,
             suppress_health_check=list(HealthCheck),
         ),
