@@ -7,7 +7,7 @@ called a *run*. A run ends early in three cases:
 
 - after an entry with a Verification, because all nodes compare their states at exactly that index
 - when it has replaced so much data that more would need too much memory
-- when it has reached _MAX_RUN_WORK
+- when it has changed so many rows that more would delay other work (_MAX_RUN_WORK)
 
 The state is in one of two spaces (storage/layout.py). A snapshot is received into the other space.
 Installing it is one batch, which switches the spaces and empties the old one.
@@ -44,8 +44,8 @@ Results: TypeAlias = list[list[TransactionResult]]
 _NEVER_ROW: Final = layout.expiry_key(NEVER_MS, ExpiryKind.RECORD, b"")
 
 _MAX_RUN_WORK: Final = 30_000
-"""The limit for `Tables.unsaved_work`: about 10,000 puts or deletes. The size of the entries is no
-measure of work, because a range delete of a few bytes changes thousands of rows."""
+"""The limit for `Tables.unsaved_work`: about 10,000 puts or deletes. A limit on the size of entries
+is not enough, because a range delete of a few bytes changes thousands of rows."""
 
 
 @dataclass(slots=True)  # Not frozen, which would make every write slower.

@@ -30,7 +30,7 @@ class Table:
         self.changed: dict[bytes, bytes | None] = {}
         """The unsaved changes. None means that the key is deleted."""
         self.rescanned = 0
-        """The number of unsaved changes that scans have looked at. Each scan looks at all."""
+        """The total number of unsaved changes that scans have read. Each scan reads all of them."""
 
     def get(self, key: bytes) -> bytes | None:
         if key in self.changed:
