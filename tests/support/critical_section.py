@@ -2,12 +2,15 @@
 
     python -m tests.support.critical_section TARGET lock|election|naive
 
-Each time it has the lock or leads, it writes its process number and its fencing token to the key
-`ledger` twice, with a pause in between. It counts refused writes in the key `refused`.
+Each time it has the lock or leads, it writes its fencing token to the key `ledger`. If it then
+finds the key `pause`, it deletes this key, writes its process ID and its token to `paused`, and
+stops itself. After SIGCONT, it writes to `ledger` again, and reports in `outcome` whether this
+write was accepted or refused.
 """
 
 import asyncio
 import os
+import signal
 import sys
 from collections.abc import Callable
 
@@ -16,27 +19,35 @@ from kvorum import KV, Atomic, Conflict
 from kvorum.patterns import Election, Lock
 
 TTL_SECONDS = 1.0
-PAUSE_SECONDS = 0.1
+HOLD_SECONDS = 0.1
 
 
-async def write(kv: KV, token: int, check: Callable[[Atomic], Atomic]) -> None:
-    for _ in range(2):
-        try:
-            await check(kv.atomic()).put("ledger", [os.getpid(), token]).commit()
-        except Conflict:
-            await kv.add("refused")
-        await asyncio.sleep(PAUSE_SECONDS)
+async def write(kv: KV, token: int, check: Callable[[Atomic], Atomic]) -> str:
+    try:
+        await check(kv.atomic()).put("ledger", token).commit()
+    except Conflict:
+        return "refused"
+    return "accepted"
+
+
+async def hold(kv: KV, token: int, check: Callable[[Atomic], Atomic]) -> None:
+    if await write(kv, token, check) == "accepted" and await kv.delete("pause"):
+        await kv.put("paused", [os.getpid(), token])
+        # A signal from the test could arrive after the last write, and would then test nothing.
+        signal.raise_signal(signal.SIGSTOP)
+        await kv.put("outcome", await write(kv, token, check))
+    await asyncio.sleep(HOLD_SECONDS)
 
 
 async def lock(kv: KV) -> None:
     while True:
         async with Lock(kv, "ledger", ttl=TTL_SECONDS, cancel=False) as held:
-            await write(kv, held.fencing_token, held.check)
+            await hold(kv, held.fencing_token, held.check)
 
 
 async def lead(kv: KV) -> None:
     async for term in Election(kv, "ledger", ttl=TTL_SECONDS):
-        await write(kv, term.fencing_token, term.check)
+        await hold(kv, term.fencing_token, term.check)
 
 
 async def lock_naively(kv: KV) -> None:
@@ -47,7 +58,7 @@ async def lock_naively(kv: KV) -> None:
         except Conflict:
             await asyncio.sleep(0.02)
             continue
-        await write(kv, token, lambda atomic: atomic)
+        await hold(kv, token, lambda atomic: atomic)
         await kv.delete("naive")
 
 
