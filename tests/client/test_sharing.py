@@ -12,6 +12,7 @@ import kvorum
 from kvorum.backends.embedded import EmbeddedBackend
 from kvorum.base import system
 from kvorum_node.group import housekeeping
+from kvorum_node.services.guests import GuestServer
 from kvorum_node.storage.sharing_folder import guests_history_seconds
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 
@@ -151,6 +152,21 @@ async def test_an_owner_whose_event_loop_is_blocked_is_named(tmp_path: Path) -> 
             with pytest.raises(kvorum.DeadlineExceeded, match=r"pid \d+ owns.*loop may be blocked"):
                 guest.put("a", 1, timeout=0.05)
             assert await asyncio.to_thread(guest.get, "a") is None
+
+
+async def test_a_guest_says_why_the_owner_cannot_serve(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def fail(*_: object) -> None:
+        raise ImportError("gRPC is damaged")
+
+    monkeypatch.setattr(GuestServer, "start", fail)
+    async with kvorum.open(tmp_path), kvorum.open(tmp_path) as guest:
+        await eventually(lambda: "cannot use" in caplog.text)
+        with pytest.raises(kvorum.DeadlineExceeded, match=r"start its server.*gRPC is damaged"):
+            await guest.get("a", timeout=0.05)
+        monkeypatch.undo()
+        assert await guest.add("n") == 1
 
 
 async def test_a_guest_says_why_it_cannot_replace_the_owner(tmp_path: Path) -> None:

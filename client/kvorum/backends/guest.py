@@ -22,6 +22,7 @@ from kvorum.backends.cluster_watches import ClusterFeed
 from kvorum.backends.embedded import EmbeddedBackend, GroupBackend
 from kvorum.backends.namespaces.connections import Connections
 from kvorum.backends.pending import Attempt, PendingCall, check_loop
+from kvorum.backends.retries import because
 from kvorum.backends.session_stream import SessionStream
 from kvorum.errors import KvorumError
 from kvorumpb.v1.kv_pb2 import Call, Leadership, Reply
@@ -226,8 +227,9 @@ class _OwnerConnection(ClusterBackend):
     def _expire(self, pending: PendingCall) -> None:
         cause = self._owner.problem or self._identity.refusal
         guest = self._owner.guest
-        where = (
-            f"{guest.owner} owns the directory {guest.directory}. It may be stopped,"
-            " its event loop may be blocked, or the disk may be too slow"
-        )
+        where = f"{guest.owner} owns the directory {guest.directory}"
+        if self._last_failure is None:
+            where += ". It may be stopped, its event loop may be blocked, or its disk may be slow"
+        else:
+            where += f", and the last attempt has failed{because(self._last_failure)}"
         pending.fail(pending.deadline_error(str(cause or where)), cause)

@@ -16,6 +16,7 @@ from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health import SERVICE_NAME as HEALTH_SERVICE
 
 from kvorum.base import system
+from kvorum.base.network import uninstrumented
 from kvorum.base.network.poller import prepare_poller
 from kvorum.base.network.port_claim import claim_port, try_to_bind
 from kvorum.errors import KvorumError
@@ -171,7 +172,7 @@ class Ports:
 def _make_server(observer: Observer, sharing: int = 1) -> grpc.aio.Server:
     """`sharing` is the number of servers that share the port and the limit on connections."""
     prepare_poller()
-    return grpc.aio.server(
+    return uninstrumented.server(
         interceptors=[observer],
         options=[
             *SERVER_OPTIONS,

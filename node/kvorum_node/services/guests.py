@@ -13,6 +13,7 @@ import grpc
 import grpc.aio
 
 from kvorum.base import forks
+from kvorum.base.network import uninstrumented
 from kvorum.base.network.channels import connect
 from kvorum.base.network.poller import prepare_poller
 from kvorum.base.status import from_rpc_error, is_from_node, to_status
@@ -53,7 +54,7 @@ class GuestServer:
             grpc.method_handlers_generic_handler(_SNAPSHOT_SERVICE, {"SaveSnapshot": save}),
         ]
         prepare_poller()
-        server = grpc.aio.server(handlers=handlers, options=SERVER_OPTIONS)
+        server = uninstrumented.server(handlers=handlers, options=SERVER_OPTIONS)
         forks.add_channel(server)
         server.add_insecure_port(f"unix:{path}")
         await server.start()

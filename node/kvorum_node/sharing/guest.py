@@ -14,7 +14,7 @@ from kvorum.base import forks, system
 from kvorum.errors import DataDirectoryInUse, StorageError, Unavailable
 from kvorum_node.embedded import EmbeddedNode
 from kvorum_node.sharing import stand_in
-from kvorum_node.sharing.owner import Owner
+from kvorum_node.sharing.owner import FAILED, MAX_REASON_BYTES, Owner
 from kvorum_node.storage import forked_rocksdb
 from kvorum_node.storage.data_directory import check_usable, require_rocksdb, unusable
 from kvorum_node.storage.directory_lock import is_open, last_pid, make_directory
@@ -141,10 +141,14 @@ class Guest:
 
     @asynccontextmanager
     async def visit(self) -> AsyncIterator[Callable[[], Awaitable[object]] | None]:
-        """Let the owner serve at `address` during the block. Raises StorageError.
+        """Let the owner serve at `address` during the block.
 
         Provides a function that waits until the owner leaves, or None if there is no owner.
         Entering the block takes as long as the owner is stopped or blocked.
+
+        Raises:
+            StorageError: the socket of the owner cannot be used.
+            Unavailable: the owner cannot start its server.
         """
         connection, self._first_connection = self._first_connection, None
         try:
@@ -155,7 +159,14 @@ class Guest:
             yield None
             return
         try:
-            yield partial(_receive, connection) if await _receive(connection) else None
+            answer = await _receive(connection)
+            if answer == FAILED:
+                reason = (await _receive(connection, MAX_REASON_BYTES)).decode(errors="replace")
+                raise Unavailable(
+                    f"{self.owner} owns the directory {self.directory}, but cannot start its"
+                    f" server for other processes: {reason}"
+                )
+            yield partial(_receive, connection) if answer else None
         finally:
             forks.close_socket(connection)
 
@@ -207,9 +218,9 @@ def _connect(folder: SharingFolder) -> socket.socket | None:
     return connection
 
 
-async def _receive(connection: socket.socket) -> bytes:
-    """Return the next byte of the owner; none if it has ended the connection."""
+async def _receive(connection: socket.socket, size: int = 1) -> bytes:
+    """Return the next bytes of the owner; none if it has ended the connection."""
     try:
-        return await asyncio.get_running_loop().sock_recv(connection, 1)
+        return await asyncio.get_running_loop().sock_recv(connection, size)
     except ConnectionError:
         return b""

@@ -17,6 +17,11 @@ if TYPE_CHECKING:
     from kvorum_node.services.guests import GuestServer
 
 _READY: Final = b"\1"
+"""Tells a guest that the server runs."""
+FAILED: Final = b"\2"
+"""Tells a guest that the server cannot start. The reason follows, and then the connection ends."""
+MAX_REASON_BYTES: Final = 1000
+
 _NO_SIGPIPE: Final[int] = getattr(socket, "MSG_NOSIGNAL", 0)
 _LEAVING_SECONDS: Final = 0.5
 """How long guests may take to receive their last replies and disconnect."""
@@ -184,12 +189,16 @@ class _Listener:
                 continue
             try:
                 await self._start_server()
-            except (OSError, RuntimeError) as error:
+            except Exception as error:  # noqa: BLE001 - guests must learn why they wait
                 self._fail(error)
+                self._tell_waiting(FAILED + repr(error).encode()[:MAX_REASON_BYTES])
                 self._drop_all()
+        self._tell_waiting(_READY)
+
+    def _tell_waiting(self, message: bytes) -> None:
         while self._waiting:
             with suppress(OSError):  # the guest has left, and `_drop` follows
-                self._waiting.pop().send(_READY, _NO_SIGPIPE)
+                self._waiting.pop().send(message, _NO_SIGPIPE)
 
     async def _start_server(self) -> None:
         from kvorum_node.services.guests import GuestServer  # noqa: PLC0415 - slow, rarely needed

@@ -7,5 +7,6 @@ relaying.py         reaches a member through another node
 channels.py         gRPC channels
 blocking_stream.py  a stream that needs no other thread
 port_claim.py       keeps other processes away from a port that several servers share
+uninstrumented.py   creates channels and servers without the interceptors of tracing libraries
 poller.py           keeps gRPC's poller from blocking, and lets it work under gevent
 """

@@ -12,6 +12,7 @@ import grpc.aio
 
 from kvorum import limits
 from kvorum.base import forks
+from kvorum.base.network import uninstrumented
 from kvorum.base.network.poller import prepare_poller
 from kvorum.security.connection import Security
 
@@ -51,12 +52,19 @@ def connect(address: str, security: Security | None = None) -> grpc.aio.Channel:
         Closed: this process was forked while gRPC was running.
     """
     prepare_poller()
-    return _connect(address, security, grpc.aio.insecure_channel, grpc.aio.secure_channel)
+    return _connect(
+        address, security, uninstrumented.insecure_channel, uninstrumented.secure_channel
+    )
 
 
 def connect_blocking(address: str, security: Security | None = None) -> grpc.Channel:
     """Like `connect`, for the blocking API of gRPC."""
-    return _connect(address, security, grpc.insecure_channel, grpc.secure_channel)
+    return _connect(
+        address,
+        security,
+        uninstrumented.blocking_insecure_channel,
+        uninstrumented.blocking_secure_channel,
+    )
 
 
 def _connect(

@@ -13,6 +13,7 @@ from google.protobuf.message import DecodeError, Message
 
 from kvorum import limits
 from kvorum.base import system
+from kvorum.base.network import uninstrumented
 from kvorum.base.network.poller import prepare_poller
 from kvorum.base.network.port_claim import claim_port
 from kvorum.errors import Code, InvalidArgument
@@ -71,7 +72,8 @@ class GrpcPort(grpc.GenericRpcHandler):
             self.address: Final = Address(listen.host, probe.getsockname()[1])
         prepare_poller()
         self._servers = [
-            grpc.aio.server(handlers=[self], options=[*_OPTIONS, largest]) for _ in range(_SERVERS)
+            uninstrumented.server(handlers=[self], options=[*_OPTIONS, largest])
+            for _ in range(_SERVERS)
         ]
         with ExitStack() as claim:
             try:
