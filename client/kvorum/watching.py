@@ -142,8 +142,8 @@ class Watch(Generic[T]):
         """Iterate over the same changes, with all changes of one revision together.
 
         With `progress`, the iterator also returns empty `Changes`, if nothing has changed up to
-        their revision: once per `progress_interval`, and after `request_progress`. A node that has
-        lost the leader sends none.
+        their revision: once per `progress_interval`, after `request_progress`, and after a
+        compaction. A node that has lost the leader sends none.
         """
         return _Revisions(partial(self._next, partial(self._take_changes, progress)))
 

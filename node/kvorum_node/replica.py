@@ -349,6 +349,7 @@ class Replica:
             self._reload_documents()
         if applied.transitions:
             self.watches.observe(applied.transitions)
+        self.watches.observe_compaction()
         if not self._is_default and self.group.leads:
             self._housekeeper.events.notify()
         if applied.must_hash:

@@ -26,6 +26,18 @@ async def test_a_waiting_task_learns_that_it_has_all_changes(store: KV) -> None:
         await watch.request_progress(newest)
 
 
+async def test_an_idle_watch_can_continue_from_its_revision_after_a_compaction(store: KV) -> None:
+    """A watch continues in the same way when its node fails."""
+    async with store.watch("a", progress_interval=3600) as watch, asyncio.timeout(DEADLINE_SECONDS):
+        compacted = await store.put("other", 1)
+        await store.compact(compacted)
+        await anext(watch.revisions(progress=True))
+        assert watch.revision == compacted
+    async with store.watch("a", since=watch.revision) as continued:
+        written = await store.put("a", 1)
+        assert (await anext(continued)).revision == written
+
+
 def test_a_thread_gets_the_changes_before_the_progress(blocking: SyncKV) -> None:
     with blocking.watch("a", progress_interval=3600) as watch:
         blocking.put("a", 1)

@@ -66,6 +66,7 @@ def hub_of(machine: Machine, node: Vouching | None = None, **options: Any) -> Wa
         **options,
     )
     on_transitions(machine, hub.observe)
+    on_applied(machine, lambda _: hub.observe_compaction())
     return hub
 
 

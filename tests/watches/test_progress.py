@@ -7,7 +7,7 @@ from kvorum_node.machine import Machine
 from kvorum_node.watches import WatchHub
 from kvorumpb.v1.watch_pb2 import RequestProgress, WatchRequest
 from tests.support.watch_client import Client
-from tests.support.watched_machine import Vouching
+from tests.support.watched_machine import Vouching, compact
 from tools.support.commands import put, run, run_one, transaction
 
 NEVER_MS = limits.MAX_PROGRESS_INTERVAL_MS
@@ -47,6 +47,20 @@ async def test_a_node_that_lags_answers_when_it_reaches_the_revision_and_then_is
     run_one(machine, put(b"a"))
     await client.read_until(2)
     assert heard.progress == [0, 1]
+
+
+async def test_a_compaction_is_reported_only_to_the_clients_whose_position_it_passes(
+    machine: Machine, hub: WatchHub
+) -> None:
+    client = Client(hub)
+    for watch_id, key in enumerate((b"idle", b"asked", b"busy"), 1):
+        await client.begin(watch_id, key=key, progress_interval_ms=NEVER_MS)
+    run_one(machine, put(b"busy"))
+    await ask(client, 1, watch_id=2)
+    await client.read_until(1, 2)
+    compact(machine, 1)
+    await client.read_until(1, 1)
+    assert [client.heard[watch_id].progress for watch_id in (1, 2, 3)] == [[1], [1], []]
 
 
 async def test_a_request_during_an_election_is_answered_after_it(

@@ -84,6 +84,8 @@ class WatchHub:
         """The newest revision of the machine."""
         self._noted = machine.revision
         """The last revision that has been added to all live watches."""
+        self._oldest = machine.oldest_watch_revision
+        """The newest compaction that `observe_compaction` has handled."""
         self._noting = Pacer()
         self._waiting_bytes = 0
         """The size of the changes that wait for their turn in `_noting`."""
@@ -124,6 +126,23 @@ class WatchHub:
         else:
             self._will_skip = True
             self._noting.run(self._skip_all(before))
+
+    def observe_compaction(self) -> None:
+        """Report the progress of the watches whose last report has left the history.
+
+        Their clients could not continue at another node, although they have missed nothing. Call
+        this after each run of entries, and after `observe`.
+        """
+        if (oldest := self._machine.oldest_watch_revision) > self._oldest:
+            self._oldest = oldest
+            if self._watches:
+                self._noting.run(self._report_up_to(oldest))
+
+    def _report_up_to(self, revision: int) -> Steps[None]:
+        for watch in tuple(self._watches):
+            if watch.reported < revision and watch.state is not State.ENDED:
+                self.request_progress(watch, revision)
+            yield
 
     def _note_all(self, transitions: Sequence[Transition], size_bytes: int) -> Steps[None]:
         self._waiting_bytes -= size_bytes
@@ -283,6 +302,7 @@ class WatchHub:
         revision = max(watch.scanned, self._noted if watch.state is State.LIVE else 0)
         if watch in self._asking and self._asking[watch] <= revision:
             del self._asking[watch]
+        watch.reported = revision
         return Progress(revision=revision, log_time_ms=self._machine.log_time_ms)
 
     def close(self, why: str) -> None:

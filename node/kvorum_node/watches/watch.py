@@ -68,6 +68,7 @@ class Watch:
         "owner",
         "pending",
         "previous",
+        "reported",
         "scanned",
         "selection",
         "state",
@@ -89,6 +90,8 @@ class Watch:
         self.scanned = scanned
         """All revisions up to this one have been sent or added to `pending`. While LIVE, only
         matching revisions update it."""
+        self.reported = scanned
+        """The revision after which the client would continue at another node."""
         self.pending: list[int] = []
         """The next revisions to send."""
         self.ordinal = 0
@@ -135,7 +138,7 @@ class Watch:
 
     def finish(self) -> None:
         """Remove the first pending revision, which has been sent completely."""
-        del self.pending[0]
+        self.reported = self.pending.pop(0)
         self.budget.noted -= 1
         self.ordinal = 0
         self.offset = 0
