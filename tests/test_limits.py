@@ -372,6 +372,10 @@ ELSEWHERE: Final = {
     "MAX_ETCD_RANGE_BYTES": "tests.etcd.test_services.test_the_size_of_a_range_is_limited",
     "MAX_ETCD_RUNNING_BYTES": "tests.etcd.server.test_calls.test_running_calls_are_limited",
     "MAX_ETCD_JSON_REQUESTS": "tests.etcd.server.test_json_api.test_bad_requests_are_refused",
+    "MAX_ETCD_JSON_VALUES": (
+        "tests.etcd.server.test_json_api"
+        ".test_a_body_with_too_many_values_is_refused_before_it_is_parsed"
+    ),
     "MAX_ETCD_SILENT_SECONDS": "tests.etcd.server.test_json_api.test_silent_connections_are_closed",
     "MAX_ETCD_TOKENS": "tests.etcd.server.test_users.test_connections_for_tokens_are_limited",
     "MAX_LEASES": f"{_LEASES}.test_the_number_of_leases_is_limited",

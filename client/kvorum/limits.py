@@ -231,6 +231,9 @@ MAX_ETCD_SILENT_SECONDS: Final = 300
 longer than clients keep an idle connection, so that they never write to one that was closed."""
 MAX_ETCD_JSON_REQUESTS: Final = 1_000
 """How many requests of a stream the body of one HTTP request can have."""
+MAX_ETCD_JSON_VALUES: Final = 16_000
+"""For the body of one HTTP request: each object, each list and each comma counts. A transaction
+with all fields of all its operations has about a third of this."""
 MAX_ETCD_TOKENS: Final = 256
 """For how many tokens a gateway keeps a connection to the cluster. It closes the one that has been
 idle longest, and refuses a further token if all have running calls."""

@@ -17,9 +17,12 @@ from 3.5.13 on. Version 3.7 would promise RangeStream."""
 
 
 async def member_list(_: pb.MemberListRequest, caller: Caller) -> pb.MemberListResponse:
-    """List the gateways, because clients connect to the members. This needs no leader."""
+    """List the gateways, because clients connect to the members. This needs no leader.
+
+    A gateway has no port for peers, but clients expect that each member has such a URL.
+    """
     members = (
-        pb.Member(ID=number, name=f"kvorum-{number}", clientURLs=[url])
+        pb.Member(ID=number, name=f"kvorum-{number}", peerURLs=[url], clientURLs=[url])
         for number, url in enumerate(caller.client_urls, MEMBER_ID)
     )
     return pb.MemberListResponse(header=header(0), members=members)

@@ -4,11 +4,13 @@ import asyncio
 import json
 import socket
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack, closing, suppress
 
 import httpx
 import pytest
 import pytest_asyncio
+from google.protobuf.json_format import MessageToDict
+from google.protobuf.message import Message
 
 from kvorum import limits
 from kvorum.etcd.methods import METHODS
@@ -175,6 +177,27 @@ async def test_bad_requests_are_refused(web: httpx.AsyncClient) -> None:
     assert (await web.get("/v3/kv/range")).status_code == 405
 
 
+async def test_a_body_with_too_many_values_is_refused_before_it_is_parsed(
+    web: httpx.AsyncClient,
+) -> None:
+    """The parser would report that the first two bodies are incomplete."""
+    many = limits.MAX_ETCD_JSON_VALUES
+    for path, body, words in (
+        ("kv/txn", '{"compare": [' + "{}," * many, "too many operations"),
+        ("watch", '{"create_request": {"filters": [' + "0," * many, "request is too large"),
+    ):
+        answer = await web.post(f"/v3/{path}", content=body)
+        assert (answer.status_code, words in answer.json()["message"]) == (400, True), path
+
+    def with_all_fields(message: Message) -> dict[str, object]:
+        return MessageToDict(message, always_print_fields_with_no_presence=True)
+
+    read = pb.RequestOp(request_range=pb.RangeRequest(key=b"absent"))
+    reads, compares = [read] * limits.MAX_ETCD_OPERATIONS, [pb.Compare(key=b"absent", version=0)]
+    largest = pb.TxnRequest(compare=compares * len(reads), success=reads, failure=reads)
+    assert (await web.post("/v3/kv/txn", json=with_all_fields(largest))).status_code == 200
+
+
 async def test_web_pages_cannot_call_it(web: httpx.AsyncClient) -> None:
     async def status(**headers: str) -> int:
         return (await web.post("/v3/kv/put", json={"key": b64("b")}, headers=headers)).status_code
@@ -188,6 +211,21 @@ async def test_web_pages_cannot_call_it(web: httpx.AsyncClient) -> None:
         assert await status(host=host) == 200
 
 
+async def test_only_probes_need_no_host_name(web: httpx.AsyncClient) -> None:
+    """The health check of HAProxy is a request in HTTP/1.0 without headers."""
+
+    async def status(request: str) -> int:
+        reader, writer = await asyncio.open_connection(web.base_url.host, web.base_url.port)
+        with closing(writer):
+            writer.write(f"{request}\r\n\r\n".encode())
+            return int((await reader.readline()).split()[1])
+
+    assert await status("GET /health HTTP/1.0") == await status("OPTIONS /readyz HTTP/1.0") == 200
+    assert await status("POST /v3/maintenance/status HTTP/1.0") == 403
+    assert await status("GET /metrics HTTP/1.0\r\nHost: shop.example") == 403
+    assert await status("GET /metrics HTTP/1.0\r\nOrigin: null") == 403
+
+
 async def test_the_members_have_the_protocol_of_the_caller(web: httpx.AsyncClient) -> None:
     async def listed(url: str) -> list[str]:
         answer = await web.post(f"{url}/v3/cluster/member/list")
@@ -199,4 +237,4 @@ async def test_the_members_have_the_protocol_of_the_caller(web: httpx.AsyncClien
         assert await listed(urls.http) == ["http://g1:2381", "http://[::1]:2381"]
         answer = await channel.unary_unary("/etcdserverpb.Cluster/MemberList")(b"")
         [member] = pb.MemberListResponse.FromString(answer).members
-        assert member.clientURLs == [urls.grpc]
+        assert member.clientURLs == member.peerURLs == [urls.grpc]

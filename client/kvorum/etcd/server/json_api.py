@@ -6,6 +6,8 @@ a content type by which they could be told apart. Two checks refuse such request
     Origin  browsers send it with every POST, and other clients do not
     Host    a page whose own name resolves to this machine (DNS rebinding) could read the answers.
             With TLS, the browser would reject the certificate, so every name is accepted
+
+Browsers always send Host. The health checks of load balancers may not, so probes do not need it.
 """
 
 import asyncio
@@ -95,8 +97,13 @@ class JsonApi:
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
         try:
-            self._refuse_browsers(headers, has_tls=scope["scheme"] == "https")
             route = _ROUTE.fullmatch(scope["path"])
+            if "origin" in headers:
+                raise EtcdError(
+                    Code.PERMISSION_DENIED, "kvorum: web pages may not call the gateway"
+                )
+            if route is not None or "host" in headers:
+                self._check_host(headers.get("host", ""), has_tls=scope["scheme"] == "https")
             if route is None:
                 await self._others(scope, receive, send)
                 return
@@ -120,10 +127,8 @@ class JsonApi:
         except EtcdError as error:
             await respond(send, _STATUSES.get(error.code, 500), _error(error))
 
-    def _refuse_browsers(self, headers: dict[str, str], *, has_tls: bool) -> None:
-        if "origin" in headers:
-            raise EtcdError(Code.PERMISSION_DENIED, "kvorum: web pages may not call the gateway")
-        host = host_of(headers.get("host", ""))
+    def _check_host(self, header: str, *, has_tls: bool) -> None:
+        host = host_of(header)
         if host is None or not (has_tls or host in self._names or ip_of(host)):
             raise EtcdError(
                 Code.PERMISSION_DENIED,

@@ -12,8 +12,10 @@ from google.protobuf import json_format
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 
+from kvorum import limits
 from kvorum.errors import Code
-from kvorum.etcd.errors import EtcdError
+from kvorum.etcd.errors import EtcdError, Known
+from kvorumpb.etcd import etcd_pb2 as pb
 
 _SPACE: Final = re.compile(r"\s*")
 _BASE64: Final = re.compile(r"[A-Za-z0-9+/_-]*={0,2}")
@@ -22,6 +24,10 @@ _DECODER: Final = json.JSONDecoder()
 
 def decode(body: bytes, kind: type[Message], *, most: int) -> list[Message]:
     """Parse up to `most` objects that follow each other. Raises EtcdError."""
+    # Each value costs far more time and memory than its bytes. Base64 has none of these characters.
+    if sum(map(body.count, b"{[,")) > limits.MAX_ETCD_JSON_VALUES:
+        is_transaction = kind is pb.TxnRequest
+        raise (Known.TOO_MANY_OPERATIONS if is_transaction else Known.REQUEST_TOO_LARGE).error()
     messages: list[Message] = []
     try:
         text = body.decode().strip()
