@@ -4,18 +4,20 @@ import os
 import random
 import threading
 import time
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from unittest.mock import patch
 
+import psutil
 import pytest
 
 from kvorum.errors import DataDirectoryInUse, StorageError
 from kvorum.limits import KIB, MIB
 from kvorum_node.storage.data_directory import Storage
 from kvorum_node.storage.engine import Batch, Family
-from kvorum_node.storage.memory_budget import EngineBudget, MemoryBudget
-from kvorum_node.storage.rocks import RocksEngine, Role
+from kvorum_node.storage.file_budget import MIN_DATABASE_FILES
+from kvorum_node.storage.memory_budget import MIN_MEMORY_BYTES, EngineBudget, MemoryBudget
+from kvorum_node.storage.rocks import MIN_BLOB_BYTES, RocksEngine, Role, SharedMemory
 
 LOG = Family.LOG
 
@@ -160,6 +162,58 @@ def test_deleted_records_free_their_disk_space(tmp_path: Path, value_bytes: int)
         assert time.monotonic() < deadline, f"still {engine.size_bytes()} bytes"
         time.sleep(0.05)
     engine.close()
+
+
+@pytest.mark.parametrize("files", [1, 4])
+def test_reclaim_frees_the_space_of_some_large_values(tmp_path: Path, files: int) -> None:
+    """RocksDB itself keeps the newest blob files, and those that still have most of their data."""
+    with closing(RocksEngine.open(tmp_path, Role.STATE)) as engine:
+        values = {b"%02d" % key: random.Random(key).randbytes(100_000) for key in range(40)}
+        for number, (key, value) in enumerate(values.items(), 1):
+            write(engine, key, value)
+            if number % (40 // files) == 0:
+                engine.sync()
+        batch = Batch()
+        for key in [*values][::5]:
+            batch.delete(LOG, key)
+            del values[key]
+        engine.write(batch)
+        engine.reclaim()
+        assert engine.data_bytes() < 3_300_000
+        assert sum(file.stat().st_size for file in tmp_path.glob("*.blob")) < 3_300_000
+        assert dict(engine.scan(LOG, b"", None)) == values
+
+
+@pytest.mark.parametrize("idle_bytes", [0, 100, 256 * KIB])
+def test_idle_engines_do_not_make_a_busy_one_flush(tmp_path: Path, idle_bytes: int) -> None:
+    """Each idle engine was written once, or never. The budget is an eighth of the smallest one."""
+    buffer_bytes = MemoryBudget.of(MIN_MEMORY_BYTES).state.write_buffer_bytes // 8
+    memory = SharedMemory(EngineBudget(buffer_bytes))
+    with ExitStack() as stack:
+        busy, *idle = engines = [
+            stack.enter_context(closing(RocksEngine.open(path, Role.STATE, budget=memory)))
+            for path in (tmp_path / str(number) for number in range(33))
+        ]
+        for engine in idle if idle_bytes else ():
+            for number in range(8):
+                write(engine, b"%d" % number, bytes(idle_bytes // 8))
+        for number in range(2_000):
+            write(busy, b"%d" % number, bytes(100))
+        assert busy._property("rocksdb.num-entries-active-mem-table") == 2_000
+        buffered = sum(engine._property("rocksdb.cur-size-active-mem-table") for engine in engines)
+        assert buffered < 4 * buffer_bytes
+
+
+def test_an_engine_keeps_only_its_share_of_files_open(tmp_path: Path) -> None:
+    before = psutil.Process().num_fds()
+    with closing(RocksEngine.open(tmp_path, Role.STATE, max_files=MIN_DATABASE_FILES)) as engine:
+        engine._database.set_options({"disable_auto_compactions": "true"})  # they use spare files
+        keys = [b"%02d" % number for number in range(20)]
+        for key in keys:
+            write(engine, key, bytes(MIN_BLOB_BYTES))
+            engine.sync()
+        assert all(engine.get(LOG, key) for key in keys)
+        assert psutil.Process().num_fds() - before <= MIN_DATABASE_FILES
 
 
 def test_state_writes_no_wal(tmp_path: Path) -> None:

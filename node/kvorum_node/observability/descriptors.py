@@ -11,11 +11,10 @@ from typing import Final
 import psutil
 
 from kvorum.base import system
-from kvorum_node.storage.rocks import MAX_OPEN_FILES
 
 MAX_ADMIN_CONNECTIONS: Final = 256
 
-RESERVED: Final = 2 * MAX_OPEN_FILES + MAX_ADMIN_CONNECTIONS + 128
+RESERVED: Final = 2 * 256 + MAX_ADMIN_CONNECTIONS + 128
 """For both RocksDB engines, the admin port, connections to the peers, and everything else."""
 
 logger = logging.getLogger("kvorum.node")

@@ -19,6 +19,7 @@ The modules, in the order to read them:
     forked_rocksdb.py  protects forked processes from the RocksDB of their parent
     sync_mark.py       detects that RocksDB has lost synced writes
     memory_budget.py   how much memory RocksDB may use
+    file_budget.py     how many files the databases and the connections may keep open
     directory_lock.py  creates and locks a directory
     lock_owner.py      describes the process that has a directory open
     sharing_folder.py  the sockets and locks of processes that share a directory

@@ -43,7 +43,8 @@ threads for 30 ms (STATE) or 80 ms (LOG).
 
 import os
 import threading
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
+from contextlib import contextmanager
 from enum import Enum
 from itertools import islice
 from pathlib import Path
@@ -53,8 +54,10 @@ from rocksdict import (
     AccessType,
     BlockBasedIndexType,
     BlockBasedOptions,
+    BottommostLevelCompaction,
     Cache,
     Checkpoint,
+    CompactOptions,
     DbClosedError,
     DBCompressionType,
     DBRecoveryMode,
@@ -64,7 +67,6 @@ from rocksdict import (
     RdictIter,
     ReadOptions,
     WriteBatch,
-    WriteBufferManager,
     WriteOptions,
 )
 
@@ -73,6 +75,7 @@ from kvorum.errors import DataDirectoryInUse, StorageError
 from kvorum.limits import KIB, MIB
 from kvorum_node.storage import forked_rocksdb
 from kvorum_node.storage.engine import COUNTED_ROWS, Batch, Family, WeakScans
+from kvorum_node.storage.file_budget import FIXED_FILES, MIN_DATABASE_FILES, FileBudget
 from kvorum_node.storage.memory_budget import (
     DEFAULT_WRITE_BUFFER_BYTES,
     MAX_WRITE_BUFFERS,
@@ -82,7 +85,6 @@ from kvorum_node.storage.sync_mark import SyncMark
 
 MIN_BLOB_BYTES: Final = 64 * KIB
 """Larger values are stored in separate blob files, which compactions do not copy repeatedly."""
-MAX_OPEN_FILES: Final = 256
 COMPACTION_DELETES: Final = 512
 """RocksDB compacts a file that has this many consecutive deletes of single keys."""
 
@@ -91,7 +93,14 @@ _DATA_BYTES: Final = (
     "rocksdb.live-blob-file-size",
     "rocksdb.cur-size-all-mem-tables",
 )
-_CHECKPOINT_OPEN_FILES: Final = 20
+_BLOB_AGE_CUTOFF: Final = 0.5
+"""Compactions copy the values of this share of the blob files, the oldest ones, to new files."""
+_KEPT_GARBAGE: Final = 0.01
+"""`reclaim` does not rewrite the blob files for a smaller share of deleted values."""
+_BLOOM_RATIO: Final = 0.005
+"""The size of the Bloom filter of a write buffer, as a share of the full buffer."""
+_UNCACHED_FILES: Final = 10
+"""RocksDB subtracts this number from `max_open_files` to get the size of its cache of files."""
 _CHECKED_ROWS: Final = 256
 """The rows in one step of `count_rows`."""
 _LARGE_FAMILIES: Final = (Family.CLIENT, Family.VALUE)
@@ -110,15 +119,32 @@ class Role(Enum):
 
 
 class SharedMemory:
-    """A budget that several engines use together: one block cache, one limit for write buffers."""
+    """A budget that several engines use together: one block cache, one limit for write buffers.
+
+    RocksDB's WriteBufferManager is not suitable for the limit. It flushes only the database that is
+    being written. If the buffers of idle databases fill the limit, each write causes a flush.
+    """
 
     def __init__(self, budget: EngineBudget) -> None:
         self.write_buffer_bytes = budget.write_buffer_bytes
         self.cache = Cache(budget.cache_bytes)
-        # At the limit, RocksDB flushes. It must not delay a write, which holds the GIL.
-        self.write_buffers = WriteBufferManager(
-            MAX_WRITE_BUFFERS * budget.write_buffer_bytes, allow_stall=False
-        )
+        self.engines: set[RocksEngine] = set()
+        """The open engines. Other threads may add and remove them."""
+        self._unchecked_bytes = 0
+
+    def make_room(self, size: int) -> None:
+        """Before a write of this size, flush the largest write buffers if all are too large."""
+        self._unchecked_bytes += size
+        if self._unchecked_bytes < self.write_buffer_bytes // 8:
+            return
+        self._unchecked_bytes = 0
+        sizes = {engine: engine.write_buffer_bytes() for engine in self.engines.copy()}
+        # The memory of one buffer remains for the data that is being flushed.
+        excess = sum(sizes.values()) - (MAX_WRITE_BUFFERS - 1) * self.write_buffer_bytes
+        while excess > 0:
+            largest = max(sizes, key=sizes.__getitem__)
+            excess -= sizes.pop(largest)
+            largest.start_flush()
 
 
 class RocksEngine:
@@ -133,6 +159,7 @@ class RocksEngine:
         role: Role,
         database: Rdict,
         mark: SyncMark | None,
+        memory: SharedMemory,
         *,
         fsync: bool,
     ) -> None:
@@ -140,13 +167,14 @@ class RocksEngine:
         self._role = role
         self._database = database
         self._mark = mark
+        self._memory = memory
         self._fsync = fsync
         self._write_options = WriteOptions()
         if role is Role.STATE:
             options: Any = self._write_options  # the stub declares a method, not an attribute
             options.disable_wal = True
         self._buffered_bytes = 0
-        """The size of the writes since the last flush. RocksDB counts only in steps of 1 MiB."""
+        """The size of the writes since the last flush. RocksDB counts only in large steps."""
         self._write_number = 0
         self._scans: WeakScans[_Scan] = WeakScans()
         self._syncing = threading.Lock()
@@ -154,6 +182,7 @@ class RocksEngine:
         self._must_reclaim = False
         self._failure: StorageError | None = None
         self._closed = False
+        memory.engines.add(self)
 
     @classmethod
     def open(
@@ -164,11 +193,13 @@ class RocksEngine:
         create: bool = True,
         fsync: bool = True,
         budget: EngineBudget | SharedMemory = EngineBudget(),  # noqa: B008 - it is frozen
+        max_files: int | None = None,
     ) -> Self:
         """Open the directory, or create it if `create` is set.
 
         Args:
             budget: the memory that the engine may use.
+            max_files: how many files it may keep open. None: as many as a main database.
             fsync: if False, `sync` of a LOG does nothing. Acknowledged writes then survive the end
                 of the process, but not a power failure.
 
@@ -183,7 +214,8 @@ class RocksEngine:
             raise StorageError(f"cannot open {path}: {error.strerror}") from error
         try:
             memory = budget if isinstance(budget, SharedMemory) else SharedMemory(budget)
-            options = _options(memory, create=create)
+            max_files = max_files or FileBudget.current().main_database_files
+            options = _options(memory, max_files, create=create)
             # For an existing column family, RocksDB uses the options of its own OPTIONS file,
             # unless they are passed for that column family.
             database = Rdict(str(path), options, column_families={"default": options})
@@ -191,7 +223,7 @@ class RocksEngine:
             if mark is not None:
                 mark.close()
             raise _storage_error(f"cannot open {path}", error) from error
-        engine = cls(path, role, database, mark, fsync=fsync)
+        engine = cls(path, role, database, mark, memory, fsync=fsync)
         try:
             engine._refuse_lost_writes()
             engine._keep_recovered_writes()
@@ -204,12 +236,12 @@ class RocksEngine:
     def open_checkpoint(cls, path: Path) -> Self:
         """Open a checkpoint for reading, with a small cache of its own. Raises StorageError."""
         try:
-            options = _options(SharedMemory(EngineBudget(cache_bytes=MIB)), create=False)
-            options.set_max_open_files(_CHECKPOINT_OPEN_FILES)
+            memory = SharedMemory(EngineBudget(cache_bytes=MIB))
+            options = _options(memory, MIN_DATABASE_FILES, create=False)
             database = Rdict(str(path), options, {"default": options}, AccessType.read_only())
         except Exception as error:  # rocksdict raises nothing more precise
             raise _storage_error(f"cannot open {path}", error) from error
-        return cls(path, Role.STATE, database, None, fsync=False)
+        return cls(path, Role.STATE, database, None, memory, fsync=False)
 
     def get(self, family: Family, key: bytes) -> bytes | None:
         try:
@@ -275,7 +307,9 @@ class RocksEngine:
         number = self._write_number + 1
         if self._role is Role.LOG:
             native.put(_WRITE_NUMBER_KEY, number.to_bytes(8, "big"))
-        self._buffered_bytes += native.size_in_bytes()
+        size = native.size_in_bytes()
+        self._memory.make_room(size)
+        self._buffered_bytes += size
         try:
             self._database.write(native, self._write_options)
         except Exception as error:  # rocksdict raises nothing more precise
@@ -310,6 +344,31 @@ class RocksEngine:
             self._must_reclaim = False
             self._database.flush(wait=False)
 
+    def write_buffer_bytes(self) -> int:
+        """The memory that `start_flush` would free."""
+        with self._if_idle() as is_idle:
+            size = self._property("rocksdb.cur-size-active-mem-table") if is_idle else 0
+        return max(size - int(self._memory.write_buffer_bytes * _BLOOM_RATIO), 0)
+
+    def start_flush(self) -> None:
+        """Flush the write buffer in the background."""
+        with self._if_idle() as is_idle:
+            try:
+                if is_idle:
+                    self._database.flush(wait=False)
+            except Exception as error:  # rocksdict raises nothing more precise
+                raise self._fail("flush", error) from error
+
+    @contextmanager
+    def _if_idle(self) -> Generator[bool]:
+        """Keep the engine open. Yields False if it is closed, or another thread is flushing it."""
+        is_locked = self._syncing.acquire(blocking=False)
+        try:
+            yield is_locked and not self._closed
+        finally:
+            if is_locked:
+                self._syncing.release()
+
     def checkpoint(self, path: Path) -> None:
         """See checkpoint.py. This flushes while it holds the GIL, so call `sync` before."""
         self._refuse_after_failure()
@@ -325,9 +384,21 @@ class RocksEngine:
             try:
                 self._buffered_bytes = 0
                 self._database.compact_range(None, None)
+                garbage = self._property("rocksdb.live-blob-file-garbage-size")
+                if garbage > _KEPT_GARBAGE * self._property("rocksdb.live-blob-file-size"):
+                    self._rewrite_blob_files()
             except Exception as error:  # rocksdict raises nothing more precise
                 if not self._closed:  # otherwise `close` has cancelled it
                     raise self._fail("compact", error) from error
+
+    def _rewrite_blob_files(self) -> None:
+        """A blob file keeps its size until a compaction has copied all its remaining values."""
+        options = CompactOptions()
+        options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
+        cutoff = "blob_garbage_collection_age_cutoff"
+        self._database.set_options({cutoff: "1"})
+        self._database.compact_range(None, None, options)
+        self._database.set_options({cutoff: str(_BLOB_AGE_CUTOFF)})
 
     def size_bytes(self) -> int:
         """The size of all files in the directory."""
@@ -339,19 +410,17 @@ class RocksEngine:
             raise
 
     def data_bytes(self) -> int:
-        try:
-            tables, blobs, buffers = (
-                self._database.property_int_value(name) or 0 for name in _DATA_BYTES
-            )
-        except Exception as error:  # rocksdict raises nothing more precise
-            raise _storage_error(f"cannot read {self._path}", error) from error
+        tables, blobs, buffers = map(self._property, _DATA_BYTES)
         self._buffered_bytes = min(self._buffered_bytes, buffers)  # RocksDB may have flushed
         return tables + blobs + self._buffered_bytes
 
     def estimate_rows(self) -> int:
         """RocksDB's estimate, which is inaccurate until deletes are compacted."""
+        return self._property("rocksdb.estimate-num-keys")
+
+    def _property(self, name: str) -> int:
         try:
-            return self._database.property_int_value("rocksdb.estimate-num-keys") or 0
+            return self._database.property_int_value(name) or 0
         except Exception as error:  # rocksdict raises nothing more precise
             raise _storage_error(f"cannot read {self._path}", error) from error
 
@@ -361,6 +430,7 @@ class RocksEngine:
             if self._closed:
                 return
             self._closed = True
+            self._memory.engines.discard(self)
             cancelled = self._reclaiming.locked()
             if cancelled:
                 self._database.cancel_all_background(wait=False)
@@ -530,18 +600,20 @@ def _file_bytes(entry: os.DirEntry[str]) -> int:
         return 0
 
 
-def _options(memory: SharedMemory, *, create: bool) -> Options:
+def _options(memory: SharedMemory, max_files: int, *, create: bool) -> Options:
     options = Options(raw_mode=True)
     options.create_if_missing(create)
     options.set_paranoid_checks(True)
     options.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
     options.set_write_buffer_size(memory.write_buffer_bytes)
-    options.set_write_buffer_manager(memory.write_buffers)
+    # A write buffer grows in these steps. With the default of 1 MiB, one small write to each of
+    # many databases would allocate more than their whole budget.
+    options.set_arena_block_size(32 * KIB)
     options.set_max_write_buffer_number(MAX_WRITE_BUFFERS)
     # Every write reads its key first, and most keys are not in a write buffer. A Bloom filter
     # avoids the search for them.
     options.set_memtable_whole_key_filtering(True)
-    options.set_memtable_prefix_bloom_ratio(0.02)
+    options.set_memtable_prefix_bloom_ratio(_BLOOM_RATIO)
     # RocksDB holds the GIL while it delays a write, so only full write buffers may delay one.
     options.set_level_zero_slowdown_writes_trigger(64)
     options.set_level_zero_stop_writes_trigger(128)
@@ -553,8 +625,9 @@ def _options(memory: SharedMemory, *, create: bool) -> Options:
     options.set_max_background_jobs(2)
     # A checkpoint copies the MANIFEST, which by default grows to 1 GiB.
     options.set_max_manifest_file_size(4 * MIB)
-    # Two engines leave half of the limit to the program. On macOS, the default limit is 256.
-    options.set_max_open_files(min(MAX_OPEN_FILES, system.open_files_limit() // 4))
+    options.set_max_open_files(max_files - FIXED_FILES + _UNCACHED_FILES)
+    # Each of the 64 default shards of that cache would keep a file open, regardless of the limit.
+    options.set_table_cache_num_shard_bits(0)
     options.set_compression_type(DBCompressionType.lz4())
 
     # Compact a file if half of it, or of any 1,024 consecutive records, are deletes. Without this,
@@ -565,7 +638,7 @@ def _options(memory: SharedMemory, *, create: bool) -> Options:
     options.set_min_blob_size(MIN_BLOB_BYTES)
     options.set_blob_compression_type(DBCompressionType.lz4())
     options.set_enable_blob_gc(True)
-    options.set_blob_gc_age_cutoff(0.5)
+    options.set_blob_gc_age_cutoff(_BLOB_AGE_CUTOFF)
     options.set_blob_gc_force_threshold(0.5)
 
     table = BlockBasedOptions()

@@ -19,6 +19,7 @@ from kvorum_node.raft.types import GroupId
 from kvorum_node.storage import checkpoint
 from kvorum_node.storage.checkpoint import Checkpoint, CheckpointWriter
 from kvorum_node.storage.engine import Engine
+from kvorum_node.storage.file_budget import FileBudget
 from kvorum_node.storage.memory_budget import EngineBudget
 from kvorum_node.storage.rocks import RocksEngine, Role, SharedMemory
 from kvorum_node.storage.state_database import FIRST, DatabaseId
@@ -55,8 +56,13 @@ class StateFolders:
                 create = database.number == 0
                 self._make_parent(database)
                 self._raise_format()
+            files = None if database.group == FIRST.group else FileBudget.current().replica_files
             self._engines[database] = RocksEngine.open(
-                self._path(database), Role.STATE, create=create, budget=self._memory
+                self._path(database),
+                Role.STATE,
+                create=create,
+                budget=self._memory,
+                max_files=files,
             )
         return self._engines[database]
 
