@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 import kvorum
+from kvorum.base.network import channels
 from kvorum.patterns.sync import Lock
 from kvorum_node.storage.directory_lock import is_open, last_pid
 from tests.support.eventually import DEADLINE_SECONDS
@@ -104,6 +105,24 @@ def test_a_stopped_owner_is_named(tmp_path: Path) -> None:
                     kv.get("a", timeout=0.2)
             owner.send_signal(signal.SIGCONT)
             assert (early.add("a"), late.add("a")) == (2, 3)
+
+
+def test_a_guest_stays_connected_to_an_owner_that_is_stopped_for_long(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    """With these options, a client would leave a frozen node of a cluster after 0.2 s."""
+    monkeypatch.setattr(
+        channels, "_PING_OPTIONS", [(key, 100) for key, _ in channels._PING_OPTIONS]
+    )
+    with started(HOLD, tmp_path) as owner, kvorum.open_sync(tmp_path) as kv:
+        kv.put("a", 1)
+        owner.send_signal(signal.SIGSTOP)
+        os.waitpid(owner.pid, os.WUNTRACED)
+        with pytest.raises(kvorum.DeadlineExceeded):
+            kv.get("a", timeout=1)
+        owner.send_signal(signal.SIGCONT)
+        assert kv.add("a") == 2
+        assert "lost the connection" not in caplog.text
 
 
 def test_children_are_guests_while_their_parent_forks_again(tmp_path: Path) -> None:

@@ -32,7 +32,7 @@ from kvorum_node.services import access, cluster, health, kv, peers, watch
 from kvorum_node.services.arrival import Arrivals
 from kvorum_node.services.authentication import Authenticator
 from kvorum_node.services.observer import Observer
-from kvorum_node.services.options import SERVER_OPTIONS
+from kvorum_node.services.options import PING_OPTIONS, SERVER_OPTIONS
 from kvorum_node.services.reflection import serve_reflection
 from kvorum_node.services.relay import Relay
 from kvorumpb.v1 import (  # noqa: F401 - reflection describes them
@@ -176,6 +176,7 @@ def _make_server(observer: Observer, sharing: int = 1) -> grpc.aio.Server:
         interceptors=[observer],
         options=[
             *SERVER_OPTIONS,
+            *PING_OPTIONS,
             ("grpc.so_reuseport", int(sharing > 1)),
             ("grpc.max_allowed_incoming_connections", descriptors.max_connections() // sharing),
         ],

@@ -11,6 +11,14 @@ SERVER_OPTIONS: list[tuple[str, int]] = [
     # gRPC disconnects clients that ping an idle connection more often, and logs "too many pings".
     # kvorum clients ping every 10 s, so the default of 5 minutes is too long.
     ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
-    ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 3_000),
 ]
+"""The server of a shared directory has only these. The kernel reports the end of its guests."""
+
+PING_OPTIONS: list[tuple[str, int]] = [
+    ("grpc.keepalive_time_ms", 10_000),
+    # These pings only free the resources of frozen clients. The timeout is therefore generous: some
+    # gRPC libraries do not answer while their program computes.
+    ("grpc.http2.ping_timeout_ms", 20_000),
+    ("grpc.keepalive_timeout_ms", 3_000),  # as in kvorum/base/network/channels.py
+]
+"""For servers on TCP ports."""

@@ -1,4 +1,4 @@
-"""Idle connections are kept alive by pings, and the server accepts these pings.
+"""Idle connections are kept alive by pings, and end if a ping is not answered.
 
 The test runs fifty times as fast as the defaults: the client pings after 200 ms, and the server
 requires 100 ms between pings. A proxy reads the frames of the connection (RFC 9113, 4.1).
@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -40,6 +41,9 @@ class Wiretap:
         self.port = port
         self.pings: Counter[str] = Counter()
         self.farewells: list[bytes] = []
+        self.is_frozen = False
+        """If true, nothing is passed on, although the kernel still acknowledges all packets."""
+        self.closed_by: list[str] = []
 
     async def connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         there, back = await asyncio.open_connection("127.0.0.1", self.port)
@@ -61,8 +65,10 @@ class Wiretap:
                     self.pings[whose] += 1
                 elif kind == GOAWAY:
                     self.farewells.append(payload)
-                writer.write(header + payload)
-                await writer.drain()
+                if not self.is_frozen:
+                    writer.write(header + payload)
+                    await writer.drain()
+        self.closed_by.append(whose)
         writer.close()
 
 
@@ -107,8 +113,9 @@ async def idle_stream(directory: Path) -> AsyncIterator[Wiretap]:
 async def test_an_idle_stream_is_pinged_and_stays_connected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(channels, "_OPTIONS", hastened(channels._OPTIONS))
+    monkeypatch.setattr(channels, "_PING_OPTIONS", hastened(channels._PING_OPTIONS))
     monkeypatch.setattr(ports, "SERVER_OPTIONS", hastened(ports.SERVER_OPTIONS))
+    monkeypatch.setattr(ports, "PING_OPTIONS", hastened(ports.PING_OPTIONS))
     async with idle_stream(tmp_path / "n1") as tap:
         await eventually(lambda: tap.pings["client"] >= ENOUGH_PINGS or tap.farewells)
         assert tap.farewells == []
@@ -120,7 +127,28 @@ async def test_a_client_that_pings_too_often_is_disconnected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With other intervals, the proxy sees the disconnection that the test above excludes."""
-    monkeypatch.setattr(channels, "_OPTIONS", hastened(channels._OPTIONS))
+    monkeypatch.setattr(channels, "_PING_OPTIONS", hastened(channels._PING_OPTIONS))
     async with idle_stream(tmp_path / "n1") as tap:
         await eventually(lambda: tap.farewells)
         assert b"too_many_pings" in tap.farewells[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("side", "module", "name"),
+    [("client", channels, "_PING_OPTIONS"), ("server", ports, "PING_OPTIONS")],
+    ids=["client", "server"],
+)
+async def test_a_connection_ends_if_the_other_side_freezes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, side: str, module: ModuleType, name: str
+) -> None:
+    """Without a timeout for pings, the other side would give up first."""
+    options = [
+        (key, 2_000 if key.endswith("ping_timeout_ms") else value)
+        for key, value in hastened(getattr(module, name))
+    ]
+    monkeypatch.setattr(module, name, options)
+    async with idle_stream(tmp_path / "n1") as tap:
+        tap.is_frozen = True
+        await eventually(lambda: tap.closed_by)
+        assert tap.closed_by[0] == side

@@ -24,10 +24,6 @@ FAILING_SECONDS: Final = 3.0
 _OPTIONS: Sequence[tuple[str, int]] = (
     ("grpc.max_send_message_length", limits.MAX_MESSAGE_BYTES),
     ("grpc.max_receive_message_length", limits.MAX_MESSAGE_BYTES),
-    # Detects within 13 s that a node is unreachable, also on idle streams.
-    ("grpc.keepalive_time_ms", 10_000),
-    ("grpc.keepalive_timeout_ms", 3_000),
-    ("grpc.http2.max_pings_without_data", 0),
     # Reconnects quickly to a restarted node. "min" is not a delay, but the timeout of an attempt.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 200),
@@ -43,6 +39,17 @@ _OPTIONS: Sequence[tuple[str, int]] = (
     # Only this library knows which calls can be retried.
     ("grpc.enable_retries", 0),
 )
+_PING_OPTIONS: Sequence[tuple[str, int]] = (
+    # Detects within 13 s that a node is frozen or unreachable, also on idle streams.
+    ("grpc.keepalive_time_ms", 10_000),
+    ("grpc.http2.ping_timeout_ms", 3_000),
+    ("grpc.http2.max_pings_without_data", 0),
+    # Despite its name, this does not apply to pings. On Linux, it limits how long TCP sends lost
+    # data again, with growing pauses that would outlast a network partition.
+    ("grpc.keepalive_timeout_ms", 3_000),
+)
+"""Not for Unix sockets: the kernel reports the end of a directory's owner, and an owner that is
+only paused has no substitute. Its guests would lose the answers to their calls."""
 
 
 def connect(address: str, security: Security | None = None) -> grpc.aio.Channel:
@@ -72,12 +79,13 @@ def _connect(
 ) -> C:
     forks.check()
     target, credentials = (address, None) if security is None else security.route(address)
+    options = [*_OPTIONS, *(() if address.startswith("unix:") else _PING_OPTIONS)]
     if security is None or credentials is None:
-        channel = insecure(target, options=_OPTIONS)
+        channel = insecure(target, options=options)
     else:
         name = security.server_name(address)
         override = [("grpc.ssl_target_name_override", name)] if name else []
-        channel = secure(target, credentials, options=[*_OPTIONS, *override])
+        channel = secure(target, credentials, options=[*options, *override])
     forks.add_channel(channel)
     return channel
 
