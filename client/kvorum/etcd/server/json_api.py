@@ -98,12 +98,8 @@ class JsonApi:
         headers = {name.decode(): value.decode("latin-1") for name, value in scope["headers"]}
         try:
             route = _ROUTE.fullmatch(scope["path"])
-            if "origin" in headers:
-                raise EtcdError(
-                    Code.PERMISSION_DENIED, "kvorum: web pages may not call the gateway"
-                )
-            if route is not None or "host" in headers:
-                self._check_host(headers.get("host", ""), has_tls=scope["scheme"] == "https")
+            has_tls = scope["scheme"] == "https"
+            self._refuse_browsers(headers, has_tls=has_tls, needs_host=route is not None)
             if route is None:
                 await self._others(scope, receive, send)
                 return
@@ -127,8 +123,12 @@ class JsonApi:
         except EtcdError as error:
             await respond(send, _STATUSES.get(error.code, 500), _error(error))
 
-    def _check_host(self, header: str, *, has_tls: bool) -> None:
-        host = host_of(header)
+    def _refuse_browsers(self, headers: dict[str, str], *, has_tls: bool, needs_host: bool) -> None:
+        if "origin" in headers:
+            raise EtcdError(Code.PERMISSION_DENIED, "kvorum: web pages may not call the gateway")
+        if "host" not in headers and not needs_host:
+            return
+        host = host_of(headers.get("host", ""))
         if host is None or not (has_tls or host in self._names or ip_of(host)):
             raise EtcdError(
                 Code.PERMISSION_DENIED,
