@@ -29,7 +29,10 @@ Context = grpc.aio.ServicerContext[bytes, bytes]
 _OPTIONS: Final = (
     ("grpc.max_send_message_length", -1),
     ("grpc.http2.bdp_probe", 0),  # each message would cost a ping
-    ("grpc.http2.lookahead_bytes", limits.MIB),
+    # What gRPC receives for a call that waits to be accepted. The memory limit cannot count it.
+    ("grpc.http2.lookahead_bytes", 64 * limits.KIB),
+    # After 30 s, gRPC would end such a call as CANCELLED, as if its client had done so.
+    ("grpc.server_max_unrequested_time_in_server", 24 * 3600),
     # etcdctl pings every 2 s, and Kubernetes also pings connections without calls. gRPC would
     # close their connections with "too many pings".
     ("grpc.keepalive_permit_without_calls", 1),
@@ -37,6 +40,7 @@ _OPTIONS: Final = (
     # End the watches and the waiting calls of clients that have vanished.
     ("grpc.keepalive_time_ms", 30_000),
     ("grpc.keepalive_timeout_ms", 20_000),
+    ("grpc.http2.ping_timeout_ms", 20_000),  # Otherwise gRPC waits a minute for the answer.
     ("grpc.http2.max_pings_without_data", 0),
     ("grpc.so_reuseport", int(system.IS_LINUX)),
 )
