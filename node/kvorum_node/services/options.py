@@ -7,6 +7,8 @@ SERVER_OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_receive_message_length", limits.MAX_MESSAGE_BYTES),
     ("grpc.http2.bdp_probe", 0),  # as in kvorum/base/network/channels.py
     ("grpc.http2.lookahead_bytes", 4 * limits.MIB),
+    # After 30 s, gRPC would end a call that waits to be accepted as CANCELLED.
+    ("grpc.server_max_unrequested_time_in_server", 24 * 3600),
     ("grpc.keepalive_permit_without_calls", 1),
     # gRPC disconnects clients that ping an idle connection more often, and logs "too many pings".
     # kvorum clients ping every 10 s, so the default of 5 minutes is too long.
