@@ -72,6 +72,7 @@ NO_LIMITS: Final = {
     "DEFAULT_TRANSACTION_ATTEMPTS": "what is meant when nothing is said",
     "DEFAULT_PAGE_RECORDS": "what is meant when nothing is said",
     "DEFAULT_ETCD_REQUEST_BYTES": "what is meant when nothing is said",
+    "DEFAULT_ETCD_MEMORY_BYTES": "the default of --memory-bytes",
     "MIN_ETCD_CALL_BYTES": "what a call counts towards MAX_ETCD_RUNNING_BYTES",
     "DEFAULT_REPLICAS": "what is meant when nothing is said",
     "DEFAULT_HISTORY_SECONDS": "what is meant when nothing is said",

@@ -219,9 +219,11 @@ DEFAULT_ETCD_REQUEST_BYTES: Final = 3 * MIB // 2
 """For one request, as in etcd."""
 MAX_ETCD_OPERATIONS: Final = 128
 """For the comparisons of a transaction, and for each of its branches, as in etcd."""
+DEFAULT_ETCD_MEMORY_BYTES: Final = 1024 * MIB
+"""For the process of a gateway. It refuses calls and watches that would need more."""
 MAX_ETCD_RANGE_BYTES: Final = 256 * MIB
-"""For the records that all calls of a gateway collect, with 200 bytes of overhead for each, and the
-responses that clients have not read yet."""
+"""For the records of one response, with 200 bytes of overhead for each, if the gateway has enough
+memory."""
 MAX_ETCD_RUNNING_BYTES: Final = 256 * MIB
 """For the requests of all running calls of a gateway. Further calls are refused."""
 MIN_ETCD_CALL_BYTES: Final = 16 * KIB

@@ -25,6 +25,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 _READ_AHEAD_BYTES: Final = 64 * KIB
+_NO_CHANGES: Final = watch_pb2.Changes()
 
 ChangeKind = Literal["put", "delete", "expire"]
 
@@ -110,7 +111,7 @@ class Watch(Generic[T]):
         """What was taken from the feed, and follows after `_coming`."""
         self._coming: deque[watch_pb2.Change] = deque()
         """The changes of one revision that the caller has not received yet."""
-        self._coming_from = watch_pb2.Changes()
+        self._coming_from = _NO_CHANGES
 
     @property
     def revision(self) -> int | None:
@@ -211,7 +212,10 @@ class Watch(Generic[T]):
         change = self._coming.popleft()
         if not self._coming:
             self._revision = self._coming_from.revision
-        return self._decode(change)
+        try:
+            return self._decode(change)
+        finally:
+            self._forget_message()
 
     def _take_changes(self, progress: bool) -> Changes[T] | None:
         """Like `_take_change`, for all changes of a revision."""
@@ -222,11 +226,19 @@ class Watch(Generic[T]):
         coming = tuple(self._coming)
         self._coming.clear()
         self._revision = self._coming_from.revision
-        return Changes(
-            revision=self._coming_from.revision,
-            at=instant(self._coming_from.log_time_ms),
-            changes=tuple(map(self._decode, coming)),
-        )
+        try:
+            return Changes(
+                revision=self._coming_from.revision,
+                at=instant(self._coming_from.log_time_ms),
+                changes=tuple(map(self._decode, coming)),
+            )
+        finally:
+            self._forget_message()
+
+    def _forget_message(self) -> None:
+        """An idle watch must not keep the values of its last changes."""
+        if not self._coming:
+            self._coming_from = _NO_CHANGES
 
     def _advance(self, *, to_progress: bool = False) -> watch_pb2.Progress | None:
         """Go to the next received changes. With `to_progress`, stop at a report and return it."""

@@ -193,11 +193,11 @@ async def test_the_size_of_a_range_is_limited(kv: KV, monkeypatch: pytest.Monkey
 
 
 async def test_concurrent_ranges_share_this_limit(kv: KV, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "MAX_ETCD_RANGE_BYTES", 100_000)
     monkeypatch.setattr(limits, "DEFAULT_PAGE_RECORDS", 1)
     for key in "abcd":
         await kv.put(key, bytes(20_000), type="bytes")
     list_page, together, caller = kv.list, asyncio.Barrier(2), Caller(kv)
+    caller.memory.responses.ceiling = 100_000 * caller.memory.responses.copies
 
     async def in_step(**options: Any) -> Any:
         if options["start"] <= b"b\0":
@@ -208,7 +208,7 @@ async def test_concurrent_ranges_share_this_limit(kv: KV, monkeypatch: pytest.Mo
     ranges = [range_(pb.RangeRequest(**ALL), caller) for _ in range(2)]
     results = await asyncio.gather(*ranges, return_exceptions=True)
     [refused] = [each for each in results if not isinstance(each, pb.RangeResponse)]
-    assert (str(refused), caller.responses.used_bytes) == ("etcdserver: too many requests", 0)
+    assert (str(refused), caller.memory.used_bytes) == ("etcdserver: too many requests", 0)
 
 
 async def test_the_number_of_operations_is_limited(kv: KV) -> None:

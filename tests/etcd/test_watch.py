@@ -11,6 +11,7 @@ import kvorum
 from kvorum import KV, errors, limits
 from kvorum.etcd.caller import Caller
 from kvorum.etcd.errors import EtcdError, Known
+from kvorum.etcd.memory import Budget, Reservation
 from kvorum.etcd.watches import outbox, stream, watch, watcher
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.watching import Watch
@@ -226,6 +227,29 @@ async def test_a_client_that_stops_reading_costs_no_memory_and_misses_nothing(
         await eventually(lambda: not feeds_of(kv))
         while client.revisions != dict.fromkeys(range(3), written):
             await client.read()
+
+
+async def test_watches_stay_within_the_memory_limit_and_miss_nothing(
+    kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(watcher, "STALLED_SECONDS", 3600)
+    monkeypatch.setattr(watcher, "_MEMORY_RETRY_SECONDS", 0.01)
+    memory = Budget(136 * limits.MIB)
+    client = Client(Caller(kv, memory=memory))
+    async with aclosing(client.responses):
+        with Reservation(memory.watches, memory.watches.ceiling - 130 * limits.KIB):
+            answers = [await client.create(key=b"a") for _ in range(4)]
+        assert ["too many" in one.cancel_reason for one in answers] == [False] * 3 + [True]
+        value = bytes(outbox.FULL_BYTES // 2)
+        with Reservation(memory.responses, memory.responses.largest_bytes):
+            written = [await kv.put("a", value, type="bytes") for _ in range(3)]
+            await eventually(lambda: not feeds_of(kv))
+        await eventually(lambda: memory.waiting.size_bytes and len(feeds_of(kv)) == 1)
+        while any(client.revisions[watch_id] != written for watch_id in range(3)):
+            await client.read()
+        await kv.put("a", bytes(limits.MIB), type="bytes")
+        assert "--memory-bytes" in (await client.read()).cancel_reason
+    assert memory.used_bytes == 0
 
 
 async def test_errors_of_the_store_end_the_watch_or_let_the_client_reconnect(

@@ -21,5 +21,5 @@ class Caller:
     progress_seconds: float = limits.DEFAULT_PROGRESS_INTERVAL_MS / 1000
     """How often a watch with `progress_notify` reports its revision while it has no events."""
 
-    responses: Budget = field(default_factory=Budget)
-    """The memory for responses, which all calls of a gateway share."""
+    memory: Budget = field(default_factory=Budget)
+    """The memory that all calls of a gateway share."""

@@ -69,10 +69,10 @@ async def _at_a_readable_revision(
     it reads in several steps.
     """
     for _ in range(2):
-        with suppress(Compacted), Reservation(caller.responses) as memory:
+        with suppress(Compacted), Reservation(caller.memory.responses) as memory:
             response = await run(memory)
             if response.header.revision:
                 return response
             await revisions.current(caller.kv)
-    with Reservation(caller.responses) as memory:
+    with Reservation(caller.memory.responses) as memory:
         return await run(memory)

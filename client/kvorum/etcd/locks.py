@@ -16,6 +16,7 @@ from kvorum.errors import Compacted, KvorumError, LeaseNotFound
 from kvorum.etcd import kv, leases
 from kvorum.etcd.caller import Caller
 from kvorum.etcd.errors import EtcdError, Known
+from kvorum.etcd.memory import WATCH_BYTES
 from kvorum.etcd.records import header, key_value, prefix_end
 from kvorumpb.etcd import etcd_pb2 as pb
 
@@ -85,7 +86,7 @@ async def observe(
         found = await kv.range_(_line(request.name), caller)
         line, revision = {record.key: record for record in found.kvs}, found.header.revision
         watch = caller.kv.watch(request.name + b"/", since=revision, type="bytes")
-        with suppress(Compacted):
+        with suppress(Compacted), caller.memory.watches.reserve(WATCH_BYTES + found.ByteSize()):
             async with watch:
                 updates = watch.revisions()
                 while True:
@@ -154,7 +155,7 @@ async def _wait(caller: Caller, name: bytes, own: pb.KeyValue) -> int:
         watch = caller.kv.watch(
             key=older[0].key, since=found.header.revision, puts=False, keys_only=True
         )
-        with suppress(Compacted):
+        with suppress(Compacted), caller.memory.watches.reserve(WATCH_BYTES + found.ByteSize()):
             async with watch:
                 await anext(watch)
 

@@ -55,6 +55,7 @@ class Stream:
             async with aclosing(self.function(requests, caller)) as responses:
                 async for response in responses:
                     yield response
+                    del response  # An idle stream must not keep it.
         except KvorumError as error:
             raise translate(error) from error
 

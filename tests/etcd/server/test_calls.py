@@ -12,7 +12,7 @@ from kvorum import limits
 from kvorum.errors import DeadlineExceeded, NoLeader, Unauthenticated
 from kvorum.etcd.caller import Caller
 from kvorum.etcd.methods import METHODS, Unary
-from kvorum.etcd.server import monitor
+from kvorum.etcd.server import grpc_port, monitor
 from kvorum.etcd.server.addresses import Address
 from kvorum.etcd.server.running import Urls
 from kvorum.local_cluster.processes import free_ports
@@ -110,6 +110,24 @@ async def test_running_calls_are_limited(
         watch.cancel()
 
 
+@pytest.mark.slow
+async def test_an_option_decides_how_long_calls_wait_to_be_accepted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The default of gRPC is too long for a test, so this shows that gRPC obeys the option."""
+    options, name = dict(grpc_port._OPTIONS), "grpc.server_max_unrequested_time_in_server"
+    assert options[name] >= 3600
+    monkeypatch.setattr(grpc_port, "_OPTIONS", tuple((options | {name: 0}).items()))
+    async with gateway() as urls:
+        address = urls.grpc.removeprefix("http://")
+        with grpc.insecure_channel(address, [("grpc.enable_http_proxy", 0)]) as channel:
+            put = channel.unary_unary("/etcdserverpb.KV/Put")
+            await asyncio.to_thread(put, PUT.SerializeToString())
+            calls = [put.future(PUT.SerializeToString(), timeout=20) for _ in range(200)]
+            codes = await asyncio.to_thread(lambda: {call.code() for call in calls})
+    assert grpc.StatusCode.CANCELLED in codes
+
+
 @asynccontextmanager
 async def unread_json(urls: Urls) -> AsyncIterator[None]:
     """Ask for all keys, and do not read the response."""
@@ -133,14 +151,11 @@ async def unread_grpc(urls: Urls) -> AsyncIterator[None]:
 
 
 @pytest.mark.slow
-async def test_all_responses_share_one_limit_until_they_are_read(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
+async def test_all_responses_share_one_limit_until_they_are_read() -> None:
     """The response is larger than the buffers of the sockets."""
-    monkeypatch.setattr(limits, "MAX_ETCD_RANGE_BYTES", 8 * limits.MIB + 3_000)
     small, large = pb.RangeRequest(key=b"k"), pb.RangeRequest(key=b"0")
     too_many = "RESOURCE_EXHAUSTED etcdserver: too many requests"
-    async with gateway() as urls, channel_to(urls.grpc) as channel:
+    async with gateway(memory_bytes=196 * limits.MIB) as urls, channel_to(urls.grpc) as channel:
         http = urls.http.removeprefix("http://")
         await outcome(channel, "KV/Put", pb.PutRequest(key=b"k", value=bytes(10_000)))
         for key in range(8):

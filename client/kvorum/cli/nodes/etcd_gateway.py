@@ -17,6 +17,7 @@ import kvorum
 from kvorum import limits
 from kvorum.base import system
 from kvorum.base.namespaces import DEFAULT
+from kvorum.base.units import parse_size
 from kvorum.calls.target import Cluster, parse_target
 from kvorum.cli.common.durations import METAVAR, seconds
 from kvorum.cli.common.namespace_option import NamespaceOption
@@ -64,6 +65,9 @@ MaxRequestBytes = Annotated[
         min=limits.KIB, max=limits.MAX_TRANSACTION_BYTES, metavar="N", help="The largest request."
     ),
 ]
+MemoryBytes = Annotated[
+    str, _option("The memory limit of the process. Work that needs more is refused.", "SIZE")
+]
 ProgressInterval = Annotated[
     float,
     typer.Option(
@@ -87,6 +91,7 @@ def etcd(
     client_ca: ClientCa = None,
     client_tokens: ClientTokens = None,
     max_request_bytes: MaxRequestBytes = limits.DEFAULT_ETCD_REQUEST_BYTES,
+    memory_bytes: MemoryBytes = f"{limits.DEFAULT_ETCD_MEMORY_BYTES // limits.MIB}MiB",
     progress_interval: ProgressInterval = limits.DEFAULT_PROGRESS_INTERVAL_MS / 1000,
     as_json: JsonOption = False,
     target: TargetOption = None,
@@ -122,6 +127,7 @@ def etcd(
         client_tokens,
         max_request_bytes,
         progress_interval,
+        _memory(memory_bytes),
     )
     store = _target(choose_target(target), namespace, timeout)
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")
@@ -131,6 +137,16 @@ def etcd(
     with suppress(asyncio.CancelledError), asyncio.Runner(loop_factory=_loop_factory()) as runner:
         runner.run(_serve(store, settings, as_json=as_json))
     logger.info("the gateway has stopped")
+
+
+def _memory(text: str) -> int:
+    try:
+        size_bytes = parse_size(text)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--memory-bytes") from None
+    if size_bytes < 256 * limits.MIB:
+        raise typer.BadParameter("a gateway needs at least 256MiB", param_hint="--memory-bytes")
+    return size_bytes
 
 
 def _address(option: str, text: str) -> "Address":

@@ -2,8 +2,8 @@
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import aclosing, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import aclosing
 from dataclasses import dataclass
 from functools import cache
 from time import perf_counter
@@ -48,7 +48,12 @@ class Calls:
     """Runs the calls of both protocols. Its methods raise only `EtcdError`."""
 
     def __init__(
-        self, users: Users, metrics: Metrics, max_request_bytes: int, progress_seconds: float
+        self,
+        users: Users,
+        metrics: Metrics,
+        max_request_bytes: int,
+        progress_seconds: float,
+        memory_bytes: int,
     ) -> None:
         self.methods: Final[dict[str, Unary | Stream]] = METHODS | {
             "/etcdserverpb.Auth/Authenticate": Unary(
@@ -59,7 +64,7 @@ class Calls:
             ),
         }
         self.max_request_bytes: Final = max_request_bytes
-        self.responses: Final = Budget()
+        self.memory: Final = Budget(memory_bytes)
         """A transport counts the response of a unary call here until it is sent."""
         self._progress_seconds = progress_seconds
         self._users = users
@@ -69,9 +74,9 @@ class Calls:
         self._is_started = self._is_stopping = self._has_leader = False
         self._lasting: dict[asyncio.Timeout, Call] = {}
         """Streams and waiting calls, with the means to end them."""
-        self._running_bytes = 0
-        metrics.request_bytes.set_function(lambda: self._running_bytes)
-        metrics.response_bytes.set_function(lambda: self.responses.used_bytes)
+        metrics.memory_bytes.set_function(lambda: self.memory.used_bytes)
+        metrics.request_bytes.set_function(lambda: self.memory.requests.size_bytes)
+        metrics.response_bytes.set_function(lambda: self.memory.responses.size_bytes)
         metrics.tokens.set_function(users.__len__)
         metrics.has_leader.set_function(lambda: self._has_leader)
 
@@ -95,19 +100,9 @@ class Calls:
         self._end_lasting(lambda _: True)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + grace_seconds
-        while self._running_bytes and loop.time() < deadline:  # noqa: ASYNC110 - costs calls nothing
+        running = self.memory.requests
+        while running.size_bytes and loop.time() < deadline:  # noqa: ASYNC110 - costs calls nothing
             await asyncio.sleep(0.01)
-
-    @contextmanager
-    def reserve(self, size: int) -> Iterator[None]:
-        """Count memory towards `MAX_ETCD_RUNNING_BYTES` during the block."""
-        if self._running_bytes + size > limits.MAX_ETCD_RUNNING_BYTES:
-            raise Known.TOO_MANY_REQUESTS.error()
-        self._running_bytes += size
-        try:
-            yield
-        finally:
-            self._running_bytes -= size
 
     async def unary(self, call: Call, method: Unary, request: Message) -> Message:
         size = request.ByteSize()
@@ -144,13 +139,14 @@ class Calls:
             async with aclosing(method(checked(), caller)) as responses:
                 async for response in responses:
                     await send(response)
+                    del response  # An idle stream must not keep it.
 
         await self._run(call, 0, lambda caller: self._last(call, work(caller)))
 
     async def _run(self, call: Call, size: int, work: Callable[[Caller], Awaitable[T]]) -> T:
         code = Code.CANCELLED.name
         try:
-            with self.reserve(max(size, limits.MIN_ETCD_CALL_BYTES)):
+            with self.memory.requests.reserve(max(size, limits.MIN_ETCD_CALL_BYTES)):
                 result = await self._as_user(call, work)
         except EtcdError as error:
             code = error.code.name
@@ -171,7 +167,7 @@ class Calls:
         user, is_refused = None, False
         try:
             user = await self._users.acquire(call.token)
-            caller = Caller(user.kv, call.client_urls, self._progress_seconds, self.responses)
+            caller = Caller(user.kv, call.client_urls, self._progress_seconds, self.memory)
             return await work(caller)
         except (KvorumError, EtcdError) as cause:
             error = translate(cause) if isinstance(cause, KvorumError) else cause

@@ -126,7 +126,7 @@ class GrpcPort(grpc.GenericRpcHandler):
                 except EtcdError as error:
                     await _abort(context, error)
                 if len(data) > limits.MIN_ETCD_CALL_BYTES:
-                    unsent = Reservation(self._calls.responses, len(data))
+                    unsent = Reservation(self._calls.memory.responses, len(data))
                     context.add_done_callback(lambda _: unsent.release())  # type: ignore[arg-type]  # the stub expects a class
                 return data
 

@@ -13,7 +13,7 @@ Browsers always send Host. The health checks of load balancers may not, so probe
 import asyncio
 import re
 from collections.abc import AsyncIterator, Collection, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from typing import Final
 
 from google.protobuf.message import Message
@@ -116,7 +116,7 @@ class JsonApi:
             if scope["method"] != "POST":
                 await respond(send, 405, _error(EtcdError(Code.UNIMPLEMENTED, "kvorum: use POST")))
                 return
-            with ExitStack() as reserved:
+            with Reservation(self._calls.memory.requests) as reserved:
                 body = await self._read(receive, reserved)
                 if body is not None:
                     await self._answer(call, method, body, receive, send)
@@ -136,7 +136,7 @@ class JsonApi:
                 " start it with --allow-host NAME",
             )
 
-    async def _read(self, receive: Receive, reserved: ExitStack) -> bytes | None:
+    async def _read(self, receive: Receive, reserved: Reservation) -> bytes | None:
         """Return the body, or None if the client has gone."""
         body = bytearray()
         try:
@@ -145,7 +145,7 @@ class JsonApi:
                     body += part["body"]
                     if len(body) > 2 * self._calls.max_request_bytes + _QUICK_BYTES:
                         raise Known.REQUEST_TOO_LARGE.error()
-                    reserved.enter_context(self._calls.reserve(len(part["body"])))
+                    reserved.resize(len(body))
                     if not part["more_body"]:
                         return bytes(body)
         except TimeoutError:
@@ -175,7 +175,7 @@ class JsonApi:
                     else:
                         request = requests[0] if requests else method.request()
                         response = await self._calls.unary(call, method, request)
-                        with Reservation(self._calls.responses, response.ByteSize()):
+                        with Reservation(self._calls.memory.responses, response.ByteSize()):
                             await respond(send, 200, await _encode(response))
                 finally:
                     closed.cancel()

@@ -46,8 +46,12 @@ class Metrics:
         )
         self.response_bytes = Gauge(
             "kvorum_etcd_response_bytes",
-            "The size of the responses that are being collected or sent, as it counts towards"
-            " `MAX_ETCD_RANGE_BYTES`.",
+            "The size of the responses that are being collected or sent, also those of watches.",
+            registry=registry,
+        )
+        self.memory_bytes = Gauge(
+            "kvorum_etcd_memory_bytes",
+            "The estimated memory of all calls and watches, as it counts towards `--memory-bytes`.",
             registry=registry,
         )
         self.tokens = Gauge(

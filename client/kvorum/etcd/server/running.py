@@ -46,6 +46,7 @@ class Settings:
     client_tokens: Path | None = None
     max_request_bytes: int = limits.DEFAULT_ETCD_REQUEST_BYTES
     progress_seconds: float = limits.DEFAULT_PROGRESS_INTERVAL_MS / 1000
+    memory_bytes: int = limits.DEFAULT_ETCD_MEMORY_BYTES
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +71,13 @@ async def serving(kv: KV, target: Target, settings: Settings) -> AsyncIterator[U
         users = Users(target, kv)
         stack.push_async_callback(users.close)
         metrics = Metrics()
-        calls = Calls(users, metrics, settings.max_request_bytes, settings.progress_seconds)
+        calls = Calls(
+            users,
+            metrics,
+            settings.max_request_bytes,
+            settings.progress_seconds,
+            settings.memory_bytes,
+        )
         ports = _Ports(calls, settings)
         stack.push_async_callback(ports.stop)
         urls = ports.open(Probes(calls, metrics))

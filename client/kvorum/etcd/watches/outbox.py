@@ -5,6 +5,7 @@ from collections import deque
 from typing import Final
 
 from kvorum import limits
+from kvorum.etcd.memory import Reservation
 from kvorumpb.etcd import etcd_pb2 as pb
 
 FULL_BYTES: Final = 256 * limits.KIB
@@ -17,7 +18,9 @@ _RESPONSE_BYTES: Final = 512
 class Outbox:
     """A queue with a limited size. Writers call `wait_for_room`, and then `put` without a pause."""
 
-    def __init__(self) -> None:
+    def __init__(self, memory: Reservation) -> None:
+        self.memory: Final = memory
+        """For the queue, and for the response that was taken last and is being sent."""
         self._queue: deque[tuple[pb.WatchResponse, int]] = deque()
         self._size_bytes = 0
         self._error: BaseException | None = None
@@ -30,6 +33,9 @@ class Outbox:
     def has_room(self) -> bool:
         return self._size_bytes < FULL_BYTES and not self._turn.locked()
 
+    def has_memory_for(self, size_bytes: int) -> bool:
+        return self.memory.fits(self.memory.size_bytes + size_bytes)
+
     async def wait_for_room(self) -> None:
         async with self._turn:
             while self._size_bytes >= FULL_BYTES:
@@ -40,6 +46,7 @@ class Outbox:
         """Add a response. Events join those before them, because a message costs more than they."""
         size_bytes = response.ByteSize() + _RESPONSE_BYTES
         self._size_bytes += size_bytes
+        self.memory.force(self.memory.size_bytes + size_bytes)
         if response.events and self._queue:
             last, last_bytes = self._queue[-1]
             is_small = last_bytes + size_bytes <= FULL_BYTES and not response.fragment
@@ -57,6 +64,7 @@ class Outbox:
         self._filled.set()
 
     async def take(self) -> pb.WatchResponse:
+        self.memory.force(self._size_bytes)
         while not self._queue:
             if self._error is not None:
                 raise self._error

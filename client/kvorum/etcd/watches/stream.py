@@ -11,9 +11,10 @@ from kvorum.errors import PermissionDenied, Unauthenticated, Unavailable
 from kvorum.etcd import revisions
 from kvorum.etcd.caller import Caller
 from kvorum.etcd.errors import Known
+from kvorum.etcd.memory import Reservation
 from kvorum.etcd.records import TO_THE_END, header
 from kvorum.etcd.watches.outbox import Outbox
-from kvorum.etcd.watches.watcher import Barrier, Watcher, reason_of
+from kvorum.etcd.watches.watcher import Barrier, NoRoom, Watcher, reason_of
 from kvorumpb.etcd import etcd_pb2 as pb
 
 NO_WATCH: Final = -1
@@ -41,7 +42,7 @@ async def watch(
 
 class _Stream:
     def __init__(self, caller: Caller) -> None:
-        self.outbox: Final = Outbox()
+        self.outbox: Final = Outbox(Reservation(caller.memory.responses))
         self._caller = caller
         self._barrier = Barrier()
         self._watchers: dict[int, Watcher] = {}
@@ -89,6 +90,7 @@ class _Stream:
 
     async def _close_watchers(self) -> None:
         await asyncio.gather(*self._tasks, return_exceptions=True)
+        self.outbox.memory.release()
         await asyncio.gather(*(watcher.close() for watcher in self._watchers.values()))
 
     async def _create(self, request: pb.WatchCreateRequest) -> None:
@@ -100,7 +102,7 @@ class _Stream:
             if refusal is None:
                 await self._begin(request, newest)
                 return
-        except (PermissionDenied, Unauthenticated) as error:
+        except (PermissionDenied, Unauthenticated, NoRoom) as error:
             refusal = reason_of(error)
         refused = pb.WatchResponse(header=header(newest), watch_id=NO_WATCH, cancel_reason=refusal)
         refused.created = refused.canceled = True

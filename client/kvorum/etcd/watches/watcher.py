@@ -10,7 +10,8 @@ from kvorum import limits
 from kvorum.codecs import encode_bound
 from kvorum.errors import Compacted, KvorumError, PermissionDenied
 from kvorum.etcd.caller import Caller
-from kvorum.etcd.errors import translate
+from kvorum.etcd.errors import EtcdError, Known, translate
+from kvorum.etcd.memory import WATCH_BYTES, Reservation
 from kvorum.etcd.records import Span, header, key_value, span_of
 from kvorum.etcd.watches.outbox import Outbox
 from kvorum.watching import Change, Changes, Watch
@@ -27,6 +28,15 @@ FRAGMENT_BYTES: Final = 2 * limits.MIB
 """The size of etcd's fragments, which clients with default options can receive."""
 
 _EVENT_FRAME_BYTES: Final = 8
+_EVENT_BYTES: Final = 200
+"""The memory for a record in an event, besides its key and value."""
+_AHEAD_BYTES: Final = 4 * limits.MIB
+"""How much gRPC receives for a watch that is not read."""
+_MEMORY_RETRY_SECONDS: Final = 0.5
+
+
+class NoRoom(EtcdError):
+    """The gateway has no memory for another watch."""
 
 
 class Barrier:
@@ -110,9 +120,19 @@ class Watcher:
         """The compacted revision, if the watch starts there."""
         self._notify_time = 0.0
         self._source: Watch[bytes] | None = None
+        self._memory = Reservation(caller.memory.watches)
+        self._waiting = Reservation(caller.memory.waiting)
+        self._most_waiting_bytes = caller.memory.waiting.largest_bytes
 
     async def open(self) -> None:
-        """Raises `KvorumError`, but leaves `Compacted` to `run`, because it follows `created`."""
+        """Raises `KvorumError`, but leaves `Compacted` to `run`, because it follows `created`.
+
+        Raises `NoRoom` if the memory limit is reached.
+        """
+        size_bytes = WATCH_BYTES + 4 * self._request.ByteSize()
+        if not self._memory.fits(size_bytes):
+            raise NoRoom(*Known.TOO_MANY_REQUESTS.value)
+        self._memory.force(size_bytes)
         if self._request.prev_kv and self.start - 1 == self.position > 0:
             try:
                 await self._kv.get(self._span.start, revision=self.position, type="bytes")
@@ -126,14 +146,14 @@ class Watcher:
         """Send the events. Raises a `KvorumError` if it concerns all watches of the stream."""
         try:
             while True:
-                await self._follow(self._source or await self._connect())
+                size_bytes = await self._follow(self._source or await self._connect())
                 await self._disconnect()
-                await self._outbox.wait_for_room()
+                await self._wait_to_continue(size_bytes)
         except Compacted as error:
             # After `kvorum compact`, the changes of the oldest revision are missing too.
             first = max(error.oldest_revision, self.position + 2)
             await self._end(pb.WatchResponse(header=header(0), compact_revision=first))
-        except PermissionDenied as error:
+        except (PermissionDenied, EtcdError) as error:
             reason = reason_of(error)
             await self._end(pb.WatchResponse(header=header(self.position), cancel_reason=reason))
 
@@ -145,6 +165,7 @@ class Watcher:
 
     async def close(self) -> None:
         self.has_ended = True
+        self._memory.release()
         self._barrier.arrive(self)
         await self._disconnect()
 
@@ -170,20 +191,43 @@ class Watcher:
 
     async def _disconnect(self) -> None:
         source, self._source = self._source, None
+        self._waiting.release()
         if source is not None:
             await source.close()
 
-    async def _follow(self, source: Watch[bytes]) -> None:
-        """Pass on the changes until the client stops reading."""
+    async def _follow(self, source: Watch[bytes]) -> int:
+        """Pass on the changes until some cannot be sent, and return their size."""
         async for changes in source.revisions(progress=True):
             self._advance(changes.revision - 1)
             if self._is_reported(changes):
-                if not await self._wait_for_turn(changes.revision):
-                    return
-                for response in self._responses(changes):
-                    self._outbox.put(response)
-                self._postpone_notification()
+                size_bytes = _size_bytes(changes)
+                has_turn = await self._wait_for_turn(changes.revision, size_bytes)
+                if not (has_turn and self._outbox.has_memory_for(size_bytes)):
+                    return size_bytes
+                self._send(changes)
+            self._waiting.release()
             self._advance(changes.revision)
+            del changes  # An idle watch must not keep them.
+        return 0
+
+    def _send(self, changes: Changes[bytes]) -> None:
+        for response in self._responses(changes):
+            self._outbox.put(response)
+        self._postpone_notification()
+
+    async def _wait_to_continue(self, size_bytes: int) -> None:
+        """Raises `EtcdError` if changes of this size can never be sent."""
+        self._outbox.memory.check_size(size_bytes)
+        while not self._outbox.has_memory_for(size_bytes):  # noqa: ASYNC110 - as in `Reservation`
+            await asyncio.sleep(_MEMORY_RETRY_SECONDS)
+        await self._outbox.wait_for_room()
+        # Otherwise all watches would receive their changes at once, and most would drop them again.
+        await self._waiting.resize_when_possible(self._waiting_bytes(size_bytes))
+
+    def _waiting_bytes(self, size_bytes: int) -> int:
+        """Estimate the memory for changes that wait, and for similar ones that follow them."""
+        following = min(limits.MAX_WATCH_UPDATES * size_bytes, _AHEAD_BYTES)
+        return min(3 * size_bytes + following, self._most_waiting_bytes)
 
     def _advance(self, revision: int) -> None:
         self.position = max(self.position, revision)
@@ -203,9 +247,13 @@ class Watcher:
         pause = self._notify_seconds - self._report_seconds / 5
         self._notify_time = asyncio.get_running_loop().time() + pause
 
-    async def _wait_for_turn(self, revision: int) -> bool:
-        """Return True when a response with the revision may be sent, or False after a stall."""
+    async def _wait_for_turn(self, revision: int, size_bytes: int) -> bool:
+        """Return True when the revision may be sent. False after a stall, or without memory."""
         outbox, barrier = self._outbox, self._barrier
+        if not outbox.has_room or barrier.holds_back(revision):
+            if not self._waiting.fits(waiting_bytes := self._waiting_bytes(size_bytes)):
+                return False
+            self._waiting.force(waiting_bytes)
         while True:
             if not outbox.has_room:
                 try:
@@ -242,7 +290,15 @@ class Watcher:
         return event
 
 
-def reason_of(error: KvorumError) -> str:
+def _size_bytes(changes: Changes[bytes]) -> int:
+    return sum(
+        _EVENT_BYTES + len(change.key) + (0 if entry is None else len(entry.value))
+        for change in changes
+        for entry in (change.entry, change.previous)
+    )
+
+
+def reason_of(error: KvorumError | EtcdError) -> str:
     """Return the `cancel_reason` for an error, in the form in which Go prints a status of gRPC."""
-    status = translate(error)
+    status = error if isinstance(error, EtcdError) else translate(error)
     return f"rpc error: code = {status.code.name.title().replace('_', '')} desc = {status.message}"
