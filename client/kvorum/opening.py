@@ -10,6 +10,7 @@ from kvorum import limits
 from kvorum.backends import Backend
 from kvorum.backends.lazy import LateBackend, Opener
 from kvorum.backends.namespaces.backend import NamespaceBackend
+from kvorum.base.fork_handlers import import_grpc
 from kvorum.base.namespaces import DEFAULT
 from kvorum.calls.arguments import Consistency, check_history, check_timeout
 from kvorum.calls.namespaces import Namespaces
@@ -96,6 +97,7 @@ def _opener(
     history_seconds = check_history(history)
 
     async def open_backend() -> Backend:
+        import_grpc()
         # These imports are slow, and clients of a cluster work without the package of the node.
         match place:
             case Directory(path) if not exclusive:

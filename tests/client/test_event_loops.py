@@ -1,4 +1,4 @@
-"""A store raises a clear error in an event loop in which it cannot be used."""
+"""Stores in a process that has several event loops."""
 
 import asyncio
 import gc
@@ -10,6 +10,7 @@ import pytest
 import kvorum
 from kvorum import KV, InvalidArgument, SyncKV
 from kvorum.patterns import Counter
+from tests.support.programs import run_program
 
 
 @pytest.fixture(params=["memory", "directory"])
@@ -41,6 +42,24 @@ def test_a_store_refuses_a_later_event_loop() -> None:
 
     kv = asyncio.run(open_it())
     asyncio.run(use_in_another_loop(kv))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("library", ["asyncio", "uvloop"])
+def test_an_asynchronous_and_a_blocking_store_log_nothing(tmp_path: Path, library: str) -> None:
+    """The blocking store is a guest of the other one, so gRPC wakes both event loops."""
+    program = f"""
+import asyncio, {library}, kvorum
+
+async def main():
+    async with kvorum.open(target):
+        with await asyncio.to_thread(kvorum.open_sync, target, timeout=30) as blocking:
+            for _ in range(200):
+                await asyncio.to_thread(blocking.get, "k")
+
+{library}.run(main())
+"""
+    assert run_program(program, tmp_path) == []
 
 
 def test_a_store_cannot_be_pickled(sync_kv: SyncKV) -> None:

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from pathlib import Path
 
+import grpc
 import pytest
 
 from kvorum.local_cluster.cluster import LocalCluster
@@ -237,6 +238,39 @@ subprocess.run("true", preexec_fn=os.setsid)
 print(kv.add("n"))
 """
     assert run(program, cluster, GRPC_ENABLE_FORK_SUPPORT="0") == ["2"]
+
+
+@pytest.mark.parametrize("first", ["kvorum", "grpc"])
+def test_started_programs_run_without_the_fork_handlers_of_grpc(cluster: str, first: str) -> None:
+    """The handlers abort only some children, but they always replace the threads of the parent."""
+    if first == "grpc" and tuple(map(int, grpc.__version__.split(".")[:2])) < (1, 86):
+        pytest.skip("this version of gRPC enables its handlers when it is imported")
+    program = f"""
+import {first}, subprocess, kvorum
+from kvorum.base import forks
+
+def threads_of_grpc():
+    return {{task for task, name in forks._native_threads().items() if name == "lifeguard"}}
+
+with kvorum.open_sync(target, timeout=30) as kv:
+    kv.get("n")
+    before = threads_of_grpc()
+    for _ in range(20):
+        subprocess.run("true", preexec_fn=os.setsid, check=True)
+    print(bool(before & threads_of_grpc()))
+    print(subprocess.getoutput("echo ${{GRPC_ENABLE_FORK_SUPPORT-not inherited}}"))
+"""
+    assert run_program(program, cluster) == ["True", "not inherited"]
+
+
+def test_a_variable_that_the_user_has_set_is_kept(cluster: str) -> None:
+    program = """
+with kvorum.open_sync(target, timeout=30) as kv:
+    kv.get("n")
+from grpc._cython import cygrpc
+print(os.environ["GRPC_ENABLE_FORK_SUPPORT"], cygrpc.is_fork_support_enabled())
+"""
+    assert run(program, cluster, GRPC_ENABLE_FORK_SUPPORT="1") == ["1 True"]
 
 
 UWSGI_APPLICATION = """

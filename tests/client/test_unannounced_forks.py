@@ -29,7 +29,7 @@ import os, sys, types
 sys.modules["uwsgi"] = types.SimpleNamespace(opt={}, worker_id=lambda: 0, masterpid=os.getpid)
 
 def on_event(event, arguments):
-    if event == "import" and arguments[0] == "grpc":
+    if event == "import" and arguments[0].startswith("grpc"):
         print(os.environ.get("GRPC_ENABLE_FORK_SUPPORT"))
 
 sys.addaudithook(on_event)

@@ -14,6 +14,7 @@
     os_threads.py      threads that also work under gevent
     greenlets.py       how a caller waits: as a thread or as a greenlet
     forks.py           keeps gRPC usable in a forked process
+    fork_handlers.py   keeps gRPC from aborting the programs that a process starts
     signals.py         recognizes the exceptions of signal handlers
 
     units.py           durations and sizes as text

@@ -224,8 +224,8 @@ def log_unless_spurious(loop: asyncio.AbstractEventLoop, context: dict[str, Any]
     """Log unhandled exceptions, except for one of gRPC that has no meaning.
 
     If several event loops of a process have channels, gRPC wakes all of them, and raises this
-    exception in those without work (grpc/grpc#25364). With two stores, this would log a traceback
-    every few calls.
+    exception in those without work (grpc/grpc#25364). base/network/poller.py prevents this, unless
+    the program has used grpc.aio before kvorum.
     """
     error = context.get("exception")
     # The message does not name the callback if another thread has cancelled it in the meantime.

@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import grpc
 
+from kvorum.base.fork_handlers import initialize_grpc
 from kvorum.base.greenlets import active_gevent
 
 USUAL_KEY_TYPES: Final = ("RSA", "P-256", "P-384")
@@ -48,6 +49,7 @@ def try_handshake(
 @lru_cache(maxsize=4)  # a node checks the same files for its ports and for its connections
 def _handshake(ca: bytes | None, key: bytes, cert: bytes, name: str, *, mutual: bool) -> str:
     _require_loopback()
+    initialize_grpc()
     # The server has no methods to run. ThreadPoolExecutor cannot be imported after the main
     # thread has ended.
     unused: Any = Executor()

@@ -8,6 +8,8 @@ thread or the socket, so this module replaces two functions in gRPC's extension 
   after 278 writes in Linux. Freeing the last channel stops the reads and joins the poller, which
   would wait forever (grpc/grpc#40989). A failed write loses nothing: the socket has unread bytes,
   and an event loop handles all events after each byte.
+- The read must not fail. Each byte wakes all event loops that use gRPC, and only one of them gets
+  it. With older versions of gRPC, the others would log a BlockingIOError (grpc/grpc#25364).
 - Under gevent, a `threading.Thread` is a greenlet, and the poller would never yield. gevent's
   sockets belong to the thread that has created them. gRPC's own support for gevent covers only its
   blocking API. Other threads of gRPC stay greenlets.
@@ -20,6 +22,7 @@ from importlib import import_module
 from types import SimpleNamespace
 from typing import Any
 
+from kvorum.base.fork_handlers import initialize_grpc
 from kvorum.base.forks import POLLER
 from kvorum.base.greenlets import active_gevent
 from kvorum.base.os_threads import OSThread
@@ -27,16 +30,25 @@ from kvorum.base.os_threads import OSThread
 
 def prepare_poller() -> None:
     """Call this before a channel or a server is created. A running poller does not change."""
+    initialize_grpc()
     extension = vars(import_module("grpc._cython.cygrpc"))
     extension["socket"] = SimpleNamespace(**vars(socket) | {"socketpair": _create_sockets})
     if active_gevent() is not None:
         extension["threading"] = SimpleNamespace(**vars(threading) | {"Thread": _create_thread})
 
 
+class _Reader(_socket.socket):
+    def recv(self, size: int, flags: int = 0, /) -> bytes:
+        try:
+            return super().recv(size, flags)
+        except BlockingIOError:
+            return b""
+
+
 def _create_sockets() -> tuple[_socket.socket, _socket.socket]:
     reader, writer = socket.socketpair() if active_gevent() is None else _socket.socketpair()
     writer.setblocking(False)
-    return reader, writer
+    return _Reader(fileno=reader.detach()), writer
 
 
 def _create_thread(*args: Any, **kwargs: Any) -> object:
