@@ -51,9 +51,12 @@ import sys
 sys.modules["django_tasks"] = sys.modules["django.tasks"] = None
 import kvorum.integrations.django
 import kvorum.integrations.django.tasks
+print("imported")
+from kvorum.integrations.django.tasks import KvorumBackend
 """
     ran = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=False
     )
+    assert ran.stdout == "imported\n"  # Celery and Huey import `tasks` of each application.
     assert "kvorum.integrations.django.tasks needs a library" in ran.stderr
     assert "pip install '.[django-tasks]'" in ran.stderr
