@@ -7,7 +7,14 @@ The code is in calls/namespaces.py.
 """
 
 from kvorum.blocking.generated.namespaces import SyncNamespaces
-from kvorum.calls.namespace_info import GroupInfo, NamespaceInfo, NodeInfo, Overview, ReplicaInfo
+from kvorum.calls.namespace_info import (
+    GroupInfo,
+    NamespaceInfo,
+    NodeInfo,
+    Overview,
+    ReplicaInfo,
+    WaitingMoves,
+)
 from kvorum.calls.namespaces import Namespaces
 
 __all__ = [
@@ -18,4 +25,5 @@ __all__ = [
     "Overview",
     "ReplicaInfo",
     "SyncNamespaces",
+    "WaitingMoves",
 ]

@@ -100,9 +100,7 @@ class Node:
         self._throttle = Throttle(snapshot_rate_bytes)
         self.driver = self._make_driver(timing, log_max_bytes, log_max_entries, bounds)
         self.admission = Admission()
-        self.space_monitor = SpaceMonitor(
-            str(self), storage, bounds, changed=self._log_alarms, over_quota=self._over_quota
-        )
+        self.space_monitor = self._make_space_monitor(bounds)
         self._notices: dict[NodeId, PeerNotice] = {}
         self._shared = SharedParts(
             storage=storage,
@@ -143,6 +141,7 @@ class Node:
             self._transport.send_report,
             host=placement.host,
             zone=placement.zone,
+            room=self.space_monitor.report,
         )
         self.mover = Mover(self.id, self.driver.groups, self.catalogue, self.reports)
         self._balancer = Balancer(
@@ -150,6 +149,7 @@ class Node:
         )
         self.removal = Removal(self.catalogue, self.reports, self.replica.member_changes)
         self.catalogue.changes.add(self._configure_replicas)
+        self.catalogue.changes.add(lambda: self.reports.keep_sizes(self.catalogue.current.groups))
         audit, authorizer = self._shared.audit, self.replica.authorizer
         self.gate = Gate(
             self.catalogue, self.reports, authorizer, audit, is_secured=self.is_secured
@@ -200,6 +200,15 @@ class Node:
 
     def _over_quota(self) -> list[Engine]:
         return [one.group.state.engine for one in self.replicas.values() if one.quota.refusal()]
+
+    def _complete_groups(self) -> list[GroupId]:
+        """A new member has applied the data of its group before it applies its own promotion."""
+        return [
+            group.id
+            for group in self.driver.groups.values()
+            if group.raft.node in group.raft.configuration.all_voters
+            and group.machine.applied >= group.raft.log.configuration_index
+        ]
 
     def _start_replica(self, replica: Replica) -> None:
         self._configure_replicas(replica)
@@ -275,6 +284,16 @@ class Node:
             throttle=self._throttle,
             min_free_bytes=bounds.min_free_bytes,
             stats=self.stats,
+        )
+
+    def _make_space_monitor(self, bounds: Bounds) -> SpaceMonitor:
+        return SpaceMonitor(
+            str(self),
+            self.storage,
+            bounds,
+            changed=self._log_alarms,
+            over_quota=self._over_quota,
+            complete=self._complete_groups,
         )
 
     def _join_heartbeats(self, clock: int) -> None:
@@ -355,6 +374,7 @@ class Node:
     def receive_notice(self, peer: NodeId, notice: PeerNotice) -> None:
         """Take the status that a peer has sent."""
         self._notices[peer] = notice
+        self.reports.alarms[peer] = notice.alarms[0].message if notice.alarms else ""
         self._transport.receive_notice(peer, notice)
         if notice.log_time_ms:
             self.replica.group.follow_clock(peer, notice.log_time_ms)

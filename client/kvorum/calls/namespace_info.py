@@ -82,12 +82,23 @@ class NodeInfo:
 
 
 @dataclass(frozen=True, slots=True)
+class WaitingMoves:
+    """Groups that would get a replica on a node if it had room."""
+
+    groups: tuple[str, ...]
+    """Their names. A group can wait for several nodes."""
+    reason: str
+    """A text for people, which names the node."""
+
+
+@dataclass(frozen=True, slots=True)
 class Overview:
     """All namespaces that the caller may see. Only administrators get the other fields."""
 
     namespaces: tuple[NamespaceInfo, ...]
     nodes: tuple[NodeInfo, ...]
     moves_paused: bool
+    waiting_moves: tuple[WaitingMoves, ...] = ()
 
 
 def decode_overview(response: pb.GetNamespacesResponse) -> Overview:
@@ -95,8 +106,14 @@ def decode_overview(response: pb.GetNamespacesResponse) -> Overview:
         NodeInfo(node.name, node.address, node.host, node.zone, node.up, node.draining)
         for node in response.nodes
     )
-    namespaces = map(decode_namespace, response.namespaces)
-    return Overview(tuple(namespaces), tuple(nodes), response.moves_paused)
+    namespaces = tuple(map(decode_namespace, response.namespaces))
+    names = {group.id: group.name for namespace in namespaces for group in namespace.groups}
+    waiting = (
+        WaitingMoves(groups, moves.reason)
+        for moves in response.waiting_moves
+        if (groups := tuple(names[group] for group in moves.groups if group in names))
+    )
+    return Overview(namespaces, tuple(nodes), response.moves_paused, tuple(waiting))
 
 
 def decode_namespace(info: pb.NamespaceInfo) -> NamespaceInfo:

@@ -4,6 +4,7 @@ view.py        one version of the catalogue, with lookups
 store.py       the newest version on this node, and how the leader replaces it
 changes.py     creates, changes and drops namespaces in a catalogue
 nodes.py       the hosts, zones and states of the nodes
+room.py        decides whether a replica fits on a node
 placement.py   chooses the nodes for replicas
 leaders.py     chooses the leaders
 balancer.py    writes the steps of moves into the catalogue

@@ -2,32 +2,66 @@
 
     begin      the new member is `joining`, and `replaced` names the old one
     promoted   a report shows the new member as a voter: it is `active`, the old one `leaving`
-    abandoned  the node of the new member is down: it is `leaving`, and the old one stays
+    abandoned  the node of the new member is down or has an alarm, or the copy is stuck: the new
+               member is `leaving`, and the old one stays
     removed    a report shows that the removal of a leaving member is committed: it is not listed
 
 mover.py carries out the steps. The balancer has no state that a new leader would need. It does
 nothing for a group without a leader.
+
+A move that cannot proceed is not in the catalogue, where it would block its group and other moves.
+The reports of the leader say why it waits.
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
-from typing import Final
+from functools import cache
+from typing import Final, NamedTuple
 
 from kvorum.errors import KvorumError
 from kvorum_node.catalogue.leaders import choose_leaders
 from kvorum_node.catalogue.nodes import REBUILD_AFTER_SECONDS, node_states, wait_for_reports
-from kvorum_node.catalogue.placement import REMOVED, Move, Nodes, next_moves, nodes_of
+from kvorum_node.catalogue.placement import (
+    REMOVED,
+    Move,
+    Nodes,
+    Plan,
+    needs_repair,
+    next_moves,
+    nodes_of,
+    rooms_of,
+    wanted_replicas,
+)
 from kvorum_node.catalogue.reports import REPORT_SECONDS, Reports
+from kvorum_node.catalogue.room import Room, Rooms, Sizes
 from kvorum_node.catalogue.store import CatalogueStore
 from kvorum_node.group.snapshots.adoption import SKIPPED_REVISIONS
 from kvorum_node.listeners import Listeners
 from kvorum_node.raft.types import GroupId, NodeId, member_id, node_name, node_of
-from kvorumpb.v1.namespace_pb2 import Catalogue, CatalogueGroup, CatalogueNode, GroupReport
+from kvorumpb.v1.namespace_pb2 import (
+    Catalogue,
+    CatalogueGroup,
+    CatalogueNode,
+    GroupReport,
+    WaitingMoves,
+)
 
 _PAUSE_SECONDS: Final = 0.05
 _PAUSE_SECONDS_PER_GROUP: Final = 0.0003
 """The pause after a step. A plan reads all groups, and must take a small share of the time."""
+
+STUCK_SECONDS: Final = 10.0
+"""A move is abandoned when its group has reported the new member as stuck for this long."""
+RETRY_SECONDS: Final = (30.0, 600.0)
+"""The first and the longest time in which a node gets no replicas after a failed copy. The time
+doubles with each failure, because each attempt may copy a whole group."""
+
+
+class _Retry(NamedTuple):
+    after_seconds: float
+    at: float
+    """On the event loop's clock."""
 
 
 class Balancer:
@@ -46,9 +80,15 @@ class Balancer:
         self._down_since: dict[NodeId, float] = {}
         """When this leader first saw each node down. What it saw before its term does not count:
         it may have been disconnected itself."""
+        self._stuck_since: dict[tuple[GroupId, int], float] = {}
+        """By group and member ID."""
+        self._retries: dict[NodeId, _Retry] = {}
+        """The nodes whose last copy has failed, and which have been up since."""
         self._term = 0
         self._planned_for: Nodes | None = None
         """The states of the nodes at the last plan. None if anything else has changed since."""
+        self._needs_room = False
+        """Whether moves wait or are under way. Only then does the room of the nodes matter."""
         self._events = Listeners()
         catalogue.changes.add(self._on_change)
         reports.changes.add(self._on_change)
@@ -58,12 +98,17 @@ class Balancer:
         while True:
             current = self._catalogue.current
             if not (self._default.leads and (current.groups or current.message.nodes)):
+                self._reports.announce_waiting(())
                 await self._events.wait()
             elif self._term != self._default.raft.term:
                 self._term, self._down_since, self._planned_for = self._default.raft.term, {}, None
+                self._stuck_since, self._retries = {}, {}
                 await wait_for_reports(self._default, self._reports)
-            elif self._nodes(current.message) == self._planned_for:
-                await self._events.wait(REPORT_SECONDS)  # no event announces that a node is down
+            elif _without_rooms(self._nodes(current.message)) == self._planned_for:
+                # No event announces that a node is down, that it has room, or that a copy is stuck.
+                await self._events.wait(REPORT_SECONDS)
+                if self._needs_room:
+                    self._planned_for = None
             else:
                 await self._step()
                 await asyncio.sleep(_PAUSE_SECONDS + len(current.groups) * _PAUSE_SECONDS_PER_GROUP)
@@ -73,30 +118,46 @@ class Balancer:
         self._events.notify()
 
     async def _step(self) -> None:
-        begun: list[Move] = []
+        plan = Plan([], {})
         arrived: list[tuple[GroupId, NodeId]] = []
+        failed: list[tuple[GroupId, NodeId]] = []
 
         def change(catalogue: Catalogue) -> None:
-            self._planned_for = nodes = self._nodes(catalogue)
+            nonlocal plan
             leading = map(self._reports.leader_of, self._catalogue.current.groups)
             reports = {GroupId(one.report.id): one.report for one in leading if one is not None}
+            failed[:] = abandon_failed(
+                catalogue, self._nodes(catalogue), reports, self._stuck(reports)
+            )
+            for _, node in failed:
+                self._pause(node)
+            nodes = self._nodes(catalogue)
             self._store_nodes(catalogue, nodes)
             entries = [entry for namespace in catalogue.namespaces for entry in namespace.groups]
             joining = [(entry, member) for entry in entries for member in entry.joining]
-            begun[:] = advance(catalogue, nodes, reports)
+            plan = advance(catalogue, nodes, reports, self._reports.sizes)
             arrived[:] = [
                 (GroupId(entry.id), node_of(NodeId(member)))
                 for entry, member in joining
                 if member in entry.active
             ]
+            self._planned_for = _without_rooms(nodes)
+            self._needs_room = bool(plan.waiting) or any(entry.joining for entry in entries)
 
         with suppress(KvorumError):  # leadership was lost, or the node is overloaded
             await self._catalogue.update(change)
+            logger, name_of = self._default.logger, self._catalogue.current.name_of
             for group, node in arrived:
-                name = self._catalogue.current.name_of(group)
-                self._default.logger.info("has moved a replica of %s to %s", name, node_name(node))
-            for move in begun:
+                self._retries.pop(node, None)
+                logger.info("has moved a replica of %s to %s", name_of(group), node_name(node))
+            for group, node in failed:
+                logger.warning("could not copy %s to %s", name_of(group), node_name(node))
+            for move in plan.moves:
                 self._log(move)
+            self._reports.announce_waiting(
+                WaitingMoves(groups=sorted(groups), reason=reason)
+                for reason, groups in plan.waiting.items()
+            )
             return
         self._planned_for = None
 
@@ -106,10 +167,33 @@ class Balancer:
         self._down_since = {
             node: self._down_since.get(node, now) for node in nodes if not nodes[node].up
         }
+        self._retries = {
+            node: retry for node, retry in self._retries.items() if nodes.get(node, REMOVED).up
+        }
+        for node, retry in self._retries.items():
+            room = nodes[node].room._replace(has_failed_copy=now < retry.at)
+            nodes[node] = nodes[node]._replace(room=room)
         for node, since in self._down_since.items():
             if 0 < self._rebuild_after_seconds <= now - since:
                 nodes[node] = nodes[node]._replace(lost=True)
         return nodes
+
+    def _stuck(self, reports: Mapping[GroupId, GroupReport]) -> set[tuple[GroupId, int]]:
+        now = asyncio.get_running_loop().time()
+        self._stuck_since = {
+            (group, member): self._stuck_since.get((group, member), now)
+            for group, report in reports.items()
+            for member in report.stuck_learners
+        }
+        return {key for key, since in self._stuck_since.items() if now - since >= STUCK_SECONDS}
+
+    def _pause(self, node: NodeId) -> None:
+        """Give the node no replicas for a while. Copies that fail together count once."""
+        now, (first, longest) = asyncio.get_running_loop().time(), RETRY_SECONDS
+        before = self._retries.get(node)
+        if before is None or before.at <= now:
+            seconds = first if before is None else min(2 * before.after_seconds, longest)
+            self._retries[node] = _Retry(seconds, now + seconds)
 
     def _store_nodes(self, catalogue: Catalogue, nodes: Nodes) -> None:
         """Store hosts and zones, which a later leader needs if their nodes are down then."""
@@ -132,27 +216,78 @@ class Balancer:
             self._default.logger.info("removes the replica of %s from %s", name, source)
 
 
+def abandon_failed(
+    catalogue: Catalogue,
+    nodes: Nodes,
+    led: Container[GroupId],
+    stuck: Container[tuple[GroupId, int]],
+) -> list[tuple[GroupId, NodeId]]:
+    """Abandon the moves that are stuck, or whose new nodes have an alarm, and return them.
+
+    This function is pure. `led` has the groups with a leader, and `stuck` groups with member IDs.
+    """
+    failed: list[tuple[GroupId, NodeId]] = []
+    for namespace in catalogue.namespaces:
+        for entry in namespace.groups:
+            for member in tuple(entry.joining) if entry.id in led else ():
+                group, node = GroupId(entry.id), node_of(NodeId(member))
+                if (group, member) in stuck or nodes.get(node, REMOVED).room.alarm:
+                    _abandon(entry, member)
+                    failed.append((group, node))
+    return failed
+
+
 def advance(
-    catalogue: Catalogue, nodes: Nodes, reports: Mapping[GroupId, GroupReport]
-) -> list[Move]:
+    catalogue: Catalogue, nodes: Nodes, reports: Mapping[GroupId, GroupReport], sizes: Sizes
+) -> Plan:
     """Continue the moves in the catalogue, and begin further ones, which are returned.
 
     This function is pure. `reports` has the groups with a leader, and may be outdated.
     """
-    entries = {entry.id: entry for namespace in catalogue.namespaces for entry in namespace.groups}
-    for group, report in reports.items():
-        if (entry := entries.get(group)) is not None:
+    entries: dict[int, CatalogueGroup] = {}
+    rooms = cache(lambda: rooms_of(catalogue, nodes, sizes))
+    for namespace in catalogue.namespaces:
+        for entry in namespace.groups:
+            entries[entry.id] = entry
+            if (report := reports.get(GroupId(entry.id))) is None:
+                continue
             # A restored group has skipped revisions, which an heir must skip too (recovery.py).
             entry.generation = max(entry.generation, report.revision // SKIPPED_REVISIONS)
-            if entry.joining or entry.leaving:
+            if entry.replaced:
+                _prefer_repair(entry, wanted_replicas(namespace.settings.replicas, nodes), nodes)
+            if (entry.joining or entry.leaving) and not _awaits_measurement(entry, nodes, rooms):
                 _continue(entry, report, nodes)
     if catalogue.moves_paused:
-        return []
-    moves = next_moves(catalogue, nodes, reports)
-    for move in moves:
+        return Plan([], {})
+    plan = next_moves(catalogue, nodes, sizes, reports)
+    for move in plan.moves:
         _begin(entries[move.group], move)
     choose_leaders(catalogue, nodes)
-    return moves
+    return plan
+
+
+def _without_rooms(nodes: Nodes) -> Nodes:
+    return {node: state._replace(room=Room()) for node, state in nodes.items()}
+
+
+def _prefer_repair(entry: CatalogueGroup, wanted: int, nodes: Nodes) -> None:
+    """If the group needs a repair, its move must not replace a replica that can stay."""
+    states = {member: nodes.get(node_of(NodeId(member)), REMOVED) for member in entry.active}
+    if states[entry.replaced].keeps_replicas and needs_repair(entry, wanted, nodes):
+        entry.replaced = next((one for one in entry.active if not states[one].keeps_replicas), 0)
+
+
+def _awaits_measurement(entry: CatalogueGroup, nodes: Nodes, rooms: Callable[[], Rooms]) -> bool:
+    """Whether the new replica may have become too large for its node since the move began.
+
+    The move then ends only after the node has measured the replica, so that an alarm still abandons
+    the move.
+    """
+    for node in nodes_of(entry.joining):
+        state = nodes.get(node, REMOVED)
+        if state.takes_replicas and state.room.spare_bytes is not None:
+            return entry.id not in state.room.measured and (rooms().spare_bytes(node) or 0) < 0
+    return False
 
 
 def _begin(entry: CatalogueGroup, move: Move) -> None:
@@ -171,15 +306,18 @@ def _continue(entry: CatalogueGroup, report: GroupReport, nodes: Nodes) -> None:
         if member <= report.last_member and member not in report.members:
             entry.leaving.remove(member)
     for member in tuple(entry.joining):
-        state = nodes.get(node_of(NodeId(member)), REMOVED)
-        if not (state.up and state.keeps_replicas):
-            entry.leaving.append(member)
+        if not nodes.get(node_of(NodeId(member)), REMOVED).takes_replicas:
+            _abandon(entry, member)
         elif member in report.voters:
+            entry.joining.remove(member)
             entry.active.append(member)
             if entry.replaced:
                 entry.active.remove(entry.replaced)
                 entry.leaving.append(entry.replaced)
-        else:
-            continue
-        entry.joining.remove(member)
-        entry.replaced = 0
+            entry.replaced = 0
+
+
+def _abandon(entry: CatalogueGroup, member: int) -> None:
+    entry.joining.remove(member)
+    entry.leaving.append(member)
+    entry.replaced = 0

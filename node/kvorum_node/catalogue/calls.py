@@ -81,6 +81,7 @@ class CatalogueCalls:
         if is_administrator:
             response.nodes.extend(map(self._describe_node, sorted(self._default.addresses)))
             response.moves_paused = view.message.moves_paused
+            response.waiting_moves.extend(self._reports.waiting_moves())
         return response
 
     async def change(

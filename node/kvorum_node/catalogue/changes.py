@@ -8,7 +8,7 @@ import math
 
 from kvorum import limits
 from kvorum.base import namespaces
-from kvorum.errors import InvalidArgument, NamespaceExists, Overloaded
+from kvorum.errors import InvalidArgument, KvorumError, NamespaceExists, Overloaded, QuotaExceeded
 from kvorum_node.catalogue.leaders import choose_first_leaders
 from kvorum_node.catalogue.placement import Layout, Nodes, wanted_replicas
 from kvorum_node.catalogue.view import not_found
@@ -26,7 +26,9 @@ from kvorumpb.v1.namespace_pb2 import (
 def create(catalogue: Catalogue, request: CreateNamespace, nodes: Nodes) -> None:
     """Add a namespace, with its replicas on some of the nodes.
 
-    Raises Overloaded if the nodes that have room for them are down.
+    Raises:
+        QuotaExceeded: all nodes that run have an alarm.
+        Overloaded: the nodes that have room for the replicas are down.
     """
     name = namespaces.check_name(request.name)
     existing = _find(catalogue, name)
@@ -46,13 +48,13 @@ def create(catalogue: Catalogue, request: CreateNamespace, nodes: Nodes) -> None
     )
     namespace.settings.replicas = limits.DEFAULT_REPLICAS
     namespace.settings.MergeFrom(request.settings)
-    layout = Layout(catalogue, nodes)
+    layout = Layout(catalogue, nodes, sizes={})
     replicas = wanted_replicas(namespace.settings.replicas, nodes)
     check_room(catalogue, nodes, further=count * replicas)
     for _ in range(count):
         chosen = layout.place_new(name, replicas)
         if not chosen:
-            raise Overloaded("no running node can take further replicas: see `kvorum status`")
+            raise _no_room(nodes)
         catalogue.last_group = max(catalogue.last_group, DEFAULT_GROUP) + 1
         namespace.groups.add(id=catalogue.last_group, founders=chosen, active=chosen)
     choose_first_leaders(catalogue, name, nodes)
@@ -98,6 +100,13 @@ def check_room(catalogue: Catalogue, nodes: Nodes, *, further: int = 0) -> None:
     )
     each = math.ceil(total / staying)
     namespaces.check_limit("replicas on each node", each, "MAX_NODE_REPLICAS")
+
+
+def _no_room(nodes: Nodes) -> KvorumError:
+    alarms = [state.room.alarm for state in nodes.values() if state.takes_replicas]
+    if alarms and all(alarms):
+        return QuotaExceeded(f"no running node has space for a further namespace: {alarms[0]}")
+    return Overloaded("no running node can take further replicas: see `kvorum status`")
 
 
 def _find(catalogue: Catalogue, name: str) -> CatalogueNamespace | None:

@@ -6,6 +6,7 @@ from typing import Final
 
 from kvorum_node.catalogue.placement import NodeState
 from kvorum_node.catalogue.reports import REPORT_SECONDS, Reports
+from kvorum_node.catalogue.room import Room
 from kvorum_node.group.group import Group
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import NodeId
@@ -29,7 +30,17 @@ def node_state(catalogue: Catalogue, reports: Reports, node: NodeId) -> NodeStat
     stored = next((one for one in catalogue.nodes if one.id == node), CatalogueNode())
     heard = reports.heard.get(node)
     place = stored if heard is None else heard.report
-    return NodeState(place.host, place.zone, reports.is_available(node), stored.draining)
+    is_up, room = reports.is_available(node), _room(reports, node)
+    return NodeState(place.host, place.zone, is_up, stored.draining, room=room)
+
+
+def _room(reports: Reports, node: NodeId) -> Room:
+    heard = reports.heard.get(node)
+    if heard is None or not heard.report.HasField("room"):
+        return Room(alarm=reports.alarms.get(node, ""))
+    room = heard.report.room
+    spare_bytes = room.spare_bytes if room.HasField("spare_bytes") else None
+    return Room(spare_bytes, frozenset(room.measured), room.alarm)
 
 
 def node_states(catalogue: Catalogue, default: Group, reports: Reports) -> dict[NodeId, NodeState]:

@@ -11,22 +11,31 @@ equal.
 A new replica goes to the node with the lowest cost. A replica moves only if that lowers its cost.
 Each number counts pairs of replicas, so such a move also lowers the number of these pairs in the
 whole cluster. The moves therefore end, and never return to an earlier placement.
+
+Only nodes on which the replica fits are considered (room.py). If there is none, the move waits, and
+takes nothing from other moves.
 """
 
 import heapq
 from bisect import bisect_left, insort
 from collections import Counter, defaultdict
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from kvorum import limits
+from kvorum_node.catalogue.room import Room, Rooms, Sizes
 from kvorum_node.raft.types import GroupId, NodeId, node_of
 from kvorumpb.v1.namespace_pb2 import Catalogue, CatalogueGroup
 
 MAX_MOVES: Final = 4
-"""How many groups of a cluster may copy their data at a time."""
+"""How many groups of a cluster may copy their data at a time. Repairs do not wait for other moves,
+so as many of those may still be under way."""
+
+_NEW_GROUP: Final = 0
+"""Stands for a group that has no ID and no data yet."""
 
 
 class NodeState(NamedTuple):
@@ -42,10 +51,16 @@ class NodeState(NamedTuple):
     """It has been down for so long that its replicas are rebuilt on other nodes."""
     leads_default: bool = False
     """It sends heartbeats to all nodes."""
+    room: Room = Room()
 
     @property
     def keeps_replicas(self) -> bool:
         return not (self.draining or self.lost)
+
+    @property
+    def takes_replicas(self) -> bool:
+        """Whether it gets further replicas, if they fit."""
+        return self.up and self.keeps_replicas
 
 
 REMOVED: Final = NodeState(up=False, draining=True)
@@ -56,6 +71,9 @@ Nodes = Mapping[NodeId, NodeState]
 
 Cost = tuple[int, int, int, int]
 
+_Refusal = Callable[[NodeId], str | None]
+"""Returns why a replica does not fit on the node, or None."""
+
 
 class Move(NamedTuple):
     """Without a source, the group gains a replica. Without a target, it loses one."""
@@ -63,6 +81,13 @@ class Move(NamedTuple):
     group: GroupId
     source: NodeId | None
     target: NodeId | None
+
+
+class Plan(NamedTuple):
+    moves: list[Move]
+    """The moves to begin now, the most urgent ones first."""
+    waiting: Mapping[str, Sequence[GroupId]]
+    """The groups whose moves do not fit, by the reason."""
 
 
 @dataclass(slots=True)
@@ -74,15 +99,36 @@ class _Group:
     """Where its replicas are when its current move is complete."""
 
 
-def next_moves(catalogue: Catalogue, nodes: Nodes, led: Container[GroupId]) -> list[Move]:
-    """The moves to begin now, the most urgent ones first. `led` has the groups with a leader."""
-    layout = Layout(catalogue, nodes)
+def next_moves(catalogue: Catalogue, nodes: Nodes, sizes: Sizes, led: Container[GroupId]) -> Plan:
+    """`led` has the groups with a leader."""
+    layout = Layout(catalogue, nodes, sizes)
     groups = [group for group in layout.groups if GroupId(group.entry.id) in led]
     idle = {group.entry.id: group for group in groups if not group.entry.joining}
-    room = max(0, MAX_MOVES - (len(groups) - len(idle)))
+    copying = [group for group in groups if group.entry.joining]
+    repairing = sum(needs_repair(group.entry, group.wanted, nodes) for group in copying)
     removals = list(layout.removals(idle))
-    copies = chain(layout.repairs(idle), layout.improvements(idle, 3), layout.improvements(idle, 4))
-    return [*removals, *islice(copies, room)]
+    repairs = list(islice(layout.repairs(idle), max(0, MAX_MOVES - repairing)))
+    improvements = islice(
+        chain(layout.improvements(idle, 3), layout.improvements(idle, 4)),
+        max(0, MAX_MOVES - len(copying) - len(repairs)),
+    )
+    return Plan([*removals, *repairs, *improvements], layout.waiting(idle))
+
+
+def needs_repair(entry: CatalogueGroup, wanted: int, nodes: Nodes) -> bool:
+    """Whether fewer than the wanted number of active replicas can stay where they are."""
+    return sum(nodes.get(node, REMOVED).keeps_replicas for node in nodes_of(entry.active)) < wanted
+
+
+def rooms_of(catalogue: Catalogue, nodes: Nodes, sizes: Sizes) -> Rooms:
+    """A replica that is moved needs room on both nodes. Its old node measures when it is gone."""
+    groups = defaultdict[NodeId, list[int]](list)
+    for namespace in catalogue.namespaces:
+        for entry in namespace.groups:
+            group = entry.id
+            for node in nodes_of((*entry.active, *entry.joining)):
+                groups[node].append(group)
+    return Rooms({node: state.room for node, state in nodes.items()}, sizes, groups)
 
 
 def wanted_replicas(replicas: int, nodes: Nodes) -> int:
@@ -100,8 +146,11 @@ class Layout:
     The methods that return moves add each one to the layout, and take its group out of `idle`.
     """
 
-    def __init__(self, catalogue: Catalogue, nodes: Nodes) -> None:
+    def __init__(self, catalogue: Catalogue, nodes: Nodes, sizes: Sizes) -> None:
         self.groups: Final[list[_Group]] = []
+        self._rooms = rooms_of(catalogue, nodes, sizes)
+        self._refusals = defaultdict[int, dict[NodeId, str]](dict)
+        """For each group, why the nodes that it would have moved to have no room."""
         self._nodes = nodes
         self._load = Counter[NodeId]()
         self._shares = defaultdict[str, Counter[NodeId]](Counter)
@@ -116,35 +165,35 @@ class Layout:
             self._load.update(placed)
             self._shares[namespace.name].update(placed)
         self._targets = sorted(
-            (self._load[node], node)
-            for node, state in nodes.items()
-            if state.up and state.keeps_replicas
+            (self._load[node], node) for node, state in nodes.items() if state.takes_replicas
         )
         """The nodes that can take replicas, with their loads, in ascending order."""
 
     def place_new(self, namespace: str, replicas: int) -> list[NodeId]:
         """Add a group, and return its nodes. They are fewer than wanted if no others have room.
 
-        Nodes that are down are only used if there are no others, and only as a minority.
+        Nodes that are close to an alarm are only used if there are no others. The same applies to
+        nodes that are down, which are also only used as a minority.
         """
         chosen: list[NodeId] = []
-        while len(chosen) < replicas:
-            node = self._cheapest(namespace, chosen)
-            if node is None:
-                break
-            chosen.append(node)
-            self._count(namespace, node, 1)
+        for size_bytes in (1, 0):
+            refusal = partial(self._rooms.refusal, size_bytes=size_bytes)
+            while len(chosen) < replicas and (node := self._cheapest(namespace, chosen, refusal)):
+                chosen.append(node)
+                self._count(namespace, node, 1)
         if len(chosen) < replicas:
             down = [
                 node
                 for node, state in sorted(self._nodes.items())
-                if state.keeps_replicas and not state.up and self._has_room(node)
+                if state.keeps_replicas and not state.up and not self._rooms.refusal(node, 0)
             ]
             for _ in range(min(replicas - len(chosen), len(chosen) - 1, len(down))):
                 node = min(down, key=lambda one: self._cost(namespace, chosen, one))
                 down.remove(node)
                 chosen.append(node)
                 self._count(namespace, node, 1)
+        for node in chosen:
+            self._rooms.add(node, _NEW_GROUP)
         return chosen
 
     def removals(self, idle: dict[int, _Group]) -> Iterator[Move]:
@@ -156,16 +205,13 @@ class Layout:
 
     def repairs(self, idle: dict[int, _Group]) -> Iterator[Move]:
         """Add missing replicas, and replace those on nodes that cannot keep them."""
-        needy = [
-            group
-            for group in idle.values()
-            if sum(self._state(node).keeps_replicas for node in group.nodes) < group.wanted
-        ]
+        needy = [one for one in idle.values() if needs_repair(one.entry, one.wanted, self._nodes)]
         for group in sorted(needy, key=lambda one: sum(self._state(n).up for n in one.nodes)):
             evicted = not all(self._state(node).keeps_replicas for node in group.nodes)
             source = self._most_dispensable(group) if evicted else None
-            target = self._target(group, source)
-            if target is not None:
+            size_bytes = self._rooms.size_of(group.entry.id)
+            refusal = partial(self._rooms.refusal, size_bytes=size_bytes)
+            if target := self._target(group, source, refusal):
                 yield self._move(idle, group, source, target)
 
     def improvements(self, idle: dict[int, _Group], depth: int) -> Iterator[Move]:
@@ -196,16 +242,21 @@ class Layout:
             if ranked != rank(cost):  # an earlier move has changed it
                 heapq.heappush(queue, (rank(cost), key, source))
                 continue
-            target = self._target(group, source)
-            others = [node for node in group.nodes if node != source]
-            if target and self._cost(group.namespace, others, target)[:depth] < cost[:depth]:
+            size_bytes = self._rooms.size_of(key)
+            refusal = partial(self._rooms.refusal_to_balance, size_bytes=size_bytes, source=source)
+            if target := self._target(group, source, refusal, below=cost[:depth]):
                 yield self._move(idle, group, source, target)
+
+    def waiting(self, idle: Container[int]) -> dict[str, list[GroupId]]:
+        """The groups that would have moved if a node had room, by the reason."""
+        waiting: dict[str, list[GroupId]] = {}
+        for group, refusals in self._refusals.items():
+            for refusal in refusals.values() if group in idle else ():
+                waiting.setdefault(refusal, []).append(GroupId(group))
+        return waiting
 
     def _state(self, node: NodeId) -> NodeState:
         return self._nodes.get(node, REMOVED)
-
-    def _has_room(self, node: NodeId) -> bool:
-        return self._load[node] < limits.MAX_NODE_REPLICAS
 
     def _cost(self, namespace: str, others: Sequence[NodeId], node: NodeId) -> Cost:
         """The cost of a further replica on the node, for a group that is on the other nodes."""
@@ -228,23 +279,44 @@ class Layout:
 
         return max(group.nodes, key=rank)
 
-    def _target(self, group: _Group, source: NodeId | None) -> NodeId | None:
+    def _target(
+        self,
+        group: _Group,
+        source: NodeId | None,
+        refusal: _Refusal,
+        below: tuple[int, ...] | None = None,
+    ) -> NodeId | None:
+        """The cheapest node with room, if the first numbers of its cost are below these."""
+
+        def noted(node: NodeId) -> str | None:
+            if (reason := refusal(node)) is not None:
+                self._refusals[group.entry.id][node] = reason
+            return reason
+
         others = [node for node in group.nodes if node != source]
-        return self._cheapest(group.namespace, others, (source, *nodes_of(group.entry.leaving)))
+        excluded = (source, *nodes_of(group.entry.leaving))
+        return self._cheapest(group.namespace, others, noted, excluded, below)
 
     def _cheapest(
-        self, namespace: str, others: Sequence[NodeId], excluded: Container[NodeId | None] = ()
+        self,
+        namespace: str,
+        others: Sequence[NodeId],
+        refusal: _Refusal,
+        excluded: Container[NodeId | None] = (),
+        below: tuple[int, ...] | None = None,
     ) -> NodeId | None:
-        best: tuple[Cost, NodeId] | None = None
+        best: NodeId | None = None
         for _, node in self._targets:
-            if node in others or node in excluded or not self._has_room(node):
+            if node in others or node in excluded:
                 continue
             cost = self._cost(namespace, others, node)
+            if below is None or cost[: len(below)] < below:
+                if refusal(node) is not None:
+                    continue
+                best, below = node, cost
             if cost[:3] == (0, 0, 0):
-                return node  # the later nodes have no lower load
-            if best is None or cost < best[0]:
-                best = cost, node
-        return None if best is None else best[1]
+                break  # the later nodes have no lower load
+        return best
 
     def _move(
         self, idle: dict[int, _Group], group: _Group, source: NodeId | None, target: NodeId | None
@@ -256,11 +328,12 @@ class Layout:
         if target is not None:
             group.nodes.append(target)
             self._count(group.namespace, target, 1)
+            self._rooms.add(target, group.entry.id)
         return Move(GroupId(group.entry.id), source, target)
 
     def _count(self, namespace: str, node: NodeId, change: int) -> None:
         load, state = self._load[node], self._state(node)
-        if state.up and state.keeps_replicas:
+        if state.takes_replicas:
             del self._targets[bisect_left(self._targets, (load, node))]
             insort(self._targets, (load + change, node))
         self._load[node] += change

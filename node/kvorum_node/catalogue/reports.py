@@ -5,14 +5,14 @@ balancer. Only the committed configuration in a report is a fact, because it is 
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Callable, Container, Iterable, Mapping
 from typing import Final, NamedTuple, Protocol
 
 from kvorum_node.group.group import Group
 from kvorum_node.listeners import Listeners
 from kvorum_node.machine import levels
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId
-from kvorumpb.v1.namespace_pb2 import GroupReport, NodeReport
+from kvorumpb.v1.namespace_pb2 import GroupReport, NodeReport, RoomReport, WaitingMoves
 
 REPORT_SECONDS: Final = 1.0
 DOWN_SECONDS: Final = 3.5 * REPORT_SECONDS
@@ -49,10 +49,15 @@ class Reports:
         *,
         host: str = "",
         zone: str = "",
+        room: Callable[[], RoomReport] = RoomReport,
     ) -> None:
         """`groups` always has the groups of this node."""
         self._own = NodeReport(host=host, zone=zone)
         self.heard: Final[dict[NodeId, Heard]] = {}
+        self.alarms: Final[dict[NodeId, str]] = {}
+        """The alarm in the last notice of each peer. The reports of older versions have none."""
+        self.sizes: dict[GroupId, int] = {}
+        """The last known size of state and log. It remains while a group elects a leader."""
         self.changes: Final = Listeners()
         """Called after the leader, the term or the members of a group have changed, and after a
         node has come up or begun to stop."""
@@ -63,6 +68,7 @@ class Reports:
         self._node = node
         self._groups = groups
         self._send = send
+        self._room = room
         self._leaders: dict[GroupId, Leading] = {}
         self._due = Listeners()
         self._is_changed = True
@@ -86,6 +92,15 @@ class Reports:
         leading = self._leaders.get(group)
         return leading if leading is not None and self.is_up(leading.node) else None
 
+    def waiting_moves(self) -> Iterable[WaitingMoves]:
+        """What the balancer has announced."""
+        leading = self.leader_of(DEFAULT_GROUP)
+        return () if leading is None else self.heard[leading.node].report.waiting_moves
+
+    def keep_sizes(self, groups: Container[GroupId]) -> None:
+        """Forget the sizes of all other groups."""
+        self.sizes = {group: size for group, size in self.sizes.items() if group in groups}
+
     def send_soon(self) -> None:
         """Report a change without waiting for the regular time."""
         self._is_changed = True
@@ -102,6 +117,11 @@ class Reports:
         if ([*own.complete_restores], [*own.abandoned_restores]) != (complete, abandoned):
             own.complete_restores[:], own.abandoned_restores[:] = complete, abandoned
             self.send_soon()
+
+    def announce_waiting(self, moves: Iterable[WaitingMoves]) -> None:
+        """Set this field of the next reports: see balancer.py."""
+        del self._own.waiting_moves[:]
+        self._own.waiting_moves.extend(moves)
 
     def join_heartbeats(self) -> None:
         """Let a report that is nearly due leave with the heartbeats, which are about to."""
@@ -134,6 +154,7 @@ class Reports:
             # A lost node may have had a higher term than its heir.
             if known is None or known.report.term <= led.term or not self.is_up(known.node):
                 self._leaders[group] = Leading(node, led)
+                self.sizes[group] = led.size_bytes + led.log_bytes
             if group != DEFAULT_GROUP and group in self._groups:
                 self._groups[group].follow_clock(node, led.log_time_ms)
         has_started = not was_up or (
@@ -151,6 +172,7 @@ class Reports:
         self._is_changed, self._reported_at = False, asyncio.get_running_loop().time()
         report = NodeReport(groups=[_report_of(one) for one in self._groups.values() if one.leads])
         report.MergeFrom(self._own)
+        report.room.CopyFrom(self._room())
         report.rules_version = self.rules_version
         self.receive(self._node, report)
         # The report of a peer proves the feature level, even if this node has not applied it yet.
@@ -169,6 +191,8 @@ def _report_of(group: Group) -> GroupReport:
         revision=group.machine.revision,
         size_bytes=group.state.engine.data_bytes(),
         log_time_ms=group.now_ms(),
+        log_bytes=group.log.log_bytes(),
+        stuck_learners=group.stalled.stuck_learners(),
     )
 
 

@@ -4,6 +4,7 @@ Such a follower seems healthy, because it is active and only its lag grows. Its 
 may refuse the entries or the snapshot that the leader sends.
 """
 
+from collections import Counter
 from typing import Final
 
 from kvorum_node.raft.core import Raft
@@ -15,6 +16,8 @@ STALLED_SECONDS: Final = 30.0
 """How long an active follower may lag without storing a single entry."""
 SNAPSHOT_SECONDS: Final = 600.0
 """The same limit during a snapshot. The follower stores nothing until the snapshot is complete."""
+FAILED_SNAPSHOTS: Final = 2
+"""A learner is stuck after this many snapshots in a row have failed."""
 
 
 class StalledFollowers:
@@ -22,6 +25,8 @@ class StalledFollowers:
 
     def __init__(self, raft: Raft) -> None:
         self.members: frozenset[NodeId] = frozenset()
+        self.failed_snapshots = Counter[NodeId]()
+        """For each follower, since its last successful snapshot."""
         self._raft = raft
         self._since: dict[NodeId, tuple[Index, float]] = {}
 
@@ -41,7 +46,22 @@ class StalledFollowers:
             )
         elif self._since:
             self._since, self.members = {}, frozenset()
+            self.failed_snapshots.clear()
         return self.members != before
+
+    def stuck_learners(self) -> list[NodeId]:
+        """The learners that are stalled, do not answer, or whose snapshots fail."""
+        role, voters = self._raft.role, self._raft.configuration.all_voters
+        return [
+            node
+            for node, progress in (role.progress.items() if isinstance(role, Leader) else ())
+            if node not in voters
+            and (
+                node in self.members
+                or not progress.is_alive
+                or self.failed_snapshots[node] >= FAILED_SNAPSHOTS
+            )
+        ]
 
     def _unchanged(self, node: NodeId, progress: Progress, now: float) -> tuple[Index, float]:
         """The last entry of the follower, and since when it has lagged at that entry."""

@@ -31,6 +31,7 @@ from kvorum_node.storage.state_database import StateDatabase
 from kvorumpb.v1.cluster_pb2 import Alarm
 from kvorumpb.v1.command_pb2 import Operation
 from kvorumpb.v1.kv_pb2 import Call
+from kvorumpb.v1.namespace_pb2 import RoomReport
 
 MIN_FREE_BYTES: Final = 256 * MIB
 """The default for the free space that must remain in the file system."""
@@ -60,6 +61,9 @@ class Space:
     free_bytes: int | None = None
     """The free space in the file system; None for a store in memory."""
 
+    groups: frozenset[int] = frozenset()
+    """The groups whose replicas were complete before the measurement."""
+
 
 @dataclass(frozen=True, slots=True)
 class Bounds:
@@ -74,14 +78,31 @@ class Bounds:
         had = {alarm.kind for alarm in before}
         alarms: list[Alarm] = []
         quota, store = self.quota_bytes, space.store_bytes
-        if quota and store >= (quota * 9 // 10 if Alarm.QUOTA in had else quota):
+        if quota and store >= (self._clear_store_bytes if Alarm.QUOTA in had else quota):
             text = f"the store of {node} uses {store:,} bytes, and its quota is {quota:,}"
             alarms.append(Alarm(kind=Alarm.QUOTA, node=node, message=text))
         least, free = self.min_free_bytes, space.free_bytes
-        if free is not None and free < (least * 5 // 4 if Alarm.LOW_SPACE in had else least):
+        if free is not None and free < (
+            self._clear_free_bytes if Alarm.LOW_SPACE in had else least
+        ):
             text = f"the disk of {node} has {free:,} free bytes, and the minimum is {least:,}"
             alarms.append(Alarm(kind=Alarm.LOW_SPACE, node=node, message=text))
         return alarms
+
+    def spare_bytes(self, space: Space) -> int | None:
+        """How much the store may grow, and still be clear of an alarm. None: without a limit."""
+        spare = [self._clear_store_bytes - space.store_bytes] if self.quota_bytes else []
+        if space.free_bytes is not None:
+            spare.append(space.free_bytes - self._clear_free_bytes)
+        return min(spare, default=None)
+
+    @property
+    def _clear_store_bytes(self) -> int:
+        return self.quota_bytes * 9 // 10
+
+    @property
+    def _clear_free_bytes(self) -> int:
+        return self.min_free_bytes * 5 // 4
 
 
 class SpaceMonitor:
@@ -95,13 +116,16 @@ class SpaceMonitor:
         *,
         changed: Callable[[], None],
         over_quota: Callable[[], Sequence[Engine]] = tuple,
+        complete: Callable[[], Iterable[int]] = tuple,
     ) -> None:
         """Start without a measurement.
 
         Args:
             changed: called when alarms have started or ended.
             over_quota: returns the states of the groups that exceed their own quotas.
+            complete: returns the groups whose replicas have received all their data.
         """
+        self._complete = complete
         self._over_quota = over_quota
         self.bounds = bounds
         self.space = Space()
@@ -117,7 +141,8 @@ class SpaceMonitor:
         """Measure the space regularly. Raises StorageError if the disk has failed."""
         loop = asyncio.get_running_loop()
         while True:
-            self._update(await loop.run_in_executor(self._thread, self._measure))
+            groups = frozenset(self._complete())
+            self._update(await loop.run_in_executor(self._thread, self._measure, groups))
             full = self._engines() if self.alarms else self._over_quota()
             if full and loop.time() >= self._next_reclaim and self._may_reclaim():
                 began = loop.time()
@@ -127,6 +152,15 @@ class SpaceMonitor:
                 self._next_reclaim = loop.time() + max(RECLAIM_SECONDS, RECLAIM_PAUSES * took)
             await asyncio.sleep(PERIOD_SECONDS)
 
+    def report(self) -> RoomReport:
+        """The room for further replicas. A disk has none until it is measured."""
+        is_known = self.space != Space() or self._storage.path is None
+        return RoomReport(
+            spare_bytes=self.bounds.spare_bytes(self.space) if is_known else 0,
+            measured=sorted(self.space.groups),
+            alarm=self.alarms[0].message if self.alarms else "",
+        )
+
     def close(self) -> None:
         """Stop the thread after its current work. Requires that `run` has ended."""
         self._thread.close()
@@ -134,17 +168,18 @@ class SpaceMonitor:
     def _engines(self) -> list[Engine]:
         return [state.engine for state in tuple(self._storage.states.values())]
 
-    def _measure(self) -> Space:
+    def _measure(self, groups: frozenset[int]) -> Space:
         storage = self._storage
         try:
             log, engines = storage.log.size_bytes(), self._engines()
             is_idle = log == self._log_bytes and len(engines) > 1 and not self.alarms
+            is_idle &= groups == self.space.groups
             self._idle_periods = (self._idle_periods + 1) % IDLE_PERIODS if is_idle else 0
             if not self._idle_periods:
                 self._log_bytes = log
                 self._state_bytes = sum(engine.size_bytes() for engine in engines)
-            store = log + self._state_bytes
-            return Space(store, None if storage.path is None else disk_usage(storage.path).free)
+            free = None if storage.path is None else disk_usage(storage.path).free
+            return Space(log + self._state_bytes, free, groups)
         except OSError as error:
             raise StorageError(f"cannot measure {storage.path}: {error.strerror}") from error
 

@@ -8,11 +8,12 @@ from random import Random
 import pytest
 
 from kvorum import limits
-from kvorum.errors import LimitExceeded
+from kvorum.errors import LimitExceeded, QuotaExceeded
 from kvorum_node.catalogue import changes
-from kvorum_node.catalogue.balancer import advance
+from kvorum_node.catalogue.balancer import abandon_failed, advance
 from kvorum_node.catalogue.leaders import choose_leaders
-from kvorum_node.catalogue.placement import MAX_MOVES, Layout, Move, NodeState, nodes_of
+from kvorum_node.catalogue.placement import MAX_MOVES, Layout, Move, NodeState, Plan, nodes_of
+from kvorum_node.catalogue.room import Room
 from kvorum_node.raft.types import GroupId, NodeId, member_id
 from kvorumpb.v1.namespace_pb2 import (
     Catalogue,
@@ -24,12 +25,14 @@ from kvorumpb.v1.namespace_pb2 import (
 )
 
 UP, DOWN, LOST = NodeState(), NodeState(up=False), NodeState(up=False, lost=True)
+FULL = NodeState(room=Room(alarm="the disk is full"))
 
 
 class Cluster:
     def __init__(self, nodes: Iterable[NodeState]) -> None:
         self.nodes = {NodeId(number): state for number, state in enumerate(nodes, 1)}
         self.catalogue = Catalogue()
+        self.sizes: dict[GroupId, int] = {}
 
     def __setitem__(self, node: int, state: NodeState) -> None:
         self.nodes[NodeId(node)] = state
@@ -55,7 +58,20 @@ class Cluster:
             reports[GroupId(entry.id)] = GroupReport(
                 members=voters, voters=voters, last_member=max(*voters, *entry.leaving, 0)
             )
-        return advance(self.catalogue, self.nodes, reports)
+        return advance(self.catalogue, self.nodes, reports, self.sizes).moves
+
+    def plan(self) -> Plan:
+        """Let the balancer continue, although no group has followed the catalogue."""
+        reports = {GroupId(entry.id): GroupReport() for entry in self.groups()}
+        return advance(self.catalogue, self.nodes, reports, self.sizes)
+
+    def fill(self, name: str, size_bytes: int) -> None:
+        self.sizes |= {GroupId(entry.id): size_bytes for entry in self.groups(name)}
+
+    def measure(self, node: int, spare_bytes: int) -> None:
+        """The node reports its room, which includes the replicas that are active now."""
+        measured = {entry.id for entry in self.groups() if node in nodes_of(entry.active)}
+        self[node] = NodeState(room=Room(spare_bytes, measured))
 
     def settle(self) -> list[Move]:
         moves: list[Move] = []
@@ -170,10 +186,10 @@ def test_a_move_continues_only_on_committed_facts_and_also_during_a_pause() -> N
 
     def report(members: list[int], voters: list[int], last: int) -> list[list[int]]:
         led = GroupReport(members=members, voters=voters, last_member=last)
-        advance(cluster.catalogue, cluster.nodes, {GroupId(entry.id): led})
+        advance(cluster.catalogue, cluster.nodes, {GroupId(entry.id): led}, {})
         return [list(entry.joining), list(entry.active), list(entry.leaving)]
 
-    assert advance(cluster.catalogue, cluster.nodes, {}) == []  # it has no leader
+    assert advance(cluster.catalogue, cluster.nodes, {}, {}).moves == []  # it has no leader
     cluster.catalogue.moves_paused = True
     assert cluster.step() == []
     cluster.catalogue.moves_paused = False
@@ -194,11 +210,91 @@ def test_a_move_to_a_node_that_goes_down_is_abandoned() -> None:
     cluster[4] = DOWN
     not_added = {GroupId(entry.id): GroupReport(members=[1, 2, 3], voters=[1, 2, 3], last_member=3)}
     for _ in range(2):  # a leader with an older catalogue could still add it
-        advance(cluster.catalogue, cluster.nodes, not_added)
+        advance(cluster.catalogue, cluster.nodes, not_added, {})
         assert ([*entry.joining], [*entry.active], [*entry.leaving]) == ([], [1, 2, 3], [new])
     cluster[4] = UP
     cluster.settle()
     assert entry.active == [1, 2, member_id(NodeId(4), 2)]
+
+
+@pytest.mark.parametrize("gone", [LOST, NodeState(draining=True)], ids=["lost", "draining"])
+def test_repairs_wait_for_room_and_count_the_copies_that_are_not_measured(gone: NodeState) -> None:
+    cluster = Cluster([UP] * 3)
+    cluster.create("large")
+    cluster.create("files", partitions=3)
+    cluster.fill("large", 300)
+    cluster.fill("files", 100)
+    large, *_, last = (entry.id for entry in cluster.groups())
+    cluster[3] = gone
+    cluster.measure(4, spare_bytes=250)
+
+    assert len(cluster.plan().moves) == 2
+    waiting = Plan([], {"n4 has room for only 50 more bytes": [large, last]})
+    assert cluster.plan() == waiting  # the copies are under way
+    assert cluster.settle() == []
+    assert cluster.plan() == waiting  # they are complete, but the report is older
+    cluster.measure(4, spare_bytes=100)
+    assert [move.group for move in cluster.settle()] == [last]
+    cluster[5] = UP  # an older version, which reports no room
+    cluster.settle()
+    assert cluster.placed("large") == [[1, 2, 5]]
+
+
+def test_balancing_leaves_a_small_node_room_to_grow_unless_the_others_have_less() -> None:
+    cluster = Cluster([UP] * 3)
+    cluster.create("files", partitions=8)
+    cluster.fill("files", 100)
+    cluster.measure(4, spare_bytes=500)
+    cluster.settle()
+    assert cluster.replicas() == [7, 7, 7, 3]
+    assert [*cluster.plan().waiting] == ["n4 keeps its last 200 bytes for writes and repairs"]
+    cluster.measure(1, spare_bytes=50)
+    cluster.settle()
+    assert cluster.replicas() == [6, 7, 7, 4]
+
+
+def test_a_node_with_an_alarm_gets_no_replicas_and_one_close_to_it_only_new_ones() -> None:
+    cluster = Cluster([FULL, NodeState(room=Room(spare_bytes=-1)), UP, UP])
+    cluster.create("cache", partitions=4, replicas=2)
+    cluster.create("all", replicas=4)
+    cluster.fill("", 1)
+    assert cluster.settle() == []
+    assert cluster.placed() == [*[[3, 4]] * 4, [2, 3, 4]]
+    assert cluster.groups("all")[0].id in cluster.plan().waiting["the disk is full"]
+    with pytest.raises(QuotaExceeded, match="the disk is full"):
+        Cluster([FULL, DOWN]).create("shop")
+
+
+def test_repairs_do_not_wait_for_other_moves() -> None:
+    cluster = Cluster([UP] * 3)
+    cluster.create("files", partitions=8)
+    cluster[4] = UP
+    assert len(cluster.plan().moves) == MAX_MOVES
+    moving = [entry for entry in cluster.groups() if entry.joining]
+    assert {entry.replaced for entry in moving} == {1, 2, 3}
+
+    cluster.create("shop", replicas=1)
+    cluster.set("shop", 2)
+    assert [move.group for move in cluster.plan().moves] == [cluster.groups("shop")[0].id]
+    cluster[3] = LOST
+    cluster.plan()
+    assert {entry.replaced for entry in moving} == {3}  # these moves have become repairs
+
+
+def test_a_move_is_abandoned_if_its_replica_has_outgrown_the_room() -> None:
+    cluster = Cluster([UP] * 3)
+    cluster.create("shop")
+    [entry], new = cluster.groups(), member_id(NodeId(4), 1)
+    cluster[3] = NodeState(draining=True)
+    cluster.measure(4, spare_bytes=100)
+    cluster.step()
+    cluster.fill("shop", 200)
+    cluster.step()
+    assert entry.joining == [new]  # it votes, but n4 has not measured it
+    cluster[4] = FULL
+    led = [GroupId(entry.id)]
+    assert abandon_failed(cluster.catalogue, cluster.nodes, led, ()) == [(entry.id, 4)]
+    assert ([*entry.joining], [*entry.active], [*entry.leaving]) == ([], [1, 2, 3], [new])
 
 
 def test_the_moves_end_in_any_cluster() -> None:
@@ -238,7 +334,7 @@ def test_a_thousand_nodes_with_ten_thousand_groups() -> None:
     """`pytest -s` shows the figures."""
     random = Random(1)
     cluster = Cluster(NodeState(f"h{number // 4}", f"z{number // 4 % 5}") for number in range(1000))
-    layout, left = Layout(cluster.catalogue, cluster.nodes), 10_000
+    layout, left = Layout(cluster.catalogue, cluster.nodes, {}), 10_000
     while left:  # `create` would refuse more than MAX_GROUPS
         namespace = cluster.catalogue.namespaces.add(name=f"n{left}", settings={"replicas": 3})
         for _ in range(min(left, random.choice([1, 1, 1, 12, 64]))):

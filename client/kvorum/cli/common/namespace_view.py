@@ -59,6 +59,7 @@ def describe_nodes(overview: "Overview") -> dict[str, Any]:
     return {
         "nodes": [asdict(node) | asdict(loads.get(node.name, Load())) for node in overview.nodes],
         "moves_paused": overview.moves_paused,
+        "waiting_moves": [asdict(moves) for moves in overview.waiting_moves],
     }
 
 
@@ -92,8 +93,9 @@ def summary(look: Look, *, is_brief: bool = False) -> Iterator[RenderableType]:
     counts = f"{_counted(len(overview.namespaces), 'namespace')} in {_counted(groups, 'group')}"
     yield Text(counts if found else f"{counts}, all healthy")
     for health, names in found.items():
-        more = f" and {len(names) - _NAMED_GROUPS} more" if len(names) > _NAMED_GROUPS else ""
-        yield console.line(f"{health}: {', '.join(names[:_NAMED_GROUPS])}{more}", _STYLES[health])
+        yield console.line(f"{health}: {_some(names)}", _STYLES[health])
+    for moves in overview.waiting_moves:
+        yield console.line(f"moves of {_some(moves.groups)} wait: {moves.reason}", "yellow")
     if overview.moves_paused:
         yield Text(PAUSED, "yellow")
 
@@ -156,6 +158,11 @@ def nodes_table(overview: "Overview", only: Collection[str] | None = None) -> Ta
             texts = map(console.line, (node.name, node.host, node.zone or "-"))
             table.add_row(*texts, str(load.replicas), str(load.leaders), state)
     return table
+
+
+def _some(names: Sequence[str]) -> str:
+    more = f" and {len(names) - _NAMED_GROUPS} more" if len(names) > _NAMED_GROUPS else ""
+    return ", ".join(names[:_NAMED_GROUPS]) + more
 
 
 def _state(health: Health) -> Text:

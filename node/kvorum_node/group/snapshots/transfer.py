@@ -240,11 +240,13 @@ class Snapshots:
         except SnapshotFailed as error:
             sending.needed_after = None
             self._stats.snapshots_send_failures += 1
+            group.stalled.failed_snapshots[sending.node] += 1
             group.logger.warning(
                 "could not send %s the snapshot at %s: %s", name, header.last, error
             )
             raise
         self._stats.snapshots_sent += 1
+        del group.stalled.failed_snapshots[sending.node]
         group.logger.info("has sent %s the snapshot at %s", name, header.last)
         return header.last.index
 

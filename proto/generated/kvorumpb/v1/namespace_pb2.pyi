@@ -64,6 +64,7 @@ class GetNamespacesResponse(_message.Message):
     NAMESPACES_FIELD_NUMBER: _builtins.int
     NODES_FIELD_NUMBER: _builtins.int
     MOVES_PAUSED_FIELD_NUMBER: _builtins.int
+    WAITING_MOVES_FIELD_NUMBER: _builtins.int
     moves_paused: _builtins.bool
     @_builtins.property
     def namespaces(self) -> _containers.RepeatedCompositeFieldContainer[Global___NamespaceInfo]:
@@ -73,20 +74,51 @@ class GetNamespacesResponse(_message.Message):
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeInfo]:
         """Only for administrators."""
 
+    @_builtins.property
+    def waiting_moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___WaitingMoves]: ...
     def __init__(
         self,
         *,
         namespaces: _abc.Iterable[Global___NamespaceInfo] | None = ...,
         nodes: _abc.Iterable[Global___NodeInfo] | None = ...,
         moves_paused: _builtins.bool = ...,
+        waiting_moves: _abc.Iterable[Global___WaitingMoves] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["moves_paused", b"moves_paused", "namespaces", b"namespaces", "nodes", b"nodes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["moves_paused", b"moves_paused", "namespaces", b"namespaces", "nodes", b"nodes", "waiting_moves", b"waiting_moves"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetNamespacesResponse: _TypeAlias = GetNamespacesResponse  # noqa: Y015
+
+@_typing.final
+class WaitingMoves(_message.Message):
+    """Groups that would get a replica on a node if it had room. A group can wait for several nodes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    GROUPS_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    reason: _builtins.str
+    """A text for people, which names the node."""
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """GroupInfo.id."""
+
+    def __init__(
+        self,
+        *,
+        groups: _abc.Iterable[_builtins.int] | None = ...,
+        reason: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WaitingMoves: _TypeAlias = WaitingMoves  # noqa: Y015
 
 @_typing.final
 class ChangeNamespacesRequest(_message.Message):
@@ -661,6 +693,8 @@ class NodeReport(_message.Message):
     RULES_VERSION_FIELD_NUMBER: _builtins.int
     COMPLETE_RESTORES_FIELD_NUMBER: _builtins.int
     ABANDONED_RESTORES_FIELD_NUMBER: _builtins.int
+    ROOM_FIELD_NUMBER: _builtins.int
+    WAITING_MOVES_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     zone: _builtins.str
     stopping: _builtins.bool
@@ -679,6 +713,14 @@ class NodeReport(_message.Message):
 
     @_builtins.property
     def abandoned_restores(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def room(self) -> Global___RoomReport:
+        """Absent in the reports of older versions."""
+
+    @_builtins.property
+    def waiting_moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___WaitingMoves]:
+        """Only from the leader of the group 1."""
+
     def __init__(
         self,
         *,
@@ -689,14 +731,50 @@ class NodeReport(_message.Message):
         rules_version: _builtins.int = ...,
         complete_restores: _abc.Iterable[_builtins.int] | None = ...,
         abandoned_restores: _abc.Iterable[_builtins.int] | None = ...,
+        room: Global___RoomReport | None = ...,
+        waiting_moves: _abc.Iterable[Global___WaitingMoves] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["room", b"room"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_restores", b"abandoned_restores", "complete_restores", b"complete_restores", "groups", b"groups", "host", b"host", "rules_version", b"rules_version", "stopping", b"stopping", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_restores", b"abandoned_restores", "complete_restores", b"complete_restores", "groups", b"groups", "host", b"host", "room", b"room", "rules_version", b"rules_version", "stopping", b"stopping", "waiting_moves", b"waiting_moves", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeReport: _TypeAlias = NodeReport  # noqa: Y015
+
+@_typing.final
+class RoomReport(_message.Message):
+    """The last measurement of the space of a node."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SPARE_BYTES_FIELD_NUMBER: _builtins.int
+    MEASURED_FIELD_NUMBER: _builtins.int
+    ALARM_FIELD_NUMBER: _builtins.int
+    spare_bytes: _builtins.int
+    """How much the store may grow, and still be clear of an alarm. Absent if it has no limit."""
+    alarm: _builtins.str
+    """The message of its first alarm, if it has one."""
+    @_builtins.property
+    def measured(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The groups whose replicas on the node were complete before the measurement."""
+
+    def __init__(
+        self,
+        *,
+        spare_bytes: _builtins.int | None = ...,
+        measured: _abc.Iterable[_builtins.int] | None = ...,
+        alarm: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_spare_bytes", b"_spare_bytes", "spare_bytes", b"spare_bytes"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_spare_bytes", b"_spare_bytes", "alarm", b"alarm", "measured", b"measured", "spare_bytes", b"spare_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__spare_bytes: _TypeAlias = _typing.Literal["spare_bytes"]  # noqa: Y015
+    _WhichOneofArgType__spare_bytes: _TypeAlias = _typing.Literal["_spare_bytes", b"_spare_bytes"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__spare_bytes) -> _WhichOneofReturnType__spare_bytes | None: ...
+
+Global___RoomReport: _TypeAlias = RoomReport  # noqa: Y015
 
 @_typing.final
 class GroupReport(_message.Message):
@@ -710,12 +788,16 @@ class GroupReport(_message.Message):
     REVISION_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     LOG_TIME_MS_FIELD_NUMBER: _builtins.int
+    LOG_BYTES_FIELD_NUMBER: _builtins.int
+    STUCK_LEARNERS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     term: _builtins.int
     last_member: _builtins.int
     revision: _builtins.int
     size_bytes: _builtins.int
     log_time_ms: _builtins.int
+    log_bytes: _builtins.int
+    """The size of the log, which `size_bytes` does not include."""
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The committed configuration, by member IDs: all members, those that vote, and the highest ID
@@ -724,6 +806,10 @@ class GroupReport(_message.Message):
 
     @_builtins.property
     def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    @_builtins.property
+    def stuck_learners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The learners that do not answer, or do not store what the leader sends."""
+
     def __init__(
         self,
         *,
@@ -735,10 +821,12 @@ class GroupReport(_message.Message):
         revision: _builtins.int = ...,
         size_bytes: _builtins.int = ...,
         log_time_ms: _builtins.int = ...,
+        log_bytes: _builtins.int = ...,
+        stuck_learners: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "last_member", b"last_member", "log_time_ms", b"log_time_ms", "members", b"members", "revision", b"revision", "size_bytes", b"size_bytes", "term", b"term", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "last_member", b"last_member", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "members", b"members", "revision", b"revision", "size_bytes", b"size_bytes", "stuck_learners", b"stuck_learners", "term", b"term", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
