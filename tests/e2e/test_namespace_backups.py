@@ -195,7 +195,9 @@ async def test_a_recovered_cluster_has_the_namespaces_of_all_survivors(
 
     first, second, _ = cluster.nodes
     recover = ("recover", "--data-dir", first.data_dir, "--advertise", first.address)
-    assert "No replica of b, c was found" in (await run(*recover)).err
+    advice = (await run(*recover)).err
+    assert "No replica of b, c was found" in advice
+    assert "n2, n3 may have newer writes" in advice
     assert only_on == {"n1": "a", "n2": "b", "n3": "c"}
     ran = await run(*recover, "--survivor", second.data_dir, "--force-new-cluster", "--yes")
     assert "No replica of c was found" in ran.err

@@ -112,8 +112,8 @@ class Removal:
             elif not any(other in self._default.addresses for other in active):
                 raise MembershipChangeRefused(
                     f"{node_name(node)} has the only copy of {placed}, and cannot pass it on. Start"
-                    f" the node, or give up the data with `kvorum namespace drop"
-                    f" {placed.namespace.name}`"
+                    f" the node, or give up only the data of {placed} with"
+                    f" `kvorum namespace recover {placed} --empty`"
                 )
             elif waits:
                 raise MembershipChangeRefused(

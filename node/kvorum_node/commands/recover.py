@@ -5,6 +5,7 @@ kvorum_node/bootstrap/recover.py changes the directory and explains the order of
 
 import json
 import shlex
+from collections.abc import Sequence
 from itertools import chain, repeat
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
@@ -37,8 +38,14 @@ CONSEQUENCES = """\
 This creates a new cluster with {name} as its only member.
 - Acknowledged writes that had not reached {name} are lost.
 - Writes after entry {commit} become permanent, even if they were not acknowledged.
-- {others} must never be started again: delete their data directories.
+- {others} must never be started again. Keep their data directories until you
+  have checked the data of the new cluster.
 """
+
+NOT_COMPARED = """\
+{nodes} may have newer writes of namespaces, even with the same last entry.
+Stop each of these nodes that still has its data, and add its data directory or
+a copy with --survivor DIRECTORY. Otherwise, these writes are lost."""
 
 SOLE_VOTER_ADVICE = """\
 {name} is the only voter of its cluster and needs no other node: start it.
@@ -130,8 +137,10 @@ def recover(
     found = module.examine(data_dir)
     best = module.gather(data_dir, found, survivors or ())
     if not force_new_cluster:
-        _show(found, best, data_dir, as_json=as_json)
+        _show(found, best, data_dir, survivors or (), as_json=as_json)
+        _warn_about_others(found, survivors or ())
         return
+    _warn_about_others(found, survivors or ())
     if not yes and (address or found.address):  # without an address, the command fails in any case
         console.err().print(escape(_consequences(found, address)), soft_wrap=True)
         _print_replicas(found, best, console.err())
@@ -159,7 +168,9 @@ def _print_start(made: "Survivor", data_dir: Path) -> None:
     console.err().print(advice, soft_wrap=True)
 
 
-def _show(found: "Survivor", best: "Replicas", data_dir: Path, *, as_json: bool) -> None:
+def _show(
+    found: "Survivor", best: "Replicas", data_dir: Path, others: Sequence[Path], *, as_json: bool
+) -> None:
     described = _describe(found, best)
     if as_json:
         print(json.dumps(described, indent=2))
@@ -183,7 +194,7 @@ def _show(found: "Survivor", best: "Replicas", data_dir: Path, *, as_json: bool)
     console.out().print(table)
     _print_replicas(found, best, console.out())
     command = ["kvorum", "recover", "--data-dir", str(data_dir), "--force-new-cluster"]
-    for other in sorted({replica.directory for replica in best.values()} - {data_dir}):
+    for other in others:
         command += ["--survivor", str(other)]
     text = _advice(found).format(name=_name(found.node), command=shlex.join(command))
     console.err().print("\n" + escape(text), end="", soft_wrap=True)
@@ -199,6 +210,18 @@ def _print_replicas(found: "Survivor", best: "Replicas", output: "Console") -> N
         output.print()
         output.print(table)
     _warn_about_lost(found, best)
+
+
+def _warn_about_others(found: "Survivor", others: Sequence[Path]) -> None:
+    """Name the nodes with replicas whose directories were not given."""
+    from kvorum_node.raft.types import node_of  # noqa: PLC0415 - of the node
+    from kvorum_node.storage.data_directory import stored_identity  # noqa: PLC0415 - the same
+
+    given = {found.node, *(one.node_id for one in map(stored_identity, others) if one)}
+    holders = {node_of(one) for placed in found.catalogue.groups.values() for one in placed.members}
+    if missing := sorted(holders - given):
+        text = NOT_COMPARED.format(nodes=", ".join(map(_name, missing)))
+        console.err().print("\n" + text, soft_wrap=True)
 
 
 def _warn_about_lost(found: "Survivor", best: "Replicas") -> None:

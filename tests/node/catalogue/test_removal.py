@@ -88,7 +88,10 @@ async def test_the_removal_of_dead_nodes(monkeypatch: pytest.MonkeyPatch) -> Non
 
         with pytest.raises(MembershipChangeRefused, match="n1 cannot be reached"):
             await admin.remove_member("n2")
-        with pytest.raises(MembershipChangeRefused, match="n1 has the only copy of single"):
+        with pytest.raises(
+            MembershipChangeRefused,
+            match=r"only copy of single.*`kvorum namespace recover single --empty`",
+        ):
             await admin.remove_member("n1", force=True)
         await drop(nodes, "single")
         with pytest.raises(MembershipChangeRefused, match=r"pairs/. has no majority") as refused:

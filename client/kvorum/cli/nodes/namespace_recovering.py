@@ -64,8 +64,9 @@ async def find_losses(admin: ClusterAdmin, reference: str, *, empty: bool) -> li
         )
     if not empty and (gone := [loss.name for loss in losses if loss.survivor is None]):
         raise MembershipChangeRefused(
-            f"no running node has a replica of {', '.join(gone)}. Start one that has, or drop"
-            f" {name} and restore a backup, or continue without this data with --empty"
+            f"no running node has a replica of {', '.join(gone)}. Start one that has, or"
+            " continue without this data with --empty, which keeps all other data. A backup can"
+            " then be restored under another name"
         )
     return losses
 
