@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.errors import KvorumError
+from kvorum.errors import KvorumError, PermissionDenied
 from kvorum.monitoring import node_status
 
 if TYPE_CHECKING:
@@ -62,6 +62,8 @@ class Node:
     """The number of log entries by which the node lags behind the leader. None without a leader."""
     previous: "Status | None"
     """The status in the previous reading, if it is from the same process."""
+    is_denied: bool = False
+    """True if the node has answered that the user lacks a permission."""
 
     @property
     def to_apply(self) -> int | None:
@@ -155,8 +157,8 @@ def _node(
     previous: "Mapping[str, Status]",
 ) -> Node:
     if isinstance(outcome, KvorumError):
-        name = names.get(address, "")
-        return Node(name, address, None, str(outcome), behind.get(name), None)
+        name, is_denied = names.get(address, ""), isinstance(outcome, PermissionDenied)
+        return Node(name, address, None, str(outcome), behind.get(name), None, is_denied)
     name = outcome.name
     return Node(name, address, outcome, None, behind.get(name), _previous_status(outcome, previous))
 

@@ -22,7 +22,7 @@ from kvorum.cli.common.durations import METAVAR, seconds
 from kvorum.cli.common.options import JsonOption, TargetOption
 from kvorum.cli.common.store import choose_namespace, choose_target
 from kvorum.cli.nodes import node_commands
-from kvorum.errors import InvalidArgument, InvalidTarget
+from kvorum.errors import InvalidArgument, InvalidTarget, PermissionDenied
 
 if TYPE_CHECKING:
     from kvorum.cli.nodes.snapshot_saving import Report, Saved
@@ -149,17 +149,21 @@ async def _save_cluster(
     from kvorum.cli.nodes import snapshot_saving  # noqa: PLC0415 - the same
 
     async with ClusterAdmin(addresses) as admin:
-        return await snapshot_saving.save(
-            admin,
-            sink,
-            report,
-            namespace=namespace,
-            can_rewind=can_rewind,
-            node=node,
-            stale=stale,
-            max_format=max_format,
-            timeout=timeout,
-        )
+        try:
+            return await snapshot_saving.save(
+                admin,
+                sink,
+                report,
+                namespace=namespace,
+                can_rewind=can_rewind,
+                node=node,
+                stale=stale,
+                max_format=max_format,
+                timeout=timeout,
+            )
+        except PermissionDenied as error:
+            # The search for a node is denied first, and its advice would not be sufficient.
+            raise PermissionDenied("only administrators may save snapshots") from error
 
 
 async def _save_directory(

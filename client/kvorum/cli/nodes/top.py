@@ -214,7 +214,8 @@ def _positions(nodes: tuple[Node, ...], loads: Mapping[str, placement.Load]) -> 
         if status is None:
             name = escape(node.name or node.address)
             behind = node_view.cell(node.behind)
-            table.add_row(name, "[red]unreachable[/]", "", "", "", behind, "", "", "", "")
+            state = "denied" if node.is_denied else "unreachable"
+            table.add_row(name, f"[red]{state}[/]", "", "", "", behind, "", "", "", "")
             continue
         load = loads.get(node.name, placement.Load())
         own = [alarm for alarm in status.alarms if alarm.node == status.name]

@@ -1,0 +1,37 @@
+"""Commands say which permission is missing, and do not blame the nodes."""
+
+import asyncio
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.secured import SecuredNode, secured_node
+
+pytestmark = pytest.mark.slow
+
+
+def run_as_stranger(node: SecuredNode, *arguments: str) -> "subprocess.CompletedProcess[str]":
+    environment = {
+        **os.environ,
+        "KVORUM_TARGET": node.address,
+        "KVORUM_TOKEN": node.tokens["stranger"],
+        "KVORUM_TLS_CA": node.certificates.settings()["tls_ca"],
+    }
+    command = [sys.executable, "-m", "kvorum", *arguments]
+    return subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
+
+
+async def test_a_user_without_permissions_is_told_what_is_missing(tmp_path: Path) -> None:
+    async with secured_node(tmp_path) as node:
+        async with node.store("administrator") as kv:
+            await kv.namespaces.create("shop")
+        top, backup = await asyncio.gather(
+            asyncio.to_thread(run_as_stranger, node, "top", "--once", "--interval", "0.1"),
+            asyncio.to_thread(run_as_stranger, node, "snapshot", "save", str(tmp_path / "file")),
+        )
+    assert "denied" in top.stdout
+    assert "unreachable" not in top.stdout
+    assert "only administrators may save snapshots" in backup.stderr
