@@ -11,7 +11,6 @@ import asyncio
 import os
 import random
 import shutil
-import subprocess
 import sys
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
@@ -42,7 +41,7 @@ def main(arguments: Sequence[str]) -> int:
     if not inside and parsed.network != "proxies":
         lacking = netns.missing()
         if not lacking:
-            return _run_inside(arguments, parsed.nodes + SPARE_NODES)
+            return netns.run_inside("tools.chaos", arguments, parsed.nodes + SPARE_NODES)
         if parsed.network == "namespaces":
             _parser().error(lacking)
         print(f"no network namespaces here ({lacking}): nodes are joined by proxies", flush=True)
@@ -79,14 +78,6 @@ def _parser() -> argparse.ArgumentParser:
     add("--network", choices=["auto", "namespaces", "proxies"], default="auto")
     add("--node-flags", default=NODE_FLAGS, help="for `kvorum node`")
     return parser
-
-
-def _run_inside(arguments: Sequence[str], count: int) -> int:
-    """Run this program again, inside the network namespaces."""
-    with netns.hub(count) as (prefix, enter):
-        command = [*enter, sys.executable, "-m", "tools.chaos", *arguments]
-        environment = {**os.environ, netns.INSIDE: prefix}
-        return subprocess.run(command, env=environment, check=False).returncode
 
 
 def _run(options: Options, prefix: str, *, keep: bool) -> int:

@@ -18,6 +18,7 @@ import re
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Final
@@ -82,6 +83,13 @@ def hub(count: int) -> Iterator[tuple[str, tuple[str, ...]]]:
         yield prefix, inside
     finally:
         _remove(prefix)
+
+
+def run_inside(module: str, arguments: Sequence[str], count: int) -> int:
+    """Run a program in a new hub with this number of nodes, and return its exit status."""
+    with hub(count) as (prefix, inside):
+        command = [*inside, sys.executable, "-m", module, *arguments]
+        return subprocess.run(command, env={**os.environ, INSIDE: prefix}, check=False).returncode
 
 
 def remove_leftovers() -> None:
