@@ -11,7 +11,7 @@ SOURCES := client node tests tools deploy examples
 TYPED := client node deploy examples tests/typing
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-picture console-picture shop test test-slow test-all test-container test-outside coverage test-newest chaos check format proto sync sim sim-mutants model bench bench-peers docs lock clean
+.PHONY: help setup demo demo-picture console-picture shop test test-slow test-all test-container test-outside coverage test-newest test-newest-grpc chaos check format proto sync sim sim-mutants model bench bench-peers docs lock clean
 
 help:  ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -87,6 +87,15 @@ test-newest:  ## Run all tests with the newest versions of all packages, in a se
 	.venv-newest/bin/python -m pip install --quiet --editable '.[test-all]'
 	.venv-newest/bin/python -m pip list --format freeze | grep -E '^(grpcio|protobuf|rocksdict)='
 	.venv-newest/bin/python -m pytest $(PYTEST_OPTIONS)
+
+# These tests depend on how gRPC handles forks, threads and the end of a process.
+GRPC_TESTS := $(patsubst %,tests/client/test_%.py,forks gevent shutdown blocking_sessions event_loops instrumentation unannounced_forks)
+
+test-newest-grpc: $(call with,test-all)  ## Run the tests of forks, threads and shutdown with the newest grpcio and protobuf
+	rm -rf $(VENV)/newest
+	$(BIN)/python -m pip install --quiet --no-warn-conflicts --target $(VENV)/newest grpcio grpcio-health-checking grpcio-reflection 'protobuf<8'
+	@ls $(VENV)/newest | grep -E '^(grpcio|protobuf)-'
+	PYTHONPATH=$(abspath $(VENV)/newest) $(BIN)/python -m pytest $(PYTEST_OPTIONS) $(GRPC_TESTS)
 
 # All variables: make chaos MINUTES=10 NODES=5 SEED=7 FAULTS=kill-leader,partition DIRECTORY=...
 chaos: MINUTES = 2
