@@ -57,7 +57,7 @@ class AccessAdmin(ClusterAdmin):
             service="Access",
         )
         # A user who has permissions only in other namespaces may not ask for the leader.
-        for address in self.addresses:
+        for address in dict.fromkeys((*self.addresses, *self._cluster.members)):
             with suppress(Unavailable, DeadlineExceeded):
                 return await ask(address, timeout=STATUS_TIMEOUT_SECONDS)
         return await ask(await self.find_leader(), timeout=CHANGE_TIMEOUT_SECONDS)

@@ -12,6 +12,7 @@ import pytest
 
 import kvorum
 from kvorum import KV, Closed, FeatureUnavailable, InvalidArgument, NamespaceInfo, NamespaceNotFound
+from kvorum.admin import ClusterAdmin
 from kvorum.backends import blocking_sessions, known_node
 from kvorum.backends.cluster import ClusterBackend
 from kvorum.backends.namespaces import resolver
@@ -24,6 +25,7 @@ from tests.support.backends import backend_of
 from tests.support.eventually import eventually
 from tests.support.fake_server import Nodes, first, not_leader, silent, succeed, target_of
 from tests.support.fake_watches import WatchingNode, changes
+from tests.support.moves import join
 from tests.support.node_group import NEWEST, Member, NodeGroup
 from tests.support.workload import until
 from tools.support.port_forwards import forwarding, unreachable
@@ -307,3 +309,28 @@ async def test_nothing_reaches_default_through_a_node_that_ignores_the_metadata(
             await until(partial(is_explained, work))
         assert node.registrations == []
         assert {call.WhichOneof("request") for call in node.calls} == {"get_namespaces"}
+
+
+@pytest.mark.slow
+async def test_clients_follow_the_cluster_to_other_machines() -> None:
+    """`kv` has a stream for only one partition, and `idle` has only asked for the namespaces."""
+    async with NodeGroup(1, report=NEWEST) as nodes, AsyncExitStack() as stack:
+        await nodes.create("cache", partitions=3)
+        old = target(nodes[1])
+        kv = await stack.enter_async_context(kvorum.open(f"{old}/cache", timeout=20))
+        idle = await stack.enter_async_context(kvorum.open(old, timeout=20))
+        admin = await stack.enter_async_context(ClusterAdmin([nodes[1].address]))
+        used, unused, watched = await kv.partitions()
+        await used.put("k", 1)
+        await idle.namespaces.list()
+
+        new = await join(nodes, 2)
+        await eventually(lambda: 2 in new.node.replica.group.raft.configuration.voters)
+        await admin.remove_member("n1")
+        await nodes[1].stop()
+
+        await unused.put("k", 1)
+        async with watched.watch("k") as watch:
+            assert await watched.put("k", 1) == (await anext(watch)).revision
+        await idle.put("k", 1)
+        assert await admin.find_leader(timeout=20) == new.address

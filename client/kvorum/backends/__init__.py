@@ -1,12 +1,11 @@
 """Backends execute calls: in this process, or on a cluster.
 
     cluster.py          sends calls to the leader of a cluster, and retries them
-    known_node.py       what the client knows about the nodes
+    known_node.py       the streams of one group to the nodes
     session_stream.py   one stream of calls to one node
     blocking_sessions.py  streams that the calling thread drives itself
     follower_reads.py   the stream to a follower; read_route.py says when to use it
     parts.py            large calls and replies on such a stream
-    cluster_identity.py makes sure that a store uses only one cluster
     leadership.py       which node is the leader
     retries.py          a budget for the retries of all calls
     registration.py     numbers writes, for exactly-once semantics; window.py has the numbers

@@ -28,7 +28,8 @@ to it. If the node is too far behind the leader, the read is sent to the leader.
 to a follower if a busy leader asks for this (follower_reads.py).
 
 Each group has its own backend (namespaces/connections.py), which *rests* without streams until its
-first call. That of `default` also rests after calls about namespaces, if it has had no others.
+first call. That of `default` also rests if it has had only calls about namespaces, as soon as there
+are other groups, whose streams report new members.
 """
 
 import asyncio
@@ -104,7 +105,7 @@ class ClusterBackend:
         self._group: Final = info.id
         self._is_partition = False
         self._loop = asyncio.get_running_loop()
-        self._nodes = KnownNodes(connections.addresses, connections.security, self._reconcile)
+        self._nodes = KnownNodes(connections.cluster, connections.security, self._reconcile)
         self._channels = connections.calls
         self._view = LeaderView()
         self._leader: SessionStream | None = None
@@ -127,7 +128,9 @@ class ClusterBackend:
         self._closed = self._uses_data = False
         self._is_resting = of is not None
         self._identity = connections.identity
-        self._watches = ClusterWatches(self._nodes.within_reach, self.call, connections, info)
+        self._watches = ClusterWatches(
+            connections.cluster.within_reach, self.call, connections, info
+        )
         self._followers = FollowerReads(connections, info.id, self._ids, self._route)
         self.read_route: Final = self._followers.route
         self._blocking = BlockingSessions(
@@ -142,10 +145,9 @@ class ClusterBackend:
             raise Closed("the store is closed")
         if info.id not in self._connections.groups:
             backend = self._connections.groups[info.id] = self._create_group(info)
-            backend._nodes.learn(self._nodes)  # noqa: SLF001 - of this class
             for replica in info.replicas:
                 if replica.node == info.leader:
-                    backend._observe(0, replica.node, replica.address)  # noqa: SLF001 - as above
+                    backend._observe(0, replica.node, replica.address)  # noqa: SLF001 - of this class
         return self._connections.groups[info.id]
 
     def mark_as_partition(self) -> None:
@@ -330,7 +332,7 @@ class ClusterBackend:
     def _note_leader(self, session: SessionStream) -> None:
         """A node has answered a call. A node that cannot relay does this only as the leader."""
         node = self._nodes.of(session)
-        if not node.can_relay and node.open_session(self._loop.time()) is session:
+        if not node.endpoint.can_relay and node.open_session(self._loop.time()) is session:
             self._proven_leader = session
             self._reconcile()
 
@@ -339,7 +341,7 @@ class ClusterBackend:
             self._proven_leader = None
         self._view.observe(term, leader, address, is_own=is_own)
         if self._view.address:
-            self._nodes.add_member(self._view.address)
+            self._connections.cluster.add_member(self._view.address)
 
     # Routing and retries.
 
@@ -364,7 +366,7 @@ class ClusterBackend:
             self._retries.send()
         else:
             self._pace = None
-            if not self._uses_data:
+            if not self._uses_data and self._connections.groups:
                 self._rest()
 
     def _rest(self) -> None:
@@ -531,7 +533,8 @@ class ClusterBackend:
 
     def _note_failure(self, node: KnownNode, session: SessionStream, cause: Exception) -> None:
         # A member that the client has never reached must not hide why the relay has failed.
-        if self._last_failure is None or not self._nodes.is_out_of_reach(node):
+        is_expected = self._connections.cluster.is_out_of_reach(node.endpoint)
+        if self._last_failure is None or not is_expected:
             self._last_failure = cause
         if session.is_open:
             logger.warning("lost the connection to %s%s", node.address, because(cause))

@@ -1,19 +1,19 @@
-"""What the client knows about the nodes of its cluster, and about the ways to reach them.
+"""The streams of one group to the nodes, and the results of its attempts to open them.
 
-An address of the target that no member has is an *entrance*: a port forward, a load balancer, or
-just another name of a node. Each connection to an entrance may reach another node.
+The addresses come from the view that all groups of a store share (base/network/cluster_view.py).
 """
 
 import asyncio
 import math
 import random
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 from kvorum.backends.leadership import LeaderView
 from kvorum.backends.session_stream import SessionStream
 from kvorum.base.backoff import jitter
 from kvorum.base.network.channels import FAILING_SECONDS
+from kvorum.base.network.cluster_view import ClusterView, Endpoint
 from kvorum.base.network.relaying import HEAD_START_SECONDS, accepts_tls
 from kvorum.errors import Unavailable
 from kvorum.security.connection import Security
@@ -40,8 +40,10 @@ DIRECT_RETRY_SECONDS: Final = 5.0
 class KnownNode:
     """One way to a node, with its open stream and the results of earlier attempts."""
 
-    def __init__(self, address: str, member: str = "") -> None:
+    def __init__(self, address: str, endpoint: Endpoint, member: str = "") -> None:
         self.address: Final = address
+        self.endpoint: Final = endpoint
+        """Shared by all groups, except for that of a relay, which describes the `member`."""
         self.member: Final = member
         """The member to which the node at `address` relays the stream. Empty: it answers itself."""
         self.session: SessionStream | None = None
@@ -54,11 +56,6 @@ class KnownNode:
         self.refused_until = 0.0
         self.lacked_at = -math.inf
         """When the node last refused a call that any node with the data could have answered."""
-        self.is_member = False
-        """True if the nodes have named `address` as that of a member."""
-        self.is_proven = False
-        """True if the client has ever connected to `address`."""
-        self.can_relay = False
 
     def note_failure(self, cause: Exception, *, was_open: bool) -> None:
         """The stream has ended, and the client has not ended it."""
@@ -85,18 +82,26 @@ class KnownNodes:
     """The nodes of the target, the members that they name, and the relays to leaders."""
 
     def __init__(
-        self, addresses: Iterable[str], security: Security, on_proven: Callable[[], None]
+        self, cluster: ClusterView, security: Security, on_proven: Callable[[], None]
     ) -> None:
         """`on_proven` is called when `may_connect` has become true for a node."""
-        names = list(addresses)
+        self._cluster = cluster
+        known = list(cluster.endpoints.items())
         # Clients with the same list should not all begin with the same node.
-        random.shuffle(names)
-        self.direct: Final = {address: KnownNode(address) for address in names}
-        self._target = frozenset(names)
+        random.shuffle(known)
+        self._direct = {address: KnownNode(address, endpoint) for address, endpoint in known}
         self._relays: dict[tuple[str, str], KnownNode] = {}
         self._security = security
         self._on_proven = on_proven
         self._checks: dict[str, asyncio.Task[None]] = {}
+
+    @property
+    def direct(self) -> dict[str, KnownNode]:
+        """The ways without a relay, including those to nodes that other groups have heard of."""
+        if len(self._direct) < len(self._cluster.endpoints):
+            for address, endpoint in self._cluster.endpoints.items():
+                self._direct.setdefault(address, KnownNode(address, endpoint))
+        return self._direct
 
     def __iter__(self) -> Iterator[KnownNode]:
         yield from self.direct.values()
@@ -107,24 +112,12 @@ class KnownNodes:
             return self._relays[session.address, session.member]
         return self.direct[session.address]
 
-    def add_member(self, address: str) -> None:
-        """Add a node that others have named. All nodes of the target may be replaced over time."""
-        if address not in self.direct:
-            self.direct[address] = KnownNode(address)
-        self.direct[address].is_member = True
-
-    def learn(self, other: "KnownNodes") -> None:
-        """Take what another group has found out about the nodes."""
-        for address, known in other.direct.items():
-            node = self.direct.setdefault(address, KnownNode(address))
-            node.is_member, node.is_proven = known.is_member, known.is_proven
-            node.can_relay = known.can_relay
-
     def note_answer(self, session: SessionStream, leadership: Leadership) -> None:
         node = self.of(session)
-        node.failed, node.is_proven, node.can_relay = False, True, leadership.can_relay
-        for address in leadership.members:
-            self.add_member(address)
+        node.failed = False
+        node.endpoint.is_proven, node.endpoint.can_relay = True, leadership.can_relay
+        self._cluster.has_used_relay |= bool(node.member)
+        self._cluster.set_members(leadership.members)
 
     def session_to(self, view: LeaderView, now: float) -> SessionStream | None:
         """Return an open stream to the leader: a direct one, or else a relayed one."""
@@ -142,9 +135,9 @@ class KnownNodes:
         if named.session is not None and named.session.is_open:
             return []
         relays = [
-            self._relays.setdefault((node.address, member), KnownNode(node.address, member))
-            for node in self.direct.values()
-            if node.can_relay and node.session is not None and node.session.is_open
+            self._relays.setdefault((address, member), KnownNode(address, Endpoint(), member))
+            for address, node in self.direct.items()
+            if node.endpoint.can_relay and node.session is not None and node.session.is_open
         ]
         due = now - jitter(RELAY_RETRY_SECONDS)
         return [relay for relay in relays if relay.session is None and relay.asked_at <= due]
@@ -174,7 +167,7 @@ class KnownNodes:
             return
         for node in self.direct.values():
             session = node.open_session(now)
-            if session is not None and not node.can_relay and session.is_idle:
+            if session is not None and not node.endpoint.can_relay and session.is_idle:
                 yield session
 
     def sessions_to_renew(self, now: float) -> Iterator[SessionStream]:
@@ -184,7 +177,8 @@ class KnownNodes:
         """
         for node in self:
             session, age = node.session, now - node.asked_at
-            if session is None or self.direct[node.address].is_member or not session.is_idle:
+            is_member = self._cluster.endpoints[node.address].is_member
+            if session is None or is_member or not session.is_idle:
                 continue
             if session.is_open:
                 if self.is_entrance(node) and age > RENEW_SECONDS:
@@ -199,23 +193,12 @@ class KnownNodes:
 
     def is_entrance(self, node: KnownNode) -> bool:
         """Return whether the node has answered at an address that no member has."""
-        direct = self.direct[node.address]
-        return direct.can_relay and not direct.is_member
-
-    def is_out_of_reach(self, node: KnownNode) -> bool:
-        """Return whether this is a member whose address probably does not work for this client."""
-        if node.is_proven or not node.is_member:
-            return False
-        return self._has_entrance or any(relay.is_proven for relay in self._relays.values())
-
-    def within_reach(self) -> list[str]:
-        """Return the addresses that a watch may use. There is at least one."""
-        return [node.address for node in self.direct.values() if not self.is_out_of_reach(node)]
+        return self._cluster.endpoints[node.address].is_entrance
 
     def may_connect(self, node: KnownNode, now: float) -> bool:
         """Return whether gRPC may connect to the node. If not, check its TLS in the background."""
-        is_known = node.is_proven or node.address in self._target
-        if is_known or self._security.tls is None or not self._has_entrance:
+        is_known = node.endpoint.is_proven or node.address in self._cluster.target
+        if is_known or self._security.tls is None or not self._cluster.has_entrance:
             return True
         if node.address not in self._checks:
             node.asked_at, node.retry_at = now, now + DIRECT_RETRY_SECONDS
@@ -232,18 +215,15 @@ class KnownNodes:
             check.cancel()
         if checks:
             await asyncio.wait(checks)
-        self.direct.clear()
+        self._direct.clear()
         self._relays.clear()
-
-    @property
-    def _has_entrance(self) -> bool:
-        return any(map(self.is_entrance, self.direct.values()))
 
     async def _check(self, node: KnownNode) -> None:
         try:
-            node.is_proven = await accepts_tls(node.address, self._security)
+            is_accepted = await accepts_tls(node.address, self._security)
         finally:
             del self._checks[node.address]
-        if node.is_proven:
+        if is_accepted:
+            node.endpoint.is_proven = True
             node.failed, node.retry_at = False, 0.0
             self._on_proven()

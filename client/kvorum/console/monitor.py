@@ -48,8 +48,6 @@ class Monitor:
         self.admin = admin
         self._leader: str | None = None
         """The last leader that was seen. It is kept while the cluster has none."""
-        self._members: set[str] = set()
-        """The addresses of the members, from the last survey with an answer."""
         self._failover: tuple[float, Banner] | None = None
         self.history: deque[tuple[float, Reading]] = deque()
         """The readings with their times on the monotonic clock, the newest last."""
@@ -89,9 +87,6 @@ class Monitor:
         if isinstance(survey.refusal, PermissionDenied | NamespaceNotFound):
             self.group = await self._permitted_group(survey)
             survey = await ask(namespace=self.group)
-        if not survey.answers and self._members - survey.outcomes.keys():
-            # The target can name a single node. The store then continues with the other members.
-            survey = await ask(namespace=self.group, also=self._members)
         self.note(survey)
         if self.survey.leader is not None and self.caller is None:
             with suppress(KvorumError, TimeoutError):
@@ -112,8 +107,6 @@ class Monitor:
         """Add the answers of the nodes to the history."""
         now = time.monotonic()
         self.survey = survey
-        if survey.best is not None:
-            self._members = {member.address for member in survey.best.members}
         self.history.append((now, read(survey, self.reading if self.history else None)))
         while self.history[0][0] < now - HISTORY_SECONDS:
             self.history.popleft()

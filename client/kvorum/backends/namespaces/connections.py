@@ -1,4 +1,4 @@
-"""What the groups of one cluster store share: their streams to a node use the same connection.
+"""What the groups of one cluster store share: the view of the cluster, and the connections.
 
 Calls, reads from followers, watches and blocking sessions each have their own connections, so that
 one kind cannot delay another. All of them are opened when they are first needed.
@@ -9,9 +9,10 @@ from collections import Counter
 from collections.abc import Iterable
 from typing import Final, Generic, Protocol, TypeVar
 
-from kvorum.backends.cluster_identity import ClusterIdentity
 from kvorum.base.network.blocking_stream import BlockingChannels
 from kvorum.base.network.channels import Channels
+from kvorum.base.network.cluster_identity import ClusterIdentity
+from kvorum.base.network.cluster_view import ClusterView
 from kvorum.security.connection import Security
 
 
@@ -49,7 +50,7 @@ class Connections(Generic[G]):
     """The channels of a store, and the backends that use them. Create it in their event loop."""
 
     def __init__(self, addresses: Iterable[str], security: Security | None) -> None:
-        self.addresses: Final = tuple(addresses)
+        self.cluster: Final = ClusterView(addresses)
         self.security: Final = security or Security()
         self.identity: Final = ClusterIdentity()
         self.calls: Final = SharedChannels(security)

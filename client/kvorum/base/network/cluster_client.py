@@ -17,6 +17,8 @@ from google.protobuf.message import Message
 
 from kvorum.base.backoff import asked_delay
 from kvorum.base.network.channels import Channels
+from kvorum.base.network.cluster_identity import are_related
+from kvorum.base.network.cluster_view import ClusterView
 from kvorum.base.network.relaying import addressed_to
 from kvorum.base.network.routes import Route, Routes
 from kvorum.base.network.survey import Status, Survey
@@ -49,6 +51,11 @@ class ClusterClient:
         self._security = Security.from_environment() if security is None else security
         self._channels = Channels(self._security)
         self._routes = Routes(self._security, self._channels)
+        self._cluster = ClusterView(self.addresses)
+        self._cluster_id = ""
+        """The cluster that has answered the last survey."""
+        self._is_target_down = False
+        """True if no given address has answered the last survey."""
         self._closed = False
 
     async def status(
@@ -72,16 +79,34 @@ class ClusterClient:
         This takes up to twice the timeout if nodes do not answer. If a node of another cluster
         answers at the address of a member, the result contains an error instead. The answers from
         `addresses` are always included. A member whose address does not work is asked through
-        another node, and so are later calls to this address.
+        another node, and so are later calls to this address. If no node at `addresses` answers, the
+        members of earlier surveys are asked.
 
         Args:
-            also: more addresses to ask, such as those of the members in an earlier survey.
+            also: more addresses to ask.
             namespace: the members are then the nodes that have its replicas.
         """
-        addresses = tuple(dict.fromkeys((*self.addresses, *also)))
-        return await self._routes.survey(
-            addresses, partial(self._status, timeout=timeout, namespace=namespace)
-        )
+        given = tuple(dict.fromkeys((*self.addresses, *also)))
+        ask = partial(self._status, timeout=timeout, namespace=namespace)
+        known = [address for address in self._cluster.members if address not in given]
+
+        async def ask_with_known(route: Route) -> Status:
+            status = await ask(route)
+            if route.address in known and not are_related(status.cluster_id, self._cluster_id):
+                problem = (
+                    f"{route.address} is {status.name} of another cluster, {status.cluster_id}"
+                )
+                raise NoNodeReachable(problem, nodes=[route.address])
+            return status
+
+        # Waiting for the given addresses first would delay every survey while they are down.
+        is_skipped = self._is_target_down and known
+        survey = Survey({}) if is_skipped else await self._routes.survey(given, ask)
+        if known and not survey.answers and survey.refusal is None:
+            survey = await self._routes.survey((*given, *known), ask_with_known)
+        self._is_target_down = survey.answers.keys().isdisjoint(given)
+        self._remember(survey, is_of_all_members=not namespace)
+        return survey
 
     async def find_leader(
         self, *, timeout: float = MEMBERSHIP_TIMEOUT_SECONDS, namespace: str = ""
@@ -177,6 +202,13 @@ class ClusterClient:
         traceback: TracebackType | None,
     ) -> None:
         await self.close()
+
+    def _remember(self, survey: Survey, *, is_of_all_members: bool) -> None:
+        if (best := survey.best) is None:
+            return
+        self._cluster_id = best.cluster_id
+        members = [member.address for member in best.members if member.address]
+        self._cluster.set_members(members if is_of_all_members else members + self._cluster.members)
 
     async def _call_leader(
         self,

@@ -35,7 +35,7 @@ class ClusterIdentity:
         self._refusals.pop(address, None)
         if not cluster_id or cluster_id == self._id:
             return
-        if self._id and _origin(cluster_id) != _origin(self._id):
+        if self._id and not are_related(cluster_id, self._id):
             refusal = self._refusals[address] = Unavailable(
                 f"{address} belongs to the cluster {cluster_id}, but this store is connected to the"
                 f" cluster {self._id}: a target must list the nodes of one cluster"
@@ -46,5 +46,6 @@ class ClusterIdentity:
         self._id = cluster_id
 
 
-def _origin(cluster_id: str) -> str:
-    return cluster_id.partition(".")[0]
+def are_related(one: str, other: str) -> bool:
+    """Return whether two IDs name the same cluster, or clusters that were restored from one."""
+    return one.partition(".")[0] == other.partition(".")[0]
