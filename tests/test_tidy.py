@@ -80,10 +80,12 @@ def test_the_state_machine_knows_no_time_chance_network_or_engine() -> None:
     )
 
 
-def test_rocksdb_is_known_to_one_file() -> None:
-    paths = [path for path in sources(ROOT / "client", ROOT / "node") if path.name != "rocks.py"]
+def test_rocksdb_is_known_to_one_package() -> None:
+    paths = [
+        path for path in sources(ROOT / "client", ROOT / "node") if path.parent.name != "rocks"
+    ]
     assert offenders(paths, "rocksdict") == []
-    assert offenders([NODE / "storage/rocks.py"], "rocksdict") != []
+    assert offenders([NODE / "storage/rocks/engine.py"], "rocksdict") != []
 
 
 def test_the_differences_between_systems_are_in_one_file() -> None:
@@ -122,6 +124,7 @@ def test_clocks_and_chance_are_read_in_named_files_only() -> None:
         NODE / "replica.py": "the leader's clock for log time, and the election's chance",
         NODE / "stats.py": "how long things took, on which nothing rests",
         NODE / "storage/data_directory.py": "a fresh cluster id",
+        NODE / "storage/directory_lock.py": "how old the last check of the path is",
         NODE / "observability/probes.py": "how long the event loop has done nothing",
         NODE / "process/certificates.py": "until when certificates are valid",
         NODE / "access/audit.py": "the time of each line",

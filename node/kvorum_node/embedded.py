@@ -7,6 +7,7 @@ has one: the program decides how much disk space its store may use.
 """
 
 import asyncio
+import logging
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
@@ -14,7 +15,7 @@ from pathlib import Path
 
 from kvorum import limits
 from kvorum.base.namespaces import group_reference
-from kvorum.errors import Closed, DataDirectoryMismatch, KvorumError
+from kvorum.errors import Closed, DataDirectoryMismatch, KvorumError, StorageError
 from kvorum_node.catalogue.view import not_found
 from kvorum_node.group.snapshots.export import refuse_incomplete
 from kvorum_node.group.timing import Timing
@@ -44,6 +45,8 @@ _DELETING_SECONDS = 10.0
 """How long `close` waits until dropped namespaces are deleted. The next start deletes the rest."""
 _LOOK_SECONDS = 0.005
 
+logger = logging.getLogger("kvorum.node")
+
 
 class EmbeddedGroup:
     """One group of an embedded node, which leads it."""
@@ -52,7 +55,12 @@ class EmbeddedGroup:
         self._node = node
         self._replica = replica
         self._replies = replies
-        self.reads = replica.direct_reads = replica.direct_reads or DirectReads(replica.group)
+        self.reads = replica.direct_reads or DirectReads(replica.group, node.storage.check_place)
+        replica.direct_reads = self.reads
+
+    def check_place(self) -> None:
+        """Raise StorageError if the directory was deleted, moved or replaced."""
+        self._node.storage.check_place()
 
     def dispatch(self, calls: Iterable[Call], answer: Callable[[Sequence[Reply]], None]) -> None:
         """Execute calls. `answer` gets their replies, in one or several parts.
@@ -69,10 +77,10 @@ class EmbeddedGroup:
         Returns None if nothing was done. `dispatch` then executes or refuses the call.
 
         Raises:
-            OutcomeUnknown: the node has failed.
+            OutcomeUnknown, StorageError: see `Driver.commit_alone`.
         """
         node, request, commands = self._node, call.WhichOneof("request"), CommandBatch()
-        if only_reads(call, request) or self._replica.shortage() is not None:
+        if self._replica.group.is_closed or only_reads(call, request) or self._replica.shortage():
             return None
         if request == "txn" and needs_key_leases(call.txn.transaction):
             if not self._replica.level_gate.is_open:
@@ -92,6 +100,7 @@ class EmbeddedGroup:
 
     def open_watches(self) -> WatchStream:
         """Open a stream for watches. Raises ShuttingDown once the node is closed."""
+        self.check_place()
         return self._replica.watches.open_stream()
 
     def when_dropped(self, listener: Callable[[KvorumError], None]) -> Callable[[], None]:
@@ -110,7 +119,8 @@ class EmbeddedNode(EmbeddedGroup):
 
     def __init__(self, node: Node) -> None:
         super().__init__(node, node.replica, Pacer())
-        self._closed = False
+        self._closing: asyncio.Task[None] | None = None
+        self._leaving = asyncio.create_task(self._leave_if_displaced(), name="kvorum directory")
 
     @classmethod
     async def open(
@@ -149,12 +159,13 @@ class EmbeddedNode(EmbeddedGroup):
     async def open_group(self, group_id: int) -> EmbeddedGroup:
         """Wait until this node leads the group. Raises NamespaceNotFound and Closed."""
         node, group = self._node, GroupId(group_id)
-        while not self._closed:
+        while self._closing is None:
             node.catalogue.current.namespace_of(group)
             replica = node.replicas.get(group)
             if replica is not None and replica.group.leads:
                 return EmbeddedGroup(node, replica, self._replies)
             await asyncio.sleep(_LOOK_SECONDS)
+        self.check_place()
         raise Closed("the store was closed")
 
     async def save_snapshot(
@@ -178,7 +189,26 @@ class EmbeddedNode(EmbeddedGroup):
 
     async def close(self) -> None:
         """Finish calls in progress, flush the state, and release the directory."""
-        self._closed = True
+        self._leaving.cancel()
+        await asyncio.shield(self._begin_closing())
+
+    async def _leave_if_displaced(self) -> None:
+        """Release a directory that has left its path, so that other processes can open it."""
+        with suppress(Exception):  # the calls report it
+            await self._node.wait_failed()
+        try:
+            self.check_place()
+        except StorageError as error:
+            logger.error("%s", error)
+            for replica in self._node.replicas.values():
+                replica.watches.end_streams(error)
+            self._begin_closing()
+
+    def _begin_closing(self) -> asyncio.Task[None]:
+        self._closing = self._closing or asyncio.create_task(self._close(), name="kvorum closing")
+        return self._closing
+
+    async def _close(self) -> None:
         await self.reads.close()
         try:
             with suppress(TimeoutError, KvorumError):

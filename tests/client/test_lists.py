@@ -209,7 +209,7 @@ async def test_a_count_does_not_hold_up_other_calls(
     place: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvorum_node.storage.engine.COUNTED_ROWS", 1)
-    monkeypatch.setattr("kvorum_node.storage.rocks.COUNTED_ROWS", 1)
+    monkeypatch.setattr("kvorum_node.storage.rocks.scan.COUNTED_ROWS", 1)
     step = Listing.step
 
     def slow_step(listing: Listing) -> bool:

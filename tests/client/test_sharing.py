@@ -176,8 +176,8 @@ async def test_a_guest_says_why_it_cannot_replace_the_owner(tmp_path: Path) -> N
         await guest.put("a", 1)
         await owner.close()
         directory.rename(tmp_path / "moved")
-        with pytest.raises(kvorum.DeadlineExceeded, match="was deleted or moved"):
-            await guest.get("a", timeout=0.2)
+        with pytest.raises(kvorum.StorageError, match="was deleted, moved or replaced"):
+            await guest.get("a")
         assert not directory.exists()
         (tmp_path / "moved").rename(directory)
         assert await guest.exists("a")

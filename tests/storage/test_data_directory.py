@@ -11,6 +11,7 @@ import sys
 import textwrap
 import threading
 import uuid
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -22,7 +23,6 @@ from kvorum_node.storage.data_directory import (
     DataDirectory,
     Identity,
     Storage,
-    replace_identity,
     stored_identity,
 )
 from kvorum_node.storage.engine import Batch, Engine, Family
@@ -82,7 +82,8 @@ def test_each_directory_has_a_permanent_id(tmp_path: Path) -> None:
     shutil.rmtree(tmp_path / "data")
     assert directory_id("data") != first
     first = directory_id("data")
-    replace_identity(tmp_path / "data", Identity("cluster-a", NodeId(1), first).in_new_cluster())
+    with closing(Storage.open(tmp_path / "data", None)) as storage:
+        storage.replace_identity(storage.identity.in_new_cluster())
     found = stored_identity(tmp_path / "data")
     assert found is not None
     assert (found.cluster_id != "cluster-a", found.directory_id) == (True, first)
@@ -98,7 +99,7 @@ def test_the_directory_ids_of_peers_are_stored(tmp_path: Path) -> None:
     storage = Storage.open(tmp_path, MINE)
     known = storage.known_peers
     assert [known.directory_of(NodeId(n)) for n in (1, 2, 3, 20)] == ["", "d2", "d3", "d20"]
-    replace_identity(tmp_path, storage.identity.in_new_cluster())
+    storage.replace_identity(storage.identity.in_new_cluster())
     storage.close()
     storage = Storage.open(tmp_path, None)
     assert storage.known_peers.directory_of(NodeId(2)) == ""  # an unrelated node
@@ -369,7 +370,8 @@ CREATE_AND_DIE = """
 
     def die_at(event, arguments):
         global remaining
-        if event in ("open", "os.rename", "os.mkdir") and sys.argv[1] in str(arguments):
+        is_inside = sys.argv[1] in str(arguments) or "/proc/self/fd/" in str(arguments)
+        if event in ("open", "os.rename", "os.mkdir") and is_inside:
             remaining -= 1
             if remaining < 0:
                 os.kill(os.getpid(), 9)

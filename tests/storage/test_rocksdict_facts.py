@@ -1,6 +1,6 @@
-"""Defects and limits of rocksdict that storage/rocks.py works around.
+"""Defects and limits of rocksdict that storage/rocks/ works around.
 
-If a test fails after an upgrade, rocksdict has changed: rocks.py may become simpler, or must
+If a test fails after an upgrade, rocksdict has changed: the engine may become simpler, or must
 change.
 """
 

@@ -365,6 +365,7 @@ class ClusterFeed:
                 if not has_heard:
                     check_group(address, self._watches.group, response.group)
                 self._receive(response, assembly, stream.write)
+                del response  # an idle watch must not keep its last message
                 has_heard = True
                 patience = self._patience_seconds
                 if self._heard:

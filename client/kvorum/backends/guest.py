@@ -177,10 +177,18 @@ class _OwnerConnection(ClusterBackend):
         self, call: Call, *, timeout_seconds: float, attempt: Attempt | None = None
     ) -> Reply:
         check_loop(self._loop)
+        if attempt is None:  # An earlier attempt may have been applied, which the error must say.
+            self._check_place()
         self._owner.used.set()
         return await super().call(call, timeout_seconds=timeout_seconds, attempt=attempt)
 
+    def call_here(self, call: Call, *, timeout_seconds: float, may_block: bool) -> Reply | None:
+        if may_block:
+            self._check_place()
+        return super().call_here(call, timeout_seconds=timeout_seconds, may_block=may_block)
+
     def watch(self, begin: BeginWatch, *, timeout_seconds: float) -> ClusterFeed:
+        self._check_place()
         feed = super().watch(begin, timeout_seconds=timeout_seconds)
         self._loop.call_soon_threadsafe(self._owner.used.set)  # any thread can create a watch
         return feed
@@ -219,6 +227,10 @@ class _OwnerConnection(ClusterBackend):
         # An embedded node has no address of its own.
         leadership.address = leadership.members[0] = session.address
         super().on_leadership(session, leadership)
+
+    def _check_place(self) -> None:
+        if not self._closed:
+            self._owner.guest.check_place()
 
     def _reconcile(self) -> None:
         if not self._owner.pauses:

@@ -100,6 +100,16 @@ def flush_drive(directory: Path) -> None:
         sync_directory(directory)
 
 
+def path_of_directory(descriptor: int) -> Path | None:
+    """Return a path that follows the open directory if it is moved; None if the system has none."""
+    status = os.fstat(descriptor)
+    path = f"/proc/self/fd/{descriptor}" if IS_LINUX else f"/.vol/{status.st_dev}/{status.st_ino}"
+    try:
+        return Path(path) if os.path.samestat(Path(path).stat(), status) else None
+    except OSError:
+        return None
+
+
 def try_lock(descriptor: int, *, shared: bool = False) -> bool:
     """Lock the file until it is closed. Returns False if it is locked through another descriptor.
 

@@ -120,8 +120,8 @@ def restore(
         )
     identity = Identity(successor(file.header.cluster_id), node)
 
-    def write_files(folder: Path) -> None:
-        _write_files(file, CheckpointWriter(folder), written, checked)
+    def write_files(writer: CheckpointWriter) -> None:
+        _write_files(file, writer, written, checked)
 
     has_files = format_of(file.header) == FILES
     with Storage.create(path, identity, write_files if has_files else None) as storage:

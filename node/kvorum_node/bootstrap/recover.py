@@ -57,7 +57,6 @@ from kvorum_node.storage.data_directory import (
     Identity,
     Storage,
     are_related,
-    replace_identity,
     stored_identity,
 )
 from kvorum_node.storage.engine import Batch
@@ -167,7 +166,7 @@ def force_new_cluster(path: Path, *, address: str = "", others: Sequence[Path] =
         As `gather`; CannotRecover also if the node is not a member of its cluster, or would have
             no address.
     """
-    with opened(path) as (_, _, survivor):
+    with opened(path) as (storage, _, survivor):
         node = survivor.node
         if node not in survivor.configuration.members:
             raise CannotRecover(
@@ -181,8 +180,8 @@ def force_new_cluster(path: Path, *, address: str = "", others: Sequence[Path] =
                 " with --advertise HOST:PORT"
             )
         best = gather(path, survivor, others)
-        replace_identity(path, survivor.identity.in_new_cluster())
-    with opened(path) as (storage, log, _):  # an open storage would write its old identity again
+        storage.replace_identity(survivor.identity.in_new_cluster())
+    with opened(path) as (storage, log, _):  # an open storage keeps its old identity
         for group, replica in best.items():
             if replica.directory != path:
                 with closing(Storage.open(replica.directory, None)) as source:

@@ -14,6 +14,7 @@ from kvorum.errors import StorageError
 from kvorum_node.raft.types import GroupId, NodeId, Position, node_of
 from kvorum_node.storage import layout
 from kvorum_node.storage.data_directory import Storage, folder_of_group
+from kvorum_node.storage.directory_lock import Reach
 from kvorum_node.storage.engine import Batch, Family
 from kvorum_node.storage.raft_log import RaftLogStore, stored_members
 
@@ -71,14 +72,15 @@ def copy_replica(group: GroupId, source: Storage, target: Storage) -> None:
         StorageError: a disk is full or has failed.
     """
     assert source.path is not None  # noqa: S101 - both are directories
-    assert target.path is not None  # noqa: S101 - the same
+    assert target.directory is not None  # noqa: S101 - the same
     key, batch = layout.member_key(group), Batch()
     batch.delete_range(Family.LOG, *layout.log_range(group))
     batch.put(Family.LOG, key, source.log.get(Family.LOG, key) or b"")
     target.log.write(batch)
     target.log.sync()
     target.databases.delete_group(group)
-    _copy_folder(folder_of_group(source.path, group), folder_of_group(target.path, group))
+    folder = folder_of_group(target.directory.path, group)
+    _copy_folder(folder_of_group(source.path, group), folder, target.directory.lock.reach)
     batch = Batch()
     for row, value in source.log.scan(Family.LOG, *layout.log_range(group)):
         batch.put(Family.LOG, row, value)
@@ -86,10 +88,10 @@ def copy_replica(group: GroupId, source: Storage, target: Storage) -> None:
     target.log.sync()
 
 
-def _copy_folder(source: Path, target: Path) -> None:
+def _copy_folder(source: Path, target: Path, reach: Reach) -> None:
     try:
-        shutil.copytree(source, target)
-        for path in (*target.rglob("*"), target, target.parent, target.parent.parent):
+        copy = shutil.copytree(source, reach(target))
+        for path in (*copy.rglob("*"), copy, copy.parent, copy.parent.parent):
             if path.is_dir():
                 sync_directory(path)
             else:

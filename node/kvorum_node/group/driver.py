@@ -18,7 +18,8 @@ switch to a task would cost each call one more iteration.
 `_short_turn` is a shortcut for the messages of reads, which usually need no disk.
 
 The driver stops when the disk fails. After a failed fsync, the next one may succeed although data
-was lost, so the node cannot know what is on the disk.
+was lost, so the node cannot know what is on the disk. The driver also stops when the data directory
+has left its path, because no restart would find what it acknowledges from then on.
 """
 
 import asyncio
@@ -26,7 +27,7 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 
 from kvorum.base.os_threads import WorkerThread
-from kvorum.errors import OutcomeUnknown
+from kvorum.errors import OutcomeUnknown, StorageError
 from kvorum_node.group.group import Group
 from kvorum_node.group.log_limits import LogSize, next_cut
 from kvorum_node.group.members import log_diverged, removed_from_cluster
@@ -227,7 +228,9 @@ class Driver:
 
         Raises:
             OutcomeUnknown: the disk has failed, which ends the driver.
+            StorageError: the data directory has left its path. Nothing was done.
         """
+        self._storage.check_place()
         raft, disk = group.raft, self._log_disk
         if self._busy or self._ended.done() or disk.last_seconds > SLOW_SYNC_SECONDS:
             return None
@@ -292,6 +295,11 @@ class Driver:
         await asyncio.get_running_loop().run_in_executor(self._state_disk, group.state.engine.sync)
 
     def _end(self, error: BaseException) -> None:
+        try:
+            if isinstance(error, StorageError):
+                self._storage.check_place()
+        except StorageError as cause:  # it explains a missing file
+            error = cause
         if not self._ended.done():
             self._ended.set_exception(error)
 
@@ -399,6 +407,7 @@ class Driver:
         clock = int(now / self._tick_seconds)
         tick_due, self._tick_due = self._tick_due, False
         if tick_due:
+            self._storage.check_place()
             self._wake_for_tick(clock, now)
             self._may_cut = True
         for group in self._serving:
@@ -451,6 +460,7 @@ class Driver:
 
     def _write(self, work: Mapping[Group, Ready]) -> None:
         """Write what must be durable before the turn can finish, and start the sync."""
+        self._storage.check_place()
         batch, entries = Batch(), 0
         for group, ready in work.items():
             group.save(batch, ready)
@@ -513,6 +523,7 @@ class Driver:
         if self._failure is not None:
             raise self._failure
         if self._stopping:
+            self._storage.check_place()
             self._ended.set_result(None)
         return answered
 

@@ -33,6 +33,9 @@ from kvorumpb.v1.kv_pb2 import Call, Reply
 A = TypeVar("A")
 R = TypeVar("R")
 
+_PLACE_SECONDS: Final = 0.001
+"""How long a read relies on the last check of the directory, which costs as much as the read. No
+process can open another store at the same path in this time."""
 _CLOSE_POLL_SECONDS: Final = 0.001
 _CLOSE_POLLS: Final = 1_000
 """The wait is limited, because a signal handler that has interrupted a list may close the store."""
@@ -43,8 +46,12 @@ _request_of: Final = Call.WhichOneof  # Looking up a method of a message is slow
 class DirectReads:
     """Answers gets, lists of one step, and transactions of a few gets."""
 
-    def __init__(self, group: Group) -> None:
-        """Requires that this node leads the group, and is its only voter."""
+    def __init__(self, group: Group, check_place: Callable[[float], None]) -> None:
+        """Requires that this node leads the group, and is its only voter.
+
+        `check_place` is that of the `Storage`.
+        """
+        self._check_place = check_place
         self._group = group
         self._machine = group.machine
         self._recovered = group.raft.log.last_index
@@ -82,6 +89,7 @@ class DirectReads:
         if version % 2 or machine.applied < self._recovered or self._closed:
             return ...
         try:
+            self._check_place(_PLACE_SECONDS)
             result = read(argument)
         except BaseException as error:  # noqa: BLE001 - a concurrent write can cause any error
             if (raised := interruption(error)) is None:

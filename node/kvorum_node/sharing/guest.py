@@ -11,13 +11,13 @@ from typing import Final
 
 from kvorum import limits
 from kvorum.base import forks, system
-from kvorum.errors import DataDirectoryInUse, StorageError, Unavailable
+from kvorum.errors import DataDirectoryInUse, Unavailable
 from kvorum_node.embedded import EmbeddedNode
 from kvorum_node.sharing import stand_in
 from kvorum_node.sharing.owner import FAILED, MAX_REASON_BYTES, Owner
 from kvorum_node.storage import forked_rocksdb
 from kvorum_node.storage.data_directory import check_usable, require_rocksdb, unusable
-from kvorum_node.storage.directory_lock import is_open, last_pid, make_directory
+from kvorum_node.storage.directory_lock import displaced, is_open, last_pid, make_directory
 from kvorum_node.storage.sharing_folder import (
     GRPC_SOCKET,
     OWNER_SOCKET,
@@ -92,6 +92,11 @@ class Guest:
         """The process that has opened the store last, for error messages."""
         return f"the process with pid {last_pid(self.directory)}"
 
+    def check_place(self) -> None:
+        """Raise StorageError if the directory was deleted, moved or replaced. For any thread."""
+        if not self._folder.is_in_place():
+            raise displaced(self.directory)
+
     def try_to_register(self) -> bool:
         """Become a guest if an owner listens. Raises OSError, for example without permission."""
         try:
@@ -132,9 +137,8 @@ class Guest:
 
     async def replace_owner(self) -> EmbeddedNode | None:
         """Like `try_to_own`, but never creates a store. Raises only StorageError."""
+        self.check_place()
         try:
-            if not self._folder.is_in_place():
-                raise StorageError(f"the data directory {self.directory} was deleted or moved")
             return await self.try_to_own()
         except OSError as error:
             raise unusable(self.directory, error) from error
@@ -147,9 +151,10 @@ class Guest:
         Entering the block takes as long as the owner is stopped or blocked.
 
         Raises:
-            StorageError: the socket of the owner cannot be used.
+            StorageError: the socket of the owner cannot be used, or see `check_place`.
             Unavailable: the owner cannot start its server.
         """
+        self.check_place()
         connection, self._first_connection = self._first_connection, None
         try:
             connection = connection or _connect(self._folder)

@@ -66,16 +66,16 @@ class Owner(EmbeddedNode):
 
     @property
     def is_sharing(self) -> bool:
-        return self._listener is not None
+        return self._listener is not None and self._closing is None
 
-    async def close(self) -> None:
+    async def _close(self) -> None:
         with ExitStack() as last:
             last.callback(self._lock.release)
             try:
                 if self._listener is not None:
                     await self._listener.close()
             finally:
-                await super().close()
+                await super()._close()
 
 
 class _Listener:

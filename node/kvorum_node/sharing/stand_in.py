@@ -94,7 +94,7 @@ async def _serve(directory: Path, history_seconds: float) -> None:
             if guests_history_seconds(directory):
                 break
             await asyncio.sleep(_LOOK_SECONDS)
-        while guests_history_seconds(directory):  # noqa: ASYNC110 - locks have no events
+        while owner.is_sharing and guests_history_seconds(directory):  # noqa: ASYNC110 - no event
             await asyncio.sleep(_LOOK_SECONDS)
     finally:
         await owner.close()

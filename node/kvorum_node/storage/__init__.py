@@ -14,18 +14,20 @@ The modules, in the order to read them:
     state_folders.py   the folders of the states in a directory
     known_peers.py     the directory IDs of the peers
     memory.py          an engine in memory, which is also the model of the interface
-    rocks.py           the engine on RocksDB
+    rocks/             the engine on RocksDB
     checkpoint.py      the files of an engine as a stream, for snapshots and backups
     forked_rocksdb.py  protects forked processes from the RocksDB of their parent
     sync_mark.py       detects that RocksDB has lost synced writes
     memory_budget.py   how much memory RocksDB may use
     file_budget.py     how many files the databases and the connections may keep open
-    directory_lock.py  creates and locks a directory
+    directory_lock.py  creates and locks a directory, and notices if it leaves its path
+    pinned_folder.py   a path that keeps leading to the same folder
+    file_owner.py      gives the files of root to the user of the store
     lock_owner.py      describes the process that has a directory open
     sharing_folder.py  the sockets and locks of processes that share a directory
 
 Rules:
 - Stored bytes keep their meaning forever. A new format needs a new number (ARCHITECTURE.md).
 - A failed disk or damaged data raises StorageError, and the node stops. It never retries a write.
-- Only rocks.py imports RocksDB. This file imports nothing, so `memory:` works without RocksDB.
+- Only rocks/ imports RocksDB. This file imports nothing, so `memory:` works without RocksDB.
 """

@@ -27,7 +27,7 @@ import struct
 import tempfile
 import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol, runtime_checkable
@@ -37,6 +37,7 @@ from kvorum import limits
 from kvorum.base.atomic_file import write_durably
 from kvorum.base.system import sync_data, sync_directory
 from kvorum.errors import StorageError
+from kvorum_node.storage.directory_lock import Reach
 from kvorum_node.storage.engine import Engine
 from kvorum_node.storage.memory_budget import DEFAULT_WRITE_BUFFER_BYTES, MAX_WRITE_BUFFERS
 
@@ -106,7 +107,9 @@ class Checkpoint:
 
     @classmethod
     @asynccontextmanager
-    async def take(cls, engine: Engine, folder: Path) -> AsyncIterator["Checkpoint"]:
+    async def take(
+        cls, engine: Engine, folder: Path, reach: Reach = Path
+    ) -> AsyncIterator["Checkpoint"]:
         """Take a checkpoint. It has the state that the engine has at the start of the block.
 
         Args:
@@ -125,7 +128,7 @@ class Checkpoint:
         own: Path | None = None
         try:
             try:
-                own = _make_folder(folder)
+                own = folder / _make_folder(reach(folder)).name  # no other directory has this name
                 _require_hard_links(own)
                 engine.checkpoint(own / "files")
                 checkpoint = cls(own / "files")
@@ -243,16 +246,17 @@ class CheckpointWriter:
     All methods wait for the disk, and can be called in any thread. After an error, call `discard`.
     """
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path, reach: Reach = Path) -> None:
         """Create the folder, which must not exist. Raises StorageError."""
         self.path = path
+        self._reach = reach
         self._decoder = CheckpointDecoder()
         self._unsynced_bytes = 0
         self._lock = threading.Lock()
         """Makes `discard` wait for a write whose caller was cancelled."""
         self._is_discarded = False
         with _reporting("create", path):
-            path.mkdir()
+            reach(path).mkdir()
 
     def write(self, chunk: bytes) -> None:
         """Write the next chunk.
@@ -261,9 +265,9 @@ class CheckpointWriter:
             CheckpointDamaged: the stream is damaged, or contains a file that is not allowed.
             StorageError: the disk is full or has failed.
         """
-        with self._writing():
+        with self._writing() as folder:
             for piece in self._decoder.decode(chunk):
-                with (self.path / piece.name).open("xb" if piece.is_first else "ab") as file:
+                with (folder / piece.name).open("xb" if piece.is_first else "ab") as file:
                     file.write(piece.data)
                     self._unsynced_bytes += len(piece.data)
                     if piece.is_last or self._unsynced_bytes >= MAX_UNSYNCED_BYTES:
@@ -273,29 +277,30 @@ class CheckpointWriter:
 
     def finish(self) -> None:
         """Make the folder a durable database. RocksDB cannot open it before. Raises as `write`."""
-        with self._writing():
+        with self._writing() as folder:
             self._decoder.finish()
-            sync_directory(self.path)
-            write_durably(self.path / "CURRENT", f"{self._decoder.manifest}\n".encode())
-            sync_directory(self.path.parent)
+            sync_directory(folder)
+            write_durably(folder / "CURRENT", f"{self._decoder.manifest}\n".encode())
+            sync_directory(folder.parent)
 
     def discard(self) -> None:
         """Delete the folder, if possible. May be called twice."""
         with self._lock:
             self._is_discarded = True
-            delete(self.path)
+            delete(self.path, self._reach)
 
     @contextmanager
-    def _writing(self) -> Iterator[None]:
+    def _writing(self) -> Iterator[Path]:
         with self._lock, _reporting("write", self.path):
             if self._is_discarded:
                 raise CheckpointDamaged("the checkpoint was discarded")
-            yield
+            yield self._reach(self.path)
 
 
-def delete(folder: Path) -> None:
+def delete(folder: Path, reach: Reach = Path) -> None:
     """Delete a folder with checkpoints, as far as possible. It does not have to exist."""
-    shutil.rmtree(folder, ignore_errors=True)
+    with suppress(StorageError):
+        shutil.rmtree(reach(folder), ignore_errors=True)
 
 
 async def _flush(engine: Engine) -> None:

@@ -36,13 +36,12 @@ import os
 import shutil
 import uuid
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from importlib import import_module
 from pathlib import Path
 from typing import Final, Self
 
-from kvorum.base import forks
 from kvorum.base.atomic_file import write_durably
 from kvorum.base.system import require_unix, sync_directory
 from kvorum.errors import (
@@ -52,13 +51,10 @@ from kvorum.errors import (
     how_to_install,
 )
 from kvorum_node.raft.types import GroupId, NodeId, node_name
-from kvorum_node.storage.directory_lock import (
-    LOCK,
-    lock_directory,
-    make_directory,
-    remove_directory,
-)
+from kvorum_node.storage.checkpoint import CheckpointWriter
+from kvorum_node.storage.directory_lock import LOCK, DirectoryLock, make_directory
 from kvorum_node.storage.engine import Engine
+from kvorum_node.storage.file_owner import hand_over
 from kvorum_node.storage.known_peers import KnownPeers
 from kvorum_node.storage.memory import MemoryEngine
 from kvorum_node.storage.memory_budget import MemoryBudget
@@ -75,6 +71,8 @@ _CORRUPT: Final = "CORRUPT"
 _LOG: Final = "log"
 _STATE: Final = "state"
 _STATES: Final = "states"
+_CHECKPOINTS: Final = "checkpoints"
+_OWN: Final = (LOCK, _IDENTITY, _NEW_IDENTITY, _CORRUPT, _LOG, _STATE, _STATES, _CHECKPOINTS)
 _IGNORED: Final = frozenset({"lost+found", ".DS_Store"})  # from ext4, and the Finder of macOS
 
 
@@ -133,18 +131,18 @@ class _Content:
 class DataDirectory:
     """A directory that this process has locked. `close` releases it."""
 
-    def __init__(
-        self, path: Path, lock: forks.FileLock, content: _Content, *, pending: str | None
-    ) -> None:
+    def __init__(self, lock: DirectoryLock, content: _Content, *, pending: str | None) -> None:
         """`pending` is the file that will become kvorum.json; None if that exists."""
-        self.path = path
+        self.lock: Final = lock
+        self.path = lock.path
         self.identity = content.identity
         self.known_peers = KnownPeers(content.peers, save=self._save_peers)
         self._content = content
         self._pending = pending
         self._made: list[Path] = []
         """The directories that `create_unfinished` has created."""
-        self._lock: forks.FileLock | None = lock
+        self._user = (self.path if pending else self.path / _IDENTITY).stat()
+        """A file of the user to whom the store belongs."""
 
     @classmethod
     def open(cls, path: Path, identity: Identity | None) -> Self:
@@ -163,16 +161,16 @@ class DataDirectory:
         try:
             make_directory(path)
             _refuse_foreign(path)
-            lock = forks.FileLock(lock_directory(path))
+            lock = DirectoryLock(path)
             try:
                 _refuse_corrupt(path)
-                found, is_new = _find_content(path, identity)
+                found, is_new = _find_content(lock, identity)
+                return cls(lock, found, pending=_NEW_IDENTITY if is_new else None)
             except BaseException:
                 lock.release()
                 raise
         except OSError as error:
             raise unusable(path, error) from error
-        return cls(path, lock, found, pending=_NEW_IDENTITY if is_new else None)
 
     @classmethod
     def create_unfinished(cls, path: Path, identity: Identity) -> Self:
@@ -187,14 +185,13 @@ class DataDirectory:
         try:
             made = make_directory(path)
             _refuse_nonempty(path)
-            lock = forks.FileLock(lock_directory(path))
-            directory = cls(path, lock, _Content(identity), pending=_UNFINISHED)
+            directory = cls(DirectoryLock(path), _Content(identity), pending=_UNFINISHED)
             directory._made = made
             with ExitStack() as undo:
                 undo.callback(directory.close)
                 _refuse_nonempty(path)  # another process may have had the lock before
                 undo.callback(directory.clear)
-                write_durably(path / _UNFINISHED, _encode(directory._content))
+                directory._save(directory._content)
                 undo.pop_all()
         except OSError as error:
             raise unusable(path, error) from error
@@ -218,8 +215,9 @@ class DataDirectory:
         if self._pending is None:
             raise AssertionError(f"{self.path} was finished before")
         try:
-            (self.path / self._pending).rename(self.path / _IDENTITY)
-            sync_directory(self.path)
+            folder = self.lock.reach(self.path)
+            (folder / self._pending).rename(folder / _IDENTITY)
+            sync_directory(folder)
         except OSError as error:
             raise StorageError(f"cannot create {self.path}: {error.strerror}") from error
         self._pending = None
@@ -229,20 +227,32 @@ class DataDirectory:
         if self._pending is None:
             raise AssertionError(f"{self.path} is in use")
         try:
-            for engine in (self.log, self.state, self.path / _STATES):
-                if engine.exists():
-                    shutil.rmtree(engine)
-            (self.path / self._pending).unlink(missing_ok=True)
-        except OSError:
+            folder = self.lock.reach(self.path)
+            for engine in (_LOG, _STATE, _STATES):
+                if (folder / engine).exists():
+                    shutil.rmtree(folder / engine)
+            (folder / self._pending).unlink(missing_ok=True)
+        except (OSError, StorageError):
             return  # the mark still prevents nodes from using the rest
-        remove_directory(self.path, self._made)
+        self.lock.remove(self._made)
 
     def mark_corrupt(self, why: str) -> None:
         """Prevent the directory from being opened again. Durable when this returns."""
-        try:
-            write_durably(self.path / _CORRUPT, f"{why}\n".encode())
-        except OSError as error:
-            raise StorageError(f"cannot write {self.path / _CORRUPT}: {error.strerror}") from error
+        _write(self.lock, _CORRUPT, f"{why}\n".encode())
+
+    def replace_identity(self, identity: Identity) -> None:
+        """Assign the directory to another cluster, without known peers. Close it afterwards.
+
+        Raises:
+            StorageError: the identity is unchanged.
+        """
+        self._save(_Content(identity, format=self._content.format))
+
+    def hand_over(self) -> None:
+        """In a process of root, give all new files to the user of the store. For any thread."""
+        if os.geteuid() == 0 and self._user.st_uid != 0:
+            with suppress(StorageError):
+                hand_over(self.lock.reach(self.path), _OWN, self._user)
 
     def raise_format(self) -> None:
         """Make older versions refuse the directory, because they would not find its state."""
@@ -253,18 +263,13 @@ class DataDirectory:
         self._save(replace(self._content, peers=peers))
 
     def _save(self, content: _Content) -> None:
-        _write_content(self.path, content, self._pending or _IDENTITY)
+        _write(self.lock, self._pending or _IDENTITY, _encode(content))
         self._content = content
 
     def close(self) -> None:
         """Release the lock. May be called twice."""
-        if self._lock is not None:
-            self._lock.release()
-            self._lock = None
-
-
-def _do_nothing(why: str) -> None:
-    """Do nothing: a store in memory is never opened again."""
+        self.hand_over()
+        self.lock.release()
 
 
 @dataclass(frozen=True, slots=True)
@@ -276,12 +281,29 @@ class Storage:
     databases: Databases
     _resources: ExitStack = field(repr=False)
     known_peers: KnownPeers = field(default_factory=KnownPeers, repr=False)
-    mark_corrupt: Callable[[str], None] = field(default=_do_nothing, repr=False)
-    """See DataDirectory.mark_corrupt."""
-    path: Path | None = None
+    directory: DataDirectory | None = field(default=None, repr=False)
     """None for a store in memory."""
     states: dict[GroupId, StateDatabase] = field(default_factory=dict, init=False, repr=False)
     """The groups for which `state_of` was called."""
+
+    @property
+    def path(self) -> Path | None:
+        return None if self.directory is None else self.directory.path
+
+    def check_place(self, max_age_seconds: float = 0.0) -> None:
+        """Raise StorageError if the directory has left its path. See DirectoryLock.check."""
+        if self.directory is not None:
+            self.directory.lock.check(max_age_seconds)
+
+    def mark_corrupt(self, why: str) -> None:
+        """See DataDirectory.mark_corrupt. A store in memory is never opened again."""
+        if self.directory is not None:
+            self.directory.mark_corrupt(why)
+
+    def replace_identity(self, identity: Identity) -> None:
+        """See DataDirectory.replace_identity."""
+        if self.directory is not None:
+            self.directory.replace_identity(identity)
 
     def state_of(self, group: GroupId) -> StateDatabase:
         """The state database of the group, which the first call opens. Raises StorageError."""
@@ -323,19 +345,23 @@ class Storage:
             storage = cls._open_engines(directory, resources, budget, fsync=fsync)
             if directory.is_new:
                 directory.finish_creation()
+            directory.hand_over()
             return storage
 
     @classmethod
     @contextmanager
     def create(
-        cls, path: Path, identity: Identity, fill_state: Callable[[Path], None] | None = None
+        cls,
+        path: Path,
+        identity: Identity,
+        fill_state: Callable[[CheckpointWriter], None] | None = None,
     ) -> Iterator[Self]:
         """Create an empty storage. It becomes a node's data directory if the block succeeds.
 
         If the block fails, the content is deleted. If that is not possible, no node starts from it.
 
         Args:
-            fill_state: creates the folder with the files of the first state, before it is opened.
+            fill_state: writes the files of the first state, before it is opened.
 
         Raises:
             DataDirectoryInUse, StorageError: see create_unfinished; nothing was changed.
@@ -346,7 +372,7 @@ class Storage:
         with closing(directory):
             try:
                 if fill_state is not None:
-                    fill_state(directory.state)
+                    fill_state(CheckpointWriter(directory.state, directory.lock.reach))
                 with ExitStack() as resources:
                     storage = cls._open_engines(directory, resources, MemoryBudget(), fsync=True)
                     with closing(storage):
@@ -365,7 +391,12 @@ class Storage:
         from kvorum_node.storage.state_folders import StateFolders  # noqa: PLC0415 - the same
 
         log = RocksEngine.open(
-            directory.log, Role.LOG, create=directory.is_new, fsync=fsync, budget=budget.log
+            directory.log,
+            Role.LOG,
+            create=directory.is_new,
+            fsync=fsync,
+            budget=budget.log,
+            reach=directory.lock.reach,
         )
         resources.callback(log.close)
         folders = StateFolders(
@@ -374,16 +405,11 @@ class Storage:
             budget.state,
             create_first=directory.is_new,
             raise_format=directory.raise_format,
+            reach=directory.lock.reach,
         )
         resources.callback(folders.close)
         storage = cls(
-            directory.identity,
-            log,
-            folders,
-            ExitStack(),
-            directory.known_peers,
-            directory.mark_corrupt,
-            directory.path,
+            directory.identity, log, folders, ExitStack(), directory.known_peers, directory
         )
         storage.state_of(FIRST.group)
         storage._resources.push(resources.pop_all())
@@ -441,7 +467,7 @@ def check_usable(path: Path) -> None:
     try:
         make_directory(path)
         _refuse_foreign(path)
-        os.close(lock_directory(path))
+        DirectoryLock(path).release()
         _refuse_corrupt(path)
     except OSError as error:
         raise unusable(path, error) from error
@@ -452,20 +478,11 @@ def unusable(path: Path, error: OSError) -> StorageError:
     return StorageError(f"the data directory {path} cannot be used: {error.strerror}{file}")
 
 
-def replace_identity(path: Path, identity: Identity) -> None:
-    """Assign the directory, which the caller has open, to another cluster, without known peers.
-
-    Raises:
-        StorageError: the identity is unchanged.
-    """
-    _write_content(path, _Content(identity, format=FORMAT if (path / _STATES).exists() else 1))
-
-
-def _write_content(path: Path, content: _Content, name: str = _IDENTITY) -> None:
+def _write(lock: DirectoryLock, name: str, content: bytes) -> None:
     try:
-        write_durably(path / name, _encode(content))
+        write_durably(lock.reach(lock.path / name), content)
     except OSError as error:
-        raise StorageError(f"cannot write {path / name}: {error.strerror}") from error
+        raise StorageError(f"cannot write {lock.path / name}: {error.strerror}") from error
 
 
 def _refuse_foreign(path: Path) -> None:
@@ -511,8 +528,9 @@ def _refuse_corrupt(path: Path) -> None:
     raise StateCorrupt(why)
 
 
-def _find_content(path: Path, expected: Identity | None) -> tuple[_Content, bool]:
+def _find_content(lock: DirectoryLock, expected: Identity | None) -> tuple[_Content, bool]:
     """The content of kvorum.json, and whether the directory must still be created."""
+    path = lock.path
     if (path / _IDENTITY).exists():
         found = _read_content(path / _IDENTITY)
         if expected is not None and found.identity != expected:
@@ -522,7 +540,7 @@ def _find_content(path: Path, expected: Identity | None) -> tuple[_Content, bool
         return found, False
     # No node has run with an unfinished identity, so it can be replaced.
     created = _Content(expected or Identity.single())
-    write_durably(path / _NEW_IDENTITY, _encode(created))
+    _write(lock, _NEW_IDENTITY, _encode(created))
     return created, True
 
 

@@ -1,7 +1,8 @@
-"""Creates and locks a data directory, and undoes both if the directory is not needed after all."""
+"""Creates and locks a data directory, and notices if it is deleted, moved or replaced."""
 
 import os
-from collections.abc import Iterable
+import time
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -9,8 +10,12 @@ from typing import Final
 from kvorum.base.forks import FileLock
 from kvorum.base.system import sync_directory, try_lock
 from kvorum.errors import DataDirectoryInUse, StorageError
+from kvorum_node.storage.pinned_folder import PinnedFolder, is_at
 
 LOCK: Final = "LOCK"
+
+Reach = Callable[[Path], Path]
+"""`DirectoryLock.reach`, or `Path` for files that are not in a data directory."""
 
 
 def make_directory(path: Path) -> list[Path]:
@@ -30,9 +35,81 @@ def make_directory(path: Path) -> list[Path]:
     return missing
 
 
-def lock_directory(path: Path) -> int:
+class DirectoryLock:
+    """The lock of a data directory, and the only way to the files in it.
+
+    The lock belongs to a file, not to a path. If the directory is deleted, moved or replaced,
+    another process can lock and use the same path. This process must then neither write there, nor
+    acknowledge anything.
+    """
+
+    def __init__(self, path: Path) -> None:
+        """Take the lock. Raises DataDirectoryInUse and OSError."""
+        self.path: Final = path
+        self._folder = PinnedFolder(path)
+        try:
+            self._lock = FileLock(_lock_file(self._folder.path / LOCK, path))
+        except BaseException:
+            self._folder.close()
+            raise
+        self._file, self._place = os.fstat(self._lock.descriptor), str(path.absolute() / LOCK)
+        self._checked_at = time.monotonic()
+        self._is_released = False
+        self.is_displaced = False
+        """Whether `check` has failed. This never changes back."""
+
+    def check(self, max_age_seconds: float = 0.0) -> None:
+        """Raise StorageError if the directory has left its path. For any thread.
+
+        Args:
+            max_age_seconds: how long the result of an earlier check may be used.
+        """
+        now = time.monotonic()
+        if now - self._checked_at >= max_age_seconds and not self._is_released:
+            if not is_at(self._place, self._file):
+                self.is_displaced = True
+            self._checked_at = now
+        if self.is_displaced:
+            raise displaced(self.path)
+
+    def reach(self, path: Path) -> Path:
+        """For a path in the directory, return one that cannot lead to another directory.
+
+        Use the result at once. Raises StorageError like `check`, and after `release`.
+        """
+        self.check()
+        if self._is_released:
+            raise StorageError(f"the data directory {self.path} is closed")
+        return self._folder.path / path.relative_to(self.path)
+
+    def remove(self, made: Iterable[Path]) -> None:
+        """Delete the lock file, and the empty directories in `made`."""
+        with suppress(OSError, StorageError):
+            self.reach(self.path / LOCK).unlink()
+            for directory in made:
+                directory.rmdir()
+
+    def release(self) -> None:
+        """May be called twice."""
+        self._is_released = True
+        self._lock.release()
+        self._folder.close()
+
+
+def displaced(path: Path) -> StorageError:
+    return StorageError(
+        f"the data directory {path} was deleted, moved or replaced while it was open. To use the"
+        " store that is there now, open it again, or restart the program"
+    )
+
+
+def _lock_file(file: Path, path: Path) -> int:
     """Take the lock, which is held until the descriptor is closed. Raises DataDirectoryInUse."""
-    descriptor = os.open(path / LOCK, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    try:
+        descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
+    except OSError as error:
+        error.filename = str(path / LOCK)
+        raise
     try:
         # A file that its previous holder has deleted in the meantime excludes nobody.
         if not try_lock(descriptor) or os.fstat(descriptor).st_nlink == 0:
@@ -65,11 +142,3 @@ def last_pid(path: Path) -> str:
         return (path / LOCK).read_text("ascii", "replace")[:20].strip() or "unknown"
     except OSError:
         return "unknown"
-
-
-def remove_directory(path: Path, made: Iterable[Path]) -> None:
-    """Delete the lock file, which the caller has locked, and the empty directories in `made`."""
-    with suppress(OSError):
-        (path / LOCK).unlink()
-        for directory in made:
-            directory.rmdir()

@@ -9,7 +9,7 @@ RocksDB opens files at any time, and a node stops if that fails. Each use theref
     other replicas                     at most half of the remainder
     incoming connections               all others. In an embedded store, the program has them
 
-A replica gets at least 16 files. If the limit is high, it gets more, so that a large database does
+A replica gets at least 17 files. If the limit is high, it gets more, so that a large database does
 not have to open its files again and again.
 """
 
@@ -19,8 +19,8 @@ from typing import Final, Self
 from kvorum import limits
 from kvorum.base import system
 
-FIXED_FILES: Final = 6
-"""Each database keeps these open: its lock, WAL, MANIFEST and text log, and its folder twice."""
+FIXED_FILES: Final = 7
+"""Each database keeps these open: its lock, WAL, MANIFEST and text log, and its folder 3 times."""
 MIN_DATABASE_FILES: Final = FIXED_FILES + 10
 """RocksDB does not accept a smaller cache of open data files."""
 _MAX_DATABASE_FILES: Final = 256

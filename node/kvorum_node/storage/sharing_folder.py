@@ -21,7 +21,8 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, Self
 
-from kvorum.base import forks, system
+from kvorum.base import forks
+from kvorum_node.storage.pinned_folder import PinnedFolder, is_at
 
 OWNER_SOCKET: Final = "owner"
 GRPC_SOCKET: Final = "grpc"
@@ -37,9 +38,12 @@ class SharingFolder:
 
     def __init__(self, directory: Path) -> None:
         self.path: Final = directory / _FOLDER
-        self._descriptor = os.open(self.path, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW)
-        self._cleanups: list[Callable[[], object]] = []
+        # gRPC deletes its socket by path, which must not be the socket of another store by then.
+        self._pinned = PinnedFolder(self.path, flags=os.O_NOFOLLOW)
+        self._descriptor = self._pinned.descriptor
+        self._cleanups: list[Callable[[], object]] = [self._pinned.close]
         try:
+            self._place, self._identity = str(self.path.absolute()), os.fstat(self._descriptor)
             self._short_path = self._shorten()
         except BaseException:
             self.close()
@@ -65,11 +69,11 @@ class SharingFolder:
 
     def admit_all(self, socket: str) -> None:
         """Let all users connect who can enter the folder."""
-        (self.path / socket).chmod(0o666)
+        (self._pinned.path / socket).chmod(0o666)
 
     def is_in_place(self) -> bool:
         """Return whether the folder still exists at its path."""
-        return self.path.exists() and os.path.samestat(self.path.stat(), os.fstat(self._descriptor))
+        return is_at(self._place, self._identity)
 
     def try_to_register(self, history_seconds: float) -> bool:
         """Count as a guest until `close`. False: `guests_history_seconds` has the lock just now."""
@@ -87,16 +91,10 @@ class SharingFolder:
         """May be called twice."""
         while self._cleanups:
             self._cleanups.pop()()
-        if self._descriptor >= 0:
-            forks.close_descriptor(self._descriptor)
-            self._descriptor = -1
 
     def _shorten(self) -> str:
-        if _USABLE_PATH.fullmatch(str(self.path)):
-            return str(self.path)
-        through_proc = Path(f"/proc/self/fd/{self._descriptor}")
-        if system.IS_LINUX and through_proc.exists():
-            return str(through_proc)
+        if _USABLE_PATH.fullmatch(str(self._pinned.path)):
+            return str(self._pinned.path)
         # Only this user can enter the new directory. $TMPDIR may be too long itself.
         private = tempfile.mkdtemp(prefix="kvorum-", dir="/tmp")
         self._at_end(lambda: shutil.rmtree(private, ignore_errors=True))

@@ -18,6 +18,7 @@ from kvorum.errors import StorageError
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage import checkpoint
 from kvorum_node.storage.checkpoint import Checkpoint, CheckpointWriter
+from kvorum_node.storage.directory_lock import Reach
 from kvorum_node.storage.engine import Engine
 from kvorum_node.storage.file_budget import FileBudget
 from kvorum_node.storage.memory_budget import EngineBudget
@@ -38,6 +39,7 @@ class StateFolders:
         *,
         create_first: bool,
         raise_format: Callable[[], None],
+        reach: Reach,
     ) -> None:
         """`raise_format` is called before a database in the folder `others` is used."""
         self._first, self._others = first, others
@@ -46,7 +48,8 @@ class StateFolders:
         self._create_first = create_first
         self._raise_format = raise_format
         self._engines: dict[DatabaseId, Engine] = {}
-        checkpoint.delete(self._checkpoints)
+        self._reach = reach
+        checkpoint.delete(self._checkpoints, reach)
 
     def open(self, database: DatabaseId) -> Engine:
         if database not in self._engines:
@@ -63,11 +66,12 @@ class StateFolders:
                 create=create,
                 budget=self._memory,
                 max_files=files,
+                reach=self._reach,
             )
         return self._engines[database]
 
     def checkpoint(self, engine: Engine) -> AbstractAsyncContextManager[Checkpoint]:
-        return Checkpoint.take(engine, self._checkpoints)
+        return Checkpoint.take(engine, self._checkpoints, self._reach)
 
     def receive(self, database: DatabaseId, needed_bytes: int) -> CheckpointWriter:
         free_bytes = self._make_parent(database)
@@ -76,21 +80,21 @@ class StateFolders:
                 f"the disk has {free_bytes:,} free bytes, and the snapshot needs {needed_bytes:,}"
                 " including min_free_bytes"
             )
-        return CheckpointWriter(self._path(database))
+        return CheckpointWriter(self._path(database), self._reach)
 
     def delete(self, database: DatabaseId) -> None:
         engine = self._engines.pop(database, None)
         if engine is not None:
             with suppress(StorageError):  # its data is not needed any more
                 engine.close()
-        checkpoint.delete(self._path(database))
+        checkpoint.delete(self._path(database), self._reach)
 
     def delete_others(self, current: DatabaseId) -> None:
         others = set(self._others.glob(f"{current.group}/*"))
         if current.group == FIRST.group:
             others.add(self._first)
         for path in others - {self._path(current)}:
-            checkpoint.delete(path)
+            checkpoint.delete(path, self._reach)
 
     def delete_group(self, group: GroupId) -> None:
         for database in tuple(self._engines):
@@ -98,9 +102,9 @@ class StateFolders:
                 self.delete(database)
         folder = self._others / str(group)
         try:
-            if folder.exists():
-                rmtree(folder)
-                sync_directory(self._others)
+            if (reached := self._reach(folder)).exists():
+                rmtree(reached)
+                sync_directory(reached.parent)
         except OSError as error:
             raise StorageError(f"cannot delete {folder}: {error.strerror}") from error
 
@@ -118,7 +122,7 @@ class StateFolders:
         """Create the folder of the group durably. Returns the free bytes of its disk."""
         parent = self._path(database).parent
         try:
-            for folder in (self._others, parent):
+            for folder in map(self._reach, (self._others, parent)):
                 if not folder.exists():
                     folder.mkdir()
                     sync_directory(folder.parent)

@@ -1,7 +1,6 @@
 """A new cluster, empty or from a snapshot: its directory is complete or cannot be used."""
 
 import asyncio
-import os
 import random
 import re
 import subprocess
@@ -299,13 +298,13 @@ def test_nothing_is_written_over_a_node(tmp_path: Path) -> None:
 
 def test_a_locked_directory_is_not_changed(tmp_path: Path) -> None:
     """Another restore may have locked it before writing anything."""
-    lock = directory_lock.lock_directory(tmp_path)
+    lock = directory_lock.DirectoryLock(tmp_path)
     try:
         for act in (restore, begin):
             with pytest.raises(DataDirectoryInUse):
                 act(tmp_path)
     finally:
-        os.close(lock)
+        lock.release()
     begin(tmp_path)
 
 
@@ -315,7 +314,7 @@ def test_the_deleted_lock_file_of_a_failed_restore_locks_nothing(
     """The restore deletes the file after another process has opened it, and before it locks it."""
 
     def lock_late(descriptor: int) -> bool:
-        directory_lock.remove_directory(tmp_path, [])
+        (tmp_path / "LOCK").unlink()
         return try_lock(descriptor)
 
     monkeypatch.setattr(directory_lock, "try_lock", lock_late)

@@ -5,7 +5,6 @@ from pathlib import Path
 import pytest
 
 from kvorum.errors import DataDirectoryInUse, StorageError
-from kvorum_node.bootstrap import recover
 from kvorum_node.bootstrap.recover import CannotRecover, examine, force_new_cluster
 from kvorum_node.machine import Machine
 from kvorum_node.raft.configuration import AddLearner, Configuration, Remove
@@ -160,7 +159,7 @@ def test_an_interruption_before_the_new_id_changes_nothing(
         raise StorageError("the disk is full")
 
     with monkeypatch.context() as broken:
-        broken.setattr(recover, "replace_identity", fail)
+        broken.setattr(Storage, "replace_identity", fail)
         with pytest.raises(StorageError, match="full"):
             force_new_cluster(path)
     assert examine(path) == before

@@ -18,7 +18,7 @@ from kvorum_node.group.snapshots.reconciliation import reconcile
 from kvorum_node.group.snapshots.stream import CannotStore, FilesRefused, SnapshotFailed
 from kvorum_node.machine import ContentHash, Machine, levels
 from kvorum_node.storage import checkpoint
-from kvorum_node.storage.data_directory import Storage, replace_identity
+from kvorum_node.storage.data_directory import Storage
 from kvorum_node.storage.engine import Batch, Family
 from kvorum_node.storage.layout import ClockReading, Space
 from kvorum_node.storage.memory import MemoryEngine
@@ -81,7 +81,7 @@ async def test_files_become_the_state_without_the_rows_of_their_sender(tmp_path:
         assert contents(n1.storage.state, machine._space.other) == []
         n1.storage.known_peers.add(2, "directory")
         assert format_of(tmp_path / "n1") == 2
-        replace_identity(tmp_path / "n1", n1.storage.identity.in_new_cluster())
+        n1.storage.replace_identity(n1.storage.identity.in_new_cluster())
         assert format_of(tmp_path / "n1") == 2
 
 

@@ -503,13 +503,14 @@ async def test_an_address_that_cannot_be_bound_has_a_reason(address: str, reason
     assert reason in str(address_in_use(address))
 
 
-async def test_the_first_failure_is_reported_and_not_what_follows(tmp_path: Path) -> None:
-    """For example, closing the directory also fails if it was deleted."""
+async def test_a_node_stops_if_its_directory_is_replaced(tmp_path: Path) -> None:
+    """It reports this first failure, although closing the directory fails too."""
     config = config_at(tmp_path / "n1", *free_ports(1))
     async with serving(config) as (client, task):
         await client.kv(kv_pb2.PutRequest(key=b"a", value=b"1"))
         shutil.rmtree(config.data_dir)
-        with pytest.raises(StorageError) as caught:
+        config.data_dir.mkdir()
+        with pytest.raises(StorageError, match="was deleted, moved or replaced"):
             async with asyncio.timeout(DEADLINE_SECONDS):
                 await task
-    assert "cannot close" not in str(caught.value)
+    assert list(config.data_dir.iterdir()) == []

@@ -229,11 +229,14 @@ class GroupBackend:
             if not missing:
                 ended()
 
+        has_begun = False
         try:
+            self._node.check_place()
+            has_begun = True
             self._node.dispatch([pending.call for pending in batch], answer)
         except Exception as error:  # noqa: BLE001 - callers must not wait forever
             for pending in batch:
-                kind = OutcomeUnknown if pending.maybe_applied else StorageError
+                kind = OutcomeUnknown if has_begun and pending.maybe_applied else StorageError
                 pending.move(None)
                 pending.fail(kind(f"the store failed: {error}"), error)
             ended()

@@ -1,4 +1,4 @@
-"""The storage engine on RocksDB. Only this module imports rocksdict.
+"""The storage engine on RocksDB.
 
 Engines have one of two roles, which follow the rule of engine.py in different ways:
 
@@ -44,27 +44,21 @@ threads for 30 ms (STATE) or 80 ms (LOG).
 import os
 import threading
 from collections.abc import Generator, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from enum import Enum
 from itertools import islice
 from pathlib import Path
 from typing import Any, Final, Self, cast
+from weakref import WeakValueDictionary
 
 from rocksdict import (
     AccessType,
-    BlockBasedIndexType,
-    BlockBasedOptions,
     BottommostLevelCompaction,
     Cache,
     Checkpoint,
     CompactOptions,
-    DbClosedError,
-    DBCompressionType,
-    DBRecoveryMode,
     Env,
-    Options,
     Rdict,
-    RdictIter,
     ReadOptions,
     WriteBatch,
     WriteOptions,
@@ -72,35 +66,33 @@ from rocksdict import (
 
 from kvorum.base import system
 from kvorum.errors import DataDirectoryInUse, StorageError
-from kvorum.limits import KIB, MIB
+from kvorum.limits import MIB
 from kvorum_node.storage import forked_rocksdb
-from kvorum_node.storage.engine import COUNTED_ROWS, Batch, Family, WeakScans
-from kvorum_node.storage.file_budget import FIXED_FILES, MIN_DATABASE_FILES, FileBudget
+from kvorum_node.storage.directory_lock import Reach
+from kvorum_node.storage.engine import Batch, Family, WeakScans
+from kvorum_node.storage.file_budget import MIN_DATABASE_FILES, FileBudget
 from kvorum_node.storage.memory_budget import (
-    DEFAULT_WRITE_BUFFER_BYTES,
     MAX_WRITE_BUFFERS,
     EngineBudget,
 )
+from kvorum_node.storage.pinned_folder import PinnedFolder
+from kvorum_node.storage.rocks.errors import storage_error
+from kvorum_node.storage.rocks.options import (
+    BLOB_AGE_CUTOFF,
+    BLOOM_RATIO,
+    COMPACTION_DELETES,
+    database_options,
+)
+from kvorum_node.storage.rocks.scan import Scan
 from kvorum_node.storage.sync_mark import SyncMark
-
-MIN_BLOB_BYTES: Final = 64 * KIB
-"""Larger values are stored in separate blob files, which compactions do not copy repeatedly."""
-COMPACTION_DELETES: Final = 512
-"""RocksDB compacts a file that has this many consecutive deletes of single keys."""
 
 _DATA_BYTES: Final = (
     "rocksdb.live-sst-files-size",
     "rocksdb.live-blob-file-size",
     "rocksdb.cur-size-all-mem-tables",
 )
-_BLOB_AGE_CUTOFF: Final = 0.5
-"""Compactions copy the values of this share of the blob files, the oldest ones, to new files."""
 _KEPT_GARBAGE: Final = 0.01
 """`reclaim` does not rewrite the blob files for a smaller share of deleted values."""
-_BLOOM_RATIO: Final = 0.005
-"""The size of the Bloom filter of a write buffer, as a share of the full buffer."""
-_UNCACHED_FILES: Final = 10
-"""RocksDB subtracts this number from `max_open_files` to get the size of its cache of files."""
 _CHECKED_ROWS: Final = 256
 """The rows in one step of `count_rows`."""
 _LARGE_FAMILIES: Final = (Family.CLIENT, Family.VALUE)
@@ -109,6 +101,9 @@ _LARGE_FAMILIES: Final = (Family.CLIENT, Family.VALUE)
 _WRITE_NUMBER_KEY: Final = b"\x00write number"
 """The key for the number of the last write to a log, which is compared with the SyncMark. The key
 belongs to no family."""
+
+_folders: Final = WeakValueDictionary[tuple[int, int], PinnedFolder]()
+"""The folders of the engines in this process, by device and inode."""
 
 
 class Role(Enum):
@@ -162,8 +157,11 @@ class RocksEngine:
         memory: SharedMemory,
         *,
         fsync: bool,
+        folder: PinnedFolder | None = None,
     ) -> None:
         self._path = path
+        self._folder = folder
+        """None for a checkpoint, which is only read, and after RocksDB has closed."""
         self._role = role
         self._database = database
         self._mark = mark
@@ -176,7 +174,7 @@ class RocksEngine:
         self._buffered_bytes = 0
         """The size of the writes since the last flush. RocksDB counts only in large steps."""
         self._write_number = 0
-        self._scans: WeakScans[_Scan] = WeakScans()
+        self._scans: WeakScans[Scan] = WeakScans()
         self._syncing = threading.Lock()
         self._reclaiming = threading.Lock()
         self._must_reclaim = False
@@ -194,6 +192,7 @@ class RocksEngine:
         fsync: bool = True,
         budget: EngineBudget | SharedMemory = EngineBudget(),  # noqa: B008 - it is frozen
         max_files: int | None = None,
+        reach: Reach = Path,
     ) -> Self:
         """Open the directory, or create it if `create` is set.
 
@@ -208,22 +207,25 @@ class RocksEngine:
             StorageError: it cannot be opened, is damaged, or has lost synced writes.
         """
         forked_rocksdb.prepare_opening(_set_threads)
-        try:
-            mark = _open_mark(path, create=create) if role is Role.LOG else None
-        except OSError as error:
-            raise StorageError(f"cannot open {path}: {error.strerror}") from error
-        try:
-            memory = budget if isinstance(budget, SharedMemory) else SharedMemory(budget)
-            max_files = max_files or FileBudget.current().main_database_files
-            options = _options(memory, max_files, create=create)
-            # For an existing column family, RocksDB uses the options of its own OPTIONS file,
-            # unless they are passed for that column family.
-            database = Rdict(str(path), options, column_families={"default": options})
-        except Exception as error:  # rocksdict raises nothing more precise
+        memory = budget if isinstance(budget, SharedMemory) else SharedMemory(budget)
+        max_files = max_files or FileBudget.current().main_database_files
+        options = database_options(
+            memory.cache, memory.write_buffer_bytes, max_files, create=create
+        )
+        with ExitStack() as undo:
+            folder = _open_folder(path, reach, create=create)
+            undo.callback(folder.close)
+            mark = _open_mark(folder, create=create) if role is Role.LOG else None
             if mark is not None:
-                mark.close()
-            raise _storage_error(f"cannot open {path}", error) from error
-        engine = cls(path, role, database, mark, memory, fsync=fsync)
+                undo.callback(mark.close)
+            try:
+                # For an existing column family, RocksDB uses the options of its own OPTIONS file,
+                # unless they are passed for that column family.
+                database = Rdict(str(folder.path), options, column_families={"default": options})
+            except Exception as error:  # rocksdict raises nothing more precise
+                raise storage_error(f"cannot open {path}", error, folder) from error
+            undo.pop_all()
+        engine = cls(path, role, database, mark, memory, fsync=fsync, folder=folder)
         try:
             engine._refuse_lost_writes()
             engine._keep_recovered_writes()
@@ -237,31 +239,33 @@ class RocksEngine:
         """Open a checkpoint for reading, with a small cache of its own. Raises StorageError."""
         try:
             memory = SharedMemory(EngineBudget(cache_bytes=MIB))
-            options = _options(memory, MIN_DATABASE_FILES, create=False)
+            options = database_options(
+                memory.cache, memory.write_buffer_bytes, MIN_DATABASE_FILES, create=False
+            )
             database = Rdict(str(path), options, {"default": options}, AccessType.read_only())
         except Exception as error:  # rocksdict raises nothing more precise
-            raise _storage_error(f"cannot open {path}", error) from error
+            raise storage_error(f"cannot open {path}", error) from error
         return cls(path, Role.STATE, database, None, memory, fsync=False)
 
     def get(self, family: Family, key: bytes) -> bytes | None:
         try:
             return self._database.get(family + key)
         except Exception as error:  # rocksdict raises nothing more precise
-            raise _storage_error(f"cannot read {self._path}", error) from error
+            raise storage_error(f"cannot read {self._path}", error, self._folder) from error
 
     def scan(
         self, family: Family, start: bytes, end: bytes | None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         lower, upper = family + start, _upper_bound(family, end)
         try:
-            scan = _Scan(self._database, lower, upper, reverse=reverse)
+            scan = Scan(self._database, self._folder, lower, upper, reverse=reverse)
         except Exception as error:  # rocksdict raises nothing more precise
-            raise _storage_error(f"cannot read {self._path}", error) from error
+            raise storage_error(f"cannot read {self._path}", error, self._folder) from error
         self._scans.add(scan)
         return scan
 
     def count(self, family: Family, start: bytes, end: bytes | None) -> Iterator[int]:
-        scan = cast("_Scan", self.scan(family, start, end))
+        scan = cast("Scan", self.scan(family, start, end))
         return scan.count(self._database)
 
     def has_scans(self) -> bool:
@@ -281,6 +285,7 @@ class RocksEngine:
         options.set_iterate_upper_bound(_upper_bound(family, end))
         cast("Any", options).fill_cache(False)  # the stub lacks the argument
         step = 1 if family in _LARGE_FAMILIES else _CHECKED_ROWS
+        folder = self._folder  # see Scan
         # `keys` takes half of the time of a scan, but ends silently at an error.
         keys = self._database.keys(from_key=family + start, read_opt=options)
         try:
@@ -288,7 +293,7 @@ class RocksEngine:
                 after = found[-1][1:] + b"\0"
                 yield len(found)
         finally:
-            del keys  # it must not outlive its options (see _Scan), nor keep RocksDB's lock
+            del keys, folder  # it must not outlive its options (see Scan), nor keep RocksDB's lock
         if next(self.scan(family, after, end), None) is not None:  # this raises the error
             raise StorageError(f"cannot read all rows of {self._path}")
 
@@ -328,7 +333,7 @@ class RocksEngine:
                     case Role.STATE:
                         self._buffered_bytes = 0
                         self._database.flush(wait=True)
-                        system.flush_drive(self._path)
+                        system.flush_drive(self._files)
             except Exception as error:  # rocksdict raises nothing more precise
                 raise self._fail("sync", error) from error
 
@@ -336,7 +341,7 @@ class RocksEngine:
         if self._mark is not None and self._fsync:
             number = self._write_number
             self._database.flush_wal(sync=True)
-            system.flush_drive(self._path)
+            system.flush_drive(self._files)
             self._mark.advance(number)
         if self._must_reclaim:
             # The compaction that frees the disk space starts once the range delete is in a file.
@@ -348,7 +353,7 @@ class RocksEngine:
         """The memory that `start_flush` would free."""
         with self._if_idle() as is_idle:
             size = self._property("rocksdb.cur-size-active-mem-table") if is_idle else 0
-        return max(size - int(self._memory.write_buffer_bytes * _BLOOM_RATIO), 0)
+        return max(size - int(self._memory.write_buffer_bytes * BLOOM_RATIO), 0)
 
     def start_flush(self) -> None:
         """Flush the write buffer in the background."""
@@ -375,7 +380,9 @@ class RocksEngine:
         try:
             Checkpoint(self._database).create_checkpoint(str(path))
         except Exception as error:  # rocksdict raises nothing more precise
-            raise _storage_error(f"cannot create a checkpoint of {self._path}", error) from error
+            raise storage_error(
+                f"cannot create a checkpoint of {self._path}", error, self._folder
+            ) from error
 
     def reclaim(self) -> None:
         with self._reclaiming:
@@ -398,13 +405,13 @@ class RocksEngine:
         cutoff = "blob_garbage_collection_age_cutoff"
         self._database.set_options({cutoff: "1"})
         self._database.compact_range(None, None, options)
-        self._database.set_options({cutoff: str(_BLOB_AGE_CUTOFF)})
+        self._database.set_options({cutoff: str(BLOB_AGE_CUTOFF)})
 
     def size_bytes(self) -> int:
         """The size of all files in the directory."""
         try:
             return sum(_file_bytes(entry) for entry in os.scandir(self._path))
-        except FileNotFoundError:
+        except OSError:
             if self._closed:  # a snapshot has replaced the engine in the meantime
                 return 0
             raise
@@ -422,7 +429,7 @@ class RocksEngine:
         try:
             return self._database.property_int_value(name) or 0
         except Exception as error:  # rocksdict raises nothing more precise
-            raise _storage_error(f"cannot read {self._path}", error) from error
+            raise storage_error(f"cannot read {self._path}", error, self._folder) from error
 
     def close(self) -> None:
         """Release the directory, and end running scans with an error. May be called twice."""
@@ -431,7 +438,7 @@ class RocksEngine:
                 return
             self._closed = True
             self._memory.engines.discard(self)
-            cancelled = self._reclaiming.locked()
+            cancelled, folder = self._reclaiming.locked(), self._folder
             if cancelled:
                 self._database.cancel_all_background(wait=False)
             # An iterator that is still referenced would keep RocksDB's lock.
@@ -440,14 +447,23 @@ class RocksEngine:
             try:
                 with self._reclaiming:
                     self._database.close()
+                self._folder = None
             except Exception as error:  # rocksdict raises nothing more precise
                 # RocksDB has closed nevertheless. It repeats an earlier failure, which was
                 # reported, or it reports that the compaction was cancelled.
                 if self._failure is None and not cancelled:
-                    raise _storage_error(f"cannot close {self._path}", error) from error
+                    raise storage_error(
+                        f"cannot close {self._path}", error, self._folder
+                    ) from error
             finally:
                 if self._mark is not None:
                     self._mark.close()
+                if folder is not None:
+                    folder.close_later()
+
+    @property
+    def _files(self) -> Path:
+        return self._path if (folder := self._folder) is None else folder.path
 
     def _refuse_lost_writes(self) -> None:
         if self._mark is None:
@@ -455,7 +471,7 @@ class RocksEngine:
         try:
             stored: bytes | None = self._database.get(_WRITE_NUMBER_KEY)
         except Exception as error:  # rocksdict raises nothing more precise
-            raise _storage_error(f"cannot read {self._path}", error) from error
+            raise storage_error(f"cannot read {self._path}", error, self._folder) from error
         self._write_number = int.from_bytes(stored, "big") if stored is not None else 0
         if self._write_number < self._mark.number:
             raise StorageError(
@@ -466,7 +482,7 @@ class RocksEngine:
 
     def _keep_recovered_writes(self) -> None:
         try:
-            system.flush_drive(self._path)
+            system.flush_drive(self._files)
         except OSError as error:
             raise self._fail("sync", error) from error
 
@@ -475,93 +491,41 @@ class RocksEngine:
             raise StorageError(f"refused after an earlier failure: {self._failure}")
 
     def _fail(self, action: str, error: Exception) -> StorageError:
-        self._failure = _storage_error(f"cannot {action} {self._path}", error)
+        self._failure = storage_error(f"cannot {action} {self._path}", error, self._folder)
         return self._failure
-
-
-class _Scan:
-    """A scan. The RocksDB iterator returns the state at its creation, not at its first step.
-
-    Each move of the iterator passes all tombstones up to the next row, and cannot be interrupted.
-    The iterator therefore moves only when that row is needed.
-    """
-
-    __slots__ = (
-        "__weakref__",
-        "_has_begun",
-        "_iterator",
-        "_keys",
-        "_lower",
-        "_options",
-        "_reverse",
-    )
-
-    def __init__(self, database: Rdict, lower: bytes, upper: bytes, *, reverse: bool) -> None:
-        # Workarounds for two defects of rocksdict 0.3.29: the iterator uses the upper bound without
-        # keeping its options alive, so the scan keeps them. And set_iterate_lower_bound sets the
-        # upper bound, so the scan checks the lower bound itself.
-        self._keys: Iterator[object] = iter(())
-        self._options = ReadOptions()
-        self._options.set_iterate_upper_bound(upper)
-        self._iterator: RdictIter | None = database.iter(self._options)
-        self._has_begun = False
-        self._lower = lower
-        self._reverse = reverse
-
-    def __iter__(self) -> "_Scan":
-        return self
-
-    def __next__(self) -> tuple[bytes, bytes]:
-        iterator = self._iterator
-        if iterator is None:
-            raise StorageError("the engine was closed while a scan was running")
-        try:
-            if not self._has_begun:
-                self._has_begun = True
-                if self._reverse:
-                    iterator.seek_to_last()
-                else:
-                    iterator.seek(self._lower)
-            elif iterator.valid():  # otherwise the scan has ended, and a move is not allowed
-                if self._reverse:
-                    iterator.prev()
-                else:
-                    iterator.next()
-            if iterator.valid() and (key := iterator.key()) >= self._lower:
-                return key[1:], iterator.value()
-            iterator.status()  # a failed iterator also looks like one at its end
-        except Exception as error:  # rocksdict raises nothing more precise
-            del iterator  # otherwise the traceback would keep RocksDB's lock after `close`
-            raise _storage_error("a scan failed", error) from error
-        raise StopIteration
-
-    def count(self, database: Rdict) -> Iterator[int]:
-        """Count the keys instead of returning rows. Call it before the next write."""
-        self._keys = database.keys(from_key=self._lower, read_opt=self._options)
-        return self._count()
-
-    def _count(self) -> Iterator[int]:
-        while found := cast("list[bytes]", list(islice(self._keys, COUNTED_ROWS))):
-            self._lower = found[-1] + b"\0"
-            yield len(found)
-        if next(self, None) is not None:  # `keys` ends silently at an error, and this raises it
-            raise StorageError("a count could not read all keys")
-
-    def invalidate(self) -> None:
-        """Make the next step raise an error. A normal end would look like the end of the range."""
-        self._iterator, self._keys = None, iter(())
 
 
 def _upper_bound(family: Family, end: bytes | None) -> bytes:
     return bytes([family[0] + 1]) if end is None else family + end
 
 
-def _open_mark(path: Path, *, create: bool) -> SyncMark:
-    if create:
-        path.mkdir(parents=True, exist_ok=True)
-        if not (path / "CURRENT").exists():
-            SyncMark.create_if_missing(path)
-    return SyncMark.open(path)
+def _open_folder(path: Path, reach: Reach, *, create: bool) -> PinnedFolder:
+    try:
+        if create:
+            reach(path).mkdir(parents=True, exist_ok=True)
+        folder = PinnedFolder(reach(path), shown=path)
+    except OSError as error:
+        raise StorageError(f"cannot open {path}: {error.strerror}") from error
+    # Within one process, RocksDB compares only paths, and each pinned path is different.
+    status = os.fstat(folder.descriptor)
+    other = _folders.get((status.st_dev, status.st_ino))
+    if other is not None and other.is_open:
+        folder.close()
+        raise DataDirectoryInUse(f"cannot open {path}: it is open already")
+    _folders[status.st_dev, status.st_ino] = folder
+    return folder
+
+
+def _open_mark(folder: PinnedFolder, *, create: bool) -> SyncMark:
+    try:
+        if create and not (folder.path / "CURRENT").exists():
+            SyncMark.create_if_missing(folder.path)
+        return SyncMark.open(folder.path)
+    except OSError as error:
+        message = f"cannot open {folder.path}: {error.strerror}"
+        raise StorageError(folder.readable(message)) from error
+    except StorageError as error:
+        raise StorageError(folder.readable(str(error))) from error
 
 
 def _request_compaction(native: WriteBatch, start: bytes, end: bytes) -> None:
@@ -584,78 +548,8 @@ def _set_threads(count: int) -> None:
     environment.set_low_priority_background_threads(count)
 
 
-def _storage_error(what: str, error: Exception) -> StorageError:
-    """Convert an error of rocksdict, which raises bare exceptions with RocksDB's text."""
-    if isinstance(error, DbClosedError):
-        return StorageError(f"{what}: the engine is closed")
-    if "lock hold by current process" in str(error) or "While lock file" in str(error):
-        return DataDirectoryInUse(f"{what}: it is open already ({error})")
-    return StorageError(f"{what}: {error}")
-
-
 def _file_bytes(entry: os.DirEntry[str]) -> int:
     try:
         return entry.stat().st_size
     except FileNotFoundError:  # a compaction has deleted it in the meantime
         return 0
-
-
-def _options(memory: SharedMemory, max_files: int, *, create: bool) -> Options:
-    options = Options(raw_mode=True)
-    options.create_if_missing(create)
-    options.set_paranoid_checks(True)
-    options.set_wal_recovery_mode(DBRecoveryMode.point_in_time())
-    options.set_write_buffer_size(memory.write_buffer_bytes)
-    # A write buffer grows in these steps. With the default of 1 MiB, one small write to each of
-    # many databases would allocate more than their whole budget.
-    options.set_arena_block_size(32 * KIB)
-    options.set_max_write_buffer_number(MAX_WRITE_BUFFERS)
-    # Every write reads its key first, and most keys are not in a write buffer. A Bloom filter
-    # avoids the search for them.
-    options.set_memtable_whole_key_filtering(True)
-    options.set_memtable_prefix_bloom_ratio(_BLOOM_RATIO)
-    # RocksDB holds the GIL while it delays a write, so only full write buffers may delay one.
-    options.set_level_zero_slowdown_writes_trigger(64)
-    options.set_level_zero_stop_writes_trigger(128)
-    options.set_target_file_size_base(DEFAULT_WRITE_BUFFER_BYTES)
-    options.set_level_compaction_dynamic_level_bytes(True)
-    # Each flushed file has keys of all families, so its compaction rewrites the whole next level.
-    # That level is therefore smaller than RocksDB's default of 256 MiB.
-    options.set_max_bytes_for_level_base(2 * DEFAULT_WRITE_BUFFER_BYTES)
-    options.set_max_background_jobs(2)
-    # A checkpoint copies the MANIFEST, which by default grows to 1 GiB.
-    options.set_max_manifest_file_size(4 * MIB)
-    options.set_max_open_files(max_files - FIXED_FILES + _UNCACHED_FILES)
-    # Each of the 64 default shards of that cache would keep a file open, regardless of the limit.
-    options.set_table_cache_num_shard_bits(0)
-    options.set_compression_type(DBCompressionType.lz4())
-
-    # Compact a file if half of it, or of any 1,024 consecutive records, are deletes. Without this,
-    # deleted records keep their disk space until other writes cause a compaction.
-    options.add_compact_on_deletion_collector_factory(1024, COMPACTION_DELETES, 0.5)
-
-    options.set_enable_blob_files(True)
-    options.set_min_blob_size(MIN_BLOB_BYTES)
-    options.set_blob_compression_type(DBCompressionType.lz4())
-    options.set_enable_blob_gc(True)
-    options.set_blob_gc_age_cutoff(_BLOB_AGE_CUTOFF)
-    options.set_blob_gc_force_threshold(0.5)
-
-    table = BlockBasedOptions()
-    table.set_block_cache(memory.cache)
-    table.set_cache_index_and_filter_blocks(True)
-    table.set_pin_l0_filter_and_index_blocks_in_cache(True)
-    table.set_bloom_filter(10, False)
-    # A cache of 64 MiB has 64 shards of 1 MiB, and does not keep larger blocks. The index or the
-    # filter of a whole file can be larger. It would then be read again for each lookup, which takes
-    # 300 µs. Therefore, indexes and filters are partitioned.
-    table.set_index_type(BlockBasedIndexType.two_level_index_search())
-    table.set_partition_filters(True)
-    options.set_block_based_table_factory(table)
-
-    # RocksDB's own log: two small files, no statistics.
-    options.set_keep_log_file_num(2)
-    options.set_max_log_file_size(MIB)
-    options.set_stats_dump_period_sec(0)
-    options.set_stats_persist_period_sec(0)
-    return options

@@ -1,0 +1,18 @@
+"""Converts the exceptions of rocksdict."""
+
+from rocksdict import (
+    DbClosedError,
+)
+
+from kvorum.errors import DataDirectoryInUse, StorageError
+from kvorum_node.storage.pinned_folder import PinnedFolder
+
+
+def storage_error(what: str, error: Exception, folder: PinnedFolder | None = None) -> StorageError:
+    """Convert an error of rocksdict, which raises bare exceptions with RocksDB's text."""
+    if isinstance(error, DbClosedError):
+        return StorageError(f"{what}: the engine is closed")
+    text = str(error) if folder is None else folder.readable(str(error))
+    if "lock hold by current process" in text or "While lock file" in text:
+        return DataDirectoryInUse(f"{what}: it is open already ({text})")
+    return StorageError(f"{what}: {text}")

@@ -1,0 +1,99 @@
+"""Reads a range of keys from RocksDB."""
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import cast
+
+from rocksdict import (
+    Rdict,
+    RdictIter,
+    ReadOptions,
+)
+
+from kvorum.errors import StorageError
+from kvorum_node.storage.engine import COUNTED_ROWS
+from kvorum_node.storage.pinned_folder import PinnedFolder
+from kvorum_node.storage.rocks.errors import storage_error
+
+
+class Scan:
+    """A scan. The RocksDB iterator returns the state at its creation, not at its first step.
+
+    Each move of the iterator passes all tombstones up to the next row, and cannot be interrupted.
+    The iterator therefore moves only when that row is needed.
+    """
+
+    __slots__ = (
+        "__weakref__",
+        "_folder",
+        "_has_begun",
+        "_iterator",
+        "_keys",
+        "_lower",
+        "_options",
+        "_reverse",
+    )
+
+    def __init__(
+        self,
+        database: Rdict,
+        folder: PinnedFolder | None,
+        lower: bytes,
+        upper: bytes,
+        *,
+        reverse: bool,
+    ) -> None:
+        # Workarounds for two defects of rocksdict 0.3.29: the iterator uses the upper bound without
+        # keeping its options alive, so the scan keeps them. And set_iterate_lower_bound sets the
+        # upper bound, so the scan checks the lower bound itself.
+        self._keys: Iterator[object] = iter(())
+        self._options = ReadOptions()
+        self._options.set_iterate_upper_bound(upper)
+        self._iterator: RdictIter | None = database.iter(self._options)
+        self._folder = folder  # an iterator keeps the database open, which then uses this folder
+        self._has_begun = False
+        self._lower = lower
+        self._reverse = reverse
+
+    def __iter__(self) -> "Scan":
+        return self
+
+    def __next__(self) -> tuple[bytes, bytes]:
+        iterator = self._iterator
+        if iterator is None:
+            raise StorageError("the engine was closed while a scan was running")
+        try:
+            if not self._has_begun:
+                self._has_begun = True
+                if self._reverse:
+                    iterator.seek_to_last()
+                else:
+                    iterator.seek(self._lower)
+            elif iterator.valid():  # otherwise the scan has ended, and a move is not allowed
+                if self._reverse:
+                    iterator.prev()
+                else:
+                    iterator.next()
+            if iterator.valid() and (key := iterator.key()) >= self._lower:
+                return key[1:], iterator.value()
+            iterator.status()  # a failed iterator also looks like one at its end
+        except Exception as error:  # rocksdict raises nothing more precise
+            del iterator  # otherwise the traceback would keep RocksDB's lock after `close`
+            raise storage_error("a scan failed", error, self._folder) from error
+        raise StopIteration
+
+    def count(self, database: Rdict) -> Iterator[int]:
+        """Count the keys instead of returning rows. Call it before the next write."""
+        self._keys = database.keys(from_key=self._lower, read_opt=self._options)
+        return self._count()
+
+    def _count(self) -> Iterator[int]:
+        while found := cast("list[bytes]", list(islice(self._keys, COUNTED_ROWS))):
+            self._lower = found[-1] + b"\0"
+            yield len(found)
+        if next(self, None) is not None:  # `keys` ends silently at an error, and this raises it
+            raise StorageError("a count could not read all keys")
+
+    def invalidate(self) -> None:
+        """Make the next step raise an error. A normal end would look like the end of the range."""
+        self._iterator, self._keys = None, iter(())
