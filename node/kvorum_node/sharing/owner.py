@@ -66,7 +66,12 @@ class Owner(EmbeddedNode):
 
     @property
     def is_sharing(self) -> bool:
-        return self._listener is not None and self._closing is None
+        return self._listener is not None
+
+    @property
+    def is_closing(self) -> bool:
+        """An owner also closes by itself if its directory leaves its path."""
+        return self._closing is not None
 
     async def _close(self) -> None:
         with ExitStack() as last:

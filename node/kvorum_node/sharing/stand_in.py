@@ -94,7 +94,7 @@ async def _serve(directory: Path, history_seconds: float) -> None:
             if guests_history_seconds(directory):
                 break
             await asyncio.sleep(_LOOK_SECONDS)
-        while owner.is_sharing and guests_history_seconds(directory):  # noqa: ASYNC110 - no event
+        while guests_history_seconds(directory) and not owner.is_closing:  # noqa: ASYNC110 - no event
             await asyncio.sleep(_LOOK_SECONDS)
     finally:
         await owner.close()
