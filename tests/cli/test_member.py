@@ -164,15 +164,22 @@ def test_a_removal_that_ends_early_says_how_to_continue(admin: FakeAdmin) -> Non
 
 
 @pytest.mark.parametrize(
-    ("command", "said"),
+    ("command", "said", "with_force"),
     [
-        ("promote", "n3 is a voter\n"),
-        ("remove", "n3 was removed; you can delete its data directory\n"),
+        ("promote", "n3 is a voter\n", "n3 is a voter\n"),
+        (
+            "remove",
+            "n3 was removed; you can delete its data directory\n",
+            (
+                "n3 was removed; keep its data directory until all namespaces have a leader and you"
+                " have checked their data\n"
+            ),
+        ),
     ],
 )
-def test_promote_and_remove(admin: FakeAdmin, command: str, said: str) -> None:
+def test_promote_and_remove(admin: FakeAdmin, command: str, said: str, with_force: str) -> None:
     assert member(command, "n3").out == said
-    assert member(command, "n3", "--force").out == said
+    assert member(command, "n3", "--force").out == with_force
     assert admin.asked == [(command, "n3", {}), (command, "n3", {"force": True})]
 
 

@@ -70,10 +70,11 @@ class Member:
         timing: Timing,
     ) -> None:
         self.id = NodeId(number)
+        self.cluster_id = "test"
         self._log_max_bytes = log_max_bytes
         self._timing = timing
         self._directory = directory and directory / f"n{number}"
-        self._memory = Storage.memory(Identity("test", self.id))
+        self._memory = Storage.memory(Identity(self.cluster_id, self.id))
         port, self._port = ports
         self.address = f"127.0.0.1:{port}"
         self.link = Link(port, self._port)
@@ -101,7 +102,7 @@ class Member:
         if self._directory is None:  # the engines stay open when the node stops
             storage = replace(self._memory, _resources=ExitStack())
         else:
-            storage = Storage.open(self._directory, Identity("test", self.id), fsync=False)
+            storage = Storage.open(self._directory, Identity(self.cluster_id, self.id), fsync=False)
         with mock.patch.object(Report, "of_this_version", return_value=self.report):
             self._node = node = Node(
                 storage,
@@ -129,7 +130,7 @@ class Member:
         """Delete all data of a stopped node."""
         if self._directory is None:
             self._memory.close()
-            self._memory = Storage.memory(Identity("test", self.id))
+            self._memory = Storage.memory(Identity(self.cluster_id, self.id))
         else:
             shutil.rmtree(self._directory)
 

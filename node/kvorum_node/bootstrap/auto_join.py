@@ -160,8 +160,9 @@ def _decide_with_identity(found: Identity, survey: Survey) -> UseIdentity | Refu
     return Refuse(
         f"the data directory belongs to {found}, but the nodes at join belong to another cluster,"
         f" {led.cluster_id}, whose leader is {led.name}. Was the node started with the volume of"
-        " another node, or was `kvorum init` run twice? If the data is not needed, delete it. The"
-        " node then joins the other cluster"
+        " another node, or was `kvorum init` run twice? Check the volume and the setting join. To"
+        " join the other cluster, start the node with an empty directory, and keep this one: it"
+        " may have the only copy of its data"
     )
 
 

@@ -54,7 +54,8 @@ SOLE_VOTER_ADVICE = """\
 SOLE_VOTER_CONSEQUENCES = """\
 {name} is already the only voter of its cluster. This gives the cluster a new ID.
 No write is lost.
-{others} must never be started again: delete their data directories.
+{others} must never be started again. Keep their data directories until you
+have checked the data of the new cluster.
 """
 
 EMBEDDED_ADVICE = """\

@@ -215,8 +215,9 @@ def log_diverged(node: NodeId, why: LogDiverged) -> StateCorrupt:
 def how_to_replace(node: NodeId) -> str:
     name = node_name(node)
     return (
-        f"Replace {name}: add a new member with `kvorum member add HOST:PORT`, and remove this one"
-        f" with `kvorum member remove {name}`. See docs/operations/replacing-a-node.md"
+        f"Replace {name}: add a new member with `kvorum member add HOST:PORT`, and then remove this"
+        f" one with `kvorum member remove {name}`. Keep its data directory, if there is one, until"
+        " that has succeeded. See docs/operations/replacing-a-node.md"
     )
 
 
@@ -224,8 +225,9 @@ def removed_from_cluster(node: NodeId) -> RemovedFromCluster:
     """The error that stops a removed node."""
     name = node_name(node)
     return RemovedFromCluster(
-        f"{name} was removed from the cluster. Its data directory can be deleted. A"
-        f" replacement needs a new name, because {name} is never used again"
+        f"{name} was removed from the cluster. Its data directory can be deleted when all"
+        " namespaces have a leader and you have checked their data. A replacement needs a new"
+        f" name, because {name} is never used again"
     )
 
 
@@ -235,7 +237,6 @@ def data_directory_lost(node: NodeId) -> DataDirectoryLost:
     return DataDirectoryLost(
         f"{name} was a member with another data directory. If that directory still exists, start"
         f" the node with it. If it was lost, {name} cannot return, because acknowledged writes"
-        f" could be lost: remove it with `kvorum member remove {name}`, and add a new member with"
-        " `kvorum member add HOST:PORT`",
+        f" could be lost. {how_to_replace(node)}",
         node=name,
     )

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from kvorum.errors import StorageError
 from kvorum_node.raft.types import GroupId, Index
 from kvorum_node.storage import layout
-from kvorum_node.storage.engine import Batch, Engine, Family
+from kvorum_node.storage.engine import REPLACE_NODE, Batch, Engine, Family
 from kvorum_node.storage.layout import Space
 
 _NUMBER: Final = struct.Struct(">q")
@@ -91,7 +91,7 @@ def _load(engine: Engine, group: GroupId, key: bytes, name: str) -> int | None:
     if len(stored) != _NUMBER.size:
         raise StorageError(
             f"{name} of group {group} has {len(stored)} bytes instead of {_NUMBER.size}: "
-            "the disk has altered it; replace this node"
+            f"the disk has altered it; {REPLACE_NODE}"
         )
     (number,) = _NUMBER.unpack(stored)
     return int(number)

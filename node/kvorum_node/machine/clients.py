@@ -41,6 +41,7 @@ from kvorum.errors import StorageError
 from kvorum_node.machine.tables import Table
 from kvorum_node.raft.types import Index
 from kvorum_node.storage import layout
+from kvorum_node.storage.engine import REPLACE_NODE
 from kvorumpb.v1.command_pb2 import OperationError, TransactionResult
 
 WRITE_BYTES: Final = 128
@@ -240,5 +241,5 @@ def _decode_row(row: bytes) -> tuple[int, dict[int, bytes]]:
 
 def _damaged() -> StorageError:
     return StorageError(
-        "the stored results of a client are damaged: the disk has altered them; replace this node"
+        f"the stored results of a client are damaged: the disk has altered them; {REPLACE_NODE}"
     )

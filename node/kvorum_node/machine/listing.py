@@ -26,6 +26,7 @@ from kvorum_node.machine.cursor import Cursor, Position, ReadPoint, Selection
 from kvorum_node.machine.steps import Steps, advance, always
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage import layout
+from kvorum_node.storage.engine import REPLACE_NODE
 from kvorumpb.v1.command_pb2 import Record
 from kvorumpb.v1.kv_pb2 import IndexSelection, ListRequest, ListResponse
 
@@ -229,7 +230,7 @@ class _Index:
             if record is None:
                 raise StorageError(
                     f"an entry of the index {self._name!r} leads to the key {key[:48]!r}, which"
-                    " has no record: the disk has altered it; replace this node"
+                    f" has no record: the disk has altered it; {REPLACE_NODE}"
                 )
             if self._may_read(key) and not _has_expired(record, self._read_point):
                 yield Position(key, value), record

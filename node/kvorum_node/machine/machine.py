@@ -42,7 +42,7 @@ from kvorum_node.machine.transactions.commit import Transition
 from kvorum_node.machine.transactions.execution import Execution
 from kvorum_node.raft.types import Entry, EntryKind, GroupId, Index
 from kvorum_node.storage import layout
-from kvorum_node.storage.engine import Batch, Engine, Family
+from kvorum_node.storage.engine import REPLACE_NODE, Batch, Engine, Family
 from kvorum_node.storage.layout import ClockReading, ExpiryKind, Space
 from kvorumpb.v1.command_pb2 import Record, Transaction, TransactionResult, Verdict
 from kvorumpb.v1.kv_pb2 import ListRequest, ListResponse
@@ -470,7 +470,7 @@ class Machine:
         if self.staged != applied:
             raise StorageError(
                 f"the state at {applied} cannot be installed: the received state is at"
-                f" {self.staged}. The disk has lost it; replace this node"
+                f" {self.staged}. The disk has lost it; {REPLACE_NODE}"
             )
         old, new = self._space, self._space.other
         _load_supported(self._engine, new)

@@ -13,6 +13,7 @@ from google.protobuf.message import DecodeError
 from kvorum.errors import StorageError
 from kvorum_node.machine.tables import Table
 from kvorum_node.storage import layout
+from kvorum_node.storage.engine import REPLACE_NODE
 from kvorumpb.v1.command_pb2 import Record
 
 # Looking up a method of a message is slow, and every write calls these.
@@ -60,7 +61,7 @@ def value_apart(record: Record, key: bytes, values: Table) -> bytes:
     if value is None:
         raise StorageError(
             f"the value of {key[:48]!r} at revision {record.revision} is not there: the disk"
-            " has lost it; replace this node"
+            f" has lost it; {REPLACE_NODE}"
         )
     return value
 
@@ -98,6 +99,6 @@ def without_value(record: Record) -> Record:
 
 def _damaged(key: bytes) -> StorageError:
     return StorageError(
-        f"what is stored under the key {key[:48]!r} is not a record: the disk has altered it; "
-        "replace this node"
+        f"what is stored under the key {key[:48]!r} is not a record: the disk has altered it;"
+        f" {REPLACE_NODE}"
     )

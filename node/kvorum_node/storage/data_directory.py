@@ -53,7 +53,7 @@ from kvorum.errors import (
 from kvorum_node.raft.types import GroupId, NodeId, node_name
 from kvorum_node.storage.checkpoint import CheckpointWriter
 from kvorum_node.storage.directory_lock import LOCK, DirectoryLock, make_directory
-from kvorum_node.storage.engine import Engine
+from kvorum_node.storage.engine import REPLACE_NODE, Engine
 from kvorum_node.storage.file_owner import hand_over
 from kvorum_node.storage.known_peers import KnownPeers
 from kvorum_node.storage.memory import MemoryEngine
@@ -561,7 +561,7 @@ def _read_content(path: Path) -> _Content:
         content = json.loads(path.read_bytes())
         version = content["format"]
     except (ValueError, KeyError, TypeError) as error:
-        raise StorageError(f"{path} is damaged: {error!r}; replace this node") from error
+        raise StorageError(f"{path} is damaged: {error!r}; {REPLACE_NODE}") from error
     if not isinstance(version, int) or version > FORMAT:
         raise DataDirectoryMismatch(
             f"{path.parent} has format {version}, but this version only supports formats"
@@ -579,7 +579,7 @@ def _read_content(path: Path) -> _Content:
         case _:
             raise StorageError(
                 f"{path} is damaged: it does not contain a cluster, a node, a directory and peers;"
-                " replace this node"
+                f" {REPLACE_NODE}"
             )
 
 

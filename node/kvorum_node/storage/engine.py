@@ -24,6 +24,13 @@ S = TypeVar("S")
 COUNTED_ROWS: Final = 1_000
 """The size of a part of `Engine.count`."""
 
+REPLACE_NODE: Final = (
+    "replace this node, but keep its data directory, which may have the only copy of some data."
+    " If no other node has the data, restore a backup into another directory."
+    " See docs/operations/replacing-a-node.md"
+)
+"""The end of each message about lost or damaged data. The store may have no other node."""
+
 
 class Family(bytes, Enum):
     """A separate ordered key space within an engine. layout.py lists the contents of each one.

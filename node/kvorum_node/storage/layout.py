@@ -89,7 +89,7 @@ from kvorum_node.raft.types import (
     Position,
     Term,
 )
-from kvorum_node.storage.engine import Family
+from kvorum_node.storage.engine import REPLACE_NODE, Family
 
 STATE_FAMILIES: Final = tuple(sorted(family for family in Family if family is not Family.LOG))
 """The families of the state, in the order of their tags."""
@@ -356,7 +356,7 @@ def split_client_key(stored: bytes) -> tuple[int, Index]:
 
 
 def _damaged(what: str) -> StorageError:
-    return StorageError(f"{what} is damaged: the disk has altered it; replace this node")
+    return StorageError(f"{what} is damaged: the disk has altered it; {REPLACE_NODE}")
 
 
 # META
@@ -435,7 +435,7 @@ def decode_space(group: GroupId, value: bytes) -> Space:
     if value not in (b"\0", b"\1"):
         raise StorageError(
             f"the state of group {group} has the invalid space {value.hex()}: the disk has altered"
-            " it; replace this node"
+            f" it; {REPLACE_NODE}"
         )
     return Space(group, value[0])
 
@@ -506,7 +506,7 @@ def _unsealed(key: bytes, value: bytes) -> memoryview:
     if len(value) < _SEAL.size or _SEAL.unpack_from(value)[0] != crc32(content, crc32(key)):
         raise StorageError(
             f"the record under {key.hex()} is damaged: its checksum does not match."
-            " The disk has altered it; replace this node"
+            f" The disk has altered it; {REPLACE_NODE}"
         )
     return content
 
@@ -549,7 +549,7 @@ def decode_configuration(key: bytes, value: bytes) -> tuple[Index, Configuration
     except (struct.error, DecodeError) as error:
         raise StorageError(
             "the stored configuration of the group cannot be read: another version wrote it, or the"
-            " disk has altered it; replace this node"
+            f" disk has altered it; {REPLACE_NODE}"
         ) from error
 
 

@@ -36,7 +36,7 @@ from kvorum_node.raft.types import (
     Term,
 )
 from kvorum_node.storage import layout
-from kvorum_node.storage.engine import Batch, Engine, Family
+from kvorum_node.storage.engine import REPLACE_NODE, Batch, Engine, Family
 
 CACHE_BYTES: Final = 16 * MIB
 """The size of the newest entries that a node keeps in memory. The last entry is always kept."""
@@ -354,7 +354,7 @@ class RaftLogStore:
     def _damaged(self, what: str) -> StorageError:
         return StorageError(
             f"the log of group {self._group} is damaged: {what}. The disk has lost or altered a"
-            " part of it; replace this node"
+            f" part of it; {REPLACE_NODE}"
         )
 
 
@@ -366,7 +366,7 @@ def stored_members(engine: Engine) -> dict[GroupId, NodeId]:
         key, (_, start) = layout.member_key(group), layout.log_range(group)
         stored = engine.get(Family.LOG, key)
         if stored is None:
-            raise StorageError(f"the log has no member ID for the group {group}: replace this node")
+            raise StorageError(f"the log has no member ID for the group {group}: {REPLACE_NODE}")
         members[group] = NodeId(layout.decode_number(key, stored))
     return members
 

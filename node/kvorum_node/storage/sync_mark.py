@@ -23,6 +23,7 @@ from zlib import crc32
 from kvorum.base import system
 from kvorum.base.atomic_file import write_durably
 from kvorum.errors import StorageError
+from kvorum_node.storage.engine import REPLACE_NODE
 
 FILE_NAME: Final = "SYNCED"
 SYNC_EVERY: Final = 256
@@ -58,13 +59,13 @@ class SyncMark:
         except OSError as error:
             raise StorageError(
                 f"cannot open {path}: {error.strerror}. Without it, the node cannot check"
-                " whether its log is complete; replace this node"
+                f" whether its log is complete; {REPLACE_NODE}"
             ) from error
         content = os.pread(descriptor, _NUMBER.size + _CHECKSUM.size + 1, 0)
         number = int.from_bytes(content[: _NUMBER.size], "big")
         if content != _encode(number):
             os.close(descriptor)
-            raise StorageError(f"{path} is damaged; replace this node")
+            raise StorageError(f"{path} is damaged; {REPLACE_NODE}")
         return cls(descriptor, number)
 
     def advance(self, number: int) -> None:

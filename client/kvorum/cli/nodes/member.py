@@ -175,14 +175,20 @@ def remove(
     """Remove a member. Its process stops automatically.
 
     Its replicas of namespaces are moved to other nodes first, however long that takes. The name of
-    the member is never used again. You can delete its data directory.
+    the member is never used again. You can delete its data directory, but after --force only when
+    all namespaces have a leader and you have checked their data.
     """
     with _explaining_errors(), showing_removal(name) as report:
         with_admin(
             target,
             lambda admin: admin.remove_member(name, force=force, timeout=timeout, report=report),
         )
-    console.out().print(f"{escape(name)} was removed; you can delete its data directory")
+    advice = (
+        "keep its data directory until all namespaces have a leader and you have checked their data"
+        if force
+        else "you can delete its data directory"
+    )
+    console.out().print(f"{escape(name)} was removed; {advice}", soft_wrap=True)
 
 
 def start_command(name: str, address: str, survey: "Survey") -> list[str]:

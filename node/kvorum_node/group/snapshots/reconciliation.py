@@ -14,6 +14,7 @@ Any other staged state is discarded. If neither state fits the log, the log or t
 
 from kvorum.errors import StorageError
 from kvorum_node.machine import Machine
+from kvorum_node.storage.engine import REPLACE_NODE
 from kvorum_node.storage.raft_log import RaftLogStore
 
 
@@ -29,11 +30,11 @@ def reconcile(log: RaftLogStore, machine: Machine) -> None:
     if machine.applied > log.last_index():
         raise StorageError(
             f"the state has applied {machine.applied}, but the log ends at {log.last_index()}:"
-            " the log was lost. Replace the node; do not start it again"
+            f" the log was lost. Do not start the node again; {REPLACE_NODE}"
         )
     if machine.applied < start:
         raise StorageError(
             f"the state has only applied {machine.applied}, but the log begins with"
-            f" {log.first_index()}: the state was lost. Replace the node"
+            f" {log.first_index()}: the state was lost; {REPLACE_NODE}"
         )
     machine.discard_staged()

@@ -22,6 +22,7 @@ from kvorum.errors import StorageError
 from kvorum_node.machine.steps import Steps
 from kvorum_node.machine.transactions.transaction_view import OperationFailed, TransactionView
 from kvorum_node.storage import layout
+from kvorum_node.storage.engine import REPLACE_NODE
 from kvorum_node.storage.layout import StoredLease
 from kvorumpb.v1.command_pb2 import (
     GetLeaseOperation,
@@ -145,7 +146,7 @@ def _with_more_weight(lease: int, more: int, view: TransactionView) -> StoredLea
     stored = view.tables.leases.load(lease)
     if stored is None:
         raise StorageError(
-            f"the lease {lease} of a record is not there: the disk has lost it; replace this node"
+            f"the lease {lease} of a record is not there: the disk has lost it; {REPLACE_NODE}"
         )
     if (weight := stored.weight + more) > limits.MAX_LEASE_KEYS:
         raise OperationFailed(

@@ -42,6 +42,7 @@ from zlib import crc32
 from kvorum import limits
 from kvorum.errors import StorageError
 from kvorum_node.machine.commands import UnknownInstruction
+from kvorum_node.storage.engine import REPLACE_NODE
 from kvorumpb.v1.command_pb2 import RateLimit, RateLimitState
 
 NEVER_MS: Final = limits.MAX_INTEGER
@@ -447,7 +448,7 @@ def _unseal(state: bytes) -> tuple[int, bytes]:
 
 def _damaged() -> StorageError:
     return StorageError(
-        "the state of a rate limit is damaged: the disk has altered it; replace this node"
+        f"the state of a rate limit is damaged: the disk has altered it; {REPLACE_NODE}"
     )
 
 

@@ -69,7 +69,7 @@ from kvorum.errors import DataDirectoryInUse, StorageError
 from kvorum.limits import MIB
 from kvorum_node.storage import forked_rocksdb
 from kvorum_node.storage.directory_lock import Reach
-from kvorum_node.storage.engine import Batch, Family, WeakScans
+from kvorum_node.storage.engine import REPLACE_NODE, Batch, Family, WeakScans
 from kvorum_node.storage.file_budget import MIN_DATABASE_FILES, FileBudget
 from kvorum_node.storage.memory_budget import (
     MAX_WRITE_BUFFERS,
@@ -477,7 +477,7 @@ class RocksEngine:
             raise StorageError(
                 f"{self._path} has lost writes: it ends at write {self._write_number}, but write"
                 f" {self._mark.number} had been synced. The disk has damaged or lost a part of"
-                " it; replace this node"
+                f" it; {REPLACE_NODE}"
             )
 
     def _keep_recovered_writes(self) -> None:
