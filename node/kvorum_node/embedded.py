@@ -157,13 +157,15 @@ class EmbeddedNode(EmbeddedGroup):
         return cls(node)
 
     async def open_group(self, group_id: int) -> EmbeddedGroup:
-        """Wait until this node leads the group. Raises NamespaceNotFound and Closed."""
+        """Wait until this node leads the group. Raises NamespaceNotFound, LimitExceeded, Closed."""
         node, group = self._node, GroupId(group_id)
         while self._closing is None:
             node.catalogue.current.namespace_of(group)
             replica = node.replicas.get(group)
             if replica is not None and replica.group.leads:
                 return EmbeddedGroup(node, replica, self._replies)
+            if (refusal := node.router.refusal(group)) is not None:
+                raise refusal
             await asyncio.sleep(_LOOK_SECONDS)
         self.check_place()
         raise Closed("the store was closed")

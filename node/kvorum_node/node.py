@@ -42,6 +42,7 @@ from kvorum_node.stats import Stats
 from kvorum_node.storage.checkpoint import Throttle
 from kvorum_node.storage.data_directory import Storage
 from kvorum_node.storage.engine import Engine
+from kvorum_node.storage.file_budget import FileBudget
 from kvorumpb.v1.raft_pb2 import PeerNotice
 
 logger = logging.getLogger("kvorum.node")
@@ -118,6 +119,8 @@ class Node:
             is_secured=self.is_secured,
         )
         self._open_groups(addresses, placement)
+        self.max_connections = FileBudget.current().connections(len(self.replicas) - 1)
+        """How many connections of clients and peers the ports accept together."""
 
     def _open_groups(
         self, addresses: Mapping[NodeId, str] | None, placement: PlacementSettings
@@ -154,13 +157,20 @@ class Node:
         self.gate = Gate(
             self.catalogue, self.reports, authorizer, audit, is_secured=self.is_secured
         )
-        self.router = Router(self.replicas, self.catalogue, self.reports, self.gate, audit)
+        self._hosting = Hosting(self.storage, self.catalogue, self.driver, self)
+        self.router = Router(
+            self.replicas,
+            self.catalogue,
+            self.reports,
+            self.gate,
+            audit,
+            refusal=self._hosting.refusal,
+        )
         self.announcer = Announcer(self.router, self.catalogue, self.routes, self.cluster_id)
         self.routes.add(self.router.end_stray_watches)
         self.gate.changes.add(self.routes.notify)
         self.catalogue.changes.add(self.routes.notify)
         self.reports.changes.add(self.routes.notify)
-        self._hosting = Hosting(self.storage, self.catalogue, self.driver, self)
         self.restores = Restores(
             self.storage,
             self.driver,

@@ -24,7 +24,7 @@ HARD_LIMIT = resource.getrlimit(resource.RLIMIT_NOFILE)[1]
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(HARD_LIMIT < CONNECTIONS + 5_000, reason="needs 15,000 open files"),
+    pytest.mark.skipif(HARD_LIMIT < 2 * CONNECTIONS, reason="needs 20,000 open files"),
 ]
 
 

@@ -177,7 +177,7 @@ async def test_a_node_refuses_connections_before_it_runs_out_of_files(n1: Node) 
         connections = [await asyncio.open_connection(host, port) for _ in range(300)]
         try:
             refused = [reader for reader, _ in connections if await is_refused(reader)]
-            assert len(refused) > 300 - 256 // 4
+            assert len(refused) > 300 - 76
             await kv.put("a", 2)
             assert (await ask(n1.admin, "/readyz")).status == 200
         finally:
@@ -187,7 +187,7 @@ async def test_a_node_refuses_connections_before_it_runs_out_of_files(n1: Node) 
             assert (await another.get("a")).value == 2
     status, log = await n1.told(signal.SIGTERM)
     assert status == 0
-    assert "this process may open only 256 files, so it accepts 64 connections" in log
+    assert "this process may open only 256 files, so it accepts 76 connections" in log
 
 
 async def is_refused(reader: asyncio.StreamReader) -> bool:
@@ -204,10 +204,10 @@ async def test_a_node_raises_its_limit_of_open_files(n1: Node) -> None:
     await until(n1.admin, "/readyz", 200)
     metrics = (await ask(n1.admin, "/metrics")).lines
     assert "process_max_fds 4096.0" in metrics
-    assert "kvorum_server_max_connections 3200.0" in metrics
+    assert "kvorum_server_max_connections 1422.0" in metrics
     async with ClusterAdmin([n1.address]) as admin:
         status = await admin.status(n1.address)
-    assert (status.max_open_files, status.max_connections) == (4096, 3200)
+    assert (status.max_open_files, status.max_connections) == (4096, 1422)
     assert 0 < status.open_files < 256
 
 

@@ -162,12 +162,20 @@ def open_files_limit() -> int:
     return _UNLIMITED if soft == _resource.RLIM_INFINITY else soft
 
 
-def raise_open_files_limit() -> None:
-    """Raise the soft limit as far as the system allows. Raises OSError or ValueError if refused."""
-    _, hard = _resource.getrlimit(_resource.RLIMIT_NOFILE)
-    most = _OPEN_MAX if hard == _resource.RLIM_INFINITY else hard
-    if open_files_limit() < most:
-        _resource.setrlimit(_resource.RLIMIT_NOFILE, (most, hard))
+def highest_open_files_limit() -> int:
+    """Return the highest soft limit that this process may set."""
+    if _resource is None:
+        return _UNLIMITED
+    hard: int = _resource.getrlimit(_resource.RLIMIT_NOFILE)[1]
+    return max(open_files_limit(), _OPEN_MAX if hard == _resource.RLIM_INFINITY else hard)
+
+
+def raise_open_files_limit(wanted: int = _UNLIMITED) -> None:
+    """Raise the soft limit to `wanted`, or as far as allowed. Raises OSError or ValueError."""
+    soft = min(wanted, highest_open_files_limit())
+    if open_files_limit() < soft:
+        _, hard = _resource.getrlimit(_resource.RLIMIT_NOFILE)
+        _resource.setrlimit(_resource.RLIMIT_NOFILE, (soft, hard))
 
 
 # Clocks.

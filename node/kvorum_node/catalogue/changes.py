@@ -5,6 +5,7 @@ is repeated because its answer was lost changes nothing.
 """
 
 import math
+from collections.abc import Iterable
 
 from kvorum import limits
 from kvorum.base import namespaces
@@ -50,7 +51,7 @@ def create(catalogue: Catalogue, request: CreateNamespace, nodes: Nodes) -> None
     namespace.settings.MergeFrom(request.settings)
     layout = Layout(catalogue, nodes, sizes={})
     replicas = wanted_replicas(namespace.settings.replicas, nodes)
-    check_room(catalogue, nodes, further=count * replicas)
+    check_room(catalogue, nodes, further=[replicas] * count)
     for _ in range(count):
         chosen = layout.place_new(name, replicas)
         if not chosen:
@@ -91,15 +92,30 @@ def drop(catalogue: Catalogue, request: DropNamespace) -> None:
         raise not_found(request.name)
 
 
-def check_room(catalogue: Catalogue, nodes: Nodes, *, further: int = 0) -> None:
-    """Raise LimitExceeded unless the nodes have room for all replicas, and for further ones."""
+def check_room(catalogue: Catalogue, nodes: Nodes, *, further: Iterable[int] = ()) -> None:
+    """Raise LimitExceeded unless the nodes have room for all replicas.
+
+    `further` has the number of replicas of each group that is about to be added.
+    """
     staying = wanted_replicas(len(nodes), nodes)
-    total = further + sum(
-        len(namespace.groups) * min(namespace.settings.replicas, staying)
-        for namespace in (*catalogue.namespaces, *catalogue.restores)
-    )
-    each = math.ceil(total / staying)
+    wanted = [*further]
+    for namespace in (*catalogue.namespaces, *catalogue.restores):
+        wanted += [min(namespace.settings.replicas, staying)] * len(namespace.groups)
+    each = math.ceil(sum(wanted) / staying)
     namespaces.check_limit("replicas on each node", each, "MAX_NODE_REPLICAS")
+    _check_files(wanted, nodes)
+
+
+def _check_files(wanted: list[int], nodes: Nodes) -> None:
+    """A node with many files takes only one replica of each group. The rest must fit elsewhere."""
+    rooms = {node: state.room for node, state in nodes.items() if not state.draining}
+    ranked = sorted(rooms, key=lambda node: -rooms[node].max_replicas)
+    for large in range(min(len(ranked), limits.MAX_REPLICAS)):
+        small = ranked[large:]
+        rest = sum(max(0, replicas - large) for replicas in wanted)
+        missing = rest - sum(rooms[node].max_replicas for node in small)
+        room = rooms[small[-1]]
+        room.require_files(small[-1], room.max_replicas + math.ceil(missing / len(small)))
 
 
 def _no_room(nodes: Nodes) -> KvorumError:

@@ -8,21 +8,29 @@ Rules:
   is deleted. A start therefore finds everything that a crash has left.
 - The groups of a restore (restores.py) are stored, but not opened before the restore is complete.
 - The replica that an heir takes over (recovery.py) is kept although its member ID has changed.
+- Replicas for which the process has no files remain closed, the newest ones first. The node still
+  starts, so that a namespace can be dropped.
 """
 
 import asyncio
+import logging
 from collections.abc import Mapping
 from typing import Protocol
 
+from kvorum import limits
+from kvorum.errors import LimitExceeded
 from kvorum_node.catalogue.recovery import take_over
 from kvorum_node.catalogue.store import CatalogueStore
 from kvorum_node.catalogue.view import View
 from kvorum_node.group.driver import Driver
 from kvorum_node.raft.configuration import Configuration
-from kvorum_node.raft.types import GroupId, NodeId, node_of
+from kvorum_node.raft.types import GroupId, NodeId, node_name, node_of
 from kvorum_node.storage.data_directory import Storage
+from kvorum_node.storage.file_budget import FileBudget, too_many_replicas
 from kvorum_node.storage.raft_log import stored_members
 from kvorumpb.v1.namespace_pb2 import CatalogueGroup
+
+logger = logging.getLogger("kvorum.node")
 
 
 class Host(Protocol):
@@ -48,17 +56,27 @@ class Hosting:
         self._stored = stored_members(storage.log)
         """The member ID of each replica in the log."""
         self._open: set[GroupId] = set()
+        self._without_files: set[GroupId] = set()
+        """The replicas that should be open, but remain closed."""
 
     def has(self, group: GroupId) -> bool:
         """Whether the log names the group, so that it may have a database."""
         return group in self._stored
 
+    def refusal(self, group: GroupId) -> LimitExceeded | None:
+        """The error that says why the replica remains closed. None if it does not."""
+        if group not in self._without_files:
+            return None
+        wanted = self._catalogue.current.replicas_on(self._node)
+        if not self._open <= wanted.keys():  # it may get the files of a dropped namespace
+            return None
+        return self._too_many(len(wanted))
+
     def open_stored(self) -> None:
         """Open the replicas that this node had before its start. Raises StorageError."""
         wanted = self._catalogue.current.replicas_on(self._node)
-        for group, member in self._stored.items():
-            if wanted.get(group) == member:
-                self._open_replica(group)
+        for group in self._next_to_open(wanted):
+            self._open_replica(group)
 
     async def run(self) -> None:
         """Follow the catalogue until this task is cancelled. Raises StorageError."""
@@ -66,18 +84,38 @@ class Hosting:
             view = self._catalogue.current
             wanted = view.replicas_on(self._node)
             kept = wanted | self._reserved(view)
-            if kept == self._stored and wanted.keys() == self._open:
+            if kept == self._stored and wanted.keys() == self._open | self._without_files:
                 await self._catalogue.changes.wait()
                 continue
+            self._without_files.clear()  # a deleted replica may free its files
             await self._driver.flush_state(self._catalogue.group)
             for group, member in tuple(self._stored.items()):
                 if kept.get(group) != member:
                     await self._replace(view, group, kept.get(group))
             await self._create(view, {g: m for g, m in kept.items() if g not in self._stored})
-            for group, member in wanted.items():
-                if group not in self._open and self._stored[group] == member:
-                    self._open_replica(group)
-                    await asyncio.sleep(0)  # opening a database blocks the event loop
+            for group in self._next_to_open(wanted):
+                self._open_replica(group)
+                await asyncio.sleep(0)  # opening a database blocks the event loop
+
+    def _next_to_open(self, wanted: Mapping[GroupId, NodeId]) -> list[GroupId]:
+        """The wanted replicas that are stored and closed, as far as there are files for them."""
+        closed = sorted(
+            group
+            for group, member in wanted.items()
+            if group not in self._open and self._stored.get(group) == member
+        )
+        if self._storage.path is None:
+            return closed
+        budget = FileBudget.raised_for(len(self._stored))
+        room = max(0, budget.tolerated_replicas - len(self._open))
+        self._without_files = set(closed[room:])
+        if closed and budget.replicas < min(len(wanted), limits.MAX_NODE_REPLICAS):
+            logger.warning("%s", self._too_many(len(wanted)))
+        return closed[:room]
+
+    def _too_many(self, replicas: int) -> LimitExceeded:
+        budget, name = FileBudget.current(), node_name(self._node)
+        return too_many_replicas(name, replicas, maximum=budget.replicas, limit=budget.limit)
 
     def _reserved(self, view: View) -> dict[GroupId, NodeId]:
         return {

@@ -40,7 +40,10 @@ def _room(reports: Reports, node: NodeId) -> Room:
         return Room(alarm=reports.alarms.get(node, ""))
     room = heard.report.room
     spare_bytes = room.spare_bytes if room.HasField("spare_bytes") else None
-    return Room(spare_bytes, frozenset(room.measured), room.alarm)
+    space = Room(spare_bytes, frozenset(room.measured), room.alarm)
+    if not room.max_open_files:
+        return space
+    return space._replace(max_open_files=room.max_open_files, max_replicas=room.max_replicas)
 
 
 def node_states(catalogue: Catalogue, default: Group, reports: Reports) -> dict[NodeId, NodeState]:

@@ -123,7 +123,7 @@ def needs_repair(entry: CatalogueGroup, wanted: int, nodes: Nodes) -> bool:
 def rooms_of(catalogue: Catalogue, nodes: Nodes, sizes: Sizes) -> Rooms:
     """A replica that is moved needs room on both nodes. Its old node measures when it is gone."""
     groups = defaultdict[NodeId, list[int]](list)
-    for namespace in catalogue.namespaces:
+    for namespace in (*catalogue.namespaces, *catalogue.restores):
         for entry in namespace.groups:
             group = entry.id
             for node in nodes_of((*entry.active, *entry.joining)):

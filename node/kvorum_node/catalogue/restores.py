@@ -26,7 +26,7 @@ from kvorum.errors import KvorumError, OutcomeUnknown, Overloaded, QuotaExceeded
 from kvorum_node.catalogue import changes
 from kvorum_node.catalogue.hosting import Hosting
 from kvorum_node.catalogue.nodes import node_states, wait_for_reports
-from kvorum_node.catalogue.placement import REMOVED
+from kvorum_node.catalogue.placement import REMOVED, rooms_of
 from kvorum_node.catalogue.reports import Reports
 from kvorum_node.catalogue.store import CatalogueStore
 from kvorum_node.group.driver import Driver
@@ -138,6 +138,8 @@ class Restores:
             alone = CatalogueGroup(id=entry.id, active=[self._node], preferred_leader=self._node)
             entry.CopyFrom(alone)
         catalogue.restores.append(namespace)
+        replicas = rooms_of(catalogue, nodes, sizes={}).count(self._node)
+        nodes[self._node].room.require_files(self._node, replicas)
         self._running = _id_of(namespace)
 
     async def _receive(self, group: GroupId, parts: AsyncIterator[SaveSnapshotResponse]) -> None:

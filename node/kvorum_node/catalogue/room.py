@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from kvorum import limits
 from kvorum_node.raft.types import GroupId, NodeId, node_name
+from kvorum_node.storage.file_budget import HOW_TO_RAISE, too_many_replicas
 
 Sizes = Mapping[GroupId, int]
 """How many bytes a copy of each group needs. A group that is missing counts as empty."""
@@ -29,6 +30,16 @@ class Room(NamedTuple):
     """The message of an alarm of the node."""
     has_failed_copy: bool = False
     """A move to the node was abandoned recently, and the next one would probably fail too."""
+    max_open_files: int = 0
+    max_replicas: int = limits.MAX_NODE_REPLICAS
+    """Lower than the general limit if the node has too few files."""
+
+    def require_files(self, node: NodeId, replicas: int) -> None:
+        """Raise LimitExceeded if the limit on open files is too low for this many replicas."""
+        if self.max_replicas < min(replicas, limits.MAX_NODE_REPLICAS):
+            raise too_many_replicas(
+                node_name(node), replicas, maximum=self.max_replicas, limit=self.max_open_files
+            )
 
 
 class Rooms:
@@ -48,6 +59,9 @@ class Rooms:
     def add(self, node: NodeId, group: int) -> None:
         self._groups[node].append(group)
 
+    def count(self, node: NodeId) -> int:
+        return len(self._groups[node])
+
     def spare_bytes(self, node: NodeId) -> int | None:
         """Negative if the node may not have room for all its replicas. None: no limit is known."""
         room = self._rooms[node]
@@ -61,8 +75,10 @@ class Rooms:
         room, spare, name = self._rooms[node], self.spare_bytes(node), node_name(node)
         if room.alarm:
             return room.alarm
-        if len(self._groups[node]) >= limits.MAX_NODE_REPLICAS:
+        if self.count(node) >= limits.MAX_NODE_REPLICAS:
             return f"{name} has reached the limit of {limits.MAX_NODE_REPLICAS} replicas"
+        if self.count(node) >= room.max_replicas:
+            return f"{name} has open files for only {room.max_replicas} replicas: {HOW_TO_RAISE}"
         if spare is not None and size_bytes > max(0, spare):
             return f"{name} has room for only {max(0, spare):,} more bytes"
         if room.has_failed_copy:

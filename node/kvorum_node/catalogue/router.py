@@ -11,7 +11,7 @@ Rules:
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Coroutine, Iterable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from kvorum.base import namespaces
@@ -59,8 +59,11 @@ class Router:
         reports: Reports,
         gate: Gate,
         audit: Audit | None,
+        *,
+        refusal: Callable[[GroupId], KvorumError | None],
     ) -> None:
-        """`replicas` always has the open replicas of this node."""
+        """`replicas` always has the open replicas of this node. `refusal`: see Hosting.refusal."""
+        self.refusal: Final = refusal
         self.gate: Final = gate
         self.is_draining = False
         self._replicas = replicas
@@ -133,6 +136,8 @@ class Router:
         reference, view = namespaces.group_reference(group), self._catalogue.current
         if view.was_dropped(reference):
             return not_found(reference)
+        if (refusal := self.refusal(group)) is not None and not self.other_replicas(group):
+            return refusal
         _, leader = self.leader_of(group)
         address = None if leader is None else self._default.addresses.get(leader)
         if leader is None or address is None or leader == self._default.raft.node:

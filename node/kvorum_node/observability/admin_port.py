@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Any, Final
 from waitress import wasyncore
 from waitress.server import TcpWSGIServer
 
-from kvorum_node.observability.descriptors import MAX_ADMIN_CONNECTIONS
 from kvorum_node.observability.probes import Probes, Unanswered
+from kvorum_node.storage.file_budget import FileBudget
 
 if TYPE_CHECKING:
     from _typeshed.wsgi import StartResponse, WSGIEnvironment
@@ -70,7 +70,7 @@ class AdminPort:
             sockinfo=(listener.family, listener.type, None, listener.getsockname()),
             threads=THREADS,
             backlog=BACKLOG,
-            connection_limit=MAX_ADMIN_CONNECTIONS,
+            connection_limit=FileBudget.current().admin_connections,
             max_request_header_size=MAX_HEADER_BYTES,
             max_request_body_size=MAX_BODY_BYTES,
             channel_timeout=CONNECTION_SECONDS,

@@ -23,7 +23,6 @@ from prometheus_client.registry import Collector
 from kvorum.base.version import installed_version
 from kvorum.errors import Code
 from kvorum_node.node import Node
-from kvorum_node.observability import descriptors
 from kvorum_node.observability.namespace_metrics import NamespaceCollector
 from kvorum_node.observability.security_status import NO_WARNINGS, SecurityStatus
 from kvorum_node.raft.leader import Leader
@@ -91,7 +90,7 @@ class _NodeCollector(Collector):
         yield _gauge(
             "server_max_connections",
             "The maximum number of connections of clients and peers.",
-            descriptors.max_connections(),
+            self._node.max_connections,
         )
         warnings = _gauge(
             "security_warnings",

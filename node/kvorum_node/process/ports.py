@@ -23,7 +23,6 @@ from kvorum.errors import KvorumError
 from kvorum_node.access.audit import Audit
 from kvorum_node.config import NodeConfig
 from kvorum_node.node import Node
-from kvorum_node.observability import descriptors
 from kvorum_node.observability.probes import Probes
 from kvorum_node.process.certificates import NodeCertificate
 from kvorum_node.process.exposure import security_status
@@ -85,14 +84,17 @@ class Ports:
         raft = peers.RaftService(node).handler()
         served = [kv.SERVICE, watch.SERVICE, cluster.SERVICE, access.SERVICE]
         is_optional = tls is not None and not config.is_tls_required
-        count = 1 if is_optional else self._count_servers()
+        of_peers = node.max_connections // 8 if config.peer_port else 0
+        of_clients = node.max_connections - of_peers
+        count = 1 if is_optional else self._count_servers(of_clients)
         arrivals = Arrivals(node.admission.arrivals)
         observer = Observer(node.stats, self._authenticator, arrivals, self._relay)
-        self._servers = [_make_server(observer, sharing=count) for _ in range(count)]
+        self._servers = [_make_server(observer, of_clients, sharing=count) for _ in range(count)]
+        self._of_clients, self._of_peers = of_clients, of_peers
         self._peers: list[grpc.aio.Server] = []
         if config.peer_port:
             observer = Observer(node.stats, self._authenticator, arrivals, self._relay)
-            self._peers = [_make_server(observer)]
+            self._peers = [_make_server(observer, of_peers)]
             self._peers[0].add_generic_rpc_handlers([raft, *clients] if tls else [raft])
         if not config.peer_port or is_optional:
             # While TLS is optional, some peers may not know the peer port yet.
@@ -108,11 +110,13 @@ class Ports:
         """Raises AddressInUse."""
         config = self._config
         for_all = config.tls_client_certificates or not config.peer_port
-        await self._bind(self._servers, config.listen, requires_certificate=for_all)
+        await self._bind(
+            self._servers, config.listen, self._of_clients, requires_certificate=for_all
+        )
         if config.peer_port:
             host = config.listen.rpartition(":")[0]
             address = f"{host}:{config.peer_port}"
-            await self._bind(self._peers, address, requires_certificate=True)
+            await self._bind(self._peers, address, self._of_peers, requires_certificate=True)
         for server in (*self._servers, *self._peers):
             await server.start()
 
@@ -128,13 +132,18 @@ class Ports:
         self._audit.close()
 
     @staticmethod
-    def _count_servers() -> int:
+    def _count_servers(connections: int) -> int:
         if not system.IS_LINUX:  # macOS gives all connections of a shared port to one server
             return 1
-        return min(_MAX_SERVERS, max(1, descriptors.max_connections() // _MIN_CONNECTIONS))
+        return min(_MAX_SERVERS, max(1, connections // _MIN_CONNECTIONS))
 
     async def _bind(
-        self, servers: Sequence[grpc.aio.Server], address: str, *, requires_certificate: bool
+        self,
+        servers: Sequence[grpc.aio.Server],
+        address: str,
+        connections: int,
+        *,
+        requires_certificate: bool,
     ) -> None:
         host, _, port = address.rpartition(":")
         host = host.strip("[]")
@@ -151,7 +160,7 @@ class Ports:
                     server, "127.0.0.1:0", requires_certificate=requires_certificate
                 ),
                 plain_port=server.add_insecure_port("127.0.0.1:0"),
-                max_connections=descriptors.max_connections() // 3,
+                max_connections=connections // 3,
                 relayed=self._relayed,
             )
             await shared.start(host, int(port))
@@ -169,7 +178,7 @@ class Ports:
         return server.add_secure_port(address, credentials)
 
 
-def _make_server(observer: Observer, sharing: int = 1) -> grpc.aio.Server:
+def _make_server(observer: Observer, connections: int, sharing: int = 1) -> grpc.aio.Server:
     """`sharing` is the number of servers that share the port and the limit on connections."""
     prepare_poller()
     return uninstrumented.server(
@@ -178,7 +187,7 @@ def _make_server(observer: Observer, sharing: int = 1) -> grpc.aio.Server:
             *SERVER_OPTIONS,
             *PING_OPTIONS,
             ("grpc.so_reuseport", int(sharing > 1)),
-            ("grpc.max_allowed_incoming_connections", descriptors.max_connections() // sharing),
+            ("grpc.max_allowed_incoming_connections", connections // sharing),
         ],
     )
 

@@ -27,6 +27,7 @@ from kvorum.errors import QuotaExceeded, StorageError
 from kvorum.limits import MIB
 from kvorum_node.storage.data_directory import Storage
 from kvorum_node.storage.engine import Engine
+from kvorum_node.storage.file_budget import FileBudget
 from kvorum_node.storage.state_database import StateDatabase
 from kvorumpb.v1.cluster_pb2 import Alarm
 from kvorumpb.v1.command_pb2 import Operation
@@ -155,11 +156,15 @@ class SpaceMonitor:
     def report(self) -> RoomReport:
         """The room for further replicas. A disk has none until it is measured."""
         is_known = self.space != Space() or self._storage.path is None
-        return RoomReport(
+        report = RoomReport(
             spare_bytes=self.bounds.spare_bytes(self.space) if is_known else 0,
             measured=sorted(self.space.groups),
             alarm=self.alarms[0].message if self.alarms else "",
         )
+        if self._storage.path is not None:
+            files = FileBudget.highest()
+            report.max_open_files, report.max_replicas = files.limit, files.replicas
+        return report
 
     def close(self) -> None:
         """Stop the thread after its current work. Requires that `run` has ended."""

@@ -12,6 +12,7 @@ from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_name, node_of
 from kvorum_node.replica import Replica
 from kvorum_node.stats import Histogram, Stats
+from kvorum_node.storage.file_budget import FileBudget
 from kvorumpb.v1 import cluster_pb2
 
 Status = cluster_pb2.GetStatusResponse
@@ -55,8 +56,8 @@ def _of_node(node: Node, security: SecurityStatus) -> Status:
         min_free_bytes=monitor.bounds.min_free_bytes,
         activity=_activity(node.stats),
         open_files=descriptors.open_files(),
-        max_open_files=descriptors.limit(),
-        max_connections=descriptors.max_connections(),
+        max_open_files=FileBudget.current().limit,
+        max_connections=node.max_connections,
         security_warnings=security.warnings().values(),
         feature_level=level.current,
         supported_feature_level=level.own.supported,

@@ -59,7 +59,9 @@ class StateFolders:
                 create = database.number == 0
                 self._make_parent(database)
                 self._raise_format()
-            files = None if database.group == FIRST.group else FileBudget.current().replica_files
+            replicas = {one.group for one in (*self._engines, database)} - {FIRST.group}
+            shares = FileBudget.raised_for(len(replicas))
+            files = None if database.group == FIRST.group else shares.replica_files
             self._engines[database] = RocksEngine.open(
                 self._path(database),
                 Role.STATE,

@@ -329,6 +329,21 @@ def test_replicas_beyond_the_limit_of_the_nodes_are_refused() -> None:
         cluster.set("last", 3)
 
 
+def test_replicas_for_which_a_node_has_no_files_are_refused_or_wait() -> None:
+    small = NodeState(room=Room(max_open_files=512, max_replicas=8))
+    cluster = Cluster([UP, small, UP])
+    cluster.create("first", partitions=8)
+    with pytest.raises(LimitExceeded, match=r"n2 may open only 512 files.* not for 9\b.*ulimit"):
+        deepcopy(cluster).create("further")
+    cluster.create("second", partitions=8, replicas=2)
+    with pytest.raises(LimitExceeded, match="enough for 8 replicas"):
+        deepcopy(cluster).set("second", 3)
+    cluster[3] = LOST
+    assert cluster.settle() == []
+    assert cluster.replicas() == [16, 8, 16]
+    assert "n2 has open files for only 8 replicas" in str(cluster.plan())
+
+
 @pytest.mark.slow
 def test_a_thousand_nodes_with_ten_thousand_groups() -> None:
     """`pytest -s` shows the figures."""

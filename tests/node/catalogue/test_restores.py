@@ -15,6 +15,7 @@ from kvorum.errors import (
     FeatureUnavailable,
     InvalidArgument,
     KvorumError,
+    LimitExceeded,
     NamespaceExists,
     NamespaceNotFound,
     PermissionDenied,
@@ -148,6 +149,24 @@ async def test_a_backup_with_leases_needs_their_feature_level(tmp_path: Path) ->
         with pytest.raises(FeatureUnavailable, match="a backup with leases needs feature level 6"):
             await restore(nodes, parts)
         await nothing_remains(nodes[1], tmp_path)
+
+
+async def test_a_restore_needs_files_for_all_its_partitions_on_one_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum.base.system.highest_open_files_limit", lambda: 256)
+    async with NodeGroup(2, tmp_path, report=NEWEST) as nodes:
+        parts = await saved(nodes)
+        create = CreateNamespace(name="shop", partitions=6, settings={"replicas": 1})
+
+        async def stream() -> AsyncGenerator[SaveSnapshotResponse, None]:
+            for part in [*parts] * create.partitions:
+                yield part
+
+        async with ClusterAdmin([one.address for one in nodes.members.values()]) as admin:
+            with pytest.raises(LimitExceeded, match=r"enough for 4 replicas .* not for 6"):
+                await admin.restore_namespace(create, stream())
+        assert not (await nodes.leader()).node.catalogue.current.message.restores
 
 
 @pytest.mark.slow

@@ -19,7 +19,7 @@ from kvorum_node.bootstrap import joining
 from kvorum_node.config import NodeConfig
 from kvorum_node.node import Node
 from kvorum_node.observability import admin_port, probes
-from kvorum_node.observability.admin_port import MAX_ADMIN_CONNECTIONS, MAX_HEADER_BYTES, AdminPort
+from kvorum_node.observability.admin_port import MAX_HEADER_BYTES, AdminPort
 from kvorum_node.observability.probes import Probes
 from kvorum_node.process import server
 from kvorum_node.process.ports import AddressInUse
@@ -346,7 +346,7 @@ async def test_two_hundred_idle_connections_do_not_delay_probes(
 async def test_connections_above_the_limit_wait(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(admin_port, "MAX_ADMIN_CONNECTIONS", 10)
+    monkeypatch.setattr("kvorum.base.system.open_files_limit", lambda: 160)  # 10 connections
     monkeypatch.setattr(admin_port, "CONNECTION_SECONDS", 1.0)
     address = f"127.0.0.1:{free_ports(1)[0]}"
     opened = AdminPort(address, Probes("n1"))
@@ -357,7 +357,6 @@ async def test_connections_above_the_limit_wait(
         for peer in peers:
             peer.close()
         await asyncio.to_thread(opened.close)
-    assert MAX_ADMIN_CONNECTIONS >= 256
 
 
 async def test_a_client_that_sends_single_bytes_is_disconnected(

@@ -751,10 +751,17 @@ class RoomReport(_message.Message):
     SPARE_BYTES_FIELD_NUMBER: _builtins.int
     MEASURED_FIELD_NUMBER: _builtins.int
     ALARM_FIELD_NUMBER: _builtins.int
+    MAX_OPEN_FILES_FIELD_NUMBER: _builtins.int
+    MAX_REPLICAS_FIELD_NUMBER: _builtins.int
     spare_bytes: _builtins.int
     """How much the store may grow, and still be clear of an alarm. Absent if it has no limit."""
     alarm: _builtins.str
     """The message of its first alarm, if it has one."""
+    max_open_files: _builtins.int
+    """Its limit on open files, and how many replicas fit into it besides that of `default`.
+    Both are 0 if the node keeps its data in memory, or does not report them.
+    """
+    max_replicas: _builtins.int
     @_builtins.property
     def measured(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The groups whose replicas on the node were complete before the measurement."""
@@ -765,10 +772,12 @@ class RoomReport(_message.Message):
         spare_bytes: _builtins.int | None = ...,
         measured: _abc.Iterable[_builtins.int] | None = ...,
         alarm: _builtins.str = ...,
+        max_open_files: _builtins.int = ...,
+        max_replicas: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_spare_bytes", b"_spare_bytes", "spare_bytes", b"spare_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_spare_bytes", b"_spare_bytes", "alarm", b"alarm", "measured", b"measured", "spare_bytes", b"spare_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_spare_bytes", b"_spare_bytes", "alarm", b"alarm", "max_open_files", b"max_open_files", "max_replicas", b"max_replicas", "measured", b"measured", "spare_bytes", b"spare_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__spare_bytes: _TypeAlias = _typing.Literal["spare_bytes"]  # noqa: Y015
     _WhichOneofArgType__spare_bytes: _TypeAlias = _typing.Literal["_spare_bytes", b"_spare_bytes"]  # noqa: Y015
