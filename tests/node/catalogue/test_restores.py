@@ -198,6 +198,11 @@ async def test_a_restore_that_fails_or_is_cancelled_leaves_nothing(tmp_path: Pat
                     await admin.restore_namespace(CreateNamespace(name="shop"), shrink())
             node.space_monitor.bounds = bounds
             await nothing_remains(nodes[1], tmp_path)
+            await eventually(
+                lambda: (
+                    not (node.space_monitor.alarms or node.reports.heard[node.id].report.room.alarm)
+                )
+            )
 
         stalled = restore(nodes, [*parts] * 2, partitions=2, before_last=asyncio.Event().wait)
         task = asyncio.create_task(stalled)
