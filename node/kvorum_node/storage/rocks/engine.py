@@ -505,7 +505,9 @@ def _open_folder(path: Path, reach: Reach, *, create: bool) -> PinnedFolder:
             reach(path).mkdir(parents=True, exist_ok=True)
         folder = PinnedFolder(reach(path), shown=path)
     except OSError as error:
-        raise StorageError(f"cannot open {path}: {error.strerror}") from error
+        is_lost = isinstance(error, FileNotFoundError) and not create
+        advice = f"; {REPLACE_NODE}" if is_lost else ""
+        raise StorageError(f"cannot open {path}: {error.strerror}{advice}") from error
     # Within one process, RocksDB compares only paths, and each pinned path is different.
     status = os.fstat(folder.descriptor)
     other = _folders.get((status.st_dev, status.st_ino))
