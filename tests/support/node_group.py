@@ -248,7 +248,7 @@ class NodeGroup:
         traceback: TracebackType | None,
     ) -> None:
         await asyncio.gather(*(member.close() for member in self.members.values()))
-        for member in tuple(self.members.values()):  # a node may be added meanwhile
+        for member in self.members.values():
             await member.link.__aexit__(None, None, None)
 
     async def make(self, number: int) -> Member:
