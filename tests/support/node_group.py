@@ -297,7 +297,7 @@ class NodeGroup:
         async with asyncio.timeout(DEADLINE_SECONDS):
             while True:
                 self._hasten_first_election()
-                for member in self.members.values():
+                for member in tuple(self.members.values()):  # a node may be added meanwhile
                     with suppress(Unavailable):
                         if member.is_up:
                             return await member.call(deepcopy(call))
