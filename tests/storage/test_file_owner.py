@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 import kvorum
+from tests.support.polling import wait_for
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can create files of another user")
@@ -22,6 +23,7 @@ def test_root_gives_its_files_to_the_user_of_the_store(tmp_path: Path) -> None:
         assert of_root() == []
         kv.namespaces.create("shop")
         kv.namespace("shop").put("a", 1)
+        wait_for(lambda: not of_root())  # The process may be killed.
     (data / "state/symbolic").symlink_to(secret)
     (data / "state/hard").hardlink_to(secret)
     with kvorum.open_sync(data) as kv:

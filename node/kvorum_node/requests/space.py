@@ -175,6 +175,8 @@ class SpaceMonitor:
 
     def _measure(self, groups: frozenset[int]) -> Space:
         storage = self._storage
+        if storage.directory is not None:
+            storage.directory.hand_over()  # also here, because the process may be killed
         try:
             log, engines = storage.log.size_bytes(), self._engines()
             is_idle = log == self._log_bytes and len(engines) > 1 and not self.alarms

@@ -5,7 +5,7 @@
 
 A crash can lose only the newest writes since the last sync. It never loses a part of a batch, and
 never a batch without all later ones. A node opens one engine for the Raft log, and one for the
-state of each group. storage/rocks.py describes how they follow this rule, and storage/memory.py is
+state of each group. rocks/engine.py describes how they follow this rule, and memory.py is
 a model of it.
 
 All methods except `sync`, `reclaim` and `size_bytes` are called from one thread. These three may
