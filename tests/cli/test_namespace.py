@@ -18,7 +18,14 @@ from kvorum.cli.common import namespace_view
 from kvorum.cli.common.store import OpenStore
 from kvorum.cli.nodes import namespace as commands
 from kvorum.monitoring.placement import Look
-from kvorum.namespaces import GroupInfo, NamespaceInfo, NodeInfo, Overview, ReplicaInfo
+from kvorum.namespaces import (
+    GroupInfo,
+    NamespaceInfo,
+    NodeInfo,
+    Overview,
+    ReplicaInfo,
+    WaitingMoves,
+)
 from tests.support.command_line import Store, kvorum
 
 
@@ -169,7 +176,8 @@ def test_the_summary_of_a_hundred_groups_is_short() -> None:
 
     nodes = tuple(NodeInfo(f"n{one}", "", "h", "[b]z", one != 3, False) for one in range(1, 5))
     namespace = NamespaceInfo("c", 2, 3, 100, None, None, tuple(map(group, range(100))))
-    look = Look(Survey({}), overview=Overview((namespace,), nodes, True))
+    waiting = WaitingMoves(tuple(f"c/{one}" for one in range(1, 50)), "n4 is [b]full")
+    look = Look(Survey({}), overview=Overview((namespace,), nodes, True, (waiting,)))
     out = StringIO()
     for part in namespace_view.summary(look):
         Console(file=out, width=80).print(part)
@@ -182,5 +190,6 @@ def test_the_summary_of_a_hundred_groups_is_short() -> None:
         "no leader: c/0",
         "too few replicas: c/1, c/2, c/3, c/4, c/5 and 44 more",
         "moving: c/99",
+        "moves of c/1, c/2, c/3, c/4, c/5 and 44 more wait: n4 is [b]full",
         namespace_view.PAUSED,
     ]

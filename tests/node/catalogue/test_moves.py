@@ -9,12 +9,16 @@ from unittest.mock import Mock
 
 import pytest
 
+from kvorum.calls.namespace_info import decode_overview
 from kvorum.errors import StorageError
-from kvorum_node.catalogue import mover, reports
+from kvorum_node.catalogue import balancer, mover, reports
 from kvorum_node.catalogue.nodes import PlacementSettings
 from kvorum_node.catalogue.placement import nodes_of
+from kvorum_node.group.driver import Driver
+from kvorum_node.group.group import Group
 from kvorum_node.group.timing import Timing
 from kvorum_node.process import server
+from kvorum_node.raft.messages import Message
 from kvorum_node.raft.types import GroupId, NodeId, member_id
 from kvorumpb.v1.kv_pb2 import Call, PutRequest
 from kvorumpb.v1.namespace_pb2 import Catalogue, GetNamespacesRequest
@@ -170,6 +174,46 @@ async def test_a_node_that_reports_but_does_not_answer_gets_no_replica() -> None
         await nodes[4].link.cut()  # its own reports still arrive
         await set_draining(nodes, 3)
         await eventually(lambda: holders(nodes, shop) == [1, 2, 5])
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_reports")
+async def test_a_stuck_move_is_abandoned_and_repeated_after_longer_and_longer_pauses(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    silent, step = [member_id(NodeId(2), generation) for generation in (1, 2)], Driver._step
+
+    def step_unless_silent(driver: Driver, group: Group, message: Message) -> None:
+        if message.recipient not in silent:
+            step(driver, group, message)
+
+    monkeypatch.setattr(Driver, "_step", step_unless_silent)
+    monkeypatch.setattr(balancer, "STUCK_SECONDS", 0.5)
+    monkeypatch.setattr(balancer, "REPORT_SECONDS", 0.1)
+    monkeypatch.setattr(balancer, "RETRY_SECONDS", (1000.0, 1500.0))
+    monkeypatch.setattr(reports, "DOWN_SECONDS", math.inf)  # a node that was down has no pause
+    async with NodeGroup(1, report=NEWEST) as nodes:
+        shop, node = (await nodes.create("shop", replicas=2)).id, nodes[1].node
+        new = await join(nodes, 2)
+
+        def waits_after(generation: int) -> bool:
+            [entry] = catalogue_of(nodes).message.namespaces[0].groups
+            is_idle = entry.generation == generation and not (entry.joining or entry.leaving)
+            return is_idle and any(shop in one.groups for one in node.reports.waiting_moves())
+
+        for generation, seconds in ((1, 1000), (2, 1500)):
+            await eventually(partial(waits_after, generation))
+            reply = await nodes[1].call(Call(get_namespaces=GetNamespacesRequest()))
+            [waiting] = decode_overview(reply.get_namespaces).waiting_moves
+            assert waiting.groups == ("shop",)
+            assert waiting.reason.startswith("the last copy to n2 has failed")
+            retries = node._balancer._retries
+            assert retries[new.id].after_seconds == seconds
+            if generation == len(silent):  # a busy machine must not make the last copy seem stuck
+                monkeypatch.setattr(balancer, "STUCK_SECONDS", math.inf)
+            retries[new.id] = retries[new.id]._replace(at=0)  # the pause ends
+        await eventually(lambda: holders(nodes, shop) == [1, 2])
+        await eventually(lambda: not node._balancer._retries)
 
 
 @pytest.mark.slow
