@@ -80,6 +80,7 @@ class StateDisks:
         """The database that each group uses. Faults only affect these."""
         self.has_faults = True
         self.deletes_group: Callable[[GroupId], None] = lambda group: None
+        self.ballast_bytes: Callable[[GroupId], int] = lambda group: 0
         self._random = random
         self._report = report
         self._disks = {FIRST: Disk()}
@@ -127,6 +128,7 @@ class StateDisks:
                 raise StorageError(f"{database} does not exist")
             self._disks[database] = Disk()
         if database not in self._engines:
+            self._disks[database].ballast_bytes = self.ballast_bytes(database.group)
             self._engines[database] = self._disks[database].open()
             self._used.append(self._disks[database])
         return self._engines[database]

@@ -29,6 +29,8 @@ class Disk:
         """The data that reads see."""
         self.synced: dict[bytes, bytes] = {}
         """The data that remains after every crash."""
+        self.ballast_bytes = 0
+        """Counts as data, but is not stored (namespaces/capacity.py)."""
         self.is_damaged = False
         """Whether `check_files` fails."""
         self.scans = 0
@@ -168,7 +170,7 @@ class DiskEngine:
         return len(self.disk.content)
 
     def data_bytes(self) -> int:
-        return self.size_bytes()
+        return self.size_bytes() + self.disk.ballast_bytes
 
     def size_bytes(self) -> int:
         return sum(len(key) + len(value) for key, value in self.disk.content.items())

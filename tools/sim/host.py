@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from functools import partial
 from random import Random
 from typing import TYPE_CHECKING, Protocol
 
@@ -16,6 +17,7 @@ from kvorum_node.raft.types import GroupId, NodeId, Settings, node_name
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from tools.sim.databases import StateDisks
 from tools.sim.disk import Disk
+from tools.sim.namespaces.capacity import Capacity, ballast_bytes
 from tools.sim.network import Network
 from tools.sim.plan import Plan
 from tools.sim.process import Process
@@ -97,6 +99,8 @@ class Host:
         self.random = random
         self.log_disk = Disk()
         self.states = StateDisks(random, around.failed)
+        self.states.ballast_bytes = partial(ballast_bytes, around.plan)
+        self.capacity = Capacity(self)
         self.clock = Clock(around.scheduler)
         self.process: Process | None = None
         self.paused = False

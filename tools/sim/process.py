@@ -25,10 +25,12 @@ from kvorum_node.group.timing import Timing
 from kvorum_node.node import Node
 from kvorum_node.raft.types import GroupId
 from kvorum_node.replica import Environment, Replica
+from kvorum_node.requests.space import Bounds, SpaceMonitor
 from kvorum_node.storage.data_directory import Identity, Storage
 from kvorum_node.watches.cache import Cache
 from tools.sim.disk import DiskEngine
 from tools.sim.loop import NodeLoop
+from tools.sim.namespaces.capacity import SimulatedMonitor, has_small_disks
 from tools.sim.scheduler import SECOND
 from tools.sim.transport import Transport
 
@@ -71,6 +73,16 @@ class SimulatedNode(Node):
 
     def _make_transport(self, *_: Any, **__: Any) -> Any:
         return self.transport
+
+    def _make_space_monitor(self, bounds: Bounds) -> SpaceMonitor:
+        if has_small_disks(self._process.host.around.plan):
+            return SimulatedMonitor(self._process.host, self)
+        return super()._make_space_monitor(bounds)
+
+    def start(self) -> None:
+        super().start()
+        if isinstance(self.space_monitor, SimulatedMonitor):
+            self._background.start(self.space_monitor.run(), "space")
 
     def _add_replica(self, *arguments: Any, **options: Any) -> Replica:
         replica = super()._add_replica(*arguments, **options)

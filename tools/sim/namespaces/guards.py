@@ -10,6 +10,7 @@ from kvorum_node.catalogue.balancer import Balancer
 from kvorum_node.catalogue.gate import Gate
 from kvorum_node.catalogue.hosting import Hosting
 from kvorum_node.catalogue.placement import Move, Nodes
+from kvorum_node.catalogue.room import Rooms
 from kvorum_node.catalogue.router import Router
 from kvorum_node.group.driver import Driver
 from kvorum_node.group.group import Group
@@ -27,6 +28,7 @@ _begin: Final = balancer._begin
 _continue: Final = balancer._continue
 _run_balancer: Final = Balancer.run
 _report_of: Final = reports._report_of
+_size_of: Final = Rooms.size_of
 
 
 async def _skip(*_: object) -> None:
@@ -108,6 +110,14 @@ def _report_the_newest_members(group: Group) -> GroupReport:
 async def _balance_without_rebuilding(self: Balancer) -> None:
     self._rebuild_after_seconds = 0
     await _run_balancer(self)
+
+
+def _size_as_empty(*_: object) -> int:
+    return 0
+
+
+def _size_twice(rooms: Rooms, group: int) -> int:
+    return 2 * _size_of(rooms, group)
 
 
 GUARDS: Final = (
@@ -201,6 +211,20 @@ GUARDS: Final = (
         Balancer,
         "run",
         _balance_without_rebuilding,
+    ),
+    (
+        "move-what-does-not-fit",
+        "a replica moves only to a node that has room for it",
+        Rooms,
+        "size_of",
+        _size_as_empty,
+    ),
+    (
+        "wait-although-it-fits",
+        "a repair waits only if no node has room for it",
+        Rooms,
+        "size_of",
+        _size_twice,
     ),
 )
 """The arguments of Mutant."""

@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 def misplaced(
     simulation: Simulation, workloads: Iterable[Workload], dead: Container[NodeId]
 ) -> str | None:
-    """What is not in its place yet. None if all moves are complete, and nothing is left over."""
+    """What is not in its place yet. None if all moves that fit have ended, and no data is left."""
     view = simulation.groups.catalogues.current
     nodes = simulation.groups[DEFAULT_GROUP].inspector.configuration
     running = {node for node in nodes.voters if node in simulation.hosts and node not in dead}
@@ -28,8 +28,12 @@ def misplaced(
             continue
         placed, configuration = view.groups[workload.group], workload.inspector.configuration
         entry, wanted = placed.entry, placed.namespace.settings.replicas
-        usable = running & staying
-        in_place = usable.intersection(map(node_of, placed.members))
+        in_place = running & staying & set(map(node_of, placed.members))
+        usable = in_place | {
+            node
+            for node in running & staying
+            if simulation.hosts[node].capacity.fits(workload.group)
+        }
         active = sum(node_of(NodeId(member)) in running for member in entry.active)
         if entry.leaving and 2 * active <= len(entry.active) and in_place == usable:
             continue  # the majority needs the leaving member, and no other node could replace it
