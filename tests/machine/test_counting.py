@@ -34,7 +34,7 @@ def test_a_count_is_the_length_of_the_list_while_the_records_change(
 ) -> None:
     monkeypatch.setattr(counting, "STEP_ROWS", step_rows)
     monkeypatch.setattr(counting, "MIN_REMEMBERED_KEYS", 3)
-    for module in ("engine", "rocks"):
+    for module in ("engine", "rocks.scan"):
         monkeypatch.setattr(f"kvorum_node.storage.{module}.COUNTED_ROWS", 7)
     source = random.Random(step_rows)
 

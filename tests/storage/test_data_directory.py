@@ -386,6 +386,7 @@ def create_and_die(path: Path, at_call: int) -> int:
     return subprocess.run(command, timeout=60, check=False).returncode
 
 
+@pytest.mark.slow
 def test_a_creation_can_continue_after_a_crash_at_any_call(tmp_path: Path) -> None:
     died = 0
     while create_and_die(tmp_path / str(died), died) == -signal.SIGKILL:
