@@ -21,6 +21,7 @@ from kvorum import SyncKV
 from kvorum.cli.patterns import guard
 from kvorum.patterns.sync import Lock
 from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.polling import wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -180,9 +181,9 @@ def test_descendants_are_found_without_proc(
 
 
 INTERACTIVE = """
-import signal, sys
+import os, signal, sys
 signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGINT])
-print("ready", file=sys.stderr)
+print(f"pid {os.getpid()} ready", file=sys.stderr)
 signal.sigwait([signal.SIGINT])
 print("interrupted", file=sys.stderr)
 print("read", input().upper(), "interrupted again:", signal.SIGINT in signal.sigpending())
@@ -211,6 +212,9 @@ def test_the_command_has_the_terminal_also_in_a_pipeline(store: SyncKV, tmp_path
         press(f"{command} | (trap '' INT; cat)\n", "ready")
         press("\x03", "interrupted")
         press("\x1a", "Stopped")
+        # The shell does not wait for its grandchild, which could still read the next line.
+        asking = psutil.Process(int(screen.partition(" ready")[0].split()[-1]))
+        wait_for(lambda: asking.status() == psutil.STATUS_STOPPED)
         press("fg; echo status=$?\none\n", "status=0")
         assert "read ONE interrupted again: False" in screen
         assert not store.list("lock:")
