@@ -69,8 +69,10 @@ async def running(command: str, directory: Path) -> AsyncIterator[asyncio.Stream
         await process.wait()
 
 
-async def lines(output: asyncio.StreamReader, count: int) -> list[str]:
-    async with asyncio.timeout(DEADLINE_SECONDS):
+async def lines(
+    output: asyncio.StreamReader, count: int, seconds: float = DEADLINE_SECONDS
+) -> list[str]:
+    async with asyncio.timeout(seconds):
         return [(await output.readline()).decode().rstrip("\n") for _ in range(count)]
 
 
@@ -90,7 +92,8 @@ async def test_a_client_prints_what_its_readme_says_through_failures(
     [printed] = re.findall(r"^```text\n(.*?)^```", readme, re.M | re.S)
     promised = printed.splitlines()
     async with running(command, tmp_path) as output:
-        assert await lines(output, len(promised)) == promised
+        # The first `go run` compiles gRPC.
+        assert await lines(output, len(promised), BUILD_SECONDS) == promised
         await empty_cluster.up()
         for node in empty_cluster.nodes:  # the watch loses its node, whichever it is
             await empty_cluster.restart(node.name)
