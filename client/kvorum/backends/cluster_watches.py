@@ -151,8 +151,12 @@ class ClusterWatches:
 
     async def close(self) -> None:
         self._closed = True
+        await self.end(Closed("the store was closed"))
+
+    async def end(self, error: KvorumError) -> None:
+        """End all present watches with the error."""
         for feed in tuple(self._feeds):
-            await feed.end(Closed("the store was closed"))
+            await feed.end(error)
 
 
 class _ProgressRequests:

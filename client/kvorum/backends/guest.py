@@ -94,6 +94,7 @@ class GuestBackend:
                 if self._owner.problem is None:
                     logger.warning("cannot use %s: %s", self._guest.directory, error)
                 self._owner.problem, pause = error, RETRY_SECONDS
+                await self._remote.end_watches_if_displaced()
             await asyncio.sleep(pause)
             await self._remote.wait_until_used()
 
@@ -198,6 +199,14 @@ class _OwnerConnection(ClusterBackend):
         if all(group._is_idle for group in self._groups):  # noqa: SLF001 - of this class
             self._owner.used.clear()
             await self._owner.used.wait()
+
+    async def end_watches_if_displaced(self) -> None:
+        """The owner cannot report a moved directory to watches whose streams have ended."""
+        try:
+            self._check_place()
+        except KvorumError as error:
+            for group in self._groups:
+                await group._watches.end(error)  # noqa: SLF001 - of this class
 
     async def disconnect(self) -> None:
         self._owner.pauses += 1
