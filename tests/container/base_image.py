@@ -14,10 +14,9 @@ def import_base_image(podman: Podman, directory: Path) -> None:
     """Import a Debian system under the name of the image that the Dockerfile starts from."""
     image = pairs("ARG")["PYTHON"]  # python:3.13-slim-trixie
     suite = image.rpartition("-")[2]
-    root, archive = directory / "base", directory / "base.tar"
+    archive = directory / "base.tar"
     options = ("--variant=minbase", f"--include={','.join(PACKAGES)}")
-    run("debootstrap", *options, suite, root, _mirror())
-    run("tar", "--create", f"--file={archive}", f"--directory={root}", ".")
+    run("mmdebstrap", *options, suite, archive, _mirror())  # It is faster than debootstrap.
     podman("import", "--change", f"ENV PATH={PATH}", archive, f"docker.io/library/{image}")
 
 

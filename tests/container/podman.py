@@ -15,7 +15,7 @@ from typing import Final
 
 from tests.support.manifests import Object
 
-PACKAGES: Final = ("podman", "runc", "netavark", "catatonit", "iptables", "debootstrap")
+PACKAGES: Final = ("podman", "runc", "netavark", "catatonit", "iptables", "mmdebstrap")
 """Debian packages. apt-get does not select all of them without recommended packages."""
 
 COMMAND_SECONDS: Final = 1200
