@@ -169,6 +169,13 @@ class CommittedIsForever:
                 f"own term: {node_name(leader)} leads {term} and commits {index}@{of} by itself"
             )
 
+    def names_read_index(self, leader: NodeId, term: Term, index: Index, of: Term | None) -> None:
+        """Before a leader has committed an entry of its own, its commit index may be too low."""
+        if of is not None and of != term:
+            self._report(
+                f"own term: {node_name(leader)} leads {term} and names {index}@{of} for a read"
+            )
+
     def agrees(self, node: NodeId, index: Index, term: Term) -> None:
         """A node commits an entry that another node has committed before."""
         known = self.entries[index - 1].entry

@@ -19,6 +19,7 @@ from kvorum_node.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
     Message,
+    ReadIndexReply,
     RequestVote,
     RequestVoteReply,
 )
@@ -248,6 +249,8 @@ class Inspector:
                 self.one_vote.says(node, term, candidate, durable.hard_state)
             case AppendEntriesReply(hint=None, term=term, index=index):
                 self.promises.acknowledges(node, term, index, durable.hard_state, durable.last)
+            case ReadIndexReply(term=term, index=index):
+                self.committed.names_read_index(node, term, index, durable.term(index))
             case AppendEntries(entries=entries):  # A leader sends before it writes, which may fail.
                 for entry in entries:
                     self._stamped_us.setdefault((entry.index, entry.term), self._now_us())

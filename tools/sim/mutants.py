@@ -273,8 +273,8 @@ MUTANTS: Final = (
         "heartbeat-commits-all",
         "a heartbeat commits what the follower is known to have",
         leader,
-        "_send_heartbeats",
-        without_core_guards.heartbeat_commits_all,
+        "heartbeats",
+        without_core_guards.heartbeats_commit_all,
     ),
     Mutant(
         "keep-truncated-configurations",

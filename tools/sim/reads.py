@@ -5,7 +5,7 @@ does not depend on a second client that happens to notice it:
 
 - A read returns no record that had expired by the clock of the leader when the read arrived,
   or whose lease had.
-- A follower answers from a state with every entry that was committed when the read arrived.
+- A node answers from a state with every entry that was committed when the read arrived.
 
 Some followers get additional reads right after messages of their peers. The network repeats old
 replies of the leader when they can do the most harm: just after a new request.
@@ -88,7 +88,7 @@ class Reads:
             inspector = host.around.groups[group.id].inspector
             current = {call.id for call in calls if _is_of_now(call)}
             asked_ms = self._leader_time_ms(group)
-            committed = 0 if group.leads else inspector.committed.last
+            committed = inspector.committed.last
 
             # The answer to a list with several slices is a Reply, and is not checked. A touch
             # between two slices may have changed the expiry times of its records.

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
+from typing import Any
 
 from kvorum_node.raft import follower, leader, membership, quorum
 from kvorum_node.raft.candidate import Candidate
@@ -71,18 +72,12 @@ def vote_for_anybody(raft: Raft, role: Follower | Candidate | Leader, message: R
         role.elapsed = 0
 
 
-def heartbeat_commits_all(raft: Raft, role: Leader) -> None:
-    role.since_heartbeat = 0
-    for member in role.progress:
-        raft.send(
-            Heartbeat(
-                sender=raft.node,
-                recipient=member,
-                term=raft.term,
-                commit=raft.log.committed,
-                read_round=role.reads.newest,
-            )
-        )
+def heartbeats_commit_all(raft: Raft, *arguments: Any, **options: Any) -> list[Heartbeat]:
+    heartbeats = _heartbeats(raft, *arguments, **options)
+    return [replace(heartbeat, commit=raft.log.committed) for heartbeat in heartbeats]
+
+
+_heartbeats = leader.heartbeats
 
 
 def read_at_once(raft: Raft, role: Leader) -> None:
