@@ -152,6 +152,16 @@ def test_a_leader_that_commits_an_older_term_by_itself(reports: list[str]) -> No
     assert reports == ["own term: n1 leads 3 and commits 2@2 by itself"]
 
 
+def test_a_leader_that_names_an_older_term_for_a_read(reports: list[str]) -> None:
+    checker = CommittedIsForever(reports.append)
+
+    checker.names_read_index(N1, Term(2), Index(2), Term(2))
+    assert reports == []
+
+    checker.names_read_index(N1, Term(3), Index(2), Term(2))
+    assert reports == ["own term: n1 leads 3 and names 2@2 for a read"]
+
+
 def test_a_commit_that_contradicts_another(reports: list[str]) -> None:
     checker = CommittedIsForever(reports.append)
     checker.commits(N1, Term(1), entry(1, 1), [N1, N2], [[THREE]])

@@ -38,6 +38,7 @@ Files:
                     (without_core_guards.py: for the Raft core; without_guards.py: the data model;
                     without_file_guards.py: for the files of snapshots;
                     without_read_guards.py: for reads on followers)
+    known_seeds.py  a seed that finds each mutant
 
 A run has two phases. The first one tests safety, for a given number of events:
 

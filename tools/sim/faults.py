@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from random import Random
-from typing import Protocol
+from typing import Final, Protocol
 
 from kvorum_node.group.group import Group
 from kvorum_node.raft.types import NodeId, ProposalRefused
@@ -21,6 +21,9 @@ from tools.sim.scheduler import Scheduler
 from tools.sim.streams import Streams
 
 End = Callable[[], None]
+
+NEEDLESS_SNAPSHOT_CHANCE: Final = 0.3
+"""The probability that a delay of messages begins with snapshots that no follower needs."""
 
 
 def nothing() -> None:
@@ -243,7 +246,24 @@ class Faults:
         return self._change_network("duplication", random.uniform(0.05, 0.5))
 
     def _delay(self, random: Random) -> End:
-        return self._change_network("late", random.uniform(0.05, 0.5))
+        end = self._change_network("late", random.uniform(0.05, 0.5))
+        if random.random() < NEEDLESS_SNAPSHOT_CHANCE:
+            self._send_needless_snapshots(random)
+        return end
+
+    def _send_needless_snapshots(self, random: Random) -> None:
+        """Let a leader send snapshots to followers that also get its entries.
+
+        A leader does this if an acknowledgement arrives just after a snapshot has begun. The
+        entries can then overtake the snapshot. Chance alone would rarely do this.
+        """
+        if leaders := self._leaders():
+            host = random.choice(leaders)
+            assert host.process is not None
+            raft = random.choice(led_by(host)).raft
+            raft.snapshots_to.extend(sorted(raft.configuration.members - {raft.node}))
+            host.process.node.driver.wake()
+            host.process.poke()
 
     def _change_network(self, what: str, by: float) -> End:
         network = self._around.network

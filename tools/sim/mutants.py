@@ -1,10 +1,11 @@
 """Removes guards from the code of the node, one at a time. The simulator must notice each of them.
 
-    python -m tools.sim.mutants              all mutants, each with the first seed that finds it
+    python -m tools.sim.mutants              all mutants, each until a seed finds it
     python -m tools.sim.mutants NAME ...     only these
 
 A mutant replaces one function of the node in this process. The simulator can find it through any
 rule: a missing guard of the log can appear as a lost write, or as a node that cannot start.
+The seed in known_seeds.py is tried first, and then the seeds from 0.
 
 Two guards are only tested by tests/raft, because a complete node never needs them. The driver waits
 for a sync before it takes new input, so entries are never replaced during their sync. And a leader
@@ -21,7 +22,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from itertools import count, islice
+from itertools import chain, count, islice
 from typing import Any, Final
 
 from kvorum.patterns.shared.leases import Lease
@@ -55,6 +56,7 @@ from tools.sim import (
     without_guards,
     without_read_guards,
 )
+from tools.sim.known_seeds import EVENTS, KNOWN_SEEDS
 from tools.sim.namespaces import guards
 from tools.sim.plan import Plan
 from tools.sim.simulation import Simulation, Violation
@@ -76,9 +78,10 @@ class Mutant:
     needs_namespaces: bool = False
 
     def seeds(self, number: int) -> list[int]:
-        """The first seeds whose runs can find the mutant."""
+        """The known seed, and then the first seeds whose runs can find the mutant."""
+        known = [KNOWN_SEEDS[self.name]] if self.name in KNOWN_SEEDS else []
         fitting = (s for s in count() if Plan(s, 0).has_namespaces == self.needs_namespaces)
-        return list(islice(fitting, number))
+        return list(islice(chain(known, (s for s in fitting if s not in known)), number))
 
     @contextmanager
     def applied(self) -> Iterator[None]:
@@ -441,7 +444,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="python -m tools.sim.mutants", description=__doc__)
     parser.add_argument("names", nargs="*", help="of mutants; all if none is given")
     parser.add_argument("--seeds", type=int, default=MOST_SEEDS, help="at most, for each")
-    parser.add_argument("--events", type=int, default=5000)
+    parser.add_argument("--events", type=int, default=EVENTS)
     options = parser.parse_args(arguments)
     logging.getLogger("kvorum").setLevel(logging.CRITICAL)
     logging.getLogger("asyncio").setLevel(logging.CRITICAL)

@@ -8,7 +8,8 @@ does not depend on a second client that happens to notice it:
 - A node answers from a state with every entry that was committed when the read arrived.
 
 Some followers get additional reads right after messages of their peers. The network repeats old
-replies of the leader when they can do the most harm: just after a new request.
+replies of the leader when they can do the most harm: just after a new request. For the same reason,
+a late answer is created as soon as the state has a record that had expired when the read arrived.
 """
 
 from __future__ import annotations
@@ -47,6 +48,8 @@ class Reads:
         self._probe_chance = host.random.choice(PROBE_CHANCES)
         self._replies: defaultdict[GroupId, dict[int, ReadIndexReply]] = defaultdict(dict)
         """All replies that the host has received, by group and number."""
+        self._late: dict[Callable[[], None], tuple[Group, int]] = {}
+        """The functions that create late answers, with the replica and the time of each read."""
 
     def route(
         self,
@@ -68,8 +71,13 @@ class Reads:
                 host.around.groups.answers(host, group, replies)
                 emit(replies)
 
+        replica = process.groups.get(group) if late_seconds else None
+        asked_ms = 0 if replica is None else self._leader_time_ms(replica)
+
         def later(answers: Iterable[Answer]) -> None:
-            process.loop.call_later(late_seconds, answer, answers)
+            create = partial(answer, answers)
+            self._late[create] = replica, asked_ms
+            process.loop.call_later(late_seconds, self._create_late, create)
 
         stream = group
         if group != DEFAULT_GROUP and host.random.random() < NAMED_CHANCE:
@@ -77,7 +85,7 @@ class Reads:
             for call in calls:
                 request = getattr(call, call.WhichOneof("request") or "")
                 request.namespace = namespaces.group_reference(group)
-        process.node.router.dispatch(stream, calls, later if late_seconds else answer)
+        process.node.router.dispatch(stream, calls, answer if replica is None else later)
 
     def check(self, process: Process, replica: Replica) -> None:
         """Check all calls that the replica gets, and its answers to reads."""
@@ -118,6 +126,10 @@ class Reads:
     def provoke(self, process: Process, group: GroupId, message: Message) -> None:
         """The process is about to get a message. Perhaps let a read follow."""
         host, receiver = self._host, process.groups.get(group)
+        for create, (replica, asked_ms) in tuple(self._late.items()):
+            is_open = replica is receiver and not replica.is_closed
+            if is_open and replica.machine.has_expiring(asked_ms):
+                self._create_late(create)
         if isinstance(message, ReadIndexReply):
             self._replies[group][message.number] = message
         elif receiver is None or not receiver.raft.can_ask_leader:
@@ -134,6 +146,10 @@ class Reads:
         if self._host.random.random() < REPEAT_CHANCE:
             return replies[next(reversed(replies))]
         return replies.get(message.number)
+
+    def _create_late(self, create: Callable[[], None]) -> None:
+        if self._late.pop(create, None) is not None:
+            create()
 
     def _leader_time_ms(self, group: Group) -> int:
         """The log time of the leader that a replica knows. 0 if there is none."""
