@@ -4,6 +4,7 @@ import asyncio
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -22,6 +23,12 @@ from tools.support import shell
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
+PATIENT = """
+from kvorum_node.bootstrap import auto_join
+auto_join.QUERY_SECONDS *= 30
+"""
+"""A node with an identity starts anyway if the nodes at `join` do not answer within a second."""
+
 
 @dataclass(eq=False)
 class Nameless:
@@ -32,12 +39,14 @@ class Nameless:
     address: str
     process: "subprocess.Popen[bytes] | None" = None
 
-    def start(self) -> None:
+    def start(self, *, before: str = "") -> None:
+        """Start the node. The code `before` runs first."""
         assert self.process is None or self.process.returncode is not None
-        command = shell.command(
+        command = [
+            *(sys.executable, "-c", f"{before}\nfrom kvorum.cli import main\nmain()"),
             *("node", "--data-dir", str(self.directory), "--join", self.join),
             *("--listen", self.address),
-        )
+        ]
         self.directory.parent.mkdir(exist_ok=True, parents=True)
         with self.log_file.open("ab") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log)
@@ -268,12 +277,11 @@ async def test_a_directory_of_another_cluster_is_refused(
         node.start()
         await until_voter(other, node.address)
         assert await node.end() == 0
-        before = await view(three_nodes)
         node.join = three_nodes.nodes[0].address
-        node.start()
+        node.start(before=PATIENT)
         assert await node.ended() == NOT_TO_BE_RESTARTED
         assert "but the nodes at join belong to another cluster" in node.log_file.read_text("utf-8")
-        assert (await view(three_nodes)).members == before.members
+        assert [one.name for one in (await view(three_nodes)).members] == ["n1", "n2", "n3"]
 
         both = make(f"{other.nodes[0].address},{three_nodes.nodes[0].address}")
         both.start()
