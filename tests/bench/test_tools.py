@@ -1,6 +1,5 @@
 """Tests the common functions of the benchmarks. No test depends on speed."""
 
-import asyncio
 import json
 from dataclasses import replace
 
@@ -22,14 +21,14 @@ def test_a_figure_has_percentiles_and_rates() -> None:
 
 
 async def test_failed_calls_are_counted_and_not_timed() -> None:
+    """Each caller makes one call, although the time is over at once."""
+
     async def call(number: int) -> None:
         if number == 0:
             raise Unavailable("busy")
-        await asyncio.sleep(0.02)  # longer than the measurement
 
-    figure = await measure(call, in_flight=2, seconds=0.01)
-    assert figure.errors == 1
-    assert len(figure.took) == figure.calls - 1
+    figure = await measure(call, in_flight=2, seconds=0)
+    assert (figure.calls, figure.errors, len(figure.took)) == (2, 1, 1)
 
 
 async def test_the_error_is_raised_if_every_call_fails() -> None:

@@ -6,6 +6,7 @@ it prints one JSON object with the machine and the results.
 
 import asyncio
 import json
+import math
 import os
 import platform
 import tempfile
@@ -116,9 +117,9 @@ async def measure(
     errors: list[Exception] = []
 
     async def caller() -> None:
-        ended = clock()
+        ended = -math.inf  # At least one call is made, even if the process has stalled until `end`.
         while ended < end:
-            started = ended
+            started = clock()
             try:
                 await call(next(numbers))
             except (KvorumError, grpc.RpcError) as error:

@@ -70,8 +70,6 @@ def connect_kvorum(stack: ExitStack, target: str, call: str, value: bytes) -> Ca
         return lambda key: kv.put(key, value, type="bytes")
     if call == "near get":
         near = stack.enter_context(NearCache(kv, "k"))
-        for number in range(KEYS):
-            near.get(f"k{number}", type="bytes")
         return lambda key: near.get(key, type="bytes")
     if call == "lease get":
         return lambda key: kv.get(key, type="bytes", consistency="lease")
@@ -168,33 +166,35 @@ class Client:
     address: str
     call: str
     value: bytes
+    keys: int
 
     def fill(self) -> None:
         with ExitStack() as stack:
             put = self.connect(stack, self.address, self.call, self.value)
-            for number in range(KEYS):
+            for number in range(self.keys):
                 put(f"k{number}")
 
     def count_calls(self, together: Barrier, seconds: float) -> int:
         """Make calls with random keys, at the same time as the other processes."""
         with ExitStack() as stack:
             call = self.connect(stack, self.address, self.call, self.value)
-            assert call("k0") is not None
+            for number in range(self.keys if self.call == "near get" else 1):  # fills a near cache
+                assert call(f"k{number}") is not None
             together.wait(PATIENCE_SECONDS)
             choose, clock = random.Random().randrange, time.perf_counter
             count, end = 0, clock() + seconds
-            while clock() < end:
-                call(f"k{choose(KEYS)}")
+            while clock() < end or not count:
+                call(f"k{choose(self.keys)}")
                 count += 1
             return count
 
 
-async def measure(system: System, seconds: float, value: bytes) -> Rates:
+async def measure(system: System, seconds: float, value: bytes, keys: int) -> Rates:
     """Start the system, and measure each of its calls once."""
     loop, context = asyncio.get_running_loop(), multiprocessing.get_context("spawn")
     rates: Rates = {}
     async with system.start() as address:
-        client = partial(Client, system.connect, address, value=value)
+        client = partial(Client, system.connect, address, value=value, keys=keys)
         with (
             context.Manager() as shared,
             ProcessPoolExecutor(max(system.processes), context) as pool,
@@ -224,11 +224,15 @@ def compare(ours: System, peer: System, rounds: Sequence[Mapping[System, Rates]]
 
 
 async def bench(
-    compared: Sequence[tuple[System, System]], rounds: int, seconds: float, size: int
+    compared: Sequence[tuple[System, System]],
+    rounds: int,
+    seconds: float,
+    size: int,
+    keys: int = KEYS,
 ) -> list[Row]:
     systems = dict.fromkeys(chain.from_iterable(compared))
     measured = [
-        {system: await measure(system, seconds, b"x" * size) for system in systems}
+        {system: await measure(system, seconds, b"x" * size, keys) for system in systems}
         for _ in range(rounds)
     ]
     return [row for ours, peer in compared for row in compare(ours, peer, measured)]

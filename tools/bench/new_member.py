@@ -72,6 +72,8 @@ def fill(directory: Path, records: int, size: int, *, history: bool) -> int:
 async def add_member(cluster: LocalCluster, writes: SmallWrites, calm_seconds: float) -> Row:
     writes.take()
     await asyncio.sleep(calm_seconds)
+    while not writes.took_ms:  # noqa: ASYNC110 - the writes have no event
+        await asyncio.sleep(0.05)
     term, calm = await newest_term(cluster), writes.take()
     began = time.perf_counter()
     name = await cluster.add(lambda *_: None)

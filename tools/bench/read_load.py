@@ -31,7 +31,7 @@ def read(target: str, seconds: float, together: Barrier, counts: "Queue[int]") -
         together.wait(START_SECONDS)
         begin = time.monotonic() + WARM_UP_SECONDS
         count = 0
-        while (now := time.monotonic()) < begin + seconds:
+        while (now := time.monotonic()) < begin + seconds or not count:
             kv.get(f"k{count % KEYS}", type="bytes")
             count += now >= begin
         counts.put(count)
