@@ -6,7 +6,7 @@ import shutil
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 from typing import Self
 
@@ -121,12 +121,22 @@ async def test_some_packets_are_lost_and_some_arrive(spaces: NetworkNamespaces) 
     assert 5 < len(arrived) < 95
 
 
+def sleep_in(prefix: Sequence[str]) -> "subprocess.Popen[bytes]":
+    """Start a process, and return when it has entered its network namespace."""
+    command = [*prefix, "sh", "-c", "echo inside; exec sleep 600"]
+    process = subprocess.Popen(command, stdout=subprocess.PIPE)
+    assert process.stdout is not None
+    with process.stdout:
+        assert process.stdout.readline() == b"inside\n"
+    return process
+
+
 def test_the_hub_leaves_nothing_behind(spaces: NetworkNamespaces) -> None:
     assert os.environ.get(netns.INSIDE) is None
     mine = f"kvorum-chaos-{os.getpid()}-"
     names = [path.name for path in netns.RUN.glob(f"{mine}*")]
     assert sorted(names) == [f"{mine}{end}" for end in ("hub", "n1", "n2", "n3")]
-    sleeper = subprocess.Popen([*spaces.places["n1"].prefix, "sleep", "600"])
+    sleeper = sleep_in(spaces.places["n1"].prefix)
     netns._remove(mine.rstrip("-"))
     assert sleeper.wait(WAIT_SECONDS) == -9
     assert list(netns.RUN.glob(f"{mine}*")) == []
@@ -135,12 +145,12 @@ def test_the_hub_leaves_nothing_behind(spaces: NetworkNamespaces) -> None:
 def test_what_a_dead_owner_left_is_removed_and_what_a_living_one_has_is_not() -> None:
     if lacking := netns.missing():
         pytest.skip(f"no network namespaces: {lacking}")
-    ended = subprocess.Popen(["true"])
-    ended.wait()
-    dead, living = (f"kvorum-chaos-{pid}-n1" for pid in (ended.pid, os.getpid()))
-    for name in (dead, living):
-        subprocess.run(["ip", "netns", "add", name], check=True)
-    sleeper = subprocess.Popen([*enter(dead), "sleep", "600"])
+    # The owner lives until the end of the block, because other tests also remove leftovers.
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as owner:
+        dead, living = (f"kvorum-chaos-{pid}-n1" for pid in (owner.pid, os.getpid()))
+        for name in (dead, living):
+            subprocess.run(["ip", "netns", "add", name], check=True)
+        sleeper = sleep_in(enter(dead))
     try:
         remove_leftovers()
         assert not (netns.RUN / dead).exists()
@@ -159,6 +169,7 @@ pytest_linux = pytest.mark.skipif(
 
 ECHO = """
 import socket, sys
+sys.stdin.readline()
 with socket.create_connection(("127.0.0.1", int(sys.argv[1]))) as connection:
     print("connected", flush=True)
     for line in sys.stdin:
@@ -207,6 +218,7 @@ async def call() -> AsyncIterator[tuple[Proxies, Caller]]:
             pids["n2"] = process.pid
             try:
                 caller = Caller(process)
+                await caller.say("connect")  # only now can the proxy recognize the process
                 assert await caller.hear() == "connected"
                 yield proxies, caller
             finally:

@@ -138,13 +138,14 @@ def test_the_loss_of_a_majority_is_reported(tmp_path: Path) -> None:
         }
         for name, (series, fires) in MAJORITY_DOWN.items()
     ]
-    run_promtool(tmp_path, tests)
+    run_promtool(tmp_path, tests, interval="10m")
 
 
-def run_promtool(directory: Path, tests: list[Object]) -> None:
-    """The directory has the rules in rules.json."""
+def run_promtool(directory: Path, tests: list[Object], interval: str = "1m") -> None:
+    """The directory has the rules in rules.json. Prometheus evaluates them at this interval."""
     path = directory / "tests.json"
-    path.write_text(json.dumps({"rule_files": ["rules.json"], "tests": tests}))
+    content = {"rule_files": ["rules.json"], "evaluation_interval": interval, "tests": tests}
+    path.write_text(json.dumps(content))
     ran = subprocess.run(
         ["promtool", "test", "rules", path], capture_output=True, text=True, check=False
     )
