@@ -13,7 +13,7 @@ from pathlib import Path
 
 from tests.kubernetes.control_plane import ControlPlane
 from tests.support.manifests import Object
-from tests.support.polling import wait_for
+from tests.support.polling import WAIT_SECONDS, wait_for
 from tests.support.sandbox import ROOT, Mount, sandbox
 from tools.chaos import netns
 
@@ -24,6 +24,7 @@ class Cluster:
     def __init__(self, plane: ControlPlane, network: str, namespace: str) -> None:
         self.plane = plane
         self.namespace = namespace
+        self.settings = plane.directory / PROD / "settings.env"
         self._network = network
         self._folder = plane.directory / "namespaces" / namespace
         self._folder.mkdir(parents=True)
@@ -37,7 +38,7 @@ class Cluster:
         """Run a script of deploy/kubernetes, such as `scale-up.sh 5`. Returns its output."""
         return self.plane.must(f"deploy/kubernetes/{call} --namespace {self.namespace}")
 
-    def refusal(self, call: str, *, timeout_seconds: int = 2) -> str:
+    def refusal(self, call: str, *, timeout_seconds: int = WAIT_SECONDS) -> str:
         """Run a script that must fail without a change of the StatefulSet. Returns its errors."""
         before = self.get("statefulsets/kvorum")["spec"]
         ran = self.plane.run(
@@ -49,14 +50,13 @@ class Cluster:
 
     @contextmanager
     def changed_settings(self, change: Callable[[str], str]) -> Iterator[None]:
-        """Edit settings.env of the overlay prod during the block."""
-        path = self.plane.directory / PROD / "settings.env"
-        before = path.read_text()
-        path.write_text(change(before))
+        """Edit the settings during the block."""
+        before = self.settings.read_text()
+        self.settings.write_text(change(before))
         try:
             yield
         finally:
-            path.write_text(before)
+            self.settings.write_text(before)
 
     # Observations.
 
@@ -85,7 +85,11 @@ class Cluster:
         ]
 
     def voters(self) -> dict[int, str]:
-        """The names of the voters by the ordinals of their pods. Empty without a leader."""
+        """Wait for a leader. Returns the names of the voters by the ordinals of their pods."""
+        return dict(wait_for(self.voters_now))
+
+    def voters_now(self) -> dict[int, str]:
+        """Like `voters`, but empty without a leader."""
         command = "exec statefulset/kvorum -- kvorum member list --json"
         ran = self.plane.run(f"kubectl --namespace {self.namespace} {command}")
         listed = json.loads(ran.stdout or "{}")
@@ -107,12 +111,15 @@ class Cluster:
     def until_complete(self) -> dict[int, str]:
         """Wait until three pods are ready, and are the voters. Returns their names."""
         wait_for(lambda: self.ready() == [0, 1, 2])
-        return wait_for(lambda: sorted(voters := self.voters()) == [0, 1, 2] and voters)
+        return wait_for(lambda: sorted(voters := self.voters_now()) == [0, 1, 2] and voters)
 
     def until_crashing(self, ordinal: int) -> int:
-        """Wait until the container has ended twice more. Returns its exit status."""
-        count = self.container(ordinal).get("restartCount", 0) + 2
-        wait_for(lambda: self.container(ordinal).get("restartCount", 0) >= count)
+        """Wait until the container has ended by itself twice in a row. Returns its exit status."""
+        wait_for(lambda: "waiting" in self.container(ordinal).get("state", {}))
+        return self.exit_status(ordinal)
+
+    def exit_status(self, ordinal: int) -> int:
+        """The status with which the container has last ended."""
         return int(self.container(ordinal)["lastState"]["terminated"]["exitCode"])
 
     def log(self, ordinal: int) -> str:

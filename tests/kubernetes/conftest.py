@@ -13,7 +13,8 @@ from tests.support.manifests import KUBERNETES, cannot_run, documented
 from tests.support.polling import wait_for
 from tools.chaos import netns
 
-FAST_ELECTIONS = "KVORUM_TICK_MS=50\nKVORUM_ELECTION_TIMEOUT_MS=600\n"
+TIMING = "KVORUM_TICK_MS=100\nKVORUM_ELECTION_TIMEOUT_MS=1500\n"
+"""Idle nodes need little processor time, and a node that stalls for a second stays the leader."""
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +30,7 @@ def in_namespace(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Callable[
     base = shutil.copytree(KUBERNETES, directory / "deploy/kubernetes") / "base/statefulset.yaml"
     base.write_text(base.read_text().replace("minReadySeconds: 10", "minReadySeconds: 1"))
     with (directory / PROD / "settings.env").open("a") as settings:
-        settings.write(FAST_ELECTIONS)
+        settings.write(TIMING)
     overlay = directory / PROD / "kustomization.yaml"
     components = "components:\n  - ../../components/zones\n"
     overlay.write_text(overlay.read_text().replace("components:\n", components))
@@ -51,7 +52,7 @@ def first_start(in_namespace: Callable[[str], Cluster]) -> tuple[Cluster, str]:
     create, *commands = documented("deploy/kubernetes/init.sh").splitlines()
     cluster.plane.must(f"{create}\n{documented('kvorum-zones')}")
     said = cluster.plane.must("\n".join(commands))
-    cluster.kubectl("exec kvorum-0 -- kvorum namespace create cache --partitions 6")
+    cluster.kubectl("exec kvorum-0 -- kvorum namespace create cache --partitions 3")
     return cluster, said
 
 
@@ -59,5 +60,5 @@ def first_start(in_namespace: Callable[[str], Cluster]) -> tuple[Cluster, str]:
 def cluster(first_start: tuple[Cluster, str]) -> Cluster:
     """Three nodes, shared by the tests of a file. Each test must leave three working nodes."""
     cluster, _ = first_start
-    cluster.until_complete()
+    wait_for(lambda: cluster.ready() == [0, 1, 2])
     return cluster

@@ -47,6 +47,8 @@ INTERVAL_SECONDS: Final = 0.3
 """Replaces the periods of probes, the preStop sleep and the pause before a restart."""
 READY_SECONDS: Final = 1.0
 """A pod that is ready is probed at this interval."""
+BACK_OFF_SECONDS: Final = 30.0
+"""The pause before a restart if the container has ended by itself twice in a row."""
 
 STDIN, STDOUT, STDERR, STATUS, CLOSE = (bytes([channel]) for channel in (0, 1, 2, 3, 255))
 """The first byte of each message of `kubectl exec`."""
@@ -89,7 +91,9 @@ class Kubelet:
 
     def _watch(self, path: str) -> Iterator[tuple[bool, Object]]:
         """Yields each new version of an object, and whether the object still exists."""
-        with self.api.stream("GET", f"{path}?watch=true&resourceVersion=0") as response:
+        # By default, the API server ends a watch after half an hour.
+        url = f"{path}?watch=true&resourceVersion=0&timeoutSeconds=86400"
+        with self.api.stream("GET", url) as response:
             for event in map(json.loads, response.iter_lines()):
                 assert event["type"] != "ERROR", event
                 yield event["type"] != "DELETED", event["object"]
@@ -157,7 +161,7 @@ class Pod:
         self._process: subprocess.Popen[bytes] | None = None
         self._exits: list[int] = []
         self._reported: object = None
-        self._ready_until = 0.0
+        self._ready_until = self._back_off_until = 0.0
         self._thread = threading.Thread(target=self._run)
         self._thread.start()
 
@@ -268,10 +272,18 @@ class Pod:
         if self._process is not None and self._process.poll() is not None:
             self._exits.append(self._process.returncode)
             self._process, self._ready_until = None, 0.0
-        elif self._process is None and not self._is_finished() and not self._held.exists():
+            if len(self._exits) >= 2 and min(self._exits[-2:]) >= 0:  # not ended by a signal
+                self._back_off_until = time.monotonic() + BACK_OFF_SECONDS
+        elif self._process is None and self._may_start():
             with (self._folder / f"{self._name}.log").open("ab") as log:
                 self._process = self._spawn(self._start.command, stdout=log, stderr=log)
         self._report(is_ready=self._process is not None and self._is_ready())
+
+    def _may_start(self) -> bool:
+        return not (self._is_finished() or self._is_backing_off() or self._held.exists())
+
+    def _is_backing_off(self) -> bool:
+        return time.monotonic() < self._back_off_until
 
     def _is_finished(self) -> bool:
         return bool(self._exits) and self._spec["restartPolicy"] == "Never"
@@ -295,6 +307,7 @@ class Pod:
             "name": self._container["name"],
             "containerID": str(self._process.pid) if self._process else "",
             "restartCount": len(self._exits),
+            "state": {"waiting": {"reason": "CrashLoopBackOff"}} if self._is_backing_off() else {},
             "lastState": {"terminated": {"exitCode": self._exits[-1]}} if self._exits else {},
         }
         if (container, is_ready) == self._reported:

@@ -54,7 +54,7 @@ def test_a_watch_continues_after_a_failover(served: Served, plane: ControlPlane)
         plane.must("kubectl create -n shop configmap during")
         plane.must("kubectl label -n shop configmap during colour=blue")
     plane.must("kubectl delete -n shop configmap before")
-    wait_for(lambda: "DELETED" in log.read_text())
+    wait_for(lambda: "DELETED before\n" in log.read_text())
     events = ["ADDED before", "ADDED during", "MODIFIED during", "DELETED before"]
     assert log.read_text().splitlines() == events
     assert plane.must("kubectl get -n shop configmaps -o name") == "configmap/during\n"

@@ -1,14 +1,20 @@
-"""Runs the scripts of deploy/kubernetes and the backup job, with kubectl and real nodes."""
+"""Runs the scripts of deploy/kubernetes, the backup job and failures, with kubectl and real nodes.
+
+These tests are in one file, because each file starts its own control plane and cluster.
+"""
 
 import base64
 import os
 import re
+import shutil
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
+from kvorum_node.bootstrap import new_cluster
 from kvorum_node.process.server import NOT_TO_BE_RESTARTED
+from kvorum_node.raft.types import NodeId
 from tests.kubernetes.cluster import PROD, Cluster
 from tests.support import alerts
 from tests.support.manifests import documented, read
@@ -21,6 +27,46 @@ UPDATE = f"update.sh {PROD}"
 PODS = int(os.environ.get("KUBERNETES_PODS", "5"))
 """The size to which the cluster grows: up to nine."""
 GET = "import sys, urllib.request as http; print(http.urlopen(sys.argv[1]).read().decode())"
+
+
+# Single nodes. They are first, because the shared cluster would run idle meanwhile.
+
+
+def test_the_overlay_dev_needs_no_script(in_namespace: Callable[[str], Cluster]) -> None:
+    dev = in_namespace("dev")
+    dev.plane.must("kubectl create namespace dev")
+    dev.kubectl("apply --kustomize deploy/kubernetes/overlays/dev")
+    assert dev.voters() == {0: "n1"}
+    dev.kubectl("delete statefulset kvorum")
+
+
+def test_init_needs_all_pods_and_no_old_volume(in_namespace: Callable[[str], Cluster]) -> None:
+    """The base has no TLS."""
+    new = in_namespace("new")
+    new.plane.must("kubectl create namespace new")
+    new.kubectl("apply --kustomize deploy/kubernetes/base")
+    new.kubectl("scale statefulset kvorum --replicas=2")
+    with new.down(1):
+        wait_for(lambda: new.container(0).get("containerID"))
+        refusal = new.refusal("init.sh", timeout_seconds=2)
+        assert "kvorum-1 does not run. All pods must run" in refusal
+    assert new.ready() == []
+    new.kubectl("scale statefulset kvorum --replicas=1")
+    assert "data-kvorum-1 belongs to an earlier cluster" in new.refusal("init.sh")
+    new.kubectl("delete persistentvolumeclaim data-kvorum-1")
+
+    # The script waits for a pod whose image is still being fetched.
+    output = new.plane.directory / "init.log"
+    output.touch()
+    with ThreadPoolExecutor(1) as beside, new.down(0):
+        init = beside.submit(new.script, f"init.sh 2>{output}")
+        wait_for(lambda: "kvorum-0 does not run yet" in output.read_text())
+    init.result()
+    assert new.voters() == {0: "n1"}
+    new.kubectl("delete statefulset kvorum")
+
+
+# The scripts, with the shared cluster.
 
 
 def test_init_reports_each_voter_and_hides_the_token(first_start: tuple[Cluster, str]) -> None:
@@ -129,20 +175,19 @@ def test_an_interrupted_script_can_be_run_again(cluster: Cluster) -> None:
 def test_a_change_that_endangers_the_quorum_is_refused(cluster: Cluster) -> None:
     """If one of three nodes is down, the other two are a majority. One of two nodes is not."""
     with cluster.down(1):
-        wait_for(cluster.voters)
+        wait_for(cluster.voters_now)
         assert "without it, no majority would answer" in cluster.refusal("scale-down.sh 2")
         assert "other nodes do not answer: kvorum-1." in cluster.refusal(UPDATE)
         with cluster.down(0):
-            wait_for(lambda: not cluster.voters())
+            wait_for(lambda: not cluster.voters_now())
             assert "no leader answers" in cluster.refusal("scale-down.sh 2")
 
 
 def test_an_update_replaces_all_pods(cluster: Cluster) -> None:
     voters, pods = cluster.voters(), cluster.pods()
-    with (
-        cluster.clients(),
-        cluster.changed_settings(lambda text: f"{text}KVORUM_HISTORY_SECONDS=7200\n"),
-    ):
+    # The setting stays. Otherwise, the next update would replace all pods again.
+    cluster.settings.write_text(f"{cluster.settings.read_text()}KVORUM_HISTORY_SECONDS=7200\n")
+    with cluster.clients():
         cluster.script(UPDATE)
         for ordinal, pod in cluster.pods().items():
             assert pod["status"]["podIP"] != pods[ordinal]["status"]["podIP"]
@@ -150,21 +195,28 @@ def test_an_update_replaces_all_pods(cluster: Cluster) -> None:
     assert cluster.voters() == voters
 
 
+def uids(cluster: Cluster, *ordinals: int) -> set[str]:
+    """The IDs of those of the pods that exist. A pod that replaces another one has a new ID."""
+    return {pod["metadata"]["uid"] for key, pod in cluster.pods().items() if key in ordinals}
+
+
 def test_a_bad_update_stops_and_can_be_reverted(cluster: Cluster) -> None:
+    before = uids(cluster, 0, 1)
     with cluster.clients():
         with cluster.changed_settings(lambda text: f"{text}KVORUM_LOG_LEVEL=never\n"):
             cluster.kubectl(f"apply --kustomize {PROD}")
         assert cluster.until_crashing(2) == 2
         assert "KVORUM_LOG_LEVEL=never" in cluster.log(2)
-        assert cluster.ready() == [0, 1]
-        wait_for(cluster.voters)
+        wait_for(lambda: cluster.ready() == [0, 1])
+        wait_for(cluster.voters_now)
         cluster.script(UPDATE)
+    assert uids(cluster, 0, 1) == before
 
 
 def test_an_update_deletes_a_broken_last_pod(cluster: Cluster) -> None:
     """Some versions of Kubernetes do not replace it. None does if the template is unchanged."""
     with cluster.down(2):
-        wait_for(cluster.voters)
+        wait_for(cluster.voters_now)
         assert 'pod "kvorum-2" deleted' in cluster.script(UPDATE)
 
 
@@ -173,7 +225,8 @@ def test_an_update_waits_until_all_pods_are_available(cluster: Cluster) -> None:
     patch = """patch statefulset kvorum --patch '{"spec": {"minReadySeconds": %d}}'"""
     cluster.kubectl(patch % 3600)
     wait_for(lambda: not cluster.get("statefulsets/kvorum")["status"]["availableReplicas"])
-    assert "waiting until all pods are available: 0 of 3 are" in cluster.refusal(UPDATE)
+    refusal = cluster.refusal(UPDATE, timeout_seconds=2)
+    assert "waiting until all pods are available: 0 of 3 are" in refusal
     cluster.kubectl(patch % 1)
 
 
@@ -202,39 +255,96 @@ def test_a_backup_is_restored_as_documented(
     restored = in_namespace("restored")
     *preparation, restore = documented("deploy/kubernetes/restore.sh").splitlines()
     restored.plane.must("\n".join(preparation))
-    assert "is incomplete" in restored.refusal("restore.sh cut.snapshot", timeout_seconds=120)
+    assert "is incomplete" in restored.refusal("restore.sh cut.snapshot")
     assert "kvorum node" not in restored.plane.must(restore)
     assert sorted(restored.voters()) == [0, 1, 2]
     assert restored.kubectl("exec kvorum-2 -- kvorum get saved").strip() == "42"
     restored.kubectl("delete statefulset kvorum")
 
 
-def test_init_needs_all_pods_and_no_old_volume(in_namespace: Callable[[str], Cluster]) -> None:
-    """The base has no TLS."""
-    new = in_namespace("new")
-    new.plane.must("kubectl create namespace new")
-    new.kubectl("apply --kustomize deploy/kubernetes/base")
-    new.kubectl("scale statefulset kvorum --replicas=2")
-    with new.down(1):
-        wait_for(lambda: new.container(0).get("containerID"))
-        assert "kvorum-1 does not run. All pods must run" in new.refusal("init.sh")
-    assert new.ready() == []
-    new.kubectl("scale statefulset kvorum --replicas=1")
-    assert "data-kvorum-1 belongs to an earlier cluster" in new.refusal("init.sh")
-    new.kubectl("delete persistentvolumeclaim data-kvorum-1")
-
-    # The script waits for a pod whose image is still being fetched.
-    output = new.plane.directory / "init.log"
-    output.touch()
-    with ThreadPoolExecutor(1) as beside, new.down(0):
-        init = beside.submit(new.script, f"init.sh 2>{output}")
-        wait_for(lambda: "kvorum-0 does not run yet" in output.read_text())
-    init.result()
-    assert new.voters() == {0: "n1"}
+# Failures of pods, machines and volumes.
 
 
-def test_the_overlay_dev_needs_no_script(in_namespace: Callable[[str], Cluster]) -> None:
-    dev = in_namespace("dev")
-    dev.plane.must("kubectl create namespace dev")
-    dev.kubectl("apply --kustomize deploy/kubernetes/overlays/dev")
-    assert wait_for(dev.voters) == {0: "n1"}
+def replace_pods(cluster: Cluster, commands: str, *ordinals: int) -> None:
+    """Run commands that end with `kubectl delete pod`, and wait for the new pods.
+
+    kubectl itself can wait forever if a new pod with the same name appears at once.
+    """
+    old = uids(cluster, *ordinals)
+    cluster.plane.must(f"{commands.rstrip()} --wait=false")
+    wait_for(lambda: old.isdisjoint(uids(cluster, *ordinals)))
+
+
+def lose_volume(cluster: Cluster, ordinal: int) -> None:
+    commands = documented("kubectl delete persistentvolumeclaim data-kvorum-1")
+    replace_pods(cluster, commands.replace("kvorum-1", f"kvorum-{ordinal}"), ordinal)
+
+
+def test_machines_are_lost(cluster: Cluster) -> None:
+    """Connections stay open without a response. The pods return with other addresses."""
+    before = cluster.voters()
+    with cluster.clients():
+        for ordinal in range(3):
+            cluster.disconnect(ordinal)
+            cluster.kubectl(f"delete pod kvorum-{ordinal} --force")
+            assert cluster.until_complete() == before
+
+
+def test_all_pods_end_at_once(cluster: Cluster) -> None:
+    """Killed containers return with the same addresses, and deleted pods with other ones."""
+    before = cluster.voters()
+    with cluster.clients():
+        cluster.kill(0, 1, 2)
+        assert cluster.until_complete() == before
+        replace_pods(cluster, "kubectl delete pods --all --namespace kvorum", 0, 1, 2)
+        assert cluster.until_complete() == before
+
+
+def test_a_pod_with_a_new_volume_replaces_its_member(cluster: Cluster) -> None:
+    before = cluster.voters()
+    with cluster.clients():
+        lose_volume(cluster, 0)
+        after = cluster.until_complete()
+        assert cluster.placement(), "the pod is ready when the replicas are rebuilt"
+    assert after[0] not in before.values()
+    assert after == before | {0: after[0]}
+    assert f"{before[0]}, the previous member at" in cluster.log(0)
+
+
+def test_a_pod_refuses_the_volume_of_another_cluster(cluster: Cluster) -> None:
+    with cluster.down(2):
+        data = cluster.volume("data-kvorum-2") / "node"
+        shutil.rmtree(data)
+        new_cluster.begin(data, node=NodeId(1), address="kvorum-2.kvorum-peers.kvorum.svc:7100")
+
+    def has_refused() -> bool:
+        # If the leader does not answer within a second, a node starts without this check.
+        if 2 in cluster.ready():
+            cluster.kill(2)
+        return cluster.exit_status(2) == NOT_TO_BE_RESTARTED
+
+    wait_for(has_refused)
+    assert "but the nodes at join belong to another cluster" in cluster.log(2)
+    lose_volume(cluster, 2)
+    cluster.until_complete()
+
+
+def test_a_lost_quorum_is_recovered_as_documented(cluster: Cluster) -> None:
+    """Two volumes are lost. The third node creates a new cluster, and the others join it."""
+    survivor = cluster.voters()[1]
+    with cluster.down(2):  # kvorum-1 must store the write
+        cluster.kubectl("exec kvorum-1 -- kvorum put survives 42")
+        lose_volume(cluster, 0)
+        lose_volume(cluster, 2)
+    wait_for(lambda: cluster.ready() == [] and len(cluster.pods()) == 3)
+    assert survivor in cluster.kubectl("exec kvorum-1 -- kvorum status")
+    # The first volume is new, but the script must find the cluster on the second one.
+    refusal = cluster.refusal("init.sh")
+    assert "kvorum-1 already belongs to a cluster: no new cluster is created" in refusal
+
+    said = cluster.plane.must(documented("--force-new-cluster"), stdin="y\n")
+    assert f"{survivor} is the only member of the new cluster" in said
+    cluster.kubectl("delete persistentvolumeclaims data-kvorum-0 data-kvorum-2")
+    cluster.kubectl(f"apply --kustomize {PROD}")
+    assert cluster.until_complete()[1] == survivor
+    assert cluster.kubectl("exec kvorum-0 -- kvorum get survives").strip() == "42"
