@@ -1,6 +1,5 @@
 """The root command: help, version, usage errors and imports."""
 
-import os
 import subprocess
 import sys
 from importlib.abc import MetaPathFinder
@@ -63,15 +62,8 @@ def test_the_command_line_is_a_module(module: str) -> None:
 
 def test_a_shell_completes_commands() -> None:
     """Run the function that `kvorum --install-completion` installs in a shell."""
-    environment = {
-        **os.environ,
-        "_KVORUM_COMPLETE": "complete_bash",
-        "COMP_WORDS": "kvorum sn",
-        "COMP_CWORD": "1",
-    }
-    command = [sys.executable, "-m", "kvorum"]
-    ran = subprocess.run(command, capture_output=True, text=True, check=False, env=environment)
-    assert ran.stdout.split() == ["snapshot"]
+    line = {"COMP_WORDS": "kvorum sn", "COMP_CWORD": "1"}
+    assert kvorum(env={"_KVORUM_COMPLETE": "complete_bash", **line}).out.split() == ["snapshot"]
 
 
 def test_the_version_is_that_of_the_package() -> None:

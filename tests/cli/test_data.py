@@ -5,17 +5,19 @@ import os
 import pty
 import subprocess
 import sys
+from contextlib import redirect_stdout
 from datetime import datetime, timedelta
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
 import kvorum as library
 from kvorum import limits
+from kvorum.cli import quick_get
 from kvorum.cli.data import delete
 from kvorum.errors import RangeTooLarge, StorageError
-from tests.support.command_line import Store, kvorum
+from tests.support.command_line import Store, app_with, kvorum, rest_of_terminal
 
 
 @pytest.fixture
@@ -261,11 +263,7 @@ def test_an_import_restores_the_exported_bytes(store: Store, tmp_path: Path) -> 
     store("put", "json", '{"a": [1, null, "é"]}')
     store("put", "text", "--text", '{"a": 1}')
     store("put", "ключ", "1.5")
-    (tmp_path / "raw").write_bytes(bytes(range(256)))
-    python = [sys.executable, "-m", "kvorum.cli"]
-    with (tmp_path / "raw").open("rb") as raw:
-        put = [*python, "put", "raw", "-", "--bytes", "--target", store.target]
-        subprocess.run(put, stdin=raw, check=True, capture_output=True)
+    store.put_bytes(bytes(range(256)), "--bytes")
     lines = tmp_path / "lines"
     ran = store("export", "--output", str(lines))
     assert (ran.out, ran.err) == ("", "exported 4 records\n")
@@ -273,7 +271,7 @@ def test_an_import_restores_the_exported_bytes(store: Store, tmp_path: Path) -> 
 
     copy = Store(tmp_path / "copy")
     assert copy("import", str(lines)).err == "imported 4 records\n"
-    assert copy("get", "raw").out_bytes == bytes(range(256))
+    assert copy("get", "k").out_bytes == bytes(range(256))
     assert copy("export").out_bytes == lines.read_bytes()
 
 
@@ -499,12 +497,17 @@ def test_status_says_which_nodes_do_not_answer() -> None:
 def on_a_terminal(*arguments: str) -> str:
     """Return what a command prints to a terminal, including escape sequences."""
     ours, theirs = pty.openpty()
-    command = [sys.executable, "-m", "kvorum.cli", *arguments]
-    environment = {**os.environ, "TERM": "xterm", "COLUMNS": "80"}
-    subprocess.run(command, stdout=theirs, stdin=subprocess.DEVNULL, check=True, env=environment)
-    os.close(theirs)
-    with os.fdopen(ours, "rb") as terminal:
-        return os.read(terminal.fileno(), 65536).decode()
+    with (
+        os.fdopen(theirs, "w", encoding="utf-8") as terminal,
+        redirect_stdout(terminal),
+        patch.dict(os.environ, TERM="xterm", COLUMNS="80"),
+    ):
+        if arguments[0] == "get":
+            assert quick_get.run(arguments[1:]) is None, "it would not escape the value"
+        assert not app_with(arguments[0])(arguments, standalone_mode=False)
+    printed = rest_of_terminal(ours)
+    os.close(ours)
+    return printed.decode()
 
 
 def test_a_terminal_gets_indented_json(store: Store) -> None:

@@ -2,13 +2,12 @@
 
 import asyncio
 import json
-import time
 
 import pytest
 
 from kvorum.local_cluster.cluster import LocalCluster
 from tests.support.command_line import Ran, kvorum
-from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.polling import wait_for
 
 pytestmark = pytest.mark.slow
 
@@ -40,9 +39,8 @@ def test_the_commands_report_each_group(empty_cluster: LocalCluster) -> None:
     assert (verified["sound"], verified["record_count"]) == (True, 0)
 
     empty_cluster.kill(holder)
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while "no leader: solo\ntoo few replicas: cache/0, cache/1, default" not in run("status").out:
-        assert time.monotonic() < deadline
+    problems = "no leader: solo\ntoo few replicas: cache/0, cache/1, default"
+    wait_for(lambda: problems in run("status").out)
     assert json.loads(run("namespace", "show", "solo", "--json").out)["size_bytes"] is None
     ran = run("verify", "--timeout", "2")
     assert (ran.status, ran.out.split()[-3:]) == (1, ["solo", "not", "verified"])

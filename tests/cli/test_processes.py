@@ -82,7 +82,7 @@ print("ready", flush=True)
     for round_number in range(1, 6):
         identity = start(code)
         while log.read_text().count("ready") < round_number:
-            assert processes.state(identity) is ProcessState.RUNNING
+            assert not processes.wait_for_state(identity, ProcessState.DEAD, 0.02)
         processes.send(identity, signal.SIGKILL)
         assert processes.wait_for_state(identity, ProcessState.DEAD, 5)
         assert processes.is_port_free("127.0.0.1", port)

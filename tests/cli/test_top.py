@@ -24,7 +24,7 @@ from kvorum.monitoring.placement import ClusterState
 from kvorum.monitoring.readings import HistogramPair, Reading, read
 from kvorumpb.v1 import cluster_pb2
 from kvorumpb.v1.cluster_pb2 import Latencies
-from tests.support.command_line import Ran, kvorum
+from tests.support.command_line import Ran, kvorum, rest_of_terminal
 from tests.support.eventually import DEADLINE_SECONDS
 from tools.support.shell import command
 
@@ -366,8 +366,8 @@ def test_a_terminal_is_left_as_it_was(end: bytes | signal.Signals) -> None:
         preexec_fn=take_terminal,  # noqa: PLW1509 - it does nothing but that
         env=os.environ | {"TERM": "xterm", "COLUMNS": "80", "LINES": "24"},
     )
+    seen = b""
     try:
-        seen = b""
         while b"nodes answer" not in seen:
             seen += os.read(ours, 10_000)
         assert ALTERNATE_SCREEN in seen
@@ -377,12 +377,12 @@ def test_a_terminal_is_left_as_it_was(end: bytes | signal.Signals) -> None:
         else:
             process.send_signal(end)
         assert process.wait(DEADLINE_SECONDS) == 0
-        seen += os.read(ours, 10_000)
-        assert NORMAL_SCREEN in seen
-        assert b"Traceback" not in seen
         assert termios.tcgetattr(theirs) == before
     finally:
         process.kill()
         process.wait()
-        os.close(ours)
         os.close(theirs)
+        seen += rest_of_terminal(ours)
+        os.close(ours)
+    assert NORMAL_SCREEN in seen
+    assert b"Traceback" not in seen

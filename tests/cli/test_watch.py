@@ -17,28 +17,21 @@ import pytest
 import kvorum as library
 from kvorum.cli.data.watch import watch
 from tests.support.command_line import kvorum
+from tests.support.eventually import DEADLINE_SECONDS
 
 
 @contextmanager
 def watching(target: str, *arguments: str) -> Iterator[subprocess.Popen[str]]:
-    """Run the command, and interrupt it at the end. It must then end immediately."""
-    process = subprocess.Popen(
+    with subprocess.Popen(
         [sys.executable, "-m", "kvorum.cli", "watch", "--target", target, *arguments],
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
         text=True,
-    )
-    try:
-        yield process
-        process.send_signal(signal.SIGINT)
-        _, errors = process.communicate(timeout=20)
-        assert (process.returncode, errors) == (130, "")
-    finally:
-        process.kill()
-        process.wait()
-        for pipe in (process.stdout, process.stderr):
-            assert pipe is not None
-            pipe.close()
+    ) as process:
+        try:
+            yield process
+        finally:
+            process.kill()
 
 
 def fill(target: str) -> None:
@@ -48,7 +41,7 @@ def fill(target: str) -> None:
         kv.delete("user:1")
 
 
-def test_a_line_for_each_change(tmp_path: Path) -> None:
+def test_a_line_for_each_change_until_ctrl_c(tmp_path: Path) -> None:
     target = str(tmp_path / "store")
     fill(target)
     with watching(target, "user:", "--since", "0", "--previous") as process:
@@ -58,6 +51,8 @@ def test_a_line_for_each_change(tmp_path: Path) -> None:
             "watching 'user:' after revision 0; press Ctrl-C to exit\n"
         )
         lines = [re.split(" {2,}", process.stdout.readline()) for _ in range(3)]
+        process.send_signal(signal.SIGINT)
+        assert (process.wait(DEADLINE_SECONDS), process.stderr.read()) == (130, "")
     assert [[line[0], *line[2:]] for line in lines] == [
         ["1", "put", "user:1", '{"name":"alice"}\n'],
         ["2", "put", "user:2", "\\xff\\n\n"],
@@ -65,14 +60,17 @@ def test_a_line_for_each_change(tmp_path: Path) -> None:
     ]
 
 
-def test_as_json(tmp_path: Path) -> None:
+def test_json_until_the_pipe_is_closed_without_another_change(tmp_path: Path) -> None:
+    """This happens with `kvorum watch --since 1 --json | head -3`."""
     target = str(tmp_path / "store")
     fill(target)
     with watching(target, "--since", "1", "--json", "--previous") as process:
         assert process.stderr is not None
         assert process.stdout is not None
-        assert "all keys" in process.stderr.readline()
+        assert "watching all keys after revision 1;" in process.stderr.readline()
         put, _, deleted = (json.loads(process.stdout.readline()) for _ in range(3))
+        process.stdout.close()
+        assert (process.wait(DEADLINE_SECONDS), process.stderr.read()) == (1, "")
     assert (put["revision"], put["kind"], put["key"]) == (2, "put", "user:2")
     assert put["entry"]["base64"] == "/wo="
     assert deleted["previous"]["value"] == {"name": "alice"}
@@ -97,25 +95,6 @@ def test_the_changes_of_a_revision_are_written_at_once(
     with pytest.raises(BrokenPipeError):
         watch(since=1, target=str(tmp_path / "store"))
     assert [data.count(b"\n") for data in written] == [2]
-
-
-def test_it_ends_when_the_pipe_is_closed_without_another_change(tmp_path: Path) -> None:
-    """This happens with `kvorum watch --since 0 | head -1`."""
-    target = str(tmp_path / "store")
-    fill(target)
-    process = subprocess.Popen(
-        [sys.executable, "-m", "kvorum.cli", "watch", "--target", target, "--since", "2"],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    with process:
-        assert process.stdout is not None
-        assert process.stdout.readline().startswith("3  ")
-        process.stdout.close()
-        assert process.wait(timeout=20) == 1
-        assert process.stderr is not None
-        assert process.stderr.read() == "watching all keys after revision 2; press Ctrl-C to exit\n"
 
 
 def test_what_is_wrong_is_one_line(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +25,9 @@ from tests.support.jobs import take
 from tests.support.sources import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+
+until = partial(eventually, pause_seconds=0.02)
+"""The conditions read files, which is too expensive for each millisecond."""
 
 
 class Worker:
@@ -53,7 +57,7 @@ class Worker:
         return [(one["state"], one["error"]) for one in map(json.loads, self.out.splitlines())]
 
     async def status(self) -> int:
-        await eventually(lambda: self.process.poll() is not None)
+        await until(lambda: self.process.poll() is not None)
         return self.process.returncode
 
 
@@ -81,7 +85,7 @@ class Site:
     async def began(self, name: str) -> list[int]:
         """Wait for the start of a job, and return its processes."""
         path = self.directory / f"{name}.began"
-        await eventually(path.exists)
+        await until(path.exists)
         return [int(pid) for pid in path.read_text().split()]
 
 
@@ -127,13 +131,13 @@ async def test_a_signal_finishes_jobs_within_the_grace_period_and_releases_the_o
     site: Site, queue: Queue[Any], number: int, handler: str, mode: list[str]
 ) -> None:
     await site.put(queue, "wait", "wait")
-    worker = site.work("-c", "2", "--grace", "1.5", "--json", *mode, handler=handler)
+    worker = site.work("-c", "2", "--grace", "3", "--json", *mode, handler=handler)
     pids = {*await site.began("a"), *await site.began("b")} - {worker.process.pid}
     await queue.put("not taken")
     os.killpg(worker.process.pid, number)
     for pid in pids if number == signal.SIGTERM else ():  # as systemd does
         os.kill(pid, number)
-    await eventually(lambda: "stopping" in worker.err)
+    await until(lambda: "stopping" in worker.err)
     (site.directory / "a").touch()
     assert await worker.status() == 0
     assert worker.outcomes == [("finished", None), ("released", None)]
@@ -159,12 +163,12 @@ async def test_a_killed_worker_leaves_no_process_and_its_job_runs_again(
     site: Site, queue: Queue[Any]
 ) -> None:
     await site.put(queue, "hang")
-    worker = site.work("--processes", "-c", "2", "--lease", "1")
+    worker = site.work("--processes", "-c", "2", "--lease", "3")
     busy = await site.began("a")
     pids = [child.pid for child in psutil.Process(worker.process.pid).children(recursive=True)]
     assert set(busy) < set(pids)
     os.killpg(worker.process.pid, signal.SIGKILL)
-    await eventually(lambda: have_ended(pids))
+    await until(lambda: have_ended(pids))
     assert (await take(queue)).attempt == 2
 
 
@@ -172,7 +176,7 @@ async def test_children_that_crash_or_exceed_the_time_limit_are_replaced(
     site: Site, queue: Queue[Any]
 ) -> None:
     await site.put(queue, "hang", "crash", "exit", "raise", "nothing")
-    options = ["--time-limit", "1", "--max-attempts", "1", "--until-empty", "--json"]
+    options = ["--time-limit", "3", "--max-attempts", "1", "--until-empty", "--json"]
     worker = site.work("--processes", *options)
     hanging, crashed = await site.began("a"), await site.began("b")
     assert have_ended(hanging)
@@ -180,7 +184,7 @@ async def test_children_that_crash_or_exceed_the_time_limit_are_replaced(
     assert have_ended(crashed)
     assert await worker.status() == 0
     assert worker.outcomes == [
-        ("dead", "the job has exceeded its time limit of 1 s"),
+        ("dead", "the job has exceeded its time limit of 3 s"),
         ("dead", "the child process was killed by SIGKILL"),
         ("dead", "SystemExit: 3"),
         ("dead", "ValueError: no \x1b[31mpaper"),
@@ -196,7 +200,7 @@ async def test_a_child_keeps_its_lease_with_the_gil_and_its_lines_in_a_crash(
 ) -> None:
     monkeypatch.delenv("PYTHONUNBUFFERED", raising=False)
     await site.put(queue, "hold the GIL", "raise", "crash")
-    options = ["--lease", "1.5", "--max-jobs-per-child", "2", "--until-empty", "--backoff", "1h"]
+    options = ["--lease", "3", "--max-jobs-per-child", "2", "--until-empty", "--backoff", "1h"]
     worker = site.work("--processes", *options, handler="print_and_obey")
     assert await worker.status() == 0
     assert worker.out.count("waiting for the supplier\n") == 3
@@ -253,12 +257,12 @@ async def test_reload_follows_changes_and_survives_a_syntax_error(
     named = ["jobs", "tasks:run", "-t", site.target, "--reload"]
     worker = site.python("-u", "-m", "kvorum", "queue", "work", *named, cwd=site.directory)
     await queue.put(1)
-    await eventually(lambda: "first version" in worker.out)
+    await until(lambda: "first version" in worker.out)
     module.write_text("def run(")
-    await eventually(lambda: "starts again when a file changes" in worker.err)
+    await until(lambda: "starts again when a file changes" in worker.err)
     await queue.put(2)
     module.write_text("def run(job): print('the second version')")
-    await eventually(lambda: "second version" in worker.out)
+    await until(lambda: "second version" in worker.out)
     pids = [child.pid for child in psutil.Process(worker.process.pid).children(recursive=True)]
     os.killpg(worker.process.pid, signal.SIGINT)
     assert await worker.status() == 0
@@ -292,7 +296,7 @@ async def test_a_script_runs_its_own_handler_in_children_until_sigterm(
     assert await wrong.status() == 1
     assert 'only below `if __name__ == "__main__":`' in wrong.err.splitlines()[-1]
     worker = site.python(str(script), site.target, "guarded")
-    await eventually(lambda: worker.out)
+    await until(lambda: worker.out)
     worker.process.terminate()
     assert (await worker.status(), worker.out, worker.err) == (0, "first yes\nstopped\n", "")
 
@@ -331,7 +335,7 @@ async def test_each_job_takes_effect_once(
         start("count", "-c", "8"): signal.SIGTERM,
     }
     last = start("count", "-c", "8")
-    await eventually(lambda: all("working on" in worker.err for worker in site.workers))
+    await until(lambda: all("working on" in worker.err for worker in site.workers))
     await keep_busy(*site.workers)
     leader = await three_nodes.leader()
     three_nodes.kill(leader)

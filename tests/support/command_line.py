@@ -1,7 +1,8 @@
 """Runs `kvorum` commands in the process of the test."""
 
+import os
 from collections.abc import Mapping
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from functools import cache
 from pathlib import Path
@@ -12,9 +13,16 @@ import typer.testing
 from typer.testing import CliRunner, Result
 
 from kvorum.cli.app import app
+from kvorum.cli.commands import app_for
 
 # The runner would convert all commands for each invocation, which takes longer than most commands.
 typer.testing._get_command = cache(typer.testing._get_command)
+
+
+@cache
+def app_with(command: str = "") -> typer.Typer:
+    """As in a process, the root has only the command that runs. Each other one would cost time."""
+    return app_for([command]) if command.isalpha() else app
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,10 +37,20 @@ class Ran:
 
 def kvorum(*arguments: str, stdin: str = "", env: Mapping[str, str | None] | None = None) -> Ran:
     """Run a command. Raises exceptions that the command has not turned into an exit status."""
-    result = CliRunner().invoke(app, list(arguments), input=stdin, env=env, prog_name="kvorum")
+    root = app_with(*arguments[:1])
+    result = CliRunner().invoke(root, list(arguments), input=stdin, env=env, prog_name="kvorum")
     if result.exception is not None and not isinstance(result.exception, SystemExit):
         raise result.exception
     return Ran(result.exit_code, result.stdout, result.stdout_bytes, result.stderr)
+
+
+def rest_of_terminal(ours: int) -> bytes:
+    """Read a pseudo-terminal whose other side is closed. One read can return only a part."""
+    rest = b""
+    with suppress(OSError):  # Linux reports the end as an error.
+        while part := os.read(ours, 4096):
+            rest += part
+    return rest
 
 
 class AdminStub:
@@ -61,4 +79,4 @@ class Store:
     def put_bytes(self, data: bytes, *options: str) -> Result:
         """Run `put` with input that is not UTF-8."""
         arguments = ["put", "k", "-", *options, "--target", self.target]
-        return CliRunner().invoke(app, arguments, input=data)
+        return CliRunner().invoke(app_with("put"), arguments, input=data)

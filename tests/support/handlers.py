@@ -40,7 +40,7 @@ def obey(job: BlockingJob[list[str]]) -> None:
             while not path.exists():
                 time.sleep(0.01)
         case "hang" | "hold the GIL":
-            ctypes.PyDLL(None).sleep(100 if action == "hang" else 3)
+            ctypes.PyDLL(None).sleep(100 if action == "hang" else 4)
         case "crash":
             os.kill(os.getpid(), signal.SIGKILL)
         case "exit":

@@ -150,7 +150,7 @@ async def test_a_failed_request_is_freed_without_the_garbage_collector(
         else:
             web = await stack.enter_async_context(httpx.AsyncClient(trust_env=False, timeout=60))
             assert "timed out" in (await web.post(f"{urls.http}/v3/kv/put")).text
-        assert not variables
+        await eventually(lambda: not variables)  # The client can be faster than the handler's end.
 
 
 @pytest.mark.slow
