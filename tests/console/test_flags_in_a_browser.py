@@ -46,8 +46,7 @@ async def test_an_administrator_rolls_out_a_flag(visit: Visit, store: KV) -> Non
     await expect(page.get_by_text("This record is not a flag")).to_be_visible()
     await tab.check("flags")
     await page.get_by_role("link", name=HTML).click()
-    await page.get_by_role("button", name="Delete").click()
-    await page.get_by_role("dialog").get_by_role("button", name="Delete").click()
+    await tab.confirm("Delete", "Delete")
     await expect(page.get_by_text(f"{HTML} was deleted")).to_be_visible()
     assert await flags.get(HTML) is None
 

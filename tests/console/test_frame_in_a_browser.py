@@ -12,6 +12,7 @@ from kvorum import KV
 from kvorum.console.context import NAVIGATION
 from kvorum.errors import NoLeader
 from kvorum.json_lines import records
+from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns import Queue
 from tests.support.browser import Visit
 from tests.support.consoles import GuardedCluster
@@ -69,6 +70,7 @@ async def test_every_page_reports_a_failover_and_an_outage_and_recovers(
     leader = await nodes.leader()
     tab = await visit("/", timeout=0.5, node=leader)  # the console has to find the other nodes
     page, banner = tab.page, tab.page.locator("#health")
+    await expect(page.get_by_role("cell", name="follower")).to_have_count(2)
     try:
         nodes.kill(leader)
         await expect(banner).to_contain_text(f"has taken over from {leader}")
@@ -113,10 +115,11 @@ async def test_a_page_survives_a_restart_of_the_console(
     async with await browser.new_context() as context:
         page = await context.new_page()
         banner = page.locator("#health")
-        async with guarded.console("reader") as first:
+        [port] = free_ports(1)
+        async with guarded.console("reader", port=port) as first:
             await page.goto(first.url)
         await expect(banner).to_contain_text("The console does not answer")
-        async with guarded.console("reader", port=int(first.origin.rpartition(":")[2])) as second:
+        async with guarded.console("reader", port=port) as second:
             await expect(banner).to_contain_text("The console was restarted")
             await (await context.new_page()).goto(second.single_use_url())
             await expect(banner).to_be_empty()

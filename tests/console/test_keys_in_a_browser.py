@@ -38,7 +38,7 @@ async def test_an_administrator_creates_browses_exports_and_deletes(
     await store.put(f"shop:{HTML}".replace("/", ""), HTML, type="text", ttl=3600)
     await store.put("shop:motd", BOOK)
     await store.put("shop:reset_token:1", "open sesame")
-    await expect(page.get_by_role("row")).to_have_count(7, timeout=20_000)  # without a reload
+    await expect(page.get_by_role("row")).to_have_count(7)  # without a reload
     await expect(page.get_by_role("cell", name=HTML, exact=True)).to_be_visible()
     await tab.check("keys")
 
@@ -74,8 +74,7 @@ async def test_an_edit_meets_a_concurrent_change_and_is_reverted(visit: Visit, s
 
     await page.get_by_role("link", name="History").click()
     await tab.check("record-history")
-    await page.get_by_role("button", name=f"Restore revision {first}").click()
-    await page.get_by_role("dialog").get_by_role("button", name="Restore").click()
+    await tab.confirm(f"Restore revision {first}", "Restore")
     await expect(page.get_by_text(f"Restored revision {first}")).to_be_visible()
     assert (await store.get("book:1")).value == BOOK
 
@@ -100,8 +99,7 @@ async def test_the_longest_binary_key_with_the_largest_value(visit: Visit, store
     await tab.page.get_by_role("link", name="Last").click()
     await expect(tab.page.get_by_role("region", name="Value")).to_contain_text("018ffff0  f0 f1")
     await tab.check("record-large")
-    await tab.page.get_by_role("button", name="Delete").click()
-    await tab.page.get_by_role("dialog").get_by_role("button", name="Delete").click()
+    await tab.confirm("Delete", "Delete")
     await expect(tab.page.get_by_text("The store is empty")).to_be_visible()
 
 

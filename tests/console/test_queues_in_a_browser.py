@@ -5,7 +5,7 @@ import pickle
 import re
 
 import pytest
-from playwright.async_api import Page, expect
+from playwright.async_api import expect
 
 from kvorum import KV
 from kvorum.console.pages import queues
@@ -24,11 +24,6 @@ async def add_dead(queue: Queue[object], value: object, error: str) -> str:
     async with await take(queue, max_attempts=1):
         raise ConnectionError(error)
     return job
-
-
-async def confirm(page: Page, button: str) -> None:
-    await page.get_by_role("button", name=button).click()
-    await page.get_by_role("dialog").get_by_role("button").last.click()
 
 
 async def test_an_administrator_follows_retries_and_deletes_jobs(visit: Visit, store: KV) -> None:
@@ -59,12 +54,13 @@ async def test_an_administrator_follows_retries_and_deletes_jobs(visit: Visit, s
     notice = page.locator("main > .notice")
     await page.get_by_role("button", name=f"Retry the job {dead[0]}").press("Enter")
     await expect(notice).to_contain_text("waits for a worker again")
-    await confirm(page, f"Delete the job {dead[1]}")
+    await tab.confirm(f"Delete the job {dead[1]}", "Delete")
     await expect(notice).to_contain_text("was deleted")
-    await confirm(page, "Retry all")
+    await tab.confirm("Retry all", "Retry")
     await expect(notice).to_have_text("Retried 2 dead jobs.")
     await fail(queue, 3)
-    await confirm(page, "Delete all")  # It appears without a reload.
+    await expect(page.locator("tr[id^=job-]")).to_have_count(3)  # without a reload
+    await tab.confirm("Delete all", "Delete")
     await expect(notice).to_have_text("Deleted 3 dead jobs.")
     assert [await queue.get(job) for job in dead] == [None] * 4
 

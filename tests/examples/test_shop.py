@@ -8,11 +8,16 @@ from pathlib import Path
 
 import httpx
 import pytest
+from fastapi import FastAPI
 
+import kvorum
+from examples.shop import passwords
+from examples.shop.web import create_app
 from kvorum.local_cluster.cluster import LocalCluster
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.shop import running_shop
 
+OWN = "http://127.0.0.1:8000"  # of an application in this process, which has no socket
 PASSWORD = "correct horse battery"
 GENJI = "/books/the-tale-of-genji"  # the shop has one copy of it
 
@@ -44,8 +49,10 @@ class Visitor:
 
 
 @asynccontextmanager
-async def visitor(address: str) -> AsyncIterator[Visitor]:
-    async with httpx.AsyncClient(base_url=address, timeout=30) as client:
+async def visitor(shop: str | FastAPI) -> AsyncIterator[Visitor]:
+    """`shop` is the address of a process, or an application in this process."""
+    address, transport = (shop, None) if isinstance(shop, str) else (OWN, httpx.ASGITransport(shop))
+    async with httpx.AsyncClient(base_url=address, transport=transport, timeout=30) as client:
         yield Visitor(client)
 
 
@@ -128,20 +135,23 @@ async def test_users_sign_up_buy_and_log_out(shop: str) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("shop_target", ["directory"], indirect=True)
-async def test_forms_invalid_requests_and_long_lists(shop: str) -> None:
-    """The checks share one shop, because its start takes seconds. Its first user owns it."""
-    await check_that_a_form_keeps_its_input_after_an_error(shop)
-    await check_that_invalid_requests_are_refused(shop)
-    await check_that_members_are_listed_in_pages(shop)
+async def test_forms_invalid_requests_and_long_lists(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The first user owns the shop. Cheap hashes save seconds, because many users sign up."""
+    monkeypatch.setattr(passwords, "_COST", {"n": 2, "r": 1, "p": 1})
+    async with kvorum.open("memory:") as kv:
+        shop = create_app(kv, secure_cookies=False)
+        async with shop.router.lifespan_context(shop):
+            await check_that_a_form_keeps_its_input_after_an_error(shop)
+            await check_that_invalid_requests_are_refused(shop)
+            await check_that_members_are_listed_in_pages(shop)
 
 
-async def check_that_invalid_requests_are_refused(shop: str) -> None:
+async def check_that_invalid_requests_are_refused(shop: FastAPI) -> None:
     async with visitor(shop) as eve:
         cross_site: list[dict[str, str]] = [
             {"Origin": "https://evil.example"},
             {"Origin": "null"},
-            {"Sec-Fetch-Site": "cross-site", "Origin": shop},
+            {"Sec-Fetch-Site": "cross-site", "Origin": OWN},
             {"Sec-Fetch-Site": "same-site"},
         ]
         for headers in cross_site:
@@ -162,7 +172,7 @@ async def check_that_invalid_requests_are_refused(shop: str) -> None:
         assert 0 < int(tries[5].headers["Retry-After"]) <= 300
 
 
-async def check_that_a_form_keeps_its_input_after_an_error(shop: str) -> None:
+async def check_that_a_form_keeps_its_input_after_an_error(shop: FastAPI) -> None:
     async with visitor(shop) as ann:
         # After the login, the visitor returns to the book.
         assert (await ann.send(f"{GENJI}/buy", order="1")).headers["Location"] == "/login"
@@ -187,7 +197,7 @@ async def check_that_a_form_keeps_its_input_after_an_error(shop: str) -> None:
             assert (answer.status_code, "line 1 is not" in answer.text) == (422, True)
 
 
-async def check_that_members_are_listed_in_pages(shop: str) -> None:
+async def check_that_members_are_listed_in_pages(shop: FastAPI) -> None:
     names = [f"Member {letter}" for letter in "abcdefghijk"]
     async with AsyncExitStack() as stack:
         visitors = [await stack.enter_async_context(visitor(shop)) for _ in names]

@@ -20,6 +20,9 @@ from typing import NoReturn
 import pytest
 from playwright.async_api import Browser, ConsoleMessage, Page, async_playwright, expect
 
+PROGRAMS = ("chromium-headless-shell", "chromium", "chromium-browser", "google-chrome")
+"""The first one has no user interface of its own, so it needs much less processor time."""
+
 AXE_VERSION = "4.10.3"
 AXE_SHA512 = (
     "Xm7bpRXnDSX2YE2YFfBk2FnF0ep6tmG7xPh8iHee8MIcrgq762Nkce856dYtJYLkuIoYZvGfTs/PbZhideTcEg=="
@@ -70,8 +73,8 @@ def axe_source() -> str:
 
 @asynccontextmanager
 async def chromium() -> AsyncIterator[Browser]:
-    found = filter(None, map(shutil.which, ("chromium", "chromium-browser", "google-chrome")))
-    program = next(found, None) or missing("no chromium here: apt-get install chromium")
+    found = filter(None, map(shutil.which, PROGRAMS))
+    program = next(found, None) or missing(f"no Chromium here: apt-get install {PROGRAMS[0]}")
     async with async_playwright() as playwright:
         browser = await playwright.chromium.launch(
             executable_path=program, args=["--no-sandbox"] if os.geteuid() == 0 else []
@@ -102,6 +105,12 @@ class Tab:
     def _note_request(self, address: str) -> None:
         if not address.startswith(f"{self.origin}/"):
             self.complaints.append(f"request to {address}")
+
+    async def confirm(self, button: str, answer: str) -> None:
+        """Click a button, and then the button `answer` of its dialog."""
+        await self.page.wait_for_load_state()  # Until the script has loaded, no dialog opens.
+        await self.page.get_by_role("button", name=button).click()
+        await self.page.get_by_role("dialog").get_by_role("button", name=answer).click()
 
     async def check(self, name: str) -> None:
         """Check the page in light and dark mode and at 360 pixels. `name` is for screenshots."""
