@@ -22,7 +22,6 @@ from pathlib import Path
 
 import pytest
 from hypothesis import settings
-from hypothesis.internal.conjecture import providers
 
 from kvorum._platform.poller import prepare_poller
 from kvorum.local_cluster import processes
@@ -62,11 +61,9 @@ for ignorable in (signal.SIGHUP, signal.SIGQUIT):
         signal.signal(ignorable, lambda *_: None)
 
 # Property-based tests use a fixed seed. `--hypothesis-profile default` makes them random.
+# Hypothesis also takes constants from imported modules, so a few examples depend on earlier tests.
 settings.register_profile("seeded", derandomize=True, deadline=None)
 settings.load_profile("seeded")
-# Hypothesis would parse all imported modules of kvorum, and use their constants as examples. This
-# takes seconds, and the examples would depend on which tests the worker has run before.
-providers.is_local_module_file = lambda _: False
 
 
 def pytest_configure(config: pytest.Config) -> None:
