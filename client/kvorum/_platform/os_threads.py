@@ -90,7 +90,7 @@ class WorkerThread(Executor):
         self._thread: OSThread | None = None
         self._stamp = ProcessStamp()
         self.working = new_lock()
-        """Held while a function runs. A daemon thread that does such work itself holds it too."""
+        """Held during each function, so that the exit waits for it. Other threads may hold it."""
         _workers.add(self)
         after_exit_handlers(_halt_workers)
 

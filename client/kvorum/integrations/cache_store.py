@@ -425,7 +425,7 @@ class CacheStore:
         return results
 
     def _split(self, names: list[str]) -> Iterable[list[str]]:
-        """Divide the names by partition, if an ignored error would leave out the others' keys."""
+        """During an outage, divide the names by partition, so that working partitions answer."""
         if len(names) < 2 or self._outage is None or not self._outage.has_begun:
             return [names]
         parts: defaultdict[int, list[str]] = defaultdict(list)
