@@ -16,17 +16,13 @@ from typing import Final, Generic, TypeVar
 
 from kvorum.errors import CertificateInvalid
 from kvorum.security.der import summarize_pem
-from kvorum.security.handshake import USUAL_KEY_TYPES, try_handshake, unusable_key
+from kvorum.security.handshake import USUAL_KEY_TYPES, NotYetValid, try_handshake, unusable_key
 from kvorum.security.tls import TLS
 
 RETRY_SECONDS: Final = 1.0
 """The minimum time between two attempts to load the same unusable files."""
 
 _VERIFICATION_FAILED: Final = re.compile("certificate.verify.failed", re.IGNORECASE)
-
-
-class NotYetValid(CertificateInvalid):
-    """The certificate is not valid yet. After the clock of the machine is set, a restart helps."""
 
 
 @dataclass(frozen=True, repr=False)

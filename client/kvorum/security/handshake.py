@@ -13,12 +13,17 @@ import grpc
 
 from kvorum._platform.fork_handlers import initialize_grpc
 from kvorum._platform.primitives import caller_may_block
+from kvorum.errors import CertificateInvalid
 
 USUAL_KEY_TYPES: Final = ("RSA", "P-256", "P-384")
 """Every build of gRPC can use these."""
 
 _HOST: Final = "127.0.0.1"
 _TIMEOUT_SECONDS: Final = 5.0
+
+
+class NotYetValid(CertificateInvalid):
+    """The certificate is not valid yet. After the clock of the machine is set, a restart helps."""
 
 
 def unusable_key(key_type: str) -> str:
@@ -37,6 +42,7 @@ def try_handshake(
         mutual: the client also shows the certificate, and the server requires it.
 
     Returns the error of gRPC, "" if there is none, or None if this process cannot try it.
+    Raises NotYetValid.
     """
     if not caller_may_block():
         return None  # the thread of the server would be a greenlet that never yields
@@ -70,6 +76,9 @@ def _handshake(ca: bytes | None, key: bytes, cert: bytes, name: str, *, mutual: 
     except grpc.RpcError as error:
         if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
             raise TimeoutError from None
+        # The clock of gRPC can lag behind that of Python. Unlike results, errors are not cached.
+        if "not yet valid" in (error.details() or ""):
+            raise NotYetValid("gRPC says that the certificate is not valid yet") from None
         if error.code() is not grpc.StatusCode.UNIMPLEMENTED:  # the server has no methods
             return _cause(error.details() or error.code().name, port)
     finally:

@@ -12,7 +12,8 @@ from typing import Final
 import grpc
 
 from kvorum.security.certificates import Kind, is_valid_for
-from kvorum.security.files import NotYetValid, Reloader
+from kvorum.security.files import Reloader
+from kvorum.security.handshake import NotYetValid
 from kvorum.security.node_files import NodeFiles, load_node_files
 from kvorum.security.tls import TLS
 

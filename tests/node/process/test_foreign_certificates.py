@@ -2,9 +2,10 @@
 
 import asyncio
 import threading
-from datetime import timedelta
+from datetime import datetime, timedelta
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import pytest
@@ -129,6 +130,9 @@ async def test_connections_do_not_wait_for_a_slow_check(
 async def test_a_renewal_is_used_when_it_becomes_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    """The clock of gRPC lags a few milliseconds behind that of Python. Here it lags a second."""
+    ahead = Mock(now=lambda zone: datetime.now(zone) + timedelta(seconds=1))
+    monkeypatch.setattr(files, "datetime", ahead)
     monkeypatch.setattr(files, "RETRY_SECONDS", 0.05)
     create_ca(tmp_path)
     tls = issue(tmp_path, "n1", lasts=timedelta(days=30))
@@ -140,6 +144,7 @@ async def test_a_renewal_is_used_when_it_becomes_valid(
     before = states()
     issue(tmp_path, "n1", begins_in=timedelta(seconds=2))
     await eventually(lambda: all(a != b for a, b in zip(before, states(), strict=True)))
+    assert certificate.warning == ""
 
 
 @pytest.mark.parametrize("host", ["*.example.org", "*.kvorum", "::1", "h_1"])
