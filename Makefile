@@ -54,11 +54,12 @@ shop: $(call with,test)  ## Start the example, a bookshop, with a worker and the
 	$(BIN)/python -m examples.shop --port $(PORT) --console
 
 # One worker runs all tests of a file, because they may share a cluster. The tests often wait, so
-# three workers are needed to use two cores.
+# three workers are needed to use two cores. The fast tests start fewer nodes, and need four.
 WORKERS := 3
-PYTEST_OPTIONS := --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
+PYTEST_OPTIONS = --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 
-test: $(call with,test)  ## Run the tests that are not marked as slow, with WORKERS=3 processes
+test: WORKERS := 4
+test: $(call with,test)  ## Run the tests that are not marked as slow, with WORKERS=4 processes
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --durations=10 --durations-min=3 -m 'not slow'
 
 test-slow: $(call with,test-all)  ## Run the tests that are marked as slow
