@@ -54,7 +54,7 @@ shop: $(call with,test)  ## Start the example, a bookshop, with a worker and the
 	$(BIN)/python -m examples.shop --port $(PORT) --console
 
 # One worker runs all tests of a file, because they may share a cluster. The tests often wait, so
-# three workers are needed to use two cores. The fast tests start fewer nodes, and need four.
+# three workers are needed to use two cores. The fast tests wait even more, so they get four.
 WORKERS := 3
 PYTEST_OPTIONS = --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 

@@ -90,7 +90,8 @@ class WorkerThread(Executor):
         self._thread: OSThread | None = None
         self._stamp = ProcessStamp()
         self.working = new_lock()
-        """Held during each function, so that the exit waits for it. Other threads may hold it."""
+        """The exit of the process waits for this lock. It is held while a function runs, also by
+        a caller that does the work in its own thread."""
         _workers.add(self)
         after_exit_handlers(_halt_workers)
 

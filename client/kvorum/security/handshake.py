@@ -76,7 +76,8 @@ def _handshake(ca: bytes | None, key: bytes, cert: bytes, name: str, *, mutual: 
     except grpc.RpcError as error:
         if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
             raise TimeoutError from None
-        # The clock of gRPC can lag behind that of Python. Unlike results, errors are not cached.
+        # The clock of gRPC can lag behind that of Python, so a later attempt can succeed.
+        # A returned message would stay in the cache of this function, but an exception does not.
         if "not yet valid" in (error.details() or ""):
             raise NotYetValid("gRPC says that the certificate is not valid yet") from None
         if error.code() is not grpc.StatusCode.UNIMPLEMENTED:  # the server has no methods
