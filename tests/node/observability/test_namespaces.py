@@ -80,6 +80,7 @@ async def test_readiness_during_a_restart_and_without_leaders(
         pause.change_namespaces.pause_moves = True  # a node that gets the leadership is not behind
         await group.call(pause)
         shop = GroupId((await group.create("shop")).id)
+        await eventually(lambda: all(shop in one.node.replicas for one in group.members.values()))
         solo = await group.create("solo", replicas=1)
         holder = group[int(solo.groups[0].replicas[0].node[1:])]
         preferred = holder.node.catalogue.current.groups[shop].entry.preferred_leader
