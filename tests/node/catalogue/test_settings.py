@@ -14,7 +14,8 @@ from kvorumpb.v1.namespace_pb2 import NamespaceSettings
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node_group import NEWEST, NodeGroup
 
-VALUE = Random(0).randbytes(20_000)
+VALUE = Random(0).randbytes(400_000)
+"""While RocksDB flushes, the measured size of a namespace can be too large by half of this."""
 
 
 async def put(nodes: NodeGroup, namespace: str, key: int = 0) -> None:
@@ -62,7 +63,8 @@ async def test_a_quota_refuses_only_the_writes_of_its_namespace(
     async with NodeGroup(1, tmp_path, report=NEWEST) as nodes:
         shop = await nodes.create("shop", quota_bytes=10 * len(VALUE))
         await nodes.create("cache", partitions=2, quota_bytes=10 * len(VALUE))
-        assert (await fill(nodes, "shop"), await fill(nodes, "cache/1")) == (10, 5)
+        assert await fill(nodes, "shop") == pytest.approx(10, abs=1)
+        assert await fill(nodes, "cache/1") == pytest.approx(5, abs=1)
         await put(nodes, "default")
         await put(nodes, "cache/0")
 
