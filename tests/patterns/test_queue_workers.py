@@ -212,7 +212,11 @@ async def test_after_an_outage_a_worker_lets_the_others_report_their_jobs(
     await memory.delete(late._attempt._taken.lease.key)
     await queue.put("b")
 
-    async def report(_: float) -> None:
+    sleep, worker = asyncio.sleep, asyncio.current_task()
+
+    async def report(seconds: float) -> None:
+        if asyncio.current_task() is not worker:  # The store has tasks in this event loop too.
+            return await sleep(seconds)
         async with late:
             pass
 
