@@ -28,8 +28,10 @@ $(BIN)/python:
 	@# A newer pip is twice as fast as that of Python 3.11, but optional.
 	-$(BIN)/python -m pip install --quiet --upgrade pip
 
+# Most modules of the packages are never imported, so Python compiles the others at their first use.
+unexport PYTHONDONTWRITEBYTECODE
 $(VENV)/.installed-%: pyproject.toml constraints.txt | $(BIN)/python
-	$(BIN)/python -m pip install --quiet --prefer-binary --constraint constraints.txt --editable '.[$*]'
+	$(BIN)/python -m pip install --quiet --no-compile --prefer-binary --constraint constraints.txt --editable '.[$*]'
 	@touch $@
 
 # The stamp file of an extra. If the complete environment is installed, its stamp file is enough.
