@@ -101,13 +101,19 @@ def pytest_make_collect_report(
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Give all workers the same order again."""
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Give all workers the same order again.
+
+    For the fast tests, it mixes the folders, so that some workers compute while others wait.
+    The slow tests of a folder stay together, because they share processes.
+    """
+    mixes_folders = config.getoption("markexpr") == "not slow"
 
     @cache
-    def position(path: Path) -> tuple[list[bool], str]:
+    def position(path: Path) -> tuple[list[bool], str, str]:
         name = _name_of(path)
-        return [not name.startswith(beginning) for beginning in LONGEST_FILES], name
+        later = [not name.startswith(beginning) for beginning in LONGEST_FILES]
+        return later, path.name if mixes_folders else "", name
 
     if "PYTEST_XDIST_WORKER" in os.environ:
         items.sort(key=lambda item: position(item.path))
