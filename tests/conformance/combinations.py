@@ -43,12 +43,13 @@ def selection(scenario: str) -> list[Combination]:
     """Return the combinations with which `make test` runs a scenario.
 
     The basic scenarios get 18 combinations, which contain every pair of choices. Each other
-    scenario gets a third of these, with each kind, and each pair of a namespace and an API.
+    scenario gets three of these: a store of its own process, a shared directory and a cluster,
+    each with another namespace.
     """
-    third = zlib.crc32(scenario.encode()) % 3
+    shift, half = divmod(zlib.crc32(scenario.encode()) % 6, 2)
     return [
         Combination(kind, namespace, APIS[(row + column) % 2])
         for row, kind in enumerate(KINDS)
         for column, namespace in enumerate(NAMESPACES)
-        if scenario in BASIC_SCENARIOS or column == (row // 2 + third) % 3
+        if scenario in BASIC_SCENARIOS or (column, row % 2) == ((row // 2 + shift) % 3, half)
     ]

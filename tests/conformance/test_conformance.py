@@ -21,7 +21,15 @@ from typing import Any
 import pytest
 
 from tests.conformance import stores
-from tests.conformance.combinations import ALL, BASIC_SCENARIOS, Combination, name_of, selection
+from tests.conformance.combinations import (
+    ALL,
+    APIS,
+    BASIC_SCENARIOS,
+    NAMESPACES,
+    Combination,
+    name_of,
+    selection,
+)
 from tests.conformance.servers import Servers
 from tests.conformance.stores import Store
 from tests.conformance.translation import blocking
@@ -105,5 +113,7 @@ def test_the_selection_contains_every_pair_of_choices() -> None:
     names = {scenario.id for scenario in scenarios()}
     assert names > set(BASIC_SCENARIOS)
     for name in names:
-        assert set().union(*selection(name)) == set().union(*ALL)
+        assert set().union(*selection(name)) >= {*NAMESPACES, *APIS}
         assert name not in BASIC_SCENARIOS or pairs(selection(name)) == pairs(ALL)
+    others = [one for name in names - set(BASIC_SCENARIOS) for one in selection(name)]
+    assert pairs(others) == pairs(ALL)

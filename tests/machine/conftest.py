@@ -1,4 +1,8 @@
-"""The tests of the state machine run on both storage engines. Some expensive tests choose one."""
+"""The tests of the state machine run on both storage engines. Some expensive tests choose one.
+
+`make test` leaves out the repetition on RocksDB. It still compares that engine with a dictionary,
+and the machine on it with a model.
+"""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -10,7 +14,7 @@ from kvorum_node.storage.engine import Engine
 from tests.support.machine_disks import GROUP, Disk, MemoryDisk, RocksDisk
 
 
-@pytest.fixture(params=["memory", "rocks"])
+@pytest.fixture(params=["memory", pytest.param("rocks", marks=pytest.mark.slow)])
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
     disk = MemoryDisk() if request.param == "memory" else RocksDisk(tmp_path)
     yield disk

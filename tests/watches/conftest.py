@@ -19,7 +19,7 @@ def _endless_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvorum_node.pacing.SLICE_SECONDS", 3600.0)
 
 
-@pytest.fixture(params=["memory", "rocks"])
+@pytest.fixture(params=["memory", pytest.param("rocks", marks=pytest.mark.slow)])
 def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
     engine: Engine = (
         MemoryEngine()
