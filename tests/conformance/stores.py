@@ -3,12 +3,13 @@
 import secrets
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import kvorum
-from kvorum import KV, limits
+from kvorum import KV, Conflict, limits
 from tests.conformance.combinations import Combination
-from tests.conformance.helpers import SPREAD
+from tests.conformance.helpers import SPREAD, until
 from tests.conformance.with_tasks import IS_BLOCKING, open_store
 from tools.support.port_forwards import unreachable
 
@@ -60,6 +61,16 @@ async def clear(store: Store) -> None:
     for partition in await store.kv.partitions():
         while await partition.list(limit=1, keys_only=True):
             await partition.delete_range(start="", limit=limits.MAX_RANGE_RECORDS)
+        await until(partial(has_no_expired_records, partition))
+
+
+async def has_no_expired_records(kv: KV) -> bool:
+    """The store deletes them in the background, which would take a revision of a later scenario."""
+    try:
+        await kv.atomic().check_range(start="", unchanged_since=await kv.revision()).commit()
+    except Conflict:
+        return False
+    return True
 
 
 async def close(store: Store) -> None:
