@@ -104,16 +104,17 @@ def pytest_make_collect_report(
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Give all workers the same order again.
 
-    For the fast tests, it mixes the folders, so that some workers compute while others wait.
-    The slow tests of a folder stay together, because they share processes.
+    The fast tests begin with large files, so that all workers end at about the same time. This also
+    mixes the folders, so that some workers compute while others wait. The slow tests of a folder
+    stay together, because they share processes.
     """
-    mixes_folders = config.getoption("markexpr") == "not slow"
+    is_fast = config.getoption("markexpr") == "not slow"
 
     @cache
-    def position(path: Path) -> tuple[list[bool], str, str]:
+    def position(path: Path) -> tuple[list[bool], int, str]:
         name = _name_of(path)
         later = [not name.startswith(beginning) for beginning in LONGEST_FILES]
-        return later, path.name if mixes_folders else "", name
+        return later, -path.stat().st_size if is_fast else 0, name
 
     if "PYTEST_XDIST_WORKER" in os.environ:
         items.sort(key=lambda item: position(item.path))
