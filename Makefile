@@ -122,11 +122,12 @@ chaos: $(call with,test)  ## Inject faults into real nodes for MINUTES, and chec
 	$(BIN)/python -m tools.chaos --minutes $(MINUTES) --nodes $(NODES) --directory $(DIRECTORY) \
 		$(if $(FAULTS),--faults $(FAULTS)) $(if $(SEED),--seed $(SEED))
 
-check: setup  ## Check format, lint rules, types, generated code and documentation
+check: setup  ## Check format, lint rules, types, architecture, generated code and documentation
 	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/ruff check $(SOURCES)
 	$(BIN)/mypy $(TYPED)
 	$(BIN)/basedpyright
+	$(BIN)/python -m pytest --quiet tests/test_layers.py tests/test_tidy.py tests/test_tests_tidy.py
 	$(BIN)/python tools/generate/proto.py --check
 	$(BIN)/python tools/generate/sync.py --check
 	$(BIN)/python tools/generate/settings.py --check

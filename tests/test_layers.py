@@ -27,6 +27,8 @@ from tests.support.sources import (
     tree_of,
 )
 
+pytestmark = pytest.mark.slow  # `make check` runs this file.
+
 NODE_LAYERS = (
     "unknown_fields",
     "raft",

@@ -3,7 +3,11 @@
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.sources import imports
+
+pytestmark = pytest.mark.slow  # `make check` runs this file.
 
 TESTS = Path(__file__).parent
 

@@ -8,6 +8,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 from kvorumpb import v1
 from tests.support.sources import (
     CLIENT,
@@ -20,6 +22,8 @@ from tests.support.sources import (
     sources,
     tree_of,
 )
+
+pytestmark = pytest.mark.slow  # `make check` runs this file.
 
 
 def everything() -> list[Path]:

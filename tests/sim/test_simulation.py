@@ -167,9 +167,8 @@ def trace_in_a_process(seed: int, hash_seed: str) -> bytes:
 
 
 # In seed 4, programs use patterns.
-@pytest.mark.parametrize(
-    "seed", [*(pytest.param(seed, marks=pytest.mark.slow) for seed in (2, NAMESPACES[0])), 4]
-)
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [2, 4, NAMESPACES[0]])
 def test_the_same_seed_gives_the_same_run_byte_for_byte_in_any_process(seed: int) -> None:
     Simulation(Plan(seed, EVENTS)).run()  # an earlier run must have no effect
     simulation = Simulation(Plan(seed, EVENTS), keep_trace=True)
