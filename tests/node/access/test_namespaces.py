@@ -69,7 +69,12 @@ class Cluster:
         return GroupId((await unary(client, ChangeNamespacesRequest(**change))).namespace.id)
 
     async def create(self, name: str) -> GroupId:
-        return await self.change(create={"name": name, "settings": {"replicas": 1}})
+        """Also wait for all nodes, because the tests look at their state."""
+        group = await self.change(create={"name": name, "settings": {"replicas": 1}})
+        nodes = self.nodes.values()
+        await eventually(lambda: all(group in node.catalogue.current.groups for node in nodes))
+        await eventually(lambda: any(group in node.replicas for node in nodes))
+        return group
 
     async def add_user(self, name: str, namespace: str) -> None:
         await self.admin.put_role(name, write=["a:"], namespace=namespace)
