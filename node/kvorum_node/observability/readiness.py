@@ -8,7 +8,8 @@ Rules:
   next node as soon as this one is ready, and each group then needs this node for its majority.
 - A node that has just joined may replace one whose disk is lost. It is not ready until the replicas
   of removed nodes are rebuilt, because their groups could not spare another node.
-- A group without a leader does not delay this: it cannot catch up, and has no majority to lose.
+- A group without a leader cannot catch up, and has no majority to lose. It delays readiness only
+  for a few seconds, in which a leader may still be elected or contact this node.
 """
 
 import asyncio
@@ -41,6 +42,8 @@ class Readiness:
         """The groups that have not caught up, and since when each one is without a known leader."""
         self._is_new = False
         """The node has joined since its start, and has not been ready yet."""
+        self._damaged: dict[GroupId, float] = {}
+        """The groups with a removed node, and since when each one is without a known leader."""
 
     def why_not(self, node: Node) -> list[str]:
         """Return the reasons why a running node is not ready."""
@@ -57,7 +60,7 @@ class Readiness:
             late = [group for group in late if group != DEFAULT_GROUP]
         if late:
             why.append(f"{node} has not caught up since its start in {_names(node, late)}")
-        if self._is_new and (damaged := _with_removed_nodes(node)):
+        if self._is_new and (damaged := self._rebuilding(node)):
             why.append(f"the replicas of a removed node are not rebuilt in {_names(node, damaged)}")
         self._is_new &= bool(why)
         return why
@@ -82,8 +85,21 @@ class Readiness:
                 del self._awaited[group]
             elif node.reports.leader_of(group) or (replica is not None and replica.hears_leader()):
                 self._awaited[group] = now
+        return self._possibly_led(self._awaited, now)
+
+    def _rebuilding(self, node: Node) -> list[GroupId]:
+        """The groups in which a removed node may still be a voter, and that may have a leader."""
+        now = asyncio.get_running_loop().time()
+        self._damaged = {
+            group: now if node.reports.leader_of(group) else self._damaged.get(group, now)
+            for group, placed in node.catalogue.current.groups.items()
+            if any(node.has_removed(node_of(member)) for member in placed.members)
+        }
+        return self._possibly_led(self._damaged, now)
+
+    def _possibly_led(self, leaderless_since: dict[GroupId, float], now: float) -> list[GroupId]:
         return sorted(
-            group for group, since in self._awaited.items() if now - since < self._behind_seconds
+            group for group, since in leaderless_since.items() if now - since < self._behind_seconds
         )
 
     def _why_behind(self, node: Node, replica: Replica) -> list[str]:
@@ -104,16 +120,6 @@ class Readiness:
         if lag > MAX_LAG_ENTRIES:
             why.append(f"{node} has not applied {lag:,} committed entries yet")
         return why
-
-
-def _with_removed_nodes(node: Node) -> list[GroupId]:
-    """The groups with a leader in which a removed node may still count as a voter."""
-    return [
-        group
-        for group, placed in node.catalogue.current.groups.items()
-        if node.reports.leader_of(group)
-        and any(node.has_removed(node_of(member)) for member in placed.members)
-    ]
 
 
 def _names(node: Node, groups: list[GroupId]) -> str:

@@ -12,7 +12,7 @@ from kvorum_node.process.logs import _render_text
 from kvorum_node.raft.freshness import Freshness
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
 from kvorumpb.v1.kv_pb2 import Call
-from tests.support.eventually import eventually
+from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.metrics import Reading
 from tests.support.node_group import NEWEST, NodeGroup, until_accepted
 
@@ -143,9 +143,15 @@ async def test_a_node_that_replaces_a_lost_disk_is_ready_when_the_replicas_are_r
         await until_accepted(lambda: changes.add(new.address, None, learner=False))
         await new.start(None)
 
-        readiness = Readiness(5.0)
+        readiness, impatient = Readiness(2 * DEADLINE_SECONDS), Readiness(0.5)
         waiting = ["the replicas of a removed node are not rebuilt in shop"]
-        await eventually(lambda: readiness.why_not(new.node) == waiting)
+        # Without a report, the node cannot tell a late leader from a missing one.
+        with mock.patch.object(new.node.reports, "leader_of", return_value=None):
+            assert "n4 does not know yet that it is a member" in impatient.why_not(new.node)
+            await eventually(lambda: readiness.why_not(new.node) == waiting)
+            await eventually(lambda: waiting[0] not in impatient.why_not(new.node))
+        await eventually(lambda: new.node.reports.leader_of(shop))
+        assert waiting[0] in readiness.why_not(new.node)
         await eventually(lambda: not Readiness(5.0).why_not(leader.node))
         pause.change_namespaces.pause_moves = False
         await group.call(pause)
