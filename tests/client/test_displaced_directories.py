@@ -16,8 +16,19 @@ from kvorum_node.storage.directory_lock import is_open
 from kvorum_node.storage.engine import Batch, Family
 from kvorum_node.storage.state_database import FIRST, DatabaseId
 from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.polling import wait_for
 
 DISPLACED = "was deleted, moved or replaced"
+
+
+def delete(directory: Path) -> None:
+    """A flush of the open store can create and delete files meanwhile, so this tries again."""
+
+    def is_deleted() -> bool:
+        shutil.rmtree(directory, ignore_errors=True)
+        return not directory.exists()
+
+    wait_for(is_deleted)
 
 
 def move(directory: Path) -> None:
@@ -27,14 +38,14 @@ def move(directory: Path) -> None:
 def empty(directory: Path) -> None:
     """Like `rm -rf data/*`, which is the only way if the directory is a mounted volume."""
     for entry in directory.iterdir():
-        shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+        delete(entry) if entry.is_dir() else entry.unlink()
 
 
 def content(directory: Path) -> dict[Path, bytes | None]:
     return {path: path.read_bytes() if path.is_file() else None for path in directory.rglob("*")}
 
 
-@pytest.mark.parametrize("displace", [shutil.rmtree, move, empty])
+@pytest.mark.parametrize("displace", [delete, move, empty])
 async def test_old_processes_fail_and_leave_the_new_store_alone(
     tmp_path: Path, displace: Callable[[Path], None]
 ) -> None:
