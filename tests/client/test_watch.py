@@ -75,11 +75,7 @@ async def test_wrong_watches(kv: KV) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    "target", ["memory", pytest.param("cluster", marks=pytest.mark.cluster)], indirect=True
-)
 async def test_a_large_value(kv: KV) -> None:
-    """A directory has the watches of a store in memory, and the storage of a cluster."""
     value = bytes(limits.MAX_VALUE_BYTES)
     async with kv.watch(type="bytes", previous=True) as watch:
         await kv.put("a", value, type="bytes")

@@ -1,4 +1,4 @@
-"""The tests of the state machine run on both storage engines. Some expensive tests choose one.
+"""The tests of the state machine run on both storage engines.
 
 `make test` leaves out the repetition on RocksDB. It still compares that engine with a dictionary,
 and the machine on it with a model.

@@ -432,7 +432,6 @@ class TestLivesOn:
         assert apply_one(other, write(BOB, 1)).error.reason == OperationError.CLIENT_FORGOTTEN
 
     @seeds(4)
-    @pytest.mark.parametrize("disk", ["rocks"], indirect=True)
     def test_other_batchings_and_restarts_leave_the_same_bytes(
         self, disk: Disk, seed: int, monkeypatch: pytest.MonkeyPatch
     ) -> None:

@@ -117,7 +117,6 @@ def test_the_default_page_size(machine: Machine) -> None:
     assert sizes == [limits.DEFAULT_PAGE_RECORDS, 1]
 
 
-@pytest.mark.parametrize("disk", ["rocks"], indirect=True)
 def test_the_largest_page_size(machine: Machine) -> None:
     _fill(machine, [b"k%05d" % number for number in range(limits.MAX_PAGE_RECORDS + 1)])
     request = ListRequest(page_size=limits.MAX_PAGE_RECORDS)
@@ -133,7 +132,6 @@ def test_a_page_ends_before_it_is_too_large(machine: Machine) -> None:
 
 
 @pytest.mark.parametrize(("count", "key_bytes", "value_bytes"), [(10_000, 5, 420), (600, 8192, 0)])
-@pytest.mark.parametrize("disk", ["rocks"], indirect=True)
 def test_a_page_is_no_larger_than_clients_receive_by_default(
     machine: Machine, count: int, key_bytes: int, value_bytes: int
 ) -> None:

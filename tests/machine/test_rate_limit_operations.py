@@ -460,7 +460,6 @@ def _random_log(source: random.Random, count: int) -> list[Entry]:
 
 
 @seeds(4)
-@pytest.mark.parametrize("disk", ["rocks"], indirect=True)
 def test_the_batching_of_entries_changes_nothing(engine: Engine, seed: int) -> None:
     log = _random_log(random.Random(seed), 300)
     one_by_one = Machine(engine, GROUP)
@@ -491,7 +490,6 @@ def test_the_batching_of_entries_changes_nothing(engine: Engine, seed: int) -> N
 
 
 @seeds(2)
-@pytest.mark.parametrize("disk", ["rocks"], indirect=True)
 def test_restarts_and_crashes_change_nothing(disk: Disk, seed: int) -> None:
     log = _random_log(random.Random(seed), 150)
     undisturbed = MemoryEngine()

@@ -240,7 +240,6 @@ def test_a_snapshot_contains_every_family(monkeypatch: pytest.MonkeyPatch, sourc
     assert list(engine.scan(Family.LOG, b"", None)) == []
 
 
-@pytest.mark.parametrize("disk", ["rocks"], indirect=True)
 def test_the_largest_value_is_split_over_chunks(machine: Machine) -> None:
     engine = MemoryEngine()
     source = Machine(engine, GROUP)

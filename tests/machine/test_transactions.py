@@ -318,7 +318,6 @@ def test_a_failed_operation_undoes_the_whole_transaction(
     assert run_one(machine, put(b"b")).revision == 2
 
 
-@pytest.mark.parametrize("disk", ["rocks"], indirect=True)
 def test_a_value_of_the_largest_size_passes_through(machine: Machine) -> None:
     value = bytes(limits.MAX_VALUE_BYTES)
     run_one(machine, put(b"a" * limits.MAX_KEY_BYTES, value))

@@ -179,7 +179,6 @@ PATHS: dict[str, tuple[str | int, ...]] = {
 @pytest.mark.parametrize("padding", [0, limits.MAX_BATCH_BYTES + 1], ids=["small", "large"])
 @pytest.mark.parametrize("later", [LATER_NUMBER, LATER_MESSAGE], ids=["number", "message"])
 @pytest.mark.parametrize("path", PATHS.values(), ids=PATHS.keys())
-@pytest.mark.parametrize("disk", ["memory"], indirect=True)
 def test_a_field_of_a_later_version_stops_the_node(
     machine: Machine, path: tuple[str | int, ...], later: bytes, padding: int
 ) -> None:

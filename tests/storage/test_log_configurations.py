@@ -218,7 +218,6 @@ def test_an_unreadable_configuration_entry_is_refused(host: Host, data: bytes) -
 
 
 @seeds(3)
-@pytest.mark.parametrize("engine", ["rocks-log"], indirect=True)
 def test_it_agrees_with_a_list(engine: Engine, seed: int) -> None:
     """Random appends, conflicts, cuts and restores, with a restart after each."""
     rng = random.Random(seed)

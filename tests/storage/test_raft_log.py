@@ -385,7 +385,6 @@ def test_a_lost_hard_state_is_refused(stored: Host) -> None:
 
 
 @seeds(3)
-@pytest.mark.parametrize("engine", ["memory", "rocks-log"], indirect=True)
 def test_it_agrees_with_a_list(engine: Engine, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Random appends, conflicts, truncations and restarts."""
     monkeypatch.setattr(raft_log, "CACHE_BYTES", 300)

@@ -1,4 +1,4 @@
-"""The tests of the watches run on both storage engines. Some expensive tests choose one."""
+"""The tests of the watches run on both storage engines."""
 
 from collections.abc import Iterator
 from pathlib import Path

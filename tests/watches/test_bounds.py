@@ -57,7 +57,6 @@ async def test_the_revision_numbers_of_all_watches_are_limited(
     assert hub._budget.noted == 0
 
 
-@pytest.mark.parametrize("engine", ["rocks"], indirect=True)
 async def test_the_cache_is_bounded(machine: Machine, hub: WatchHub) -> None:
     client = Client(hub)
     await client.begin()
@@ -71,7 +70,6 @@ async def test_the_cache_is_bounded(machine: Machine, hub: WatchHub) -> None:
     assert hub._cache.size_bytes == 0
 
 
-@pytest.mark.parametrize("engine", ["rocks"], indirect=True)
 async def test_the_cache_does_not_contain_large_values(machine: Machine, hub: WatchHub) -> None:
     hub._cache = Cache(2_000)
     client = Client(hub)
@@ -172,7 +170,6 @@ async def test_a_large_change_comes_in_parts(
     assert largest < limits.MAX_WATCH_PART_BYTES + limits.MAX_WATCH_MESSAGE_BYTES + limits.KIB
 
 
-@pytest.mark.parametrize("engine", ["rocks"], indirect=True)
 async def test_a_message_is_no_larger_than_clients_receive_by_default(
     machine: Machine, hub: WatchHub
 ) -> None:
