@@ -264,7 +264,7 @@ async def test_each_write_is_applied_once_while_leaders_are_killed(
 
     counting = asyncio.create_task(asyncio.to_thread(count))
     try:
-        for _ in range(2):
+        for _ in range(3):
             direct.clear()
             await eventually(lambda: sum(direct) > 20)
             leader = await three_nodes.leader()

@@ -59,13 +59,15 @@ RESULTS = [
 ]
 
 
-def test_a_waiting_greenlet_lets_others_run(target: str) -> None:
-    assert run_program(PATCH + IMPORTS + WORK, target) == RESULTS
-
-
-def test_kvorum_may_be_imported_before_the_patch(tmp_path: Path) -> None:
-    """The next test does the same with a cluster."""
-    assert run_program(IMPORTS + PATCH + WORK + "kv.close()", tmp_path) == RESULTS
+@pytest.mark.parametrize(
+    "program",
+    [
+        pytest.param(PATCH + IMPORTS + WORK, id="patched first"),
+        pytest.param(IMPORTS + PATCH + WORK + "kv.close()", id="imported first"),
+    ],
+)
+def test_a_waiting_greenlet_lets_others_run(target: str, program: str) -> None:
+    assert run_program(program, target) == RESULTS
 
 
 @pytest.mark.parametrize("parent", ["", PATCH], ids=["plain parent", "patched parent"])

@@ -20,15 +20,18 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.cluster
-async def test_no_write_fails_while_every_node_is_restarted(empty_cluster: LocalCluster) -> None:
+@pytest.mark.parametrize("nodes", [3, 5])
+async def test_no_write_fails_while_every_node_is_restarted(
+    empty_cluster: LocalCluster, nodes: int
+) -> None:
     cluster = empty_cluster
-    await cluster.up(nodes=3, base_port=0, flags=LASTING_LEADER)
+    await cluster.up(nodes=nodes, base_port=0, flags=LASTING_LEADER)
     before = {node.name: node.process for node in cluster.nodes}
     leader = await cluster.leader()
     order: list[str] = []
 
     def report(name: str, is_ready: bool) -> None:
-        assert len(running(cluster)) == 3
+        assert len(running(cluster)) == nodes
         order.append(name)
 
     async with (
@@ -106,9 +109,9 @@ async def roll(cluster: FakeCluster) -> None:
 
 
 async def test_the_leader_comes_last_whoever_it_is_by_then() -> None:
-    cluster = FakeCluster(reports_of(5, "n1"))
+    cluster = FakeCluster(reports_of(3, "n1"))
     await roll(cluster)
-    assert cluster.restarted == ["n2", "n3", "n4", "n5", "n1"]
+    assert cluster.restarted == ["n2", "n3", "n1"]
     cluster = FakeCluster(reports_of(3, "n1"), leaders={"n2": "n3"})
     await roll(cluster)
     assert cluster.restarted == ["n2", "n1", "n3"]

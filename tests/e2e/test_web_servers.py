@@ -108,10 +108,7 @@ async def test_workers_that_restart_share_a_directory(tmp_path: Path, name: str)
         assert await kv.add("requests", 0) == visitors.requests  # each write was applied once
 
 
-# Without `--preload`, the kind of worker matters little: gevent and `--lazy-apps` stand for all.
-@pytest.mark.parametrize(
-    "name", [name for name in SERVERS if name not in ("gunicorn-sync", "gunicorn-gthread")]
-)
+@pytest.mark.parametrize("name", SERVERS)
 async def test_no_request_fails_when_the_leader_is_killed(
     three_nodes: LocalCluster, tmp_path: Path, name: str
 ) -> None:

@@ -23,6 +23,7 @@ STORES = 3
 READERS = 4
 """For each store."""
 KEYS = 3
+KILLS = 2
 PROGRESS = 30
 CALLERS = 200
 RACE_EVERY = 4
@@ -95,7 +96,7 @@ class Users:
                 await asyncio.sleep(0.01)
 
 
-async def test_no_reader_gets_an_invalidated_value_while_the_leader_is_killed(
+async def test_no_reader_gets_an_invalidated_value_while_leaders_are_killed(
     three_nodes: LocalCluster,
 ) -> None:
     async with AsyncExitStack() as stack:
@@ -111,11 +112,12 @@ async def test_no_reader_gets_an_invalidated_value_while_the_leader_is_killed(
                 for first in range(READERS):
                     tasks.create_task(users.read(store, cache, first))
             await users.progress()
-            leader = await three_nodes.leader()
-            three_nodes.kill(leader)
-            await users.progress()
+            for _ in range(KILLS):
+                leader = await three_nodes.leader()
+                three_nodes.kill(leader)
+                await users.progress()
+                await three_nodes.restart(leader)
             users.stopping = True
-        await three_nodes.restart(leader)
         totals = [cache.statistics for cache in users.caches]
         hits, refused = (sum(of) for of in zip(*((s.hits, s.refused) for s in totals), strict=True))
         print(
@@ -164,6 +166,8 @@ async def test_the_usual_code_returns_invalidated_values(three_nodes: LocalClust
         computed.clear()
         ours = asyncio.create_task(here.get_or_compute("1", lambda: slowly(kv), tags=["user:1"]))
         await computed.wait()
+        leader = await three_nodes.leader()
+        three_nodes.kill(leader)
         await other.put("user:1", 2)
         await invalidate_usual()
         await there.invalidate("user:1")
@@ -172,6 +176,7 @@ async def test_the_usual_code_returns_invalidated_values(three_nodes: LocalClust
         assert await get_usual() == 1  # outdated until it expires
         assert await here.get_or_compute("1", lambda: slowly(kv), tags=["user:1"]) == 2
         assert await there.get_or_compute("1", lambda: slowly(other), tags=["user:1"]) == 2
+    await three_nodes.restart(leader)
 
 
 async def test_concurrent_misses_of_several_processes_compute_once_while_the_leader_is_killed(

@@ -1,4 +1,4 @@
-"""Concurrent sign-ups, and writers whose leader is killed: the index always matches the records.
+"""Concurrent sign-ups, and writers whose leaders are killed: the index always matches the records.
 
 The usual code, which checks and then writes with three puts, gives one e-mail address to two users.
 """
@@ -24,6 +24,7 @@ MAIL = "alice@example.org"
 
 SEED = 20261125
 WRITERS = 8
+KILLS = 2
 PROGRESS = 100
 IDS = [f"id:{number}" for number in range(12)]
 MAILS = [f"mail{number}" for number in range(8)]
@@ -170,7 +171,7 @@ async def assert_the_indexes_are_what_the_records_say(kv: KV, users: Collection[
         assert owner.key == name
 
 
-async def test_the_index_matches_the_records_after_the_leader_was_killed(
+async def test_the_index_matches_the_records_after_leaders_were_killed(
     three_nodes: LocalCluster, kv: KV
 ) -> None:
     users = collection(kv)
@@ -178,11 +179,12 @@ async def test_the_index_matches_the_records_after_the_leader_was_killed(
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(writers.run())
         await writers.progress()
-        leader = await three_nodes.leader()
-        three_nodes.kill(leader)
-        await writers.progress()
-        await three_nodes.restart(leader)
-        await writers.progress()
+        for _ in range(KILLS):
+            leader = await three_nodes.leader()
+            three_nodes.kill(leader)
+            await writers.progress()
+            await three_nodes.restart(leader)
+            await writers.progress()
         writers.stop()
 
     async def nobody_expires() -> bool:

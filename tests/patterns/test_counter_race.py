@@ -1,4 +1,4 @@
-"""20 clients count while the leader is killed. The total is exact, unlike with the usual code."""
+"""50 clients count while leaders are killed. The total is exact, unlike with the usual code."""
 
 import asyncio
 from contextlib import AsyncExitStack
@@ -12,20 +12,21 @@ from kvorum.patterns import Counter, ShardedCounter
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
-CLIENTS = 20
-INCREMENTS = 200
+CLIENTS = 50
+INCREMENTS = 400
 TASKS = 10
 """Tasks of one client that count concurrently."""
-HELD_BACK = 18
-"""The increments from this one on wait until the leader was killed."""
+HELD_BACK = 36
+"""The increments from this one on wait until the last leader was killed."""
+KILLS = 2
 
 
 class Counting:
     """A client with its own store."""
 
-    def __init__(self, kv: KV, killed: asyncio.Event) -> None:
+    def __init__(self, kv: KV, all_killed: asyncio.Event) -> None:
         self.sums: list[int] = []
-        self._killed = killed
+        self._all_killed = all_killed
         self._views = Counter(kv, "views")
         self._sharded = ShardedCounter(kv, "views")
 
@@ -35,7 +36,7 @@ class Counting:
     async def _count(self) -> None:
         for number in range(INCREMENTS // TASKS):
             if number == HELD_BACK:
-                await self._killed.wait()
+                await self._all_killed.wait()
             self.sums.append(await self._views.add())
             if number % 10 == 0:
                 await self._sharded.add(10)
@@ -48,7 +49,7 @@ async def progress(clients: list[Counting], share: float) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_the_total_is_exact_after_the_leader_was_killed(
+async def test_the_total_is_exact_after_leaders_were_killed(
     three_nodes: LocalCluster,
 ) -> None:
     async with AsyncExitStack() as stack:
@@ -56,16 +57,17 @@ async def test_the_total_is_exact_after_the_leader_was_killed(
             await stack.enter_async_context(kvorum.open(three_nodes.target, timeout=60))
             for _ in range(CLIENTS)
         ]
-        killed = asyncio.Event()
-        clients = [Counting(kv, killed) for kv in stores]
-        leader = await three_nodes.leader()
+        all_killed = asyncio.Event()
+        clients = [Counting(kv, all_killed) for kv in stores]
         async with asyncio.TaskGroup() as tasks:  # an error of any call fails the test
             for one in clients:
                 tasks.create_task(one.run())
-            await progress(clients, 0.25)
-            three_nodes.kill(leader)
-            killed.set()
-            await three_nodes.restart(leader)
+            for kill in range(1, KILLS + 1):
+                await progress(clients, kill / (KILLS + 1))
+                leader = await three_nodes.leader()
+                three_nodes.kill(leader)
+                await three_nodes.restart(leader)
+            all_killed.set()
         total = CLIENTS * INCREMENTS
         assert sorted(value for one in clients for value in one.sums) == list(range(1, total + 1))
         assert await Counter(stores[0], "views").get() == total

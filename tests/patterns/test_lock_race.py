@@ -26,8 +26,9 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_sc
 
 ROOT = Path(__file__).parents[2]
 PROGRAMS = 3
-PAUSES = 3
-"""The leader of the cluster is killed during the second pause."""
+PAUSES = 8
+KILLS = (2, 5)
+"""The numbers of the pauses during which the leader of the cluster is killed."""
 
 
 @asynccontextmanager
@@ -61,9 +62,7 @@ async def pause_holder(kv: KV) -> tuple[int, int]:
     return process, token
 
 
-async def write_after_pauses(
-    three_nodes: LocalCluster, kv: KV, pauses: int
-) -> tuple[list[str], list[int]]:
+async def write_after_pauses(three_nodes: LocalCluster, kv: KV) -> tuple[list[str], list[int]]:
     """Pause holders until a later holder has written.
 
     Return the outcome of the write after each pause, and the tokens of all accepted writes.
@@ -79,9 +78,9 @@ async def write_after_pauses(
                 if change.entry.value > token:
                     return
 
-        for number in range(pauses):
+        for number in range(PAUSES):
             process, token = await pause_holder(kv)
-            if number == 1:
+            if number in KILLS:
                 leader = await three_nodes.leader()
                 three_nodes.kill(leader)
                 await three_nodes.restart(leader)
@@ -99,7 +98,7 @@ async def test_a_holder_that_was_paused_writes_nothing(
 ) -> None:
     target = three_nodes.target
     async with kvorum.open(target, timeout=60) as kv, programs(target, kind):
-        outcomes, tokens = await write_after_pauses(three_nodes, kv, PAUSES)
+        outcomes, tokens = await write_after_pauses(three_nodes, kv)
     assert outcomes == ["refused"] * PAUSES
     assert tokens == sorted(tokens)
 
@@ -107,6 +106,6 @@ async def test_a_holder_that_was_paused_writes_nothing(
 async def test_a_key_with_a_time_to_live_is_no_lock(three_nodes: LocalCluster) -> None:
     target = three_nodes.target
     async with kvorum.open(target, timeout=60) as kv, programs(target, "naive"):
-        outcomes, tokens = await write_after_pauses(three_nodes, kv, 1)
-    assert outcomes == ["accepted"]
+        outcomes, tokens = await write_after_pauses(three_nodes, kv)
+    assert outcomes == ["accepted"] * PAUSES
     assert tokens != sorted(tokens)

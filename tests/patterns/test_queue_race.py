@@ -18,12 +18,12 @@ from kvorum.patterns import Queue
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(400)]
 
-JOBS = 1_500
+JOBS = 3_000
 JOBS_AT_ONCE = 250
 """Put in one transaction."""
 WORKERS = 3
 """Processes."""
-WORKER_KILLS = 6
+WORKER_KILLS = 12
 LEADER_KILLS = 2
 
 WORKER = """

@@ -19,7 +19,7 @@ from kvorum.patterns.sessions import SessionStore
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 CLIENTS = 3
-RACES = 300
+RACES = 1_000
 AT_ONCE = 50
 CONTROLS = 50
 
@@ -62,11 +62,12 @@ class Racing:
 
 
 async def kill_in_the_middle(three_nodes: LocalCluster, racing: Racing) -> None:
-    leader = await three_nodes.leader()
-    while racing.raced < RACES // 4:  # noqa: ASYNC110 - of many tasks
-        await asyncio.sleep(0.01)
-    three_nodes.kill(leader)
-    await three_nodes.restart(leader)
+    for goal in (RACES // 4, RACES // 2):
+        while racing.raced < goal:  # noqa: ASYNC110 - of many tasks
+            await asyncio.sleep(0.01)
+        leader = await three_nodes.leader()
+        three_nodes.kill(leader)
+        await three_nodes.restart(leader)
 
 
 async def test_no_session_exists_after_its_end(
