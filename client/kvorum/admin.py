@@ -28,6 +28,7 @@ from kvorum._shared.network.cluster_client import (
     translate,
 )
 from kvorum._shared.network.relaying import addressed_to
+from kvorum._shared.network.stream_errors import original_error
 from kvorum._shared.network.survey import Status, Survey
 from kvorum.errors import (
     DeadlineExceeded,
@@ -216,18 +217,19 @@ class ClusterAdmin(ClusterClient):
         call = rpc(metadata=addressed_to(route.member))
         missing = max(1, create.partitions)
         try:
-            # If the node has ended the call, `read` gets its error.
-            with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
-                await call.write(cluster_pb2.RestoreNamespaceRequest(create=create))
-                await call.read()
-                async with aclosing(parts):
-                    async for part in parts:
-                        missing -= part.HasField("trailer")
-                        await call.write(cluster_pb2.RestoreNamespaceRequest(part=part))
-                await call.done_writing()
-            created = 0
-            while isinstance(response := await call.read(), cluster_pb2.RestoreNamespaceResponse):
-                created = response.id
+            with original_error(call):
+                # If the node has ended the call, `read` gets its error.
+                with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+                    await call.write(cluster_pb2.RestoreNamespaceRequest(create=create))
+                    await call.read()
+                    async with aclosing(parts):
+                        async for part in parts:
+                            missing -= part.HasField("trailer")
+                            await call.write(cluster_pb2.RestoreNamespaceRequest(part=part))
+                    await call.done_writing()
+                created = 0
+                while isinstance(answer := await call.read(), cluster_pb2.RestoreNamespaceResponse):
+                    created = answer.id
         except grpc.aio.AioRpcError as cause:
             if cause.code() == grpc.StatusCode.UNIMPLEMENTED:
                 raise FeatureUnavailable(f"{address} has no namespaces: update it") from cause

@@ -14,6 +14,7 @@ import asyncio
 import logging
 from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import TypeAlias
 
@@ -22,6 +23,7 @@ import grpc.aio
 
 from kvorum import limits
 from kvorum._shared.network.channels import FAILING_SECONDS, connect
+from kvorum._shared.network.stream_errors import original_error
 from kvorum._shared.status import from_rpc_error
 from kvorum.errors import DataDirectoryLost, KvorumError, RemovedFromCluster
 from kvorum_node.group.feature_level import Report
@@ -200,14 +202,14 @@ class Transport:
                 response_deserializer=raft_pb2.InstallSnapshotResponse.FromString,
             )()
             try:
-                try:
-                    await call.write(wire.encode_header(header, self._hello(peer)))
-                    async for chunk in chunks:
-                        await call.write(wire.encode_chunk(chunk))
-                    await call.done_writing()
-                except asyncio.InvalidStateError:
-                    pass  # the peer has replied early: it does not need the snapshot, or refuses it
-                return Index((await call).index)
+                with original_error(call):
+                    # The peer replies early if it does not need the snapshot, or refuses it.
+                    with suppress(asyncio.InvalidStateError, grpc.aio.AioRpcError):
+                        await call.write(wire.encode_header(header, self._hello(peer)))
+                        async for chunk in chunks:
+                            await call.write(wire.encode_chunk(chunk))
+                        await call.done_writing()
+                    return Index((await call).index)
             except grpc.aio.AioRpcError as error:
                 kind = SNAPSHOT_FAILURES.get(error.code(), SnapshotFailed)
                 raise kind(error.details() or error.code().name) from error

@@ -26,6 +26,7 @@ import grpc.aio
 from kvorum import limits
 from kvorum._shared.network.channels import Channels
 from kvorum._shared.network.relaying import MEMBER
+from kvorum._shared.network.stream_errors import original_error
 from kvorum._shared.status import DETAILS_KEY, describe, to_status
 from kvorum.errors import Overloaded, Unavailable
 from kvorum_node.node import Node
@@ -123,11 +124,13 @@ class Relay:
         upstream: "grpc.aio.UnaryStreamCall[Any, bytes] | grpc.aio.StreamStreamCall[Any, bytes]",
         context: Context,
     ) -> None:
+        has_writer = isinstance(upstream, grpc.aio.StreamStreamCall)
         try:
-            while isinstance(response := await upstream.read(), bytes):
-                with _count(response, self._node.admission.replies):
-                    await context.write(response)
-                del response
+            with original_error(upstream) if has_writer else nullcontext():
+                while isinstance(response := await upstream.read(), bytes):
+                    with _count(response, self._node.admission.replies):
+                        await context.write(response)
+                    del response
         except grpc.aio.AioRpcError as error:
             await self._pass_on(error, context)
         except grpc.aio.InternalError:

@@ -14,10 +14,12 @@ from kvorum._shared.network import channels
 from kvorum._shared.status import to_status
 from kvorum.errors import DataDirectoryLost, KvorumError, RemovedFromCluster
 from kvorum.local_cluster.processes import free_ports
+from kvorum_node.group.snapshots.stream import CannotStore, Chunk, Header
 from kvorum_node.peers import transport, wire
 from kvorum_node.peers.transport import Transport
+from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.messages import Heartbeat, Message
-from kvorum_node.raft.types import GroupId, NodeId
+from kvorum_node.raft.types import GroupId, Index, NodeId, Position, Term
 from kvorum_node.services.kv import abort
 from kvorum_node.storage.data_directory import Identity
 from kvorum_node.storage.known_peers import KnownPeers
@@ -67,8 +69,10 @@ class Peer:
             request_deserializer=raft_pb2.PeerMessage.FromString,
             response_serializer=raft_pb2.PeerStreamClosed.SerializeToString,
         )
+        refusal = grpc.stream_unary_rpc_method_handler(self._refuse_snapshot)
+        methods = {"Stream": handler, "InstallSnapshot": refusal}
         self._server.add_generic_rpc_handlers(
-            (grpc.method_handlers_generic_handler("kvorumpb.v1.Raft", {"Stream": handler}),)
+            (grpc.method_handlers_generic_handler("kvorumpb.v1.Raft", methods),)
         )
         self._server.add_insecure_port(self.address)
         await self._server.start()
@@ -81,6 +85,10 @@ class Peer:
     def rounds(self) -> list[int]:
         """The numbers of the received heartbeats."""
         return [one.read_round for one in self.heard if isinstance(one, Heartbeat)]
+
+    async def _refuse_snapshot(self, messages, context) -> None:
+        await anext(aiter(messages))
+        await context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "no room")
 
     async def _stream(
         self,
@@ -326,6 +334,17 @@ async def test_a_closed_stream_is_opened_again(code: grpc.StatusCode) -> None:
             await until_heard(lanes, peer, 100 + number)
         assert set(lost) == {N2}
         assert all(hello.cluster_id == "test" for hello in peer.hellos)
+
+
+async def test_the_refusal_of_a_snapshot_arrives_while_its_chunks_are_sent() -> None:
+    async def chunks() -> AsyncIterator[Chunk]:
+        for _ in range(1000):
+            yield Chunk(bytes(1_000_000), 0)
+
+    header = Header(GROUP, N1, N2, Term(1), Position(Index(9), Term(1)), Configuration())
+    async with peer_and_transport() as (_, lanes, _):
+        with pytest.raises(CannotStore, match="no room"):
+            await lanes.send_snapshot(N2, header, chunks())
 
 
 async def test_a_restarted_peer_is_connected_again() -> None:

@@ -13,14 +13,16 @@ import pytest
 import pytest_asyncio
 
 import kvorum
-from kvorum import PermissionDenied, Unauthenticated
+from kvorum import InvalidArgument, PermissionDenied, Unauthenticated
 from kvorum._shared.network.relaying import addressed_to
 from kvorum.access import AccessAdmin
+from kvorum.admin import ClusterAdmin
 from kvorum.local_cluster.processes import free_ports
 from kvorum.security.certificates import CertificateDirectory, Kind
 from kvorum.security.connection import Security
 from kvorum_node.config import NodeConfig
-from kvorumpb.v1.cluster_pb2 import GetStatusResponse
+from kvorumpb.v1.cluster_pb2 import GetStatusResponse, SaveSnapshotResponse
+from kvorumpb.v1.namespace_pb2 import CreateNamespace
 from tests.support.secured import Certificates, create_certificates, create_users
 from tests.support.served import failure, serving
 from tools.support.port_forwards import unreachable
@@ -134,3 +136,24 @@ async def test_only_methods_for_clients_are_relayed_and_only_to_members(cluster:
             raft: Any = client.channel.unary_unary(f"/kvorumpb.v1.Raft/{method}")
             error = await failure(raft(b"", metadata=addressed_to(cluster.leader.name)))
             assert error.code() is grpc.StatusCode.UNAUTHENTICATED
+
+
+@pytest.mark.parametrize("is_relayed", [False, True])
+async def test_a_refusal_reaches_a_client_that_is_still_sending(
+    cluster: Cluster, is_relayed: bool
+) -> None:
+    security = Security(cluster.certificates.tls(), cluster.tokens["administrator"])
+    async with ClusterAdmin([cluster.leader.listen], security=security) as admin:
+        header, *_ = [part async for part in admin.snapshot(cluster.leader.listen)]
+
+    async def damaged_backup() -> AsyncIterator[SaveSnapshotResponse]:
+        yield header
+        for _ in range(1000):
+            yield SaveSnapshotResponse(chunk=b"\7" * 1_000_000)
+
+    with unreachable(cluster.others if is_relayed else []):
+        async with ClusterAdmin([cluster.follower.listen], security=security) as admin:
+            for number in range(10):  # the refusal does not always arrive during a write
+                create = CreateNamespace(name=f"shop-{is_relayed:d}-{number}")
+                with pytest.raises(InvalidArgument, match="has format 7"):
+                    await admin.restore_namespace(create, damaged_backup())

@@ -1,0 +1,38 @@
+"""Keeps the error with which a node has ended a stream while the caller was still writing.
+
+The write then fails, and grpc.aio replaces the status of the call with "Internal error from Core".
+It can do so before any other task runs, so only a callback reliably sees the status of the node.
+"""
+
+from collections.abc import Iterator
+from contextlib import closing, contextmanager, suppress
+
+import grpc.aio
+
+from kvorum._shared.status import is_from_node
+
+
+@contextmanager
+def original_error(call: grpc.aio.Call) -> Iterator[None]:
+    """If the block raises an error of gRPC, raise the error that has ended the call instead."""
+    errors: list[grpc.aio.AioRpcError] = []
+
+    def keep_error(_: object) -> None:
+        if call.cancelled():
+            return
+        try:
+            # A callback cannot await. After the end of a call, this coroutine raises its status
+            # without suspending.
+            with closing(call.wait_for_connection()) as status, suppress(StopIteration):
+                status.send(None)
+        except grpc.aio.AioRpcError as error:
+            if error.code() != grpc.StatusCode.INTERNAL or is_from_node(error):
+                errors.append(error.with_traceback(None))
+
+    call.add_done_callback(keep_error)
+    try:
+        yield
+    except grpc.aio.AioRpcError:
+        if errors:
+            raise errors.pop() from None
+        raise
