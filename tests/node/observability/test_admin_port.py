@@ -499,10 +499,8 @@ async def services(client: WireClient, peer: WireClient) -> tuple[str, str]:
 
 
 async def introduction(client: WireClient) -> str:
-    stream = client.channel.stream_unary(
-        "/kvorumpb.v1.Raft/Stream", request_serializer=bytes, response_deserializer=bytes
-    )
-    return await refusal(stream(iter([b""]), timeout=10))
+    """A unary call looks like a stream of one message, but gRPC never loses its status."""
+    return await refusal(client.channel.unary_unary("/kvorumpb.v1.Raft/Stream")(b"", timeout=10))
 
 
 async def refusal(call: Any) -> str:
