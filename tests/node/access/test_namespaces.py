@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+import grpc.aio
 import pytest
 import pytest_asyncio
 
@@ -25,7 +26,7 @@ from kvorum.security.connection import Security
 from kvorum_node.catalogue.gate import Gate
 from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
-from kvorumpb.v1 import kv_pb2
+from kvorumpb.v1 import kv_pb2, watch_pb2
 from kvorumpb.v1.cluster_pb2 import GetStatusRequest
 from kvorumpb.v1.namespace_pb2 import ChangeNamespacesRequest, GetNamespacesRequest
 from tests.support.calls import error_of
@@ -219,6 +220,26 @@ async def test_the_library_is_denied_at_once_and_follows_a_new_permission(cluste
         with pytest.raises(PermissionDenied, match="in the namespace 'shop'"):
             await anext(shop.watch("a:", since=0))
         assert await shop.namespace("secret").get("a:1") is not None
+
+
+async def test_a_watch_reports_a_refusal_that_comes_before_its_request(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    write = grpc.aio._call.StreamStreamCall.write
+
+    async def write_late(call, request) -> None:
+        if isinstance(request, watch_pb2.WatchRequest):
+            await call.code()
+        await write(call, request)
+
+    monkeypatch.setattr(grpc.aio._call.StreamStreamCall, "write", write_late)
+    await cluster.add_user("watcher", "shop")
+    options: Any = {"tls": cluster.certificates.tls("reader"), "token": cluster.tokens["watcher"]}
+    async with await kvorum.open(f"kvorum://{','.join(cluster.nodes)}/shop", **options) as shop:
+        await shop.get("a:1")
+        await cluster.admin.put_role("watcher", namespace="shop")
+        with pytest.raises(PermissionDenied, match="in the namespace 'shop'"):
+            await anext(shop.watch("a:", since=0))
 
 
 async def test_permissions_belong_to_the_name_and_changes_are_logged(cluster: Cluster) -> None:

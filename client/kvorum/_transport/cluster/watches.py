@@ -345,7 +345,8 @@ class ClusterFeed(Feed):
         assembly, patience, has_heard = Assembly(), BEGIN_SECONDS, False
         try:
             async with asyncio.timeout(BEGIN_SECONDS):
-                await stream.write(WatchRequest(begin=request))
+                with suppress(asyncio.InvalidStateError):  # `read` raises the refusal of the node
+                    await stream.write(WatchRequest(begin=request))
             while True:
                 async with asyncio.timeout(patience):
                     response = await stream.read()
@@ -371,8 +372,6 @@ class ClusterFeed(Feed):
             if is_final and not (has_heard and isinstance(failure, Unauthenticated)):
                 raise failure from error
             return failure
-        except asyncio.InvalidStateError:
-            return Unavailable(f"{address} ended the stream before the watch began")
         except KvorumError as error:
             await self._raise_if_final(error)
             return error
