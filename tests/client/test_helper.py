@@ -95,6 +95,33 @@ def test_a_helper_that_is_ended_is_replaced_by_another_one(tmp_path: Path) -> No
     assert "ends: it has received a signal" in helper_log(tmp_path).read_text()
 
 
+def test_a_call_that_times_out_while_a_helper_starts_says_so(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data, python, hold = tmp_path / "data", tmp_path / "python", tmp_path / "hold"
+    python.write_text(
+        f'#!/bin/sh\n: >"{hold}"\nwhile [ -e "{hold}" ]; do sleep 0.05; done\n'
+        f'exec "{sys.executable}" "$@"\n'
+    )
+    python.chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(python))
+    with kvorum.open_sync(data) as owner, open_with_helper(data) as kv, kv.watch(key="n"):
+        owner.close()
+        wait_for(hold.exists)
+        with pytest.raises(kvorum.DeadlineExceeded, match="its next owner is still starting"):
+            kv.get("n", timeout=0.05)
+        hold.unlink()
+        assert kv.add("n") == 1
+        helper = helper_of(data)
+        helper.suspend()
+        try:
+            wait_for(lambda: helper.status() == psutil.STATUS_STOPPED)
+            with pytest.raises(kvorum.DeadlineExceeded, match=f"pid {helper.pid} owns"):
+                kv.add("n", timeout=0.05)
+        finally:
+            helper.resume()
+
+
 def test_the_directory_is_free_when_the_last_program_has_exited(tmp_path: Path) -> None:
     """The program does not close its store, and its watch must not start another helper."""
     program = """

@@ -61,6 +61,8 @@ class Ownership:
     """What this process has read from the present owner."""
     problem: KvorumError | None = None
     """Why there is no owner, if this process has failed to become it."""
+    is_vacant: bool = False
+    """Whether no owner was listening when this process last looked for one."""
     pauses: int = 1
     """Calls wait while this is above 0. It counts the reasons: a missing owner, and forks."""
     used: asyncio.Event = field(default_factory=asyncio.Event)
@@ -216,6 +218,7 @@ class GuestBackend(ClusterBackend):
     async def _use_or_replace_owner(self) -> float:
         """Use the owner until it leaves, or try to become it. Returns how long to pause."""
         owner = self._owner
+        owner.is_vacant = False  # A stopped owner listens, but does not let the visit begin.
         async with owner.guest.visit() as visit:
             if visit is not None:
                 if visit.table is not None:
@@ -228,6 +231,7 @@ class GuestBackend(ClusterBackend):
                 owner.copies = None
                 await self.disconnect()
                 return 0
+        owner.is_vacant = True
         guest = owner.guest
         if not owner.embedded and (
             node := await own_in_thread(guest.directory, guest.replace_owner())
@@ -275,7 +279,12 @@ class GuestBackend(ClusterBackend):
         cause = self._owner.problem or self._identity.refusal
         guest = self._owner.guest
         where = f"{guest.owner} owns the directory {guest.directory}"
-        if self._last_failure is None:
+        if self._owner.is_vacant:
+            where = (
+                f"no process serves the directory {guest.directory}: its next owner is still"
+                f" starting, or its last one is still closing it ({guest.owner} has locked it last)"
+            )
+        elif self._last_failure is None:
             where += ". It may be stopped or busy, or its disk may be slow"
         else:
             where += f", and the last attempt has failed{because(self._last_failure)}"
