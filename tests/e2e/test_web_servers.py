@@ -83,7 +83,11 @@ class Visitors:
 @pytest.mark.parametrize(
     "name", ["gunicorn-sync", "gunicorn-gthread--preload", "gunicorn-gevent", "uwsgi--hooks"]
 )
-async def test_workers_that_restart_share_a_directory(tmp_path: Path, name: str) -> None:
+async def test_workers_that_restart_share_a_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    # Calls can wait for the start of a helper process, which takes long on a busy machine.
+    monkeypatch.setenv("SITE_TIMEOUT", str(DEADLINE_SECONDS))
     server, data = SERVERS[name], tmp_path / "data"
     # uWSGI does not restart a worker that has run for less than a second.
     command = f"{server.command} --max-requests 10 {'--min-worker-lifetime 1' * ('uwsgi' in name)}"

@@ -1,6 +1,7 @@
 """A site with Django and Flask for test_web_servers.py, with the default options of kvorum.
 
 It uses its stores while it is imported, so a server that forks afterwards has open connections.
+The variable SITE_TIMEOUT replaces the default timeouts of its calls.
 """
 
 import functools
@@ -26,7 +27,12 @@ from kvorum.patterns.sync import FeatureFlags
 
 TARGET = os.environ["KVORUM_TARGET"]
 
-kv = kvorum.open_sync(TARGET)
+
+def timeout_as(option: str) -> dict[str, Any]:
+    return {option: float(seconds)} if (seconds := os.environ.get("SITE_TIMEOUT")) else {}
+
+
+kv = kvorum.open_sync(TARGET, **timeout_as("timeout"))
 
 
 @functools.cache
@@ -58,7 +64,13 @@ def django_page(request: HttpRequest) -> JsonResponse:
 urlpatterns = [path("django", django_page)]
 settings.configure(
     ALLOWED_HOSTS=["127.0.0.1"],
-    CACHES={"default": {"BACKEND": "kvorum.integrations.django.KvorumCache", "LOCATION": TARGET}},
+    CACHES={
+        "default": {
+            "BACKEND": "kvorum.integrations.django.KvorumCache",
+            "LOCATION": TARGET,
+            "OPTIONS": timeout_as("call_timeout"),
+        }
+    },
     LOGGING_CONFIG=None,  # Python then prints errors
     MIDDLEWARE=["django.contrib.sessions.middleware.SessionMiddleware"],
     ROOT_URLCONF=__name__,
@@ -72,8 +84,9 @@ flask_site = Flask(__name__)
 flask_site.config.update(
     CACHE_TYPE="kvorum.integrations.cachelib.KvorumCache",
     CACHE_ARGS=[TARGET],
+    CACHE_OPTIONS=timeout_as("call_timeout"),
     SESSION_TYPE="cachelib",
-    SESSION_CACHELIB=KvorumCache(TARGET, prefix="sessions"),
+    SESSION_CACHELIB=KvorumCache(TARGET, prefix="sessions", **timeout_as("call_timeout")),
 )
 Session(flask_site)
 limiter = Limiter(
@@ -81,7 +94,7 @@ limiter = Limiter(
     app=flask_site,
     default_limits=["99999/hour"],
     storage_uri="kvorum://",
-    storage_options={"target": TARGET},
+    storage_options={"target": TARGET, **timeout_as("timeout")},
 )
 flask_cache = Cache(flask_site)
 flask_cache.set("greeting", "hello")
