@@ -162,7 +162,7 @@ class NamespaceNotFound(InvalidArgument):
 
 
 class NamespaceExists(InvalidArgument):
-    """There is a namespace with this name already. Metadata: `namespace`."""
+    """There is a namespace with this name already. Metadata: `namespace`, and usually `id`."""
 
     reason = "NAMESPACE_EXISTS"
     code = Code.ALREADY_EXISTS

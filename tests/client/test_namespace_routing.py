@@ -277,6 +277,16 @@ def describe(call: Call) -> Reply:
     return reply
 
 
+async def test_a_drop_works_with_nodes_that_have_no_linearizable_lookup(nodes: Nodes) -> None:
+    refusal = InvalidArgument("the call has a field that this version does not know")
+    for node in nodes:
+        node._leadership.group = 1
+        node.script = lambda call: refusal if call.get_namespaces.linearizable else describe(call)
+    async with kvorum.open(target_of(*nodes)) as kv:
+        await kv.namespaces.drop("shop")
+    assert nodes[0].calls[-1].change_namespaces.drop.id == 2
+
+
 async def test_only_one_of_many_waiting_calls_asks_again_for_their_namespace(
     kv: KV, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

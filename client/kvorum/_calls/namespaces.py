@@ -9,9 +9,15 @@ from kvorum._calls.arguments import check_count, check_history, check_timeout
 from kvorum._calls.namespace_info import NamespaceInfo, Overview, decode_namespace, decode_overview
 from kvorum._shared.namespaces import DEFAULT, check_limit, check_name
 from kvorum._transport.connection import Connection
-from kvorum._transport.resolver import remaining_seconds
+from kvorum._transport.resolver import is_unknown_field, remaining_seconds
 from kvorum.durations import Duration
-from kvorum.errors import DeadlineExceeded, FeatureUnavailable, InvalidArgument, NamespaceExists
+from kvorum.errors import (
+    DeadlineExceeded,
+    FeatureUnavailable,
+    InvalidArgument,
+    NamespaceExists,
+    NamespaceNotFound,
+)
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from kvorumpb.v1.namespace_pb2 import NamespaceSettings
 
@@ -73,8 +79,11 @@ class Namespaces:
         request.request_id = secrets.randbits(64) or 1
         try:
             created = await self._change(call, self._seconds(timeout))
+        except NamespaceExists as error:
+            await self._forget(name, below=int(error.metadata.get("id", 0)))
+            raise
         except InvalidArgument as error:
-            if evict and "a field that this version does not know" in error.message:
+            if evict and is_unknown_field(error):
                 raise FeatureUnavailable(
                     "a namespace that evicts needs feature level 7, and the node that has answered"
                     " is older: update the nodes",
@@ -86,15 +95,18 @@ class Namespaces:
 
     async def get(self, name: str, *, timeout: float | None = None) -> NamespaceInfo:
         """Return one namespace. Raises `NamespaceNotFound`."""
-        return (await self._get(check_name(name), timeout)).namespaces[0]
+        return await self._look_up(name, self._seconds(timeout), linearizable=False)
 
     async def list(self, *, timeout: float | None = None) -> builtins.list[NamespaceInfo]:
         """Return the namespaces in which the caller has a permission, ordered by their names."""
-        return [*(await self._get("", timeout)).namespaces]
+        return [*(await self.overview(timeout=timeout)).namespaces]
 
     async def overview(self, *, timeout: float | None = None) -> Overview:
         """Like `list`, but also return the nodes, and whether moves are paused."""
-        return await self._get("", timeout)
+        call = Call()
+        call.get_namespaces.SetInParent()
+        reply = await self._send(call, self._seconds(timeout))
+        return decode_overview(reply.get_namespaces)
 
     async def set(
         self,
@@ -115,14 +127,22 @@ class Namespaces:
         call.change_namespaces.set.settings.CopyFrom(_settings(replicas, history, quota))
         return await self._change(call, self._seconds(timeout))
 
-    async def drop(self, name: str, *, timeout: float | None = None) -> None:
+    async def drop(
+        self, name: str, *, if_id: int | None = None, timeout: float | None = None
+    ) -> None:
         """Delete a namespace with all its data. This cannot be undone.
 
         The calls and watches of its stores raise `NamespaceNotFound` from then on, also if the name
-        is used again. Raises `NamespaceNotFound` if there is no such namespace.
+        is used again. Raises `NamespaceNotFound` if there is no such namespace, or if `if_id` is
+        given and is not its `NamespaceInfo.id`.
         """
         seconds, began = self._seconds(timeout), time.monotonic()
-        dropped = await self.get(name, timeout=seconds)
+        dropped = await self._look_up(name, seconds, linearizable=True)
+        if if_id is not None and check_count("if_id", if_id) != dropped.id:
+            raise NamespaceNotFound(
+                f"{name!r} was dropped and created again in the meantime: nothing was dropped",
+                namespace=name,
+            )
         call = Call()
         call.change_namespaces.drop.name, call.change_namespaces.drop.id = name, dropped.id
         await self._change(call, remaining_seconds(seconds, time.monotonic() - began))
@@ -140,11 +160,11 @@ class Namespaces:
         call.change_namespaces.pause_moves = False
         await self._change(call, self._seconds(timeout))
 
-    async def _get(self, name: str, timeout: float | None) -> Overview:
-        call = Call()
-        call.get_namespaces.name = name
-        reply = await self._send(call, self._seconds(timeout))
-        return decode_overview(reply.get_namespaces)
+    async def _look_up(self, name: str, seconds: float, *, linearizable: bool) -> NamespaceInfo:
+        check_name(name)
+        resolver = await self._connection.resolver()
+        asking = resolver.look_up(name, seconds, linearizable=linearizable)
+        return decode_namespace(await self._connection.run(asking))
 
     async def _change(self, call: Call, seconds: float) -> NamespaceInfo:
         try:
@@ -159,10 +179,8 @@ class Namespaces:
         return await self._connection.send(resolver.root, call, seconds)
 
     async def _forget(self, name: str, *, below: int) -> None:
-        """End the use of a dropped namespace at once. Its nodes may hear of the drop later."""
         resolver = await self._connection.resolver()
-        if (known := resolver.known.get(name)) is not None and known.id < below:
-            await self._connection.run(resolver.forget(known))
+        await self._connection.run(resolver.forget(name, below=below))
 
     def _seconds(self, timeout: float | None) -> float:
         return self._timeout if timeout is None else check_timeout(timeout)

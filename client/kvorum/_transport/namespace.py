@@ -251,16 +251,20 @@ class NamespaceBackend(Backend):
             raise Closed("the store is closed")
         resolver = await self.connection.resolver()
         known = resolver.known.get(self._name)
-        doubted = known if known and (again or self._lacks_partition(known)) else None
-        resolving = resolver.resolve(self._name, timeout_seconds, doubted)
+        doubted = known if known and (again or self._doubts(known)) else None
+        resolving = resolver.resolve(self._name, timeout_seconds, doubted, min_id=self._pinned_id)
         return self._select(await self.connection.run(resolving))
 
     def _find_known(self, resolver: Resolver | None) -> _Destination | None:
         """Like `_find`, without waiting. None if the name has to be resolved."""
         namespace = None if resolver is None or self._closed else resolver.known.get(self._name)
-        if namespace is None or self._lacks_partition(namespace):
+        if namespace is None or self._doubts(namespace):
             return None
         return self._select(namespace)
+
+    def _doubts(self, namespace: ResolvedNamespace) -> bool:
+        """Return whether the resolver seems to have a predecessor of this store's namespace."""
+        return namespace.id < self._pinned_id or self._lacks_partition(namespace)
 
     def _lacks_partition(self, namespace: ResolvedNamespace) -> bool:
         return self._partition is not None and self._partition >= len(namespace.partitions)
@@ -304,7 +308,8 @@ class NamespaceBackend(Backend):
             if error.maybe_applied:
                 self._pin_to(destination)
             if not namespace.is_dropped:
-                await self.connection.run(namespace.resolver.forget(namespace))
+                forgetting = namespace.resolver.forget(self._name, below=namespace.id + 1)
+                await self.connection.run(forgetting)
             raise self._dropped(maybe_applied=error.maybe_applied) from None
 
     def _dropped(self, *, maybe_applied: bool = False) -> NamespaceNotFound:

@@ -106,7 +106,9 @@ class PendingCall:
         self.sent_at = 0.0
         self.lost = False
         """True if an attempt was sent and its outcome is unknown."""
-        self.any_node = is_stale(call, request) or request == "get_namespaces"
+        self.any_node = is_stale(call, request) or (
+            request == "get_namespaces" and not call.get_namespaces.linearizable
+        )
         """True if any node may answer, and not only the leader."""
         self.too_stale: TooStale | None = None
         """The error of the node that was too far behind, if the leader has to answer instead."""

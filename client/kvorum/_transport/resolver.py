@@ -2,6 +2,10 @@
 
 An entry stays until a call or a later answer shows that its namespace was dropped. The stores that
 `KV.namespace` derives from an opened store can therefore share one round trip.
+
+Any node may answer a lookup, so that namespaces work while `default` has no leader. A node that
+lags can therefore return a dropped namespace. IDs only grow, so the resolver recognizes an answer
+that is older than what it has learned before, and then asks the leader.
 """
 
 import asyncio
@@ -12,8 +16,9 @@ from kvorum._platform.process_stamp import ProcessStamp
 from kvorum._shared.namespaces import DEFAULT, DEFAULT_GROUP
 from kvorum._transport.backend import Backend, RootBackend
 from kvorum._transport.partitioned import PartitionedBackend
-from kvorum.errors import DeadlineExceeded
+from kvorum.errors import DeadlineExceeded, InvalidArgument
 from kvorumpb.v1.kv_pb2 import Call
+from kvorumpb.v1.namespace_pb2 import GetNamespacesRequest, NamespaceInfo
 
 _SHARING_SECONDS: Final = 1.0
 """How long callers wait for the answer to another caller's question, before one asks again."""
@@ -56,26 +61,60 @@ class Resolver:
         """The resolved namespaces, by their names. Any thread may read this."""
         self.is_closed = False
         self._asking: dict[str, asyncio.Future[None]] = {}
+        self._min_ids: dict[str, int] = {}
+        """The lowest ID that each name can still have, unless an old backup was restored."""
 
     async def close(self) -> None:
         """Close the backend, and so all its groups."""
         self.is_closed = True
         await self.root.close()
 
-    async def forget(self, namespace: ResolvedNamespace) -> None:
-        """The namespace was dropped: end its calls, watches and streams."""
-        if self.known.get(namespace.name) is namespace:
-            del self.known[namespace.name]
+    async def forget(self, name: str, *, below: int) -> None:
+        """Note that the namespaces with this name and a lower ID were dropped.
+
+        This ends their calls, watches and streams at once. Their nodes may hear of the drop later.
+        """
+        self._min_ids[name] = max(below, self._min_ids.get(name, 0))
+        if (namespace := self.known.get(name)) is not None and namespace.id < below:
+            del self.known[name]
             namespace.is_dropped = True
             await asyncio.shield(asyncio.gather(*(group.close() for group in namespace.groups)))
 
+    async def look_up(
+        self, name: str, timeout_seconds: float, *, linearizable: bool = False
+    ) -> NamespaceInfo:
+        """Ask a node for the namespace. Raises NamespaceNotFound, and the errors of a read."""
+        now = asyncio.get_running_loop().time
+        began = now()
+
+        async def ask(*, leader: bool) -> NamespaceInfo:
+            call = Call(get_namespaces=GetNamespacesRequest(name=name, linearizable=leader))
+            seconds = remaining_seconds(timeout_seconds, now() - began)
+            reply = await self.root.call(call, timeout_seconds=seconds)
+            return reply.get_namespaces.namespaces[0]
+
+        if not linearizable:
+            info = await ask(leader=False)
+            if info.id >= self._min_ids.get(name, 0):
+                return info
+        try:
+            return await ask(leader=True)
+        except InvalidArgument as error:
+            if not is_unknown_field(error):
+                raise
+        return await ask(leader=False)  # The leader is too old, but now it usually gets this call.
+
     async def resolve(
-        self, name: str, timeout_seconds: float, doubted: ResolvedNamespace | None
+        self, name: str, timeout_seconds: float, doubted: ResolvedNamespace | None, *, min_id: int
     ) -> ResolvedNamespace:
         """Return the namespace. Ask a node if it is not known, or if it is `doubted`.
 
+        `min_id` is the ID that the caller has already used, perhaps before a fork, or 0.
+
         Raises NamespaceNotFound, and the errors of a read.
         """
+        if min_id > self._min_ids.get(name, 0):
+            self._min_ids[name] = min_id
         loop = asyncio.get_running_loop()
         if name in self._asking and self.known.get(name) in (None, doubted):
             began = loop.time()
@@ -105,14 +144,10 @@ class Resolver:
 
     async def _ask(self, name: str, timeout_seconds: float) -> ResolvedNamespace:
         deadline = asyncio.get_running_loop().time() + timeout_seconds
-        call = Call()
-        call.get_namespaces.name = name
-        reply = await self.root.call(call, timeout_seconds=timeout_seconds)
-        info = reply.get_namespaces.namespaces[0]
+        info = await self.look_up(name, timeout_seconds)
+        await self.forget(name, below=info.id)
         if (known := self.known.get(name)) is not None:
-            if known.id >= info.id:
-                return known
-            await self.forget(known)
+            return known
         is_partitioned = info.partitions > 0
         try:
             async with asyncio.timeout_at(deadline):
@@ -135,6 +170,11 @@ class Resolver:
                 evicts=info.settings.evict,
             )
         return self.known[name]
+
+
+def is_unknown_field(error: InvalidArgument) -> bool:
+    """Return whether a node has refused a request because it is older than one of its fields."""
+    return "a field that this version does not know" in error.message
 
 
 def remaining_seconds(timeout_seconds: float, elapsed_seconds: float) -> float:

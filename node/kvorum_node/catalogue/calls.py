@@ -41,11 +41,12 @@ class CatalogueCalls:
         Raises the errors of Gate.resolve, of changes.py and of CatalogueStore.update.
         """
         validation.validate_known(call, "the call")
-        if call.HasField("get_namespaces"):
-            return Reply(id=call.id, get_namespaces=await self._get(call.get_namespaces, caller))
         timeout_ms = min(max(call.timeout_ms, 0), limits.MAX_CALL_TIMEOUT_MS)
         seconds = (timeout_ms or limits.MAX_CALL_TIMEOUT_MS) / 1000
         deadline = asyncio.get_running_loop().time() + seconds
+        if call.HasField("get_namespaces"):
+            found = await self._get(call.get_namespaces, caller, deadline=deadline)
+            return Reply(id=call.id, get_namespaces=found)
         with self._audited(call, caller):
             changed = await self.change(call.change_namespaces, caller, deadline=deadline)
         return Reply(id=call.id, change_namespaces=changed)
@@ -66,10 +67,13 @@ class CatalogueCalls:
         self._audit.change(action, None)
 
     async def _get(
-        self, request: pb.GetNamespacesRequest, caller: Caller | None
+        self, request: pb.GetNamespacesRequest, caller: Caller | None, *, deadline: float
     ) -> pb.GetNamespacesResponse:
         gate = self._gate
-        await gate.refresh()
+        if request.linearizable:
+            await self._default.read(deadline=deadline)
+        else:
+            await gate.refresh()
         if request.name:
             await gate.resolve(request.name, caller, ["KV/GetNamespaces"])
         elif caller is not None:

@@ -12,7 +12,7 @@ from kvorum._shared import namespaces
 from kvorum.errors import InvalidArgument, KvorumError, NamespaceExists, Overloaded, QuotaExceeded
 from kvorum_node.catalogue.leaders import choose_first_leaders
 from kvorum_node.catalogue.placement import Layout, Nodes, wanted_replicas
-from kvorum_node.catalogue.view import not_found
+from kvorum_node.catalogue.view import groups_of, not_found
 from kvorum_node.raft.types import DEFAULT_GROUP
 from kvorumpb.v1.namespace_pb2 import (
     Catalogue,
@@ -36,7 +36,8 @@ def create(catalogue: Catalogue, request: CreateNamespace, nodes: Nodes) -> None
     if existing is not None and existing.request_id == request.request_id != 0:
         return
     if existing is not None or name == namespaces.DEFAULT:
-        raise NamespaceExists(f"the namespace {name!r} exists already", namespace=name)
+        its_id = DEFAULT_GROUP if existing is None else groups_of(existing)[0]
+        raise NamespaceExists(f"the namespace {name!r} exists already", namespace=name, id=its_id)
     if any(restore.name == name for restore in catalogue.restores):
         raise NamespaceExists(f"the namespace {name!r} is being restored", namespace=name)
     check_settings(request.settings)

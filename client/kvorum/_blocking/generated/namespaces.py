@@ -88,13 +88,14 @@ class SyncNamespaces(Blocking):
             self._inner.set(name, replicas=replicas, history=history, quota=quota, timeout=timeout)
         )
 
-    def drop(self, name: str, *, timeout: float | None = None) -> None:
+    def drop(self, name: str, *, if_id: int | None = None, timeout: float | None = None) -> None:
         """Delete a namespace with all its data. This cannot be undone.
 
         The calls and watches of its stores raise `NamespaceNotFound` from then on, also if the name
-        is used again. Raises `NamespaceNotFound` if there is no such namespace.
+        is used again. Raises `NamespaceNotFound` if there is no such namespace, or if `if_id` is
+        given and is not its `NamespaceInfo.id`.
         """
-        self._run(self._inner.drop(name, timeout=timeout))
+        self._run(self._inner.drop(name, if_id=if_id, timeout=timeout))
 
     def pause_moves(self, *, timeout: float | None = None) -> None:
         """Let the cluster begin no further moves of replicas and leaders."""

@@ -16,7 +16,7 @@ from kvorum.cli.common.namespace_option import complete_namespace
 from kvorum.cli.common.options import JsonOption, TargetOption, TimeoutOption
 from kvorum.cli.common.store import choose_target, with_path, with_store
 from kvorum.cli.nodes import namespace_repair
-from kvorum.errors import InvalidArgument, NamespaceNotFound
+from kvorum.errors import InvalidArgument
 from kvorum.monitoring import placement
 from kvorum.units import parse_size
 
@@ -214,19 +214,12 @@ def drop(
         raise InvalidArgument("the namespace 'default' cannot be dropped")
     if not yes and not sys.stdin.isatty():
         raise typer.BadParameter("there is no terminal to ask for the name again: give --yes")
-    shown = _run(target, timeout, lambda api: api.get(name))
+    confirmed_id = None
     if not yes:
+        shown = _run(target, timeout, lambda api: api.get(name))
         _confirm(shown, with_path(choose_target(target), ""))
-
-    async def work(api: "Namespaces") -> None:
-        if (await api.get(name)).id != shown.id:
-            raise NamespaceNotFound(
-                f"{name!r} was dropped and created again in the meantime: nothing was dropped",
-                namespace=name,
-            )
-        await api.drop(name)
-
-    _run(target, timeout, work)
+        confirmed_id = shown.id
+    _run(target, timeout, lambda api: api.drop(name, if_id=confirmed_id))
     print(json.dumps({"dropped": name}) if as_json else f"dropped {name}")
 
 

@@ -14,7 +14,7 @@ these forms. The metadata applies to the requests in which the field is empty.
 
 Errors, in addition to those in kv.proto:
 
-  NAMESPACE_EXISTS     ALREADY_EXISTS       namespace
+  NAMESPACE_EXISTS     ALREADY_EXISTS       namespace, and id if it has one
   CROSS_PARTITION      INVALID_ARGUMENT     the call needs more than one partition
   FEATURE_UNAVAILABLE  FAILED_PRECONDITION  level; a node needs an update first
 """
@@ -40,18 +40,24 @@ class GetNamespacesRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     NAME_FIELD_NUMBER: _builtins.int
+    LINEARIZABLE_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """Return only this namespace, or the error NAMESPACE_NOT_FOUND. Empty: all namespaces in which
     the caller has a permission.
+    """
+    linearizable: _builtins.bool
+    """Only the leader of `default` answers. Otherwise, a node that lags can return a namespace that
+    was dropped. Older nodes refuse this field with INVALID_ARGUMENT.
     """
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
+        linearizable: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["linearizable", b"linearizable", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
