@@ -224,6 +224,9 @@ def until_direct(work):
 def test_signals_and_forks_leave_the_store_usable(three_nodes: LocalCluster) -> None:
     """An interrupted session must be closed completely, or gRPC would not work in the child."""
     program = """
+import warnings
+# A signal can arrive between the creation of a coroutine and its start.
+warnings.filterwarnings("ignore", "coroutine .* was never awaited")
 class Interrupt(BaseException): pass
 def interrupt(*_):
     kv.get("other")
