@@ -11,6 +11,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+from kvorum._platform import poller
 from kvorum.local_cluster.cluster import LocalCluster
 from tests.support.programs import run_program
 
@@ -179,6 +180,37 @@ forked(lambda: kvorum.open_sync(target).add("a"))
 print(type(kept).__name__)
 """
     assert run(program, cluster) == ["child 2", "NoNodeReachable"]
+
+
+def test_the_errors_of_watches_keep_no_connection(cluster: str) -> None:
+    """One watch is sent to another node, and the other one ends with a status of gRPC."""
+    program = """
+from unittest.mock import patch
+from kvorum._transport.cluster import watches
+
+def refuse_once(*_, add=watches.Assembly.add):
+    watches.Assembly.add = add
+    raise kvorum.errors.NoLeader("watch at another node")
+
+watches.Assembly.add = refuse_once
+with kvorum.open_sync(target, timeout=30) as kv, kv.watch("a") as moved:
+    forked(lambda: kv.add("a"))
+    print(kv.add("a"), next(moved).entry.value)
+    moved.close()
+    try:
+        with patch.object(watches, "_METHOD", "/unknown/Method"):
+            kv.watch("a").begin()
+    except kvorum.KvorumError:
+        forked(lambda: kv.add("a"))
+"""
+    assert run(program, cluster) == ["child 1", "2 1", "child 3"]
+
+
+def test_an_event_loop_can_wake_up_while_another_thread_ends_grpc() -> None:
+    reader, writer = poller._create_sockets()
+    writer.close()
+    reader.close()
+    assert reader.recv(1) == b""
 
 
 def test_a_child_gets_an_error_if_the_parent_still_uses_grpc(cluster: str) -> None:

@@ -10,6 +10,7 @@ thread or the socket, so this module replaces two functions in gRPC's extension 
   and an event loop handles all events after each byte.
 - The read must not fail. Each byte wakes all event loops that use gRPC, and only one of them gets
   it. With older versions of gRPC, the others would log a BlockingIOError (grpc/grpc#25364).
+  The thread that frees the last channel can also close the socket just before a read.
 - Under gevent, a `threading.Thread` is a greenlet, and the poller would never yield. gevent's
   sockets belong to the thread that has created them. gRPC's own support for gevent covers only its
   blocking API. Other threads of gRPC stay greenlets.
@@ -62,7 +63,7 @@ class _Reader(_socket.socket):
     def recv(self, size: int, flags: int = 0, /) -> bytes:
         try:
             return super().recv(size, flags)
-        except BlockingIOError:
+        except OSError:
             return b""
 
 

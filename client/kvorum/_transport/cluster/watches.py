@@ -366,6 +366,7 @@ class ClusterFeed(Feed):
             self._watches.channels.forget(address)  # a load balancer may have a better node
             return Unavailable(f"{address} was silent for {patience:g} s")
         except grpc.aio.AioRpcError as error:
+            error.__traceback__ = None  # its frames refer to the stream (_platform/forks.py)
             failure = from_rpc_error(error)
             # The token may have been replaced in the meantime. The next stream uses the new one.
             is_final = error.code() in _NOT_WORTH_A_RETRY or isinstance(failure, NamespaceNotFound)
@@ -373,6 +374,7 @@ class ClusterFeed(Feed):
                 raise failure from error
             return failure
         except KvorumError as error:
+            error.__traceback__ = None  # as above
             await self._raise_if_final(error)
             return error
         finally:
