@@ -102,7 +102,9 @@ class Resolver:
         except InvalidArgument as error:
             if not is_unknown_field(error):
                 raise
-        return await ask(leader=False)  # The leader is too old, but now it usually gets this call.
+        # An older node has refused the field `linearizable`. The client has looked for the leader
+        # by now, so a plain lookup usually reaches it too.
+        return await ask(leader=False)
 
     async def resolve(
         self, name: str, timeout_seconds: float, doubted: ResolvedNamespace | None, *, min_id: int

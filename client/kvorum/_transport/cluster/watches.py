@@ -374,7 +374,7 @@ class ClusterFeed(Feed):
                 raise failure from error
             return failure
         except KvorumError as error:
-            error.__traceback__ = None  # as above
+            error.__traceback__ = None  # the frame of `_receive` refers to the stream
             await self._raise_if_final(error)
             return error
         finally:
