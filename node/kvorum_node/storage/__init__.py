@@ -27,7 +27,8 @@ The modules, in the order to read them:
     sharing_folder.py  the sockets and locks of processes that share a directory
 
 Rules:
-- Stored bytes keep their meaning forever. A new format needs a new number (ARCHITECTURE.md).
+- Stored bytes keep their meaning forever. A new format needs a new number
+  (docs/architecture/storage.md).
 - A failed disk or damaged data raises StorageError, and the node stops. It never retries a write.
 - Only rocks/ imports RocksDB. This file imports nothing, so `memory:` works without RocksDB.
 """
