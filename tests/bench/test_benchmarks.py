@@ -36,13 +36,9 @@ BENCHMARKS = {
         "restart_seconds",
     },
     "security --seconds 0.1 --rounds 1": {"call", "in_flight", "ratio", "errors"},
-    "wakeups --seconds 0.2 --processes 2 --call put": {"leader_us", "followers_wakeups"},
-    "read_load --seconds 0.2 --processes 2": {"per_second", "busiest_node_us"},
     "namespaces.scale --nodes 3 --partitions 3 --processes 1 --in-flight 8 --blocking 2"
     " --seconds 0.1 --rounds 1": {"large_per_cpu_second", "ratio"},
-    "new_member --records 1000 --pause 0.2": {"votes_after_seconds", "put_p99_ms_meanwhile"},
     "stalls --scale 0.005": {"case", "longest_ms", "total_ms", "errors"},
-    "flags --watchers 2 --changes 2": {"p50_ms", "last_watcher_p50_ms", "evaluation_us"},
 }
 
 

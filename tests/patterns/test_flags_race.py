@@ -21,8 +21,7 @@ PATIENCE_SECONDS = 60.0
 
 
 async def test_a_change_reaches_a_hundred_copies(three_nodes: LocalCluster) -> None:
-    """All copies get the change, with and without a killed leader. tools/bench/flags.py measures
-    the time."""
+    """All copies get the change, with and without a killed leader."""
     async with AsyncExitStack() as stack:
         kv = await stack.enter_async_context(kvorum.open(three_nodes.target, timeout=60))
         other = await stack.enter_async_context(kvorum.open(three_nodes.target, timeout=60))
