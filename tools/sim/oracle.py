@@ -21,6 +21,7 @@ from dataclasses import dataclass, replace
 from typing import NamedTuple
 
 from kvorum import limits
+from kvorum._shared.operations import level_of
 from kvorum.errors import Compacted, FutureRevision
 from kvorum_node.machine import levels
 from kvorum_node.raft.types import (
@@ -32,7 +33,6 @@ from kvorum_node.raft.types import (
     NodeId,
     node_name,
 )
-from kvorum_node.requests.level_gate import needs_key_leases
 from kvorumpb.v1.command_pb2 import (
     Command,
     CommandBatch,
@@ -42,7 +42,7 @@ from kvorumpb.v1.command_pb2 import (
     Transaction,
     TransactionResult,
 )
-from kvorumpb.v1.kv_pb2 import Call, GetRequest, GetResponse, ListRequest, ListResponse, TxnRequest
+from kvorumpb.v1.kv_pb2 import GetRequest, GetResponse, ListRequest, ListResponse
 from tools.model.cells import Lease
 from tools.model.store import Cell, Cells, Limits, Model, within, without_numbers
 from tools.sim.calls import APART_BYTES
@@ -148,8 +148,7 @@ class Oracle:
         self._level = max(self._level, command.set_feature_level.level)
         if not command.HasField("transaction"):
             return
-        call = Call(txn=TxnRequest(transaction=command.transaction))
-        if not self.has_key_leases() and needs_key_leases(call.txn.transaction):
+        if level_of(command.transaction) > max(self._level, levels.BASIC):
             self.report(f"level: {entry} has {_text(command)} at the level {self._level}")
         if command.client_id:
             identity: Identity = (command.client_id, command.sequence)

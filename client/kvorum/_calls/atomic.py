@@ -6,6 +6,7 @@ from typing import Any, Self
 from kvorum._calls import checks, operations
 from kvorum._calls.arguments import StrongConsistency, check_strong_consistency
 from kvorum._calls.ranges import encode_range
+from kvorum._shared.operations import is_read_only
 from kvorum.codecs import Codec, Key, ValueType, codec_of, decode_key
 from kvorum.durations import Duration
 from kvorum.entry import IndexEntry, instant
@@ -330,8 +331,7 @@ class Atomic:
             seen.add(key)
 
     def _require_only_reads(self) -> None:
-        built = (*self._transaction.operations, *self._transaction.otherwise)
-        if any(operation.WhichOneof("operation") not in ("get", "list") for operation in built):
+        if not is_read_only(self._transaction):
             raise InvalidArgument('the consistency "lease" is only for transactions without writes')
 
     def _finish(self) -> Call:

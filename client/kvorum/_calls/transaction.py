@@ -55,12 +55,7 @@ class Transaction:
         """
         name, codec = encode_key(key), self._codec_for(type)
         written = self._attempt.written(name)
-        if written is None:
-            record = await self._attempt.read(name)
-        elif written.HasField("add"):
-            raise InvalidArgument(f"{key!r} cannot be read after add(): read it before")
-        else:
-            record = _record_of(written)
+        record = await self._attempt.read(name) if written is None else _record_of(key, written)
         return None if record is None else decode_entry(record, codec)
 
     @overload
@@ -224,15 +219,19 @@ class Attempts:
             )
 
 
-def _record_of(written: Operation) -> Record | None:
-    """Return what a get finds after this write."""
-    if written.HasField("delete"):
-        return None
-    put = written.put
-    return Record(
-        key=put.key,
-        value=put.value,
-        metadata=put.metadata,
-        index_entries=put.index_entries,
-        lease=put.lease,
-    )
+def _record_of(key: Key, written: Operation) -> Record | None:
+    """Return what a get finds after this write. Raises InvalidArgument if only the store knows."""
+    match written.WhichOneof("operation"):
+        case "delete":
+            return None
+        case "put":
+            put = written.put
+            return Record(
+                key=put.key,
+                value=put.value,
+                metadata=put.metadata,
+                index_entries=put.index_entries,
+                lease=put.lease,
+            )
+        case kind:
+            raise InvalidArgument(f"{key!r} cannot be read after {kind}(): read it before")

@@ -11,14 +11,14 @@ Rules:
   key lease gets only the keys that it may read (requests/replies.py).
 """
 
-from typing import NoReturn
+from typing import NoReturn, assert_never
 
-from kvorum._shared.operations import NO_KEYS
+from kvorum._shared.operations import KINDS, NO_KEYS
 from kvorum.errors import PermissionDenied
 from kvorum_node.access.permissions import Permissions
 from kvorum_node.storage.layout import prefix_end
 from kvorum_node.validation import shown
-from kvorumpb.v1.command_pb2 import Check, KeyRange, Operation, PutOperation, Transaction
+from kvorumpb.v1.command_pb2 import Check, Operation, PutOperation, Transaction
 from kvorumpb.v1.kv_pb2 import Call, ListRequest, PutRequest
 from kvorumpb.v1.watch_pb2 import BeginWatch
 
@@ -108,49 +108,31 @@ def _require_check(allowed: Permissions, check: Check) -> None:
 
 
 def _require_operation(allowed: Permissions, operation: Operation) -> None:
-    match operation.WhichOneof("operation"):
-        case "get":
-            _require_read(allowed, operation.get.key)
-        case "put":
-            _require_put(allowed, operation.put)
-        case "delete":
-            _require_write(allowed, operation.delete.key)
-        case "add":
-            _require_write(allowed, operation.add.key)
-        case "touch":
-            _require_write(allowed, operation.touch.key)
-        case "list":
-            selected = operation.list.range
-            _require_read_range(allowed, selected.start, selected.end or None)
-        case "delete_range":
-            _require_write_range(allowed, operation.delete_range.range)
-        case "rate_limit":
-            for limit in operation.rate_limit.limits:
-                _require_write(allowed, limit.key)
-        case _:
-            _require_other(allowed, operation.WhichOneof("operation"))
-
-
-def _require_other(allowed: Permissions, kind: str | None) -> None:
-    """Check an operation that names no key."""
-    match kind:
-        case "grant_lease" | "renew_lease" | "revoke_lease":
-            if not allowed.may_write_something:
-                _deny("use leases: grant --write with a prefix of the keys")
-        case "compact":
-            if not allowed.may_write_range(b"", None):
-                _deny(f"compact the history{_remedy('--write', b'')}")
-        case "first_revision":
-            if not allowed.may_write_something:
-                _deny("write: grant --write with a prefix of the keys")
-        case "get_lease":
-            if not allowed.may_read_something:
-                _deny("read leases: grant --read with a prefix of the keys")
-        case "list_leases":
-            if not allowed.may_read_range(b"", None):
-                _deny(f"list leases{_remedy('--read', b'')}")
-        case _:
-            _deny("run this operation")
+    if (name := operation.WhichOneof("operation")) is None:
+        _deny("run this operation")
+    kind, asked = KINDS[name], getattr(operation, name)
+    reads = kind.access == "read"
+    require_key = _require_read if reads else _require_write
+    match kind.scope:
+        case "key" if name == "put":
+            _require_put(allowed, asked)
+        case "key":
+            require_key(allowed, asked.key)
+        case "limits":
+            for limit in asked.limits:
+                require_key(allowed, limit.key)
+        case "range":
+            require_range = _require_read_range if reads else _require_write_range
+            require_range(allowed, asked.range.start, asked.range.end or None)
+        case "any key":
+            if not (allowed.may_read_something if reads else allowed.may_write_something):
+                _deny(f"run {name}: grant --{kind.access} with a prefix of the keys")
+        case "all keys":
+            may_access = allowed.may_read_range if reads else allowed.may_write_range
+            if not may_access(b"", None):
+                _deny(f"run {name}{_remedy(f'--{kind.access}', b'')}")
+        case unexpected:
+            assert_never(unexpected)
 
 
 def _require_put(allowed: Permissions, put: PutRequest | PutOperation) -> None:
@@ -174,8 +156,7 @@ def _require_read_range(allowed: Permissions, start: bytes, end: bytes | None) -
         _deny(f"read the range {_range(start, end)}{_remedy('--read', _covering(start, end))}")
 
 
-def _require_write_range(allowed: Permissions, keys: KeyRange) -> None:
-    start, end = keys.start, keys.end or None
+def _require_write_range(allowed: Permissions, start: bytes, end: bytes | None) -> None:
     if not allowed.may_write_range(start, end):
         _deny(f"write the range {_range(start, end)}{_remedy('--write', _covering(start, end))}")
 

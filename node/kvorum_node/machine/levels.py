@@ -22,7 +22,7 @@ NAMESPACES: Final = 5
 """Adds SetCatalogue, and with it the groups of other namespaces than `default`."""
 
 KEY_LEASES: Final = 6
-"""Adds leases of keys, and further checks and options in transactions (requests/level_gate.py)."""
+"""Adds leases of keys, and further checks and options in transactions (_shared/operations.py)."""
 
 EVICTION: Final = 7
 """Adds NamespaceSettings.evict to the catalogue. An older leader would refuse writes instead."""

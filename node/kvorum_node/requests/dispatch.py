@@ -21,6 +21,7 @@ from google.rpc.status_pb2 import Status
 
 from kvorum import limits
 from kvorum._shared.declined import DECLINED, Declined
+from kvorum._shared.operations import level_of
 from kvorum._shared.status import to_status
 from kvorum.errors import (
     Compacted,
@@ -40,11 +41,12 @@ from kvorum_node.access.rules import Rules
 from kvorum_node.group.group import Group
 from kvorum_node.group.read_queue import Read
 from kvorum_node.machine.commands import KEY_LEASES_FORMAT
+from kvorum_node.machine.levels import KEY_LEASES
 from kvorum_node.machine.steps import Steps, advance, always
 from kvorum_node.pacing import Pacer, begin_slice
 from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.auditing import Answer, Emit, audit_denials, audited
-from kvorum_node.requests.level_gate import LevelGate, needs_key_leases
+from kvorum_node.requests.level_gate import LevelGate
 from kvorum_node.requests.long_reads import LongReads, counts_by_index
 from kvorum_node.requests.replies import (
     count_down_leases,
@@ -213,7 +215,7 @@ class Dispatcher:
             try:
                 if not self.admit(call, request, shortage, allowed, rejection, known=known):
                     assert self._gate is not None  # noqa: S101 - only the gate holds calls back
-                    self._gate.wait(partial(self._after_gate, call, plain_emit, emit, caller))
+                    self._gate.wait(call, partial(self._after_gate, call, plain_emit, emit, caller))
                 elif only_reads(call, request):
                     reads.append(validated_read(call, request))
                 else:
@@ -282,7 +284,7 @@ class Dispatcher:
             if reading and self._refuses_reading_transactions():
                 raise too_many_reading_transactions()
         add_command(call, request, commands)
-        if request == "txn" and needs_key_leases(call.txn.transaction):
+        if request == "txn" and level_of(call.txn.transaction) >= KEY_LEASES:
             commands.format = KEY_LEASES_FORMAT
             if restrict_leases(commands.commands[-1], allowed) and self._audit is not None:
                 action = self._audit.describe(call, caller)

@@ -23,7 +23,7 @@ from shutil import disk_usage
 from typing import Final
 
 from kvorum._platform.os_threads import WorkerThread
-from kvorum._shared.operations import ON_REVISIONS, READING
+from kvorum._shared.operations import KINDS
 from kvorum.errors import QuotaExceeded, StorageError
 from kvorum.limits import MIB
 from kvorum_node.storage.data_directory import Storage
@@ -48,9 +48,7 @@ RECLAIM_PAUSES: Final = 4.0
 """The pause is also at least this many times as long as the last rewrite took, which then needs at
 most a fifth of the time."""
 
-_FREEING_OPERATIONS: Final = (
-    READING | ON_REVISIONS | {"delete", "delete_range", "renew_lease", "revoke_lease"}
-)
+_FREEING_OPERATIONS: Final = frozenset(name for name in KINDS if not KINDS[name].takes_space)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,10 +1,12 @@
 """Calls with the fields of feature level 6: below this level, and when they are invalid."""
 
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from kvorum import limits
+from kvorum._shared.operations import KINDS
 from kvorum.errors import FeatureUnavailable, InvalidArgument
 from kvorum.toolkit import DECLINED
 from kvorum_node.embedded import EmbeddedNode
@@ -72,6 +74,17 @@ async def test_every_group_refuses_new_fields_until_the_level_is_raised() -> Non
         await nodes[1].start(None)
         await eventually(lambda: nodes[1].node.replica.level_gate.is_open)
         assert (await nodes.call(call_of(NEW[0], "shop"))).txn.result.succeeded
+
+
+async def test_a_row_in_the_table_holds_back_an_operation_of_a_later_level(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setitem(KINDS, "touch", replace(KINDS["touch"], level=levels.SUPPORTED))
+    touch = call_of({"operations": [{"touch": {"key": b"a"}}]})
+    async with NodeGroup(1, report=Report.of_this_version(levels.KEY_LEASES)) as nodes:
+        assert (await nodes.call(call_of(NEW[0]))).txn.result.succeeded
+        with pytest.raises(FeatureUnavailable, match=f"needs feature level {levels.SUPPORTED}"):
+            await nodes.call(touch)
 
 
 async def test_an_embedded_store_raises_its_level_for_the_first_valid_write() -> None:
