@@ -79,6 +79,14 @@ def test_the_state_machine_knows_no_time_chance_network_or_engine() -> None:
     )
 
 
+def test_random_numbers_come_from_the_system() -> None:
+    """The global generator belongs to the program, which may seed it.
+
+    A generator of our own would give all forked workers the same delays.
+    """
+    assert files_with(r"(?m)^ *(import random$|from random import (?!SystemRandom$))") == set()
+
+
 def test_rocksdb_is_known_to_one_package() -> None:
     paths = [
         path for path in sources(ROOT / "client", ROOT / "node") if path.parent.name != "rocks"

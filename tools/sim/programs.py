@@ -99,7 +99,7 @@ def adapted_patterns(random: Random) -> Iterator[None]:
         # The time of a client only affects the order of the jobs.
         mock.patch.object(queue, "datetime", mock.Mock(now=lambda _: _NEW_YEAR)),
         mock.patch.object(records, "_last_time", _NEW_YEAR.replace(year=1970)),
-        mock.patch.object(search, "random", random),
+        mock.patch.object(search, "SystemRandom", return_value=random),
     ):
         yield
 

@@ -18,9 +18,9 @@ backend sees only single calls, and therefore cannot check this.
 """
 
 import asyncio
-import random
 from collections.abc import Awaitable, Callable
 from enum import Enum, auto
+from random import SystemRandom
 from typing import Final
 
 from kvorum._calls import checks, operations
@@ -274,7 +274,7 @@ def _record_in(reply: Reply | None) -> Record | None:
 def _pause_seconds(attempts: int) -> float:
     """Return a random pause, so that conflicting transactions do not run together again."""
     longest = min(MAX_PAUSE_SECONDS, FIRST_PAUSE_SECONDS * 2.0 ** min(attempts - 1, 16))
-    return random.uniform(0, longest)  # noqa: S311 - not security-relevant
+    return SystemRandom().uniform(0, longest)
 
 
 def _check_attempts(attempts: object) -> int:

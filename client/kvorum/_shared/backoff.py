@@ -1,6 +1,6 @@
 """The delays between the attempts of a call."""
 
-import random
+from random import SystemRandom
 from typing import Final
 
 MIN_BACKOFF_SECONDS: Final = 0.01
@@ -27,4 +27,4 @@ def backoff_seconds(attempts: int, asked_seconds: float | None) -> float:
 
 
 def _spread(least: float) -> float:
-    return random.uniform(least, 1 + MAX_SPREAD)  # noqa: S311 - not security-relevant
+    return SystemRandom().uniform(least, 1 + MAX_SPREAD)

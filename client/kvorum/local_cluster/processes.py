@@ -9,7 +9,6 @@ import asyncio
 import errno
 import itertools
 import os
-import random
 import signal
 import socket
 import subprocess
@@ -17,6 +16,7 @@ import time
 from collections.abc import Callable, Collection, Sequence
 from enum import Enum
 from pathlib import Path
+from random import SystemRandom
 from typing import Final
 
 import psutil
@@ -168,7 +168,7 @@ def free_ports(count: int, *, besides: Collection[int] = ()) -> list[int]:
     the port of a node while the node is stopped.
     """
     candidates = set(FREE_PORTS).difference(besides)
-    shuffled = random.sample(sorted(candidates), len(candidates))
+    shuffled = SystemRandom().sample(sorted(candidates), len(candidates))
     free = (port for port in shuffled if is_port_free("127.0.0.1", port))
     return list(itertools.islice(free, count))
 

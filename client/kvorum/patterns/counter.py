@@ -7,9 +7,9 @@
 Rule of this file: the store performs each addition. No client reads a count to write it back.
 """
 
-import random
 from collections.abc import Iterable
 from datetime import datetime
+from random import SystemRandom
 from typing import Any, Final, Self
 
 from kvorum import keys
@@ -181,7 +181,7 @@ class ShardedCounter:
         return f"<ShardedCounter {self._prefix} of {self._shards}>"
 
     def _any_shard(self) -> str:
-        return self._shard(random.randrange(self._shards))  # noqa: S311 - nothing depends on its secrecy
+        return self._shard(SystemRandom().randrange(self._shards))
 
     def _shard(self, number: int) -> str:
         return f"{self._prefix}{number:03}"

@@ -10,9 +10,9 @@ just another name of a node. Each connection to an entrance may reach another no
 This module does no I/O. Its users open the streams, and report what the nodes have answered.
 """
 
-import random
 from collections.abc import Collection, Container, Iterable
 from dataclasses import dataclass
+from random import SystemRandom
 from typing import Final, NamedTuple
 
 
@@ -105,7 +105,7 @@ class ClusterView:
 
         It is random, so that clients with the same target do not all begin with the same node.
         """
-        return random.sample(list(self.endpoints), len(self.endpoints))
+        return SystemRandom().sample(list(self.endpoints), len(self.endpoints))
 
     def routes_to_member(self, member: str, connected: Container[str]) -> list[Route]:
         """Return the relays to try for a member that does not answer at its address."""
@@ -119,7 +119,7 @@ class ClusterView:
         if not untried:
             tried.clear()
         likely = [address for address in untried if address in replicas]
-        return random.choice(likely or untried or addresses)  # noqa: S311 - not security-relevant
+        return SystemRandom().choice(likely or untried or addresses)
 
     def route_to_leader(self, leader: str, address: str, *, named_by: str) -> Route:
         """Return the route to a leader that the node at `named_by` has named."""

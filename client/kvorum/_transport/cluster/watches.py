@@ -19,10 +19,10 @@ Rules:
 
 import asyncio
 import logging
-import random
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from random import SystemRandom
 from typing import Any, Final
 
 import grpc
@@ -323,7 +323,7 @@ class ClusterFeed(Feed):
         """Wait before the next attempt. The first pauses are short: another node probably works."""
         doublings = min(self._attempts, 10)
         pause = min(MIN_PAUSE_SECONDS * 2**doublings, MAX_PAUSE_SECONDS)
-        pause *= random.uniform(0.5, 1.0)  # noqa: S311 - spreads clients
+        pause *= SystemRandom().uniform(0.5, 1.0)
         self._attempts += 1
         failure = self._last_failure
         asked_seconds = None if failure is None else failure.retry_delay_seconds

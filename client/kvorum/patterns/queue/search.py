@@ -12,9 +12,9 @@ jobs at random: the more rivals there are, the more jobs it chooses from.
 import asyncio
 import heapq
 import math
-import random
 from collections.abc import AsyncIterator
 from datetime import datetime
+from random import SystemRandom
 from typing import Final
 
 from kvorum.errors import Compacted, KvorumError
@@ -139,7 +139,7 @@ class Search:
             while not self._free or self._is_old() or not await self._occupy(slots):
                 await self._find()
             turns = heapq.nsmallest(self._rivals, self._free.items(), lambda item: item[1].turn)
-            text, place = random.choice(turns)  # noqa: S311 - no secret
+            text, place = SystemRandom().choice(turns)
             del self._free[text]
             return place, self._revision
 
@@ -216,7 +216,7 @@ class Search:
         while True:
             if self._free and not is_found:
                 longest = min((self._rivals - 1) * self._latency, _MAX_PAUSE_SECONDS)
-                until = self.loop.time() + random.uniform(0, longest)  # noqa: S311 - as above
+                until = self.loop.time() + SystemRandom().uniform(0, longest)
                 is_found = True
             waiting = asyncio.timeout_at(until)
             try:
