@@ -36,6 +36,7 @@ NODE_LAYERS = (
     "pacing",
     "background",
     "listeners",
+    "problems",
     "storage",
     "machine",
     "validation",

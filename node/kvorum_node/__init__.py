@@ -26,6 +26,7 @@ The layers, from the top. Each one imports only from those below it:
     validation/        checks requests against the limits
     machine/           the state machine
     storage/           the engines, the stored log and the data directory
+    problems.py        the faults that the status, the log and the alerts report
     listeners.py       functions and tasks that wait for an event
     background.py      tasks that run until the node stops
     pacing.py          divides long work into slices

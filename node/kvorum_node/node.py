@@ -35,6 +35,7 @@ from kvorum_node.group.timing import Timing
 from kvorum_node.listeners import Listeners
 from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.peers.transport import Transport
+from kvorum_node.problems import Problems
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_name
 from kvorum_node.replica import Environment, Replica, SharedParts
 from kvorum_node.requests.admission import Admission
@@ -91,7 +92,7 @@ class Node:
         """
         self.storage = storage
         self.id, self.cluster_id = storage.identity.node_id, storage.identity.cluster_id
-        self.stats = Stats()
+        self.stats, self.problems = Stats(), Problems()
         self.security = security
         self.is_secured = security is not None and not security.is_optional
         """Whether all connections use TLS, so that callers can send tokens."""

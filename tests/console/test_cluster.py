@@ -39,6 +39,7 @@ async def test_the_page_shows_lag_versions_disk_alarms_and_warnings(memory: KV) 
         quota_bytes=4 << 20,
         alarms=[Alarm(kind=Alarm.QUOTA, node="n1", message="n1 has reached its quota")],
         security_warnings=[HTML],
+        problems=[{"kind": "slow_disk", "node": "n1", "message": "the disk of n1 is slow"}],
         feature_level_obstacles=["n2 is too old"],
         members=[
             Member(name="n1", address="h:1", kind=Member.VOTER, match_index=5000),
@@ -56,6 +57,7 @@ async def test_the_page_shows_lag_versions_disk_alarms_and_warnings(memory: KV) 
         "n3 h:3 no answer",
         "Writes are refused. n1 has reached its quota",
         "n2 is stalled",
+        "Slow disk: the disk of n1 is slow.",
         "n2 is too old",
         "Security: &lt;img",
         "2 of 3",

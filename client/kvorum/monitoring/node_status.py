@@ -50,6 +50,17 @@ def alarms(statuses: "Iterable[cluster_pb2.GetStatusResponse | None]") -> list[s
     return [found[key] for key in sorted(found)]
 
 
+def problems(statuses: "Iterable[cluster_pb2.GetStatusResponse | None]") -> list[dict[str, str]]:
+    """Return the `node`, `kind` and `message` of the problems that the nodes have found."""
+    found = {
+        (one.node, one.kind, one.message)
+        for status in statuses
+        if status
+        for one in status.problems
+    }
+    return [{"node": node, "kind": kind, "message": text} for node, kind, text in sorted(found)]
+
+
 def security_warnings(
     statuses: "Iterable[cluster_pb2.GetStatusResponse | None]",
 ) -> list[str]:

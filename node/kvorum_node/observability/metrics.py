@@ -58,6 +58,7 @@ class _NodeCollector(Collector):
 
     def collect(self) -> Iterator[Metric]:
         yield from self._server()
+        yield self._problems()
         yield from self._positions()
         yield from self._proposals()
         yield from self._disk()
@@ -108,6 +109,16 @@ class _NodeCollector(Collector):
         )
         voters = len(raft.configuration.all_voters)
         yield _gauge("raft_voters", "Voting members that this node knows.", voters)
+
+    def _problems(self) -> Metric:
+        problems = _gauge(
+            "server_problems",
+            "1 for each current problem that this node has found on a member, such as slow_disk.",
+            labels=["kind", "member"],
+        )
+        for problem in self._node.problems:
+            problems.add_metric([problem.kind, problem.node], 1)
+        return problems
 
     def _positions(self) -> Iterator[Metric]:
         group = self._node.replica.group

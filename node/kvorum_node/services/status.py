@@ -59,6 +59,7 @@ def _of_node(node: Node, security: SecurityStatus) -> Status:
         max_open_files=FileBudget.current().limit,
         max_connections=node.max_connections,
         security_warnings=security.warnings().values(),
+        problems=node.problems,
         feature_level=level.current,
         supported_feature_level=level.own.supported,
         feature_level_obstacles=level.obstacles(),

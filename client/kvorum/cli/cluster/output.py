@@ -67,7 +67,7 @@ def print_status(cluster: "LocalCluster", reports: "Sequence[NodeReport]") -> No
     console.out().print(table)
     node_view.print_alarms(report.status for report in reports)
     node_view.print_security_warnings(report.status for report in reports)
-    node_view.print_stalled(report.status for report in reports)
+    node_view.print_problems([report.status for report in reports])
     for report in reports:
         if report.problem:
             console.err().print(f"{report.node.name}: {escape(report.problem)}", soft_wrap=True)

@@ -62,8 +62,14 @@ def print_feature_level(statuses: "Collection[cluster_pb2.GetStatusResponse]") -
         console.out().print(escape(line), soft_wrap=True)
 
 
-def print_stalled(statuses: "Iterable[cluster_pb2.GetStatusResponse | None]") -> None:
-    """Print the stalled members below a table."""
+def print_problems(statuses: "Collection[cluster_pb2.GetStatusResponse | None]") -> None:
+    """Print the problems of nodes and the stalled members below a table."""
+    for problem in node_status.problems(statuses):
+        console.out().print(
+            f"[bold red]{escape(problem['kind'])}[/]: {escape(problem['message'])}. See"
+            " docs/operations/monitoring.md#problems",
+            soft_wrap=True,
+        )
     for name in sorted(
         {name for status in statuses if status for name in node_status.stalled(status)}
     ):

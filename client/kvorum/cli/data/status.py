@@ -80,6 +80,7 @@ def _status_row(address: str, outcome: "Status | KvorumError") -> dict[str, Any]
         "version": status.version if status else None,
         **node_status.feature_level(status),
         "stalled_members": node_status.stalled(status) if status else None,
+        "found_problems": node_status.problems([status]) if status else None,
         "problem": problem,
     }
 
@@ -114,6 +115,6 @@ def _print_survey(survey: "Survey") -> None:
     node_view.print_feature_level(survey.answers.values())
     node_view.print_alarms(survey.answers.values())
     node_view.print_security_warnings(survey.answers.values())
-    node_view.print_stalled(survey.answers.values())
+    node_view.print_problems(survey.answers.values())
     for problem in problems:
         console.err().print(escape(problem), soft_wrap=True)

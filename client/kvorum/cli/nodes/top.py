@@ -195,6 +195,7 @@ def _frame(reading: Reading, look: ClusterState, width: int) -> RenderableType:
     parts += [
         Text(f"alarm: {alarm}", style="bold red") for alarm in node_status.alarms(reading.answers)
     ]
+    parts += [Text(one["message"], style="red") for one in node_status.problems(reading.answers)]
     parts += [Text(problem, style="red") for problem in problems(nodes)]
     warnings = node_status.security_warnings(reading.answers)
     parts += [Text(f"security: {warning}", style="yellow") for warning in warnings]

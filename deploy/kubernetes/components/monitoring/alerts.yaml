@@ -83,6 +83,15 @@ spec:
           annotations:
             summary: A member answers, but stores no entries.
             description: "{{ $labels.peer }} in {{ $labels.namespace }} does not catch up: check its log output and its disk."
+        - alert: KvorumNodeProblem
+          expr: |
+            kvorum_server_problems == 1
+          for: 1m
+          labels:
+            severity: warning
+          annotations:
+            summary: A node runs, but has a problem.
+            description: "{{ $labels.pod }} in {{ $labels.namespace }} reports {{ $labels.kind }} for {{ $labels.member }}. `kvorum status` shows the details."
         - alert: KvorumLeaderChanges
           expr: |
             max by (namespace) (increase(kvorum_server_leader_changes_seen_total[15m])) >= 4

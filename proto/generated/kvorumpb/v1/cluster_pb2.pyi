@@ -178,6 +178,7 @@ class GetStatusResponse(_message.Message):
     SUPPORTED_FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     FEATURE_LEVEL_OBSTACLES_FIELD_NUMBER: _builtins.int
     LAST_TERM_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     cluster_id: _builtins.str
     version: _builtins.str
@@ -231,7 +232,7 @@ class GetStatusResponse(_message.Message):
     def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]: ...
     @_builtins.property
     def alarms(self) -> _containers.RepeatedCompositeFieldContainer[Global___Alarm]:
-        """The current problems of all nodes, as far as this node knows."""
+        """The current alarms of all nodes, as far as this node knows."""
 
     @_builtins.property
     def activity(self) -> Global___Activity: ...
@@ -244,6 +245,10 @@ class GetStatusResponse(_message.Message):
         """Why the leader does not raise the level to the one that it supports: a text for each member
         that prevents this. Only from a leader.
         """
+
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
+        """The problems that this node has found, on itself or on its peers, in all namespaces."""
 
     def __init__(
         self,
@@ -279,16 +284,47 @@ class GetStatusResponse(_message.Message):
         supported_feature_level: _builtins.int = ...,
         feature_level_obstacles: _abc.Iterable[_builtins.str] | None = ...,
         last_term: _builtins.int = ...,
+        problems: _abc.Iterable[Global___Problem] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "activity", b"activity", "free_bytes", b"free_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "activity", b"activity", "alarms", b"alarms", "applied_index", b"applied_index", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "feature_level", b"feature_level", "feature_level_obstacles", b"feature_level_obstacles", "first_index", b"first_index", "free_bytes", b"free_bytes", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "max_connections", b"max_connections", "max_open_files", b"max_open_files", "members", b"members", "members_changing", b"members_changing", "min_free_bytes", b"min_free_bytes", "name", b"name", "oldest_revision", b"oldest_revision", "open_files", b"open_files", "quota_bytes", b"quota_bytes", "revision", b"revision", "role", b"role", "security_warnings", b"security_warnings", "store_bytes", b"store_bytes", "supported_feature_level", b"supported_feature_level", "term", b"term", "version", b"version", "watches", b"watches"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "activity", b"activity", "alarms", b"alarms", "applied_index", b"applied_index", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "feature_level", b"feature_level", "feature_level_obstacles", b"feature_level_obstacles", "first_index", b"first_index", "free_bytes", b"free_bytes", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "max_connections", b"max_connections", "max_open_files", b"max_open_files", "members", b"members", "members_changing", b"members_changing", "min_free_bytes", b"min_free_bytes", "name", b"name", "oldest_revision", b"oldest_revision", "open_files", b"open_files", "problems", b"problems", "quota_bytes", b"quota_bytes", "revision", b"revision", "role", b"role", "security_warnings", b"security_warnings", "store_bytes", b"store_bytes", "supported_feature_level", b"supported_feature_level", "term", b"term", "version", b"version", "watches", b"watches"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__free_bytes: _TypeAlias = _typing.Literal["free_bytes"]  # noqa: Y015
     _WhichOneofArgType__free_bytes: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__free_bytes) -> _WhichOneofReturnType__free_bytes | None: ...
 
 Global___GetStatusResponse: _TypeAlias = GetStatusResponse  # noqa: Y015
+
+@_typing.final
+class Problem(_message.Message):
+    """A fault that needs an operator. Unlike an Alarm, it does not make the cluster refuse writes."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KIND_FIELD_NUMBER: _builtins.int
+    NODE_FIELD_NUMBER: _builtins.int
+    MESSAGE_FIELD_NUMBER: _builtins.int
+    kind: _builtins.str
+    """Such as "slow_disk". docs/operations/monitoring.md lists the kinds."""
+    node: _builtins.str
+    """The name of the affected node."""
+    message: _builtins.str
+    """Names the node and the cause."""
+    def __init__(
+        self,
+        *,
+        kind: _builtins.str = ...,
+        node: _builtins.str = ...,
+        message: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "message", b"message", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Problem: _TypeAlias = Problem  # noqa: Y015
 
 @_typing.final
 class Activity(_message.Message):

@@ -715,6 +715,7 @@ class NodeReport(_message.Message):
     ABANDONED_RESTORES_FIELD_NUMBER: _builtins.int
     ROOM_FIELD_NUMBER: _builtins.int
     WAITING_MOVES_FIELD_NUMBER: _builtins.int
+    DISK_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     zone: _builtins.str
     stopping: _builtins.bool
@@ -741,6 +742,10 @@ class NodeReport(_message.Message):
     def waiting_moves(self) -> _containers.RepeatedCompositeFieldContainer[Global___WaitingMoves]:
         """Only from the leader of the group 1."""
 
+    @_builtins.property
+    def disk(self) -> Global___DiskReport:
+        """Absent in the reports of older versions."""
+
     def __init__(
         self,
         *,
@@ -753,14 +758,55 @@ class NodeReport(_message.Message):
         abandoned_restores: _abc.Iterable[_builtins.int] | None = ...,
         room: Global___RoomReport | None = ...,
         waiting_moves: _abc.Iterable[Global___WaitingMoves] | None = ...,
+        disk: Global___DiskReport | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["room", b"room"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "room", b"room"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_restores", b"abandoned_restores", "complete_restores", b"complete_restores", "groups", b"groups", "host", b"host", "room", b"room", "rules_version", b"rules_version", "stopping", b"stopping", "waiting_moves", b"waiting_moves", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_restores", b"abandoned_restores", "complete_restores", b"complete_restores", "disk", b"disk", "groups", b"groups", "host", b"host", "room", b"room", "rules_version", b"rules_version", "stopping", b"stopping", "waiting_moves", b"waiting_moves", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeReport: _TypeAlias = NodeReport  # noqa: Y015
+
+@_typing.final
+class DiskReport(_message.Message):
+    """What a node knows about the health of its disk."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SYNC_SECONDS_FIELD_NUMBER: _builtins.int
+    IS_SLOW_FIELD_NUMBER: _builtins.int
+    HANGS_FIELD_NUMBER: _builtins.int
+    DAMAGED_GROUPS_FIELD_NUMBER: _builtins.int
+    sync_seconds: _builtins.float
+    """How long its syncs have recently taken, without the longest measurement. Absent until it has
+    enough measurements.
+    """
+    is_slow: _builtins.bool
+    """Its syncs are much slower than those of a peer, so it should lead no group."""
+    hangs: _builtins.bool
+    """A sync has not ended for several seconds, so no majority can rely on the node."""
+    @_builtins.property
+    def damaged_groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The groups whose state it cannot read completely. It should not lead them."""
+
+    def __init__(
+        self,
+        *,
+        sync_seconds: _builtins.float | None = ...,
+        is_slow: _builtins.bool = ...,
+        hangs: _builtins.bool = ...,
+        damaged_groups: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_sync_seconds", b"_sync_seconds", "sync_seconds", b"sync_seconds"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_sync_seconds", b"_sync_seconds", "damaged_groups", b"damaged_groups", "hangs", b"hangs", "is_slow", b"is_slow", "sync_seconds", b"sync_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__sync_seconds: _TypeAlias = _typing.Literal["sync_seconds"]  # noqa: Y015
+    _WhichOneofArgType__sync_seconds: _TypeAlias = _typing.Literal["_sync_seconds", b"_sync_seconds"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__sync_seconds) -> _WhichOneofReturnType__sync_seconds | None: ...
+
+Global___DiskReport: _TypeAlias = DiskReport  # noqa: Y015
 
 @_typing.final
 class RoomReport(_message.Message):
