@@ -85,7 +85,7 @@ spec:
             description: "{{ $labels.peer }} in {{ $labels.namespace }} does not catch up: check its log output and its disk."
         - alert: KvorumNodeProblem
           expr: |
-            kvorum_server_problems == 1
+            max by (namespace, pod, kind, member) (kvorum_server_problems) == 1
           for: 1m
           labels:
             severity: warning
