@@ -65,7 +65,7 @@ def test_a_unique_index_without_a_tag_needs_its_partition() -> None:
     assert exported("same") == bound
 
 
-def test_foreign_keys_need_an_option_and_the_same_number_of_partitions(store: OpenStore) -> None:
+def test_foreign_keys_need_the_same_number_of_partitions(store: OpenStore) -> None:
     async def fill(kv: KV) -> None:
         for number, partition in enumerate(await kv.partitions()):
             await partition.put(
@@ -77,10 +77,10 @@ def test_foreign_keys_need_an_option_and_the_same_number_of_partitions(store: Op
     store.run(fill, "old")
     lines = exported("old")
     assert (lines.count("\n"), lines.count('"partition"')) == (26, 5)
-    assert "give --foreign" in refusal(lines, "same")
     assert "--namespace other/NUMBER --foreign" in refusal(lines, "other", "--foreign")
     assert "exists in several partitions" in refusal(lines, "default")
-    assert import_(lines, "same", "--foreign").status == 0
+    imported = import_(lines, "same")
+    assert (imported.status, "foreign keys: 4" in imported.err) == (0, True)
     assert exported("same") == lines
 
 

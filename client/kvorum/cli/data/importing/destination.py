@@ -4,7 +4,7 @@ Rules of this module:
 
 - The key selects the partition, so the number of partitions can differ from that of the export.
 - A record returns to the partition that its line names only if the number is the same.
-- A key is written to a foreign partition only with --foreign.
+- Otherwise, a key is written to a foreign partition only with --foreign.
 - Nothing here changes a record. All checks can therefore precede the first write.
 """
 
@@ -65,7 +65,7 @@ class Destination:
         """
         origin, total = record.partition, len(self.stores)
         if total == 1:
-            if self.selected is not None and self._is_forbidden(self.selected, record):
+            if self.selected and not self.allows_foreign and self.selected.is_foreign(record.key):
                 whole, _ = split_reference(self.kv.namespace_name)
                 raise InvalidArgument(
                     f"{record.key!r} would be a foreign key in {self.kv.namespace_name}, which"
@@ -74,12 +74,6 @@ class Destination:
                 )
             return record if origin is None else replace(record, partition=None)
         if origin is not None and origin.total == total:
-            if self._is_forbidden(origin, record):
-                raise InvalidArgument(
-                    f"{record.key!r} is a foreign key of the partition {origin.number}, which"
-                    " programs that use the whole namespace do not find: give --foreign to"
-                    " write such keys to the partitions that they were exported from"
-                )
             return record
         if origin is not None:
             raise InvalidArgument(
@@ -158,6 +152,11 @@ class Destination:
                 " their records here: import them into a namespace without partitions, or with"
                 f" {self._into_one_partition}"
             )
+        if len(self.stores) > 1 and not self.allows_foreign and (count := _count_foreign(records)):
+            notes.append(
+                f"foreign keys: {count:,}. They stay in the partitions that they were exported"
+                " from, where programs that use the whole namespace do not find them"
+            )
         return notes
 
     @property
@@ -167,9 +166,6 @@ class Destination:
             f"--namespace {name}/NUMBER --foreign (`kvorum namespace show {name} --key KEY`"
             " finds the partition that your program selects with KEY)"
         )
-
-    def _is_forbidden(self, partition: Partition, record: Record) -> bool:
-        return not self.allows_foreign and partition.is_foreign(record.key)
 
     def _unique_values(self, records: Iterable[Record]) -> dict[tuple[int, str], dict[str, str]]:
         """Return the key for each unique value, by the partition and the index."""
@@ -241,6 +237,10 @@ async def _scan_values(kv: "KV", index: str, values: list[str]) -> AsyncIterator
     for scan in scans:
         async for entry in scan:
             yield entry
+
+
+def _count_foreign(records: Iterable[Record]) -> int:
+    return sum(one.partition.is_foreign(one.key) for one in records if one.partition is not None)
 
 
 def _scattered_patterns(records: Iterable[Record]) -> list[str]:
