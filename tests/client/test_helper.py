@@ -122,6 +122,27 @@ def test_a_call_that_times_out_while_a_helper_starts_says_so(
             helper.resume()
 
 
+def test_a_helper_does_not_load_the_monitoring_agent_of_the_program(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "sitecustomize.py").write_text("import os; os._exit(1)")
+    monkeypatch.syspath_prepend(tmp_path)
+    with open_with_helper(tmp_path / "data"):
+        assert last_helper(tmp_path / "data") is not None
+
+
+@pytest.mark.parametrize("script", ["exec sleep 60", "sleep 60 &"], ids=["before_fork", "after"])
+def test_a_program_kills_a_helper_that_hangs_and_becomes_the_owner(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, script: str
+) -> None:
+    (python := tmp_path / "python").write_text(f"#!/bin/sh\n{script}\n")
+    python.chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(python))
+    with kvorum.open_sync(tmp_path / "data", helper=True, timeout=2) as kv:
+        assert kv.add("n", timeout=DEADLINE_SECONDS) == 1
+    assert "it has not started within 5 s" in caplog.text
+
+
 def test_the_directory_is_free_when_the_last_program_has_exited(tmp_path: Path) -> None:
     """The program does not close its store, and its watch must not start another helper."""
     program = """

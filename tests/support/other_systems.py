@@ -45,7 +45,7 @@ def environment(system: str, directory: Path) -> dict[str, str]:
 
 
 def imitate_macos() -> None:
-    real_fcntl, set_limit = fcntl.fcntl, resource.setrlimit
+    real_fcntl, set_limit, spawn = fcntl.fcntl, resource.setrlimit, os.posix_spawn
     get_limit, files = resource.getrlimit, resource.RLIMIT_NOFILE
     _, hard = get_limit(files)
 
@@ -59,7 +59,12 @@ def imitate_macos() -> None:
             raise ValueError("current limit exceeds maximum limit")
         set_limit(kind, (min(limits[0], hard), hard))
 
+    def spawn_with_site(path: str, words: list[str], *more: Any, **options: Any) -> int:
+        """With -S, the helper of a directory would not load this module."""
+        return spawn(path, [word for word in words if word != "-S"], *more, **options)
+
     set_limit(files, (256, hard))
+    vars(os).update(posix_spawn=spawn_with_site)
     vars(resource).update(
         getrlimit=lambda kind: (get_limit(kind)[0], resource.RLIM_INFINITY),
         setrlimit=set_files_limit,

@@ -43,6 +43,8 @@ _RELEASING_SECONDS: Final = 0.2
 other, so it may still have this one after it has released the directory."""
 _HELPER_SECONDS: Final = 5.0
 """How long the last guest waits for the end of the helper."""
+_MIN_START_SECONDS: Final = 5.0
+"""The least time that a helper gets to start. A timeout for calls can be shorter than any start."""
 
 logger = logging.getLogger("kvorum.client")
 
@@ -55,6 +57,7 @@ async def join(
     """Open the store as its owner, or as a guest if it has an owner.
 
     With `helper`, this process becomes the owner only if it cannot start a helper, now or later.
+    The timeout also limits the wait for that start.
 
     Raises:
         DataDirectoryInUse: a process does not share the directory, or is still opening or closing
@@ -66,11 +69,14 @@ async def join(
     loop = asyncio.get_running_loop()
     guest = Guest(directory, history_seconds, wants_helper=helper)
     deadline = loop.time() + timeout_seconds
+    start_seconds = max(timeout_seconds, _MIN_START_SECONDS)
     try:
         make_directory(directory)
-        while (owner := await guest.try_to_own()) is None:
+        while (owner := await guest.try_to_own(start_seconds)) is None:
             if guest.try_to_register():
                 return guest
+            if helper and not guest.wants_helper:  # A killed helper needs time to release the lock.
+                helper, deadline = False, loop.time() + start_seconds
             if loop.time() >= deadline:
                 raise DataDirectoryInUse(
                     f"the data directory {directory} is locked by {guest.owner}, which has not"
@@ -94,7 +100,8 @@ class Guest:
         self._first_connection: socket.socket | None = None
         """The connection from `try_to_register`, which the first `visit` uses. If it were closed in
         between, the owner would stop gRPC and start it again."""
-        self._wants_helper = wants_helper
+        self.wants_helper = wants_helper
+        """Becomes False when a helper has failed to start."""
         self._has_left = False
 
     @property
@@ -132,11 +139,11 @@ class Guest:
         after_exit_handlers(_leave_at_exit)
         return True
 
-    async def try_to_own(self) -> EmbeddedNode | None:
+    async def try_to_own(self, start_seconds: float | None = None) -> EmbeddedNode | None:
         """Try to become the owner, and return the opened store.
 
         Returns None if another process is the owner, which may be a helper that this call has
-        started. Raises OSError or StorageError.
+        started within `start_seconds`. Raises OSError or StorageError.
         """
         descriptor = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY)
         try:
@@ -147,8 +154,8 @@ class Guest:
             return None
         try:
             await self._wait_for_release()
-            if self._wants_helper or forked_rocksdb.is_inherited():
-                await self._start_helper(lock)
+            if self.wants_helper or forked_rocksdb.is_inherited():
+                await self._start_helper(lock, start_seconds)
                 lock.release()  # This has no effect if a helper has received the lock.
                 return None
         except BaseException:
@@ -250,16 +257,16 @@ class Guest:
             ):
                 yield LOOK_SECONDS
 
-    async def _start_helper(self, lock: descriptors.FileLock) -> None:
+    async def _start_helper(self, lock: descriptors.FileLock, seconds: float | None) -> None:
         """Start a helper. If that fails, the next `try_to_own` opens the store in this process."""
         check_usable(self.directory)  # This finds problems sooner than a helper would.
         try:
             forks.check()  # A process that cannot use gRPC cannot be a guest.
-            await start_helper(self.directory, lock, self._history_seconds)
+            await start_helper(self.directory, lock, self._history_seconds, seconds)
         except (OSError, Closed) as error:
             if not forked_rocksdb.is_inherited():
                 logger.warning("cannot use a helper process for %s: %s", self.directory, error)
-                self._wants_helper = False
+                self.wants_helper = False
             elif isinstance(error, Closed):
                 raise
             else:

@@ -57,7 +57,6 @@ def main() -> None:
     # The helper may outlive the guest, and must not get the signals of its terminal.
     if os.fork():
         os._exit(0)
-    os.setsid()
     system.name_process(_NAME)
     with suppress(OSError, ValueError):
         system.raise_open_files_limit()
@@ -98,6 +97,7 @@ def _detach(directory: Path, this: Helper) -> None:
     logging.basicConfig(format="%(asctime)s %(levelname)s pid %(process)d: %(message)s")
     logger.setLevel(logging.INFO)
     os.chdir("/")
+    os.setsid()  # Until now, the launcher could kill this process through its group.
     _report(Status(message="ready"))
     os.dup2(2, 1)
 

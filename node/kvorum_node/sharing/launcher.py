@@ -19,11 +19,16 @@ _MODULE: Final = "kvorum_node.sharing.helper"
 _MAX_STATUS_BYTES: Final = 1 << 16
 
 
-async def start_helper(directory: Path, lock: descriptors.FileLock, history_seconds: float) -> None:
+async def start_helper(
+    directory: Path,
+    lock: descriptors.FileLock,
+    history_seconds: float,
+    timeout_seconds: float | None,
+) -> None:
     """Pass the lock to a new helper, and wait until it listens.
 
     Raises:
-        OSError: the helper cannot run.
+        OSError: the helper cannot run, or was killed after the timeout.
         KvorumError: the helper runs, but cannot open the store.
     """
     loop, readable = asyncio.get_running_loop(), asyncio.Event()
@@ -39,7 +44,13 @@ async def start_helper(directory: Path, lock: descriptors.FileLock, history_seco
         loop.add_reader(reading, readable.set)
         undo.callback(loop.remove_reader, reading)
         try:
-            await readable.wait()
+            async with asyncio.timeout(timeout_seconds):
+                await readable.wait()
+        except TimeoutError:
+            # The helper has the lock. macOS refuses a signal for a group that has only a zombie.
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(pid, signal.SIGKILL)
+            raise TimeoutError(f"it has not started within {timeout_seconds:g} s") from None
         except asyncio.CancelledError:
             with suppress(ProcessLookupError):
                 # This process has not opened the store, because the helper is its child.
@@ -63,7 +74,9 @@ def _spawn(directory: Path, history_seconds: float, *, lock: int, stdout: int) -
         python = f"{sys.exec_prefix}/bin/python3"
     return posix_spawn(
         python,
-        [python, "-P", "-m", _MODULE, directory, str(history_seconds)],
+        # With -S, Python runs neither sitecustomize nor .pth files. Monitoring agents use them to
+        # start threads, which abort or hang when the helper closes their files and forks.
+        [python, "-S", "-P", "-m", _MODULE, directory, str(history_seconds)],
         {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))},
         file_actions=[
             (os.POSIX_SPAWN_DUP2, stdout, 1),
