@@ -36,8 +36,10 @@ BENCHMARKS = {
         "restart_seconds",
     },
     "security --seconds 0.1 --rounds 1": {"call", "in_flight", "ratio", "errors"},
-    "namespaces.scale --nodes 3 --partitions 3 --processes 1 --in-flight 8 --blocking 2"
-    " --seconds 0.1 --rounds 1": {"large_per_cpu_second", "ratio"},
+    "namespaces.scale --nodes 3 --in-flight 8 --blocking 2 --seconds 0.2 --rounds 1": {
+        "large_per_cpu_second",
+        "ratio",
+    },
     "stalls --scale 0.005": {"case", "longest_ms", "total_ms", "errors"},
 }
 
@@ -65,7 +67,7 @@ async def test_everyday_calls_are_compared() -> None:
         else (ours, peer)
         for ours, peer in everyday.pairs(start_etcd=None)
     ]
-    rows = await everyday.bench(compared, rounds=1, seconds=0.05, size=256, keys=10)
+    rows = await everyday.bench(compared, rounds=1, seconds=0.05, size=256)
     measured = [(row["peer"], row["call"]) for row in rows if float(row["ratio"]) > 0]
     assert measured[:2] == [("diskcache", "get"), ("diskcache", "put")]
     assert len(measured) == (6 if shutil.which("redis-server") else 2)

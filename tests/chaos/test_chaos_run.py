@@ -69,7 +69,7 @@ def test_without_network_namespaces_nodes_are_joined_by_proxies(tmp_path: Path) 
     faults = {"one-way", "delay", "pause-leader", "replace", "interrupt-snapshot"}
     ran = chaos(
         *("--minutes", "0", "--seed", "12", "--faults", ",".join([*sorted(faults), "slow-disk"])),
-        *("--directory", str(directory), "--calls-per-second", "75", "--network", "proxies"),
+        *("--directory", str(directory), "--calls-per-second", "150", "--network", "proxies"),
         *("--nodes", "3", "--only-default"),
     )
     assert ran.returncode == 0, ran.stdout + ran.stderr

@@ -301,6 +301,7 @@ async def test_a_script_runs_its_own_handler_in_children_until_sigterm(
     assert (await worker.status(), worker.out, worker.err) == (0, "first yes\nstopped\n", "")
 
 
+@pytest.mark.timeout(400)
 async def test_each_job_takes_effect_once(
     site: Site, kv: KV, queue: Queue[Any], three_nodes: LocalCluster
 ) -> None:
@@ -328,6 +329,8 @@ async def test_each_job_takes_effect_once(
     def start(handler: str, *options: str) -> Worker:
         return site.work("--lease", "2", "--backoff", "100ms", "--json", *options, handler=handler)
 
+    while jobs < 10_000:
+        await put_jobs()
     endings = {
         start("count_async", "-c", "100"): signal.SIGKILL,
         start("count", "-c", "2", "--processes"): signal.SIGKILL,

@@ -58,13 +58,13 @@ async def test_a_count_does_not_hold_up_other_calls(
 
     monkeypatch.setattr(Listing, "step", slow_step)
     async with kvorum.open(place if place == "memory:" else tmp_path / place) as kv:
-        await asyncio.gather(*(kv.put(f"{at:04}", at) for at in range(200)))
+        await asyncio.gather(*(kv.put(f"{at:04}", at) for at in range(2000)))
         counting = asyncio.create_task(kv.list(limit=1, count=True))
         for at in range(3):
             await kv.put("new", at)
         assert not counting.done()
         may_end.set()
-        assert (await counting).count in (200, 201)
+        assert (await counting).count in (2000, 2001)
 
 
 async def test_closing_ends_a_count(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -33,7 +33,7 @@ def main(target: str) -> None:
             last += 1
             assert kv.add("{old}:count") == last
             assert kv.get("{old}:count").value == last
-            time.sleep(0.05)
+            time.sleep(0.01)
         kv.put("{old}:end", None)
         watching.join()
     assert numbers == list(range(1, last + 1))

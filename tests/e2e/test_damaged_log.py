@@ -98,9 +98,8 @@ async def test_damage_to_what_was_synced_is_refused_and_the_rest_recovered(
 ) -> None:
     victim = (await followers(three_nodes))[0]
     log, clean = victim.data_dir / "log", tmp_path / "clean"
-    async with Workload(kv, padding_bytes=5000) as work:
-        pass
-    assert len(work.acknowledged) * 5000 > 500_000  # more than the half megabyte that is removed
+    async with Workload(kv, padding_bytes=1000) as work:
+        await work.progress(800)  # more data than the half megabyte that is removed below
     await agreed_content(three_nodes)  # the complete log is synced from now on
     three_nodes.kill(victim.name)
     shutil.copytree(victim.data_dir, clean)
@@ -114,7 +113,7 @@ async def test_damage_to_what_was_synced_is_refused_and_the_rest_recovered(
             assert "replace this node" in said.lower(), what
         else:
             await three_nodes.restart(victim.name)
-    await assert_nothing_lost(three_nodes, work)
+        await assert_nothing_lost(three_nodes, work)
     # The last kind of damage was recovered, so the node works again and takes part in elections.
     three_nodes.kill(await three_nodes.leader())
     async with Workload(kv, first=1_000_000) as more:

@@ -62,7 +62,7 @@ async def test_the_leaders_disk_is_full(empty_cluster: LocalCluster) -> None:
 async def _fill_and_free(cluster: LocalCluster, filler: Path) -> None:
     async with kvorum.open(cluster.target, timeout=15) as kv:
         await let_lead(cluster, "n1")
-        async with Workload(kv, writers=8, padding_bytes=10_000, bursts=True) as work:
+        async with Workload(kv, writers=8, padding_bytes=10_000) as work:
             fill(filler)
             await stopped_by_itself(cluster, "n1")
             assert "No space left on device" in cluster.log_tail("n1")[-1]
@@ -78,7 +78,7 @@ async def _fill_and_free(cluster: LocalCluster, filler: Path) -> None:
 async def test_a_followers_file_cannot_grow(three_nodes: LocalCluster, kv: KV) -> None:
     follower = (await followers(three_nodes))[0].name
     pid = process_of(three_nodes, follower).pid
-    async with Workload(kv, writers=8, padding_bytes=10_000, bursts=True) as work:
+    async with Workload(kv, padding_bytes=1000) as work:
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (FILE_BYTES, FILE_BYTES))
         await stopped_by_itself(three_nodes, follower)
         assert os.strerror(errno.EFBIG) in three_nodes.log_tail(follower)[-1]

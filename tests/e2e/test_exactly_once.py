@@ -8,27 +8,27 @@ import pytest
 import kvorum
 from kvorum import KV
 from kvorum.local_cluster.cluster import LocalCluster
-from tests.support.workload import Pace, agreed_content
+from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.workload import agreed_content, pause
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
 CLIENTS = 3
 TASKS = 8
 KILLS = 4
-PROGRESS = 60
+PROGRESS = 150
 
 
 class Counting:
     """Adds to counters until `stopping` is true. Every call must succeed."""
 
-    def __init__(self, kv: KV, name: str, pace: Pace) -> None:
+    def __init__(self, kv: KV, name: str) -> None:
         self.name = name
         self.added = 0
         self.sums: list[int] = []
         self.transactions = 0
         self.stopping = False
         self._kv = kv
-        self._pace = pace
 
     async def run(self) -> None:
         await asyncio.gather(*(self._add(number) for number in range(TASKS)))
@@ -44,15 +44,15 @@ class Counting:
                 atomic = self._kv.atomic().check(key, exists=False)
                 await atomic.put(key, 1).add(f"own:{self.name}", 2).commit()
                 self.added += 2
-            await self._pace.pause()
+            await pause()
 
 
-async def progress(counting: list[Counting], pace: Pace) -> None:
+async def progress(counting: list[Counting]) -> None:
     """Return after each client has completed some more calls."""
     goals = [len(one.sums) + PROGRESS // CLIENTS for one in counting]
-    await pace.steady_until(
-        lambda: all(len(one.sums) >= goal for one, goal in zip(counting, goals, strict=True))
-    )
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        while any(len(one.sums) < goal for one, goal in zip(counting, goals, strict=True)):  # noqa: ASYNC110 - no event
+            await asyncio.sleep(0.01)
 
 
 async def test_totals_are_exact_however_often_leaders_are_killed(
@@ -63,18 +63,17 @@ async def test_totals_are_exact_however_often_leaders_are_killed(
             await stack.enter_async_context(kvorum.open(three_nodes.target, timeout=60))
             for _ in range(CLIENTS)
         ]
-        pace = Pace()
-        counting = [Counting(kv, f"c{number}", pace) for number, kv in enumerate(stores)]
+        counting = [Counting(kv, f"c{number}") for number, kv in enumerate(stores)]
         async with asyncio.TaskGroup() as tasks:  # the test fails if a call fails
             for one in counting:
                 tasks.create_task(one.run())
-            await progress(counting, pace)
+            await progress(counting)
             for _ in range(KILLS):
                 leader = await three_nodes.leader()
                 three_nodes.kill(leader)
-                await progress(counting, pace)
+                await progress(counting)
                 await three_nodes.restart(leader)
-                await progress(counting, pace)
+                await progress(counting)
             for one in counting:
                 one.stopping = True
         kv = stores[0]

@@ -103,29 +103,20 @@ async def terms(cluster: LocalCluster) -> set[int]:
     return {report.status.term for report in await cluster.status() if report.status is not None}
 
 
-async def test_every_way_in_takes_the_largest_value_but_not_one_byte_more(
+async def test_the_largest_values_are_written_and_read_while_small_ones_go_on(
     three_nodes: LocalCluster, kv: KV
 ) -> None:
-    """Small writes continue during the large ones."""
     before = await terms(three_nodes)
-    async with Workload(kv, writers=8, bursts=True) as work:
-        await kv.put("k", value(0), type="bytes")
-        with pytest.raises(LimitExceeded) as caught:
-            await kv.put("k", bytes(LARGEST + 1), type="bytes")
-        assert caught.value.metadata["limit"] == "MAX_VALUE_BYTES"
-        # The leader takes the call itself, and the followers forward it.
-        for seed, node in enumerate(three_nodes.nodes, 1):
-            async with WireClient(node.address) as client:
-                request = kv_pb2.PutRequest(key=b"k", value=value(seed))
-                await client.kv(request, seconds=100)
-                request.value += b"1"
-                with pytest.raises(grpc.aio.AioRpcError) as refused:
-                    await client.kv(request, seconds=100)
-                assert details(refused.value)[0].reason == "LIMIT_EXCEEDED"
-        entry = await kv.get("k", type="bytes")
-        assert entry is not None
-        assert entry.value == value(3)
-        assert entry.version == 4
+    values = {f"large {seed}": value(seed) for seed in range(4)}
+    async with Workload(kv, writers=8) as work:
+        for key, written in values.items():
+            await kv.put(key, written, type="bytes")
+        await asyncio.gather(*(kv.put(key, large, type="bytes") for key, large in values.items()))
+        for key, written in values.items():
+            entry = await kv.get(key, type="bytes")
+            assert entry is not None
+            assert entry.value == written
+            assert entry.version == 2
     assert await terms(three_nodes) == before
     assert work.kinds_of_failure == {}
     await assert_nothing_lost(three_nodes, work)
@@ -179,6 +170,24 @@ async def test_a_crowd_of_large_values_is_served_within_bounds(
     print(f"the leader had {peak.rss_bytes / MIB:.0f} MiB")
     assert peak.rss_bytes < MAX_LEADER_BYTES
     assert await terms(three_nodes) == before
+
+
+async def test_one_byte_more_is_refused_by_every_way_in(three_nodes: LocalCluster, kv: KV) -> None:
+    await kv.put("k", bytes(LARGEST), type="bytes")
+    with pytest.raises(LimitExceeded) as caught:
+        await kv.put("k", bytes(LARGEST + 1), type="bytes")
+    assert caught.value.metadata["limit"] == "MAX_VALUE_BYTES"
+    entry = await kv.get("k", type="bytes")
+    assert entry is not None
+    assert len(entry.value) == LARGEST
+    for node in three_nodes.nodes:  # the leader, and the followers that forward the call
+        async with WireClient(node.address) as client:
+            request = kv_pb2.PutRequest(key=b"k", value=bytes(LARGEST))
+            assert (await client.kv(request, seconds=30)).revision > entry.revision
+            request.value += b"1"
+            with pytest.raises(grpc.aio.AioRpcError) as refused:
+                await client.kv(request, seconds=30)
+            assert details(refused.value)[0].reason == "LIMIT_EXCEEDED"
 
 
 async def test_a_paused_majority_costs_a_bounded_amount_of_memory(

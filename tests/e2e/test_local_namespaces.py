@@ -37,7 +37,7 @@ async def test_nodes_come_and_go_under_load(
     assert "replicas" not in await run("status")
     async with kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv:
         await kv.namespaces.create("cache", partitions=4)
-        async with Workload(kv.namespace("cache"), writers=4) as workload:
+        async with Workload(kv.namespace("cache"), writers=8) as workload:
             await run("add")
             await until(is_spread)
             await run("remove", "n1")

@@ -127,9 +127,9 @@ async def under_load(kv: KV, cluster: LocalCluster, old_python: str) -> AsyncIte
     try:
         assert process.stdout is not None
         assert await process.stdout.readline() == b"started\n"
-        async with Workload(kv, writers=2) as workload:
+        async with Workload(kv, writers=3) as workload:
             yield
-            await workload.progress(20)
+            await workload.progress()
         said, _ = await process.communicate(b"end")
         print(said.decode())
     finally:
@@ -175,7 +175,7 @@ async def test_no_call_fails_during_an_upgrade_and_the_first_moves(
             [group] = (await kv.namespaces.get("shop")).groups
             return [replica.state for replica in group.replicas] == ["active"] * 3
 
-        async with Workload(kv.namespace("shop"), writers=4) as in_shop:
+        async with Workload(kv.namespace("shop"), writers=8) as in_shop:
             await kv.namespaces.set("shop", replicas=3)
             await until("shop has three replicas", has_grown)
         assert in_shop.failures == []

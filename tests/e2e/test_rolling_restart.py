@@ -36,7 +36,7 @@ async def test_no_write_fails_while_every_node_is_restarted(
 
     async with (
         kvorum.open(cluster.target, timeout=30) as kv,
-        Workload(kv, writers=4) as workload,
+        Workload(kv, writers=8) as workload,
     ):
         await rolling_restart(cluster, report)
         await workload.progress()

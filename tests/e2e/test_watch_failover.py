@@ -12,7 +12,7 @@ from kvorum import KV, Changes, Watch
 from kvorum.errors import KvorumError
 from kvorum.local_cluster.cluster import LocalCluster
 from tests.support import lasting_nodes as shared
-from tests.support.workload import Pace, followers
+from tests.support.workload import followers, pause
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
@@ -30,7 +30,6 @@ class Writing:
         """The value of both keys, by revision."""
         self.in_doubt: set[int] = set()
         self._kv = kv
-        self._pace = Pace()
         self._stopping = False
         self._tasks: list[asyncio.Task[None]] = []
         self._number = 0
@@ -48,9 +47,11 @@ class Writing:
         self._stopping = True
         await asyncio.gather(*self._tasks)
 
-    async def progress(self, count: int = 50) -> None:
+    async def progress(self, count: int = 100) -> None:
         goal = len(self.written) + count
-        await self._pace.steady_until(lambda: len(self.written) >= goal)
+        async with asyncio.timeout(WAIT_SECONDS):
+            while len(self.written) < goal:  # noqa: ASYNC110 - there is no event for it
+                await asyncio.sleep(0.01)
 
     async def _write(self) -> None:
         while not self._stopping:
@@ -63,7 +64,7 @@ class Writing:
                 self.in_doubt.add(number)
             else:
                 self.written[result.revision] = number
-            await self._pace.pause()
+            await pause()
 
 
 class Watching:

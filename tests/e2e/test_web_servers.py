@@ -71,7 +71,7 @@ class Visitors:
                 self.served.add((body["worker"], page, body["sale"]))
                 if self.have_left:
                     return
-                await asyncio.sleep(0.02)
+                await asyncio.sleep(0.01)
 
     async def reach_all_workers(self, pages: tuple[str, ...], *, sale: bool) -> None:
         await eventually(

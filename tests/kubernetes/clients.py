@@ -11,7 +11,7 @@ import kvorum
 from kvorum import KV
 from tests.support.workload import PAUSE_SECONDS, Workload, assert_found, assert_kept, pause
 
-SLOW_PAUSE_SECONDS = 0.7
+SLOW_PAUSE_SECONDS = 0.3
 """The average pause of a client while the test runs. No pause is longer than the election timeout,
 so each client notices a lost leader. With the default, the clients would need a whole core."""
 

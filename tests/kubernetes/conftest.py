@@ -52,7 +52,7 @@ def first_start(in_namespace: Callable[[str], Cluster]) -> tuple[Cluster, str]:
     create, *commands = documented("deploy/kubernetes/init.sh").splitlines()
     cluster.plane.must(f"{create}\n{documented('kvorum-zones')}")
     said = cluster.plane.must("\n".join(commands))
-    cluster.kubectl("exec kvorum-0 -- kvorum namespace create cache --partitions 3")
+    cluster.kubectl("exec kvorum-0 -- kvorum namespace create cache --partitions 6")
     return cluster, said
 
 

@@ -167,14 +167,14 @@ def test_a_violation_wins_over_what_is_undecided() -> None:
 
 def test_a_long_history_takes_a_step_each() -> None:
     history = []
-    for number in range(5_000):
+    for number in range(20_000):
         history += [
             write(number, 2 * number, 2 * number + 0.5),
             read(number, 2 * number + 1, 2 * number + 1.5),
         ]
     verdict = check(history, Register())
-    assert (verdict.outcome, verdict.operations) == (Outcome.LINEARIZABLE, 10_000)
-    assert verdict.steps == 10_000
+    assert (verdict.outcome, verdict.operations) == (Outcome.LINEARIZABLE, 40_000)
+    assert verdict.steps == 40_000
 
 
 def test_an_operation_that_takes_long_does_not_slow_the_others() -> None:

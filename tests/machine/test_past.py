@@ -274,7 +274,7 @@ def test_the_cost_of_a_page_does_not_depend_on_the_number_of_writes(
 ) -> None:
     costs: dict[int, list[tuple[int, int]]] = {}
     keys, page_size = 30, 5
-    for versions in (40, 200):
+    for versions in (40, 400):
         engine = CountingEngine()
         machine = Machine(engine, GroupId(1))
         for _ in range(versions):
@@ -288,7 +288,7 @@ def test_the_cost_of_a_page_does_not_depend_on_the_number_of_writes(
             costs[versions].append((engine.scanned, engine.scans))
             engine.scanned = engine.scans = 0
         assert len(costs[versions]) == keys // page_size
-    for few, many in zip(costs[40], costs[200], strict=True):
+    for few, many in zip(costs[40], costs[400], strict=True):
         for rows, scans in (few, many):
             assert rows <= 16 * (page_size + 1)
             assert scans <= 4 * (page_size + 1)

@@ -320,7 +320,7 @@ def test_gcra_keeps_its_count_under_another_limit_and_window(seed: int) -> None:
 
 @pytest.mark.slow
 def test_gcra_has_no_drift_at_an_interval_that_is_no_whole_number_of_milliseconds() -> None:
-    """Seven per second: for 30 seconds, each request is sent as soon as it is allowed."""
+    """Seven per second: for 100 seconds, each request is sent as soon as it is allowed."""
     kept = Kept(random.Random(0))
     limit = _limit(GCRA, 7, 1000, burst=1)
     assert [
@@ -328,8 +328,8 @@ def test_gcra_has_no_drift_at_an_interval_that_is_no_whole_number_of_millisecond
     ] == [0, 143, 286, 429, 572, 715, 858, 1001, 1144, 1287, 1430, 1573, 1716, 1859, 2002, 2145,
          2288, 2431, 2574, 2717, 2860]  # fmt: skip
     limit.burst = 2
-    taken = sum(kept.take(limit, NOW_MS + 10**6 + now_ms).allowed for now_ms in range(30_001))
-    assert taken == 2 + 210  # An interval of 142 or 143 ms would give one more or one less.
+    taken = sum(kept.take(limit, NOW_MS + 10**6 + now_ms).allowed for now_ms in range(100_001))
+    assert taken == 2 + 700  # An interval of 142 or 143 ms would give more or fewer.
 
 
 def test_the_burst_of_gcra_limits_simultaneous_requests() -> None:

@@ -156,10 +156,7 @@ def test_checks_and_both_branches_count_together() -> None:
     _assert_limit(raised, "MAX_TRANSACTION_OPERATIONS", above)
 
 
-def test_the_bytes_of_a_transaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    """test_limits.py tests the real size."""
-    monkeypatch.setattr(limits, "MAX_TRANSACTION_BYTES", 100_000)
-
+def test_the_bytes_of_a_transaction() -> None:
     def of(size: int) -> Transaction:
         half = limits.MAX_TRANSACTION_BYTES // 2
         filled = transaction(put(b"a", bytes(half)), put(b"b", bytes(half - 1000)))

@@ -124,7 +124,7 @@ async def test_a_clean_close_leaves_nothing_to_replay(tmp_path: Path) -> None:
 
 async def test_every_write_that_was_acknowledged_survives_sigkill(tmp_path: Path) -> None:
     acknowledged: set[int] = set()
-    for _ in range(2):
+    for _ in range(3):
         first = max(acknowledged, default=-1) + 1000  # skips numbers whose outcome is unknown
         acknowledged |= killed_after(200, "write", tmp_path, first)
         async with kvorum.open(tmp_path) as kv:

@@ -9,10 +9,13 @@ import kvorum
 from kvorum import BatchInterrupted
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import BatchProgress, batch_get, batch_put
+from tests.support import clusters
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
-ITEMS = 10_000
+three_nodes = clusters.three_nodes  # new nodes start faster than these keys are deleted
+
+ITEMS = 40_000
 IN_FLIGHT = 2
 """So few chunks that most items are unsent at each fault."""
 

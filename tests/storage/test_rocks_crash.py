@@ -205,8 +205,8 @@ def test_state_loses_a_suffix_and_never_half_a_batch(tmp_path: Path) -> None:
     """The process is killed several times while it writes and flushes in parallel."""
     rng = random.Random(2)
     applied = 0
-    for _ in range(3):
-        synced = kill_writer_after(rng.uniform(0, 0.1), "state", tmp_path / "state", applied + 1)
+    for _ in range(4):
+        synced = kill_writer_after(rng.uniform(0, 0.5), "state", tmp_path / "state", applied + 1)
         engine = RocksEngine.open(tmp_path / "state", Role.STATE, create=False)
         stored = engine.get(Family.META, b"applied")
         keys = [key for key, _ in engine.scan(Family.DATA, b"", None)]
@@ -220,8 +220,8 @@ def test_state_loses_a_suffix_and_never_half_a_batch(tmp_path: Path) -> None:
 def test_a_raft_log_keeps_synced_entries(tmp_path: Path) -> None:
     rng = random.Random(3)
     last = 0
-    for _ in range(3):
-        promised = kill_writer_after(rng.uniform(0, 0.1), "raft", tmp_path / "log", last + 1)
+    for _ in range(4):
+        promised = kill_writer_after(rng.uniform(0, 0.4), "raft", tmp_path / "log", last + 1)
         engine = RocksEngine.open(tmp_path / "log", Role.LOG, create=False)
         log = RaftLogStore(engine, GROUP)
         last = log.last_index()

@@ -18,7 +18,7 @@ from tests.support.eventually import DEADLINE_SECONDS
 
 PAUSE_SECONDS = 0.05
 BURST_SECONDS = 0.2
-STEADY_SECONDS = 0.5
+STEADY_SECONDS = 1.0
 
 
 async def pause(seconds: float = PAUSE_SECONDS) -> None:

@@ -154,7 +154,7 @@ def shown(reply: Reply) -> Any:
     return without(MessageToDict(reply)), has_more
 
 
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=150, deadline=None)
 @given(permissions, st.lists(puts, max_size=8), st.lists(calls, min_size=1, max_size=8))
 def test_a_user_sees_a_store_without_the_forbidden_keys(
     allowed: Permissions, records: list[dict[str, Any]], asked: list[dict[str, Any]]

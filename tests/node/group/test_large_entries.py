@@ -34,11 +34,10 @@ async def test_small_writes_overtake_queued_large_writes() -> None:
         await asyncio.gather(*large)
 
 
-async def test_queued_writes_count_as_uncommitted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "MAX_UNCOMMITTED_BYTES", 11 * limits.MAX_BATCH_BYTES)
+async def test_queued_writes_count_as_uncommitted() -> None:
     async with DrivenNode() as n1:
         await n1.lead()
-        value = bytes(2 * limits.MAX_BATCH_BYTES)
+        value = bytes(limits.MAX_VALUE_BYTES)
         for number in range(limits.MAX_LARGE_ENTRIES):
             n1.submit(put(b"%d" % number, value))
         await eventually(lambda: proposed(n1) == limits.MAX_LARGE_ENTRIES)

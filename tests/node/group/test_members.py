@@ -32,7 +32,7 @@ async def test_a_node_that_joins_gets_the_state_and_becomes_a_voter(
     caplog.set_level("INFO", "kvorum.node")
     async with NodeGroup(3) as group:
         leader = await group.leader()
-        await leader.fill(400, 10_000)
+        await leader.fill(4000)
         await eventually(lambda: leader.first_index > 1)
         n4 = await group.make(4)
         assert await leader.node.replica.member_changes.add(n4.address, None, learner=False) == 4

@@ -41,9 +41,9 @@ async def fall_behind(group: NodeGroup, number: int) -> Member:
     await group[number].stop()
     await leader.put(b"known", b"after")
     start = 0
-    while start < 400 or leader.first_index <= applied + 1:
-        await leader.fill(20, 10_000, first=start)
-        start += 20
+    while start < 4000 or leader.first_index <= applied + 1:
+        await leader.fill(200, first=start)
+        start += 200
     return leader
 
 
@@ -103,7 +103,7 @@ async def test_a_follower_behind_the_log_catches_up_while_writes_go_on(
             count = len(revisions)
             await eventually(lambda: len(revisions) > count + 10)
         await group.same()
-        assert group[3].get(b"%08d" % 0) == bytes(10_000)
+        assert group[3].get(b"%08d" % 0) == bytes(1000)
         assert group[3].get(b"beside-%06d" % 0) == bytes(100)
     sent = [one for one in caplog.messages if one.startswith("sends n3 a snapshot at ")]
     assert len(sent) == 1

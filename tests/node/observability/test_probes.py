@@ -68,9 +68,9 @@ async def test_a_node_without_peers_is_alive() -> None:
     addresses = {NodeId(number): f"127.0.0.1:{number}" for number in (1, 2, 3)}
     node = Node(storage, addresses, timing=timing, log_max_bytes=1 << 20)
     node.start()
-    probes = Probes("n1", stuck_seconds=30 * CHECK_SECONDS)
+    probes = Probes("n1")
     probes.serving(node)
-    for _ in range(30 + 2):
+    for _ in range(ENOUGH_CHECKS + 2):
         counted = node.replica.group.ticked_at
         await eventually(lambda: node.replica.group.ticked_at != counted)  # noqa: B023 - it is awaited here
         probes.check()

@@ -122,7 +122,7 @@ async def test_lists_that_skip_expired_records_wait_for_each_other(
 async def test_a_long_list_ends_at_its_deadline(
     dispatcher: Dispatcher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    await fill_index(dispatcher, 20)
+    await fill_index(dispatcher, 20_000)
     monkeypatch.setattr(dispatcher._long_reads, "next_slice", lambda: asyncio.sleep(0.02))
     reply = await ask_one(dispatcher, count(1, timeout_ms=50))
     error = from_status(reply.error)

@@ -102,7 +102,7 @@ async def test_a_client_that_does_not_read_gets_backpressure(
     client: WireClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The replies for it do not fill the memory of the node."""
-    monkeypatch.setattr(limits, "MAX_SESSION_CALLS", 8)
+    monkeypatch.setattr(limits, "MAX_SESSION_CALLS", 64)
     await client.kv(kv_pb2.PutRequest(key=b"k", value=bytes(limits.MIB)))
     session = client.session()
     get = kv_pb2.GetRequest(key=b"k")
@@ -110,7 +110,7 @@ async def test_a_client_that_does_not_read_gets_backpressure(
 
     async def send() -> None:
         nonlocal sent
-        for number in range(90):
+        for number in range(200):
             padding = put_call(1000 + number, bytes(limits.MIB))
             calls = [kv_pb2.Call(id=number, get=get), padding]
             await session.write(kv_pb2.SessionRequest(calls=calls))
@@ -123,10 +123,10 @@ async def test_a_client_that_does_not_read_gets_backpressure(
     while before != sent:  # until flow control stops the stream
         before = sent
         await asyncio.sleep(0.5)
-    assert sent < 72
+    assert sent < 100
     replies = [reply.id async for reply in replies_of(session)]
     await sender
-    assert sorted(replies) == [*range(90), *range(1000, 1090)]
+    assert sorted(replies) == [*range(200), *range(1000, 1200)]
 
 
 async def test_more_large_records_than_fit_a_message_are_answered_one_by_one(
@@ -135,12 +135,11 @@ async def test_more_large_records_than_fit_a_message_are_answered_one_by_one(
     value = bytes(5 * limits.MIB)
     await client.kv(kv_pb2.PutRequest(key=b"k", value=value))
     session = client.session()
-    count = limits.MAX_MESSAGE_BYTES // len(value) + 1
-    calls = [kv_pb2.Call(id=n, get=kv_pb2.GetRequest(key=b"k")) for n in range(count)]
+    calls = [kv_pb2.Call(id=n, get=kv_pb2.GetRequest(key=b"k")) for n in range(20)]
     await session.write(kv_pb2.SessionRequest(calls=calls))
     await session.done_writing()
     replies = [reply async for reply in replies_of(session)]
-    assert sorted(reply.id for reply in replies) == list(range(count))
+    assert sorted(reply.id for reply in replies) == list(range(20))
     assert all(reply.get.record.value == value for reply in replies)
 
 
