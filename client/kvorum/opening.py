@@ -5,7 +5,7 @@
 import os
 from collections.abc import Generator
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any
 
 from kvorum import limits
 from kvorum._calls.arguments import Consistency, check_history, check_timeout
@@ -13,6 +13,7 @@ from kvorum._calls.namespaces import Namespaces
 from kvorum._calls.target import Cluster, Directory, Memory, Target, parse_target, split_namespace
 from kvorum._platform.fork_handlers import import_grpc
 from kvorum._shared.namespaces import DEFAULT
+from kvorum._shared.switches import BLOCKING_SESSIONS_VARIABLE, HELPER_VARIABLE, read_switch
 from kvorum._transport.backend import RootBackend
 from kvorum._transport.connection import Connection, Opener
 from kvorum._transport.namespace import NamespaceBackend
@@ -25,8 +26,6 @@ from kvorum.sync import SyncKV
 if TYPE_CHECKING:
     from kvorum.security.connection import TokenSource
     from kvorum.security.tls import TLS
-
-HELPER_VARIABLE: Final = "KVORUM_HELPER"
 
 
 class Opening(KV):
@@ -110,7 +109,8 @@ def _opener(
     history_seconds = check_history(history)
     if exclusive and helper:
         raise InvalidArgument("an exclusive store has no helper process: give only one of them")
-    wants_helper = isinstance(place, Directory) and _wants_helper(helper)
+    wants_helper = isinstance(place, Directory) and read_switch(HELPER_VARIABLE, default=helper)
+    read_switch(BLOCKING_SESSIONS_VARIABLE, default=True)  # Later, no caller would get the error.
 
     async def open_backend() -> RootBackend:
         import_grpc()
@@ -141,13 +141,6 @@ def _opener(
     # A store in memory is always new, so nobody else could have created its namespace.
     is_missing = isinstance(place, Memory) and namespace != DEFAULT and "/" not in namespace
     return open_with_namespace if is_missing else open_backend
-
-
-def _wants_helper(given: bool) -> bool:
-    setting = os.environ.get(HELPER_VARIABLE, "")
-    if setting not in ("", "0", "1"):
-        raise InvalidArgument(f"{HELPER_VARIABLE} must be 1 or 0, not {setting!r}")
-    return setting == "1" if setting else given
 
 
 def open(

@@ -12,6 +12,7 @@ from kvorum import (
     ClientForgotten,
     Closed,
     DeadlineExceeded,
+    InvalidArgument,
     OutcomeUnknown,
     Overloaded,
     PermissionDenied,
@@ -180,6 +181,27 @@ async def test_other_internals_of_grpc_cost_only_speed(
     with caplog.at_level(logging.INFO, "kvorum.client"):
         assert await asyncio.to_thread(use) == ["value of a"] * 6
     assert "blocking calls go through the event loop" in caplog.text
+
+
+@pytest.mark.parametrize(("setting", "streams"), [("0", 1), ("1", 2)])
+async def test_a_variable_turns_the_sessions_off(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch, setting: str, streams: int
+) -> None:
+    monkeypatch.setenv("KVORUM_BLOCKING_SESSIONS", setting)
+
+    def count_streams() -> int:
+        with kvorum.open_sync(target_of(nodes[0]), timeout=60) as kv:
+            for number in range(10):
+                kv.put("a", number)
+            return nodes[0].open_streams
+
+    assert await asyncio.to_thread(count_streams) == streams
+
+
+def test_a_wrong_value_of_the_variable_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("KVORUM_BLOCKING_SESSIONS", "off")
+    with pytest.raises(InvalidArgument, match="KVORUM_BLOCKING_SESSIONS must be 1 or 0, not 'off'"):
+        kvorum.open_sync("memory:").close()
 
 
 @pytest.mark.slow

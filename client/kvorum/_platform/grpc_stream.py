@@ -23,7 +23,7 @@ _cygrpc: Final[Any] = sys.modules.get("grpc._cython.cygrpc")
 
 
 class Unsupported(Exception):
-    """This version of gRPC has other internals."""
+    """This version of gRPC has other internals, or the user has turned off their use."""
 
 
 class BlockingChannel:

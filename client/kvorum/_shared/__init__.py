@@ -12,6 +12,7 @@
     backoff.py         the delays between the attempts of a call
     network/           connections to nodes
     atomic_file.py     writes files that are either complete or absent
+    switches.py        environment variables that turn a part of the client on or off
     version.py         the version of kvorum
 
 Rules of this package:

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
+from kvorum._shared.switches import BLOCKING_SESSIONS_VARIABLE, HELPER_VARIABLE
 from kvorum.cli.common import text
 
 if TYPE_CHECKING:
@@ -32,6 +33,8 @@ if TYPE_CHECKING:
 PREFIX: Final = "KVORUM_"
 OTHER_VARIABLES: Final = frozenset(
     {
+        BLOCKING_SESSIONS_VARIABLE,
+        HELPER_VARIABLE,
         "KVORUM_CERTS_DIR",
         "KVORUM_CLUSTER_BASE_PORT",
         "KVORUM_CLUSTER_DIR",

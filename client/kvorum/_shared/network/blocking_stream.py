@@ -5,6 +5,7 @@ from collections.abc import Sequence
 
 from kvorum._platform.grpc_stream import BlockingChannel, BlockingStream, Unsupported
 from kvorum._shared.network.channels import connect_blocking
+from kvorum._shared.switches import BLOCKING_SESSIONS_VARIABLE, read_switch
 from kvorum.security.connection import Security
 
 __all__ = ["BlockingChannel", "BlockingChannels", "BlockingStream", "Unsupported"]
@@ -24,6 +25,8 @@ class BlockingChannels:
         self, address: str, method: str, metadata: Sequence[tuple[str, str]]
     ) -> BlockingStream:
         """Start an RPC. Raises `Unsupported`, and the errors of `connect_blocking`."""
+        if not read_switch(BLOCKING_SESSIONS_VARIABLE, default=True):
+            raise Unsupported(f"{BLOCKING_SESSIONS_VARIABLE} is 0")
         key = address, self._security.version
         if key not in self._channels:
             self._channels[key] = BlockingChannel(connect_blocking(address, self._security))
