@@ -136,9 +136,14 @@ class Deployments(RuleBasedStateMachine):
             }
             for name, value in self.records.items()
         }  # fmt: skip
-        assert done.changed == sum(self.stored[name] != wanted[name] for name in wanted)
+        # A record that loses a value counts only if it differed when its page was read.
+        changed = {name for name in wanted if self.stored[name] != wanted[name]}
+        losers = {one.id for one in done.conflicts}
+        assert len(changed - losers) <= done.changed <= len(changed | losers)
+        by_age = list(self.records)
         self.stored = wanted
         for one in done.conflicts:
+            assert by_age.index(one.owner) < by_age.index(one.id)
             assert (one.index, one.value, True) in self.stored[one.owner]
             assert (one.index, one.value, True) in places(self.definition, self.records[one.id])
         for index in self.definition:

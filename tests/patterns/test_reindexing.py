@@ -161,6 +161,23 @@ async def test_a_record_can_have_several_conflicts(kv: KV) -> None:
     assert await things.count("c", 5) == 3
 
 
+@pytest.mark.parametrize("page_records", [1, 256])
+async def test_the_oldest_record_keeps_a_unique_value(kv: KV, page_records: int) -> None:
+    for number in (5, 3, 7):
+        await old(kv).create(str(number), user(number, name="ann"))
+    users = new(kv)
+    await users.create("4", user(4, name="ann"), ttl=3600)
+    newcomer = await users.get("4")
+    for _ in range(2):
+        with patch.object(module, "PAGE_RECORDS", page_records):
+            found = await users.reindex()
+        assert found.conflicts == tuple(UniqueConflict("name", "ann", one, "5") for one in "374")
+        assert [entry.key for entry in await kv.list(index="user:name")] == ["user:5"]
+        await users.update("5", {"city": "Rome"})
+    after = await users.get_by("email", "4@x")
+    assert (after.value, after.expires_at) == (newcomer.value, newcomer.expires_at)
+
+
 @pytest.fixture
 def small_pages() -> Any:
     with patch.object(module, "PAGE_RECORDS", 10):

@@ -57,7 +57,7 @@ class Collection(Generic[T]):
     deploy the new definition to all programs, and then call `reindex`. Until it has finished,
     `get_by` and `find` with this index raise `IndexIncomplete`. The same happens after a program
     without the index has begun to write. If the function of an index changes its results, give the
-    index a new name.
+    index a new name. An incomplete `Unique` index does not protect the values of older records.
     """
 
     @overload
@@ -334,8 +334,8 @@ class Collection(Generic[T]):
         run continues where it stopped, unless the definition has changed or `restart` is true.
 
         If two records have the same value of a unique index, the result contains both ids. The
-        later record is not found by the value, and the index stays incomplete. Change one of the
-        records, and call `reindex` again. Other indexes become complete.
+        record that was created first gets the value, and the index stays incomplete. Change one of
+        the records, and call `reindex` again. Other indexes become complete.
 
         This reads all values, and needs two round trips for each record whose entries differ.
         `progress` is awaited after each page. `timeout` applies to each call. Raises `Conflict` if

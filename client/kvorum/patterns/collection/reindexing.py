@@ -5,6 +5,9 @@ transaction writes the record again with the same value, metadata and expiry tim
 starts again if another client has written the record in the meantime. Therefore no write is lost,
 and a run can be repeated at any time.
 
+A unique value belongs to the record that was created first. If a younger record has its index
+entry, one transaction moves the entry, so that no third record can take the value in between.
+
 After each page, the run stores its progress in the catalog, on condition that the catalog has not
 changed since its last write. After a crash, the next run continues from there. If two runs are
 active, the one that has begun last continues, and the other one gets a `Conflict`.
@@ -42,7 +45,7 @@ class UniqueConflict:
     id: str
     """The record that the value does not find."""
     owner: str
-    """The id of the record that the value finds."""
+    """The id of the record that the value finds. It was created first."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,7 +100,8 @@ class Reindexing:
         self._cursor: str | None = None
         self._seen = self._changed = 0
         self._total: int | None = None
-        self._conflicts: list[UniqueConflict] = []
+        self._rivals: dict[IndexedValue, dict[str, int]] = {}
+        """For each value with a conflict: the keys that have it, with their `created_revision`."""
         self._conflicted: set[str] = set()
         """Indexes with conflicts, including those that an interrupted run has found."""
 
@@ -139,39 +143,60 @@ class Reindexing:
 
     async def _repair(self, entries: Sequence[Entry[Any]]) -> None:
         """Write the records again whose index entries differ from the definition."""
-        differing = [entry.key for entry in entries if difference(self._schema, entry) is not None]
+        differing = [entry for entry in entries if difference(self._schema, entry) is not None]
         try:
             async with asyncio.TaskGroup() as group:
-                for key in differing:
-                    group.create_task(self._write_again(key))
+                # The oldest records begin, so that few index entries have to be moved again.
+                for entry in sorted(differing, key=lambda entry: entry.created_revision):
+                    group.create_task(self._write_again(entry.key, entry.created_revision))
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
-    async def _write_again(self, key: str) -> None:
-        """Retry until the record has all index entries, except those that other records have."""
+    async def _write_again(self, key: str, created: int) -> None:
+        """Retry until the record has all index entries, except those that older records have."""
         taken: set[IndexEntry] = set()
+        younger: dict[IndexEntry, str] = {}
         wanted: list[Any] = []
         while True:
             try:
                 await self._kv.transaction(timeout=self._timeout).run(
-                    lambda txn: self._put_again(txn, key, taken, wanted)
+                    lambda txn: self._put_again(txn, key, taken, younger, wanted)
                 )
             except UniqueViolation as error:
                 indexed = self._schema.taken(error, wanted[-1])
                 if indexed is None:
                     raise
-                taken.add(indexed.entry)
-                self._note_conflict(indexed, key, error.owner)
+                owner_created = await self._created_revision(error.owner)
+                self._conflicted.add(indexed.index)
+                rivals = self._rivals.setdefault(indexed, {})
+                rivals |= {key: created, error.owner: owner_created}
+                if (created, key) < (owner_created, error.owner):
+                    younger[indexed.entry] = error.owner
+                else:
+                    taken.add(indexed.entry)
             else:
                 self._changed += bool(wanted)
                 return
 
+    async def _created_revision(self, key: str) -> int:
+        """Return 0 for a key that is gone or outside the collection, so that it is not written."""
+        if not key.startswith(self._schema.prefix):
+            return 0
+        entry = await self._kv.get(key, type="bytes", timeout=self._timeout)
+        return 0 if entry is None else entry.created_revision
+
     async def _put_again(
-        self, txn: "Transaction", key: str, taken: set[IndexEntry], wanted: list[Any]
+        self,
+        txn: "Transaction",
+        key: str,
+        taken: set[IndexEntry],
+        younger: dict[IndexEntry, str],
+        wanted: list[Any],
     ) -> None:
         """Write the unchanged record with its correct index entries, except those in `taken`.
 
-        If there is something to write, the value is appended to `wanted`.
+        The `younger` records lose the unique entries that this record gets. If there is something
+        to write, the value is appended to `wanted`.
         """
         wanted.clear()
         stored = await txn.get(key, type="bytes")  # keeps the value exactly as it is stored
@@ -183,25 +208,11 @@ class Reindexing:
         if set(entries) == set(stored.index_entries):
             return
         wanted.append(read.value)
-        txn.put(
-            key,
-            stored.value,
-            keep_ttl=True,
-            metadata=stored.metadata,
-            index_entries=entries,
-            type="bytes",
-        )
-
-    def _note_conflict(self, indexed: IndexedValue, key: str, owner: str) -> None:
-        self._conflicted.add(indexed.index)
-        self._conflicts.append(
-            UniqueConflict(
-                index=indexed.index,
-                value=str(indexed.value),
-                id=self._schema.id_of(key),
-                owner=self._schema.id_of(owner),
-            )
-        )
+        moved = younger.keys() & entries
+        for other in {younger[entry] for entry in moved}:
+            if (rival := await txn.get(other, type="bytes")) is not None:
+                _put_with(txn, rival, [one for one in rival.index_entries if one not in moved])
+        _put_with(txn, stored, entries)
 
     async def _end(self) -> None:
         """Store which indexes are complete. Indexes that are no longer defined are removed."""
@@ -240,7 +251,25 @@ class Reindexing:
         }
 
     def _report(self) -> Reindexed:
-        return Reindexed(self._seen, self._total, self._changed, tuple(self._conflicts))
+        conflicts: list[UniqueConflict] = []
+        for indexed, rivals in self._rivals.items():
+            by_age = sorted((created, key) for key, created in rivals.items())
+            owner, *others = (self._schema.id_of(key) for _, key in by_age)
+            value = str(indexed.value)
+            conflicts += (UniqueConflict(indexed.index, value, one, owner) for one in others)
+        return Reindexed(self._seen, self._total, self._changed, tuple(conflicts))
+
+
+def _put_with(txn: "Transaction", stored: Entry[bytes], entries: list[IndexEntry]) -> None:
+    """Change only the index entries of a record."""
+    txn.put(
+        stored.key,
+        stored.value,
+        keep_ttl=True,
+        metadata=stored.metadata,
+        index_entries=entries,
+        type="bytes",
+    )
 
 
 async def differences(records: Records, schema: Schema) -> AsyncIterator[Difference]:
