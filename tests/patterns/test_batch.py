@@ -80,12 +80,18 @@ async def test_readers_see_an_atomic_batch_completely_or_not_at_all(kv: KV) -> N
     await writing
 
 
+async def test_empty_batches_do_nothing(kv: KV, round_trips: RoundTrips) -> None:
+    read = await batch_get(kv, [])
+    assert (read.found, read.missing, read.revision) == ({}, (), -1)
+    for write, atomic in itertools.product((batch_put, batch_delete), (False, True)):
+        assert (await write(kv, [], atomic=atomic)).done == 0
+    assert round_trips.count == 0
+
+
 async def test_a_read_beyond_its_limit_is_refused(kv: KV, round_trips: RoundTrips) -> None:
-    with pytest.raises(LimitExceeded) as raised:
+    with pytest.raises(LimitExceeded, match="several calls of batch_get") as raised:
         await batch_get(kv, (f"{number}" for number in range(1025)))
     assert raised.value.metadata["limit"] == "MAX_TRANSACTION_OPERATIONS"
-    with pytest.raises(InvalidArgument):
-        await batch_get(kv, [])
     assert round_trips.count == 0
     assert len((await batch_get(kv, [f"{number}" for number in range(1024)])).missing) == 1024
 

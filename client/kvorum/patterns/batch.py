@@ -61,6 +61,9 @@ MAX_IN_FLIGHT: Final = 64
 MAX_KEPT_FAILURES: Final = 1_000
 """The number of failures in a `BatchResult`. `on_progress` receives all of them."""
 
+_READ_LESS: Final = "divide the keys among several calls of batch_get, or read a prefix with scan"
+_WRITE_LESS: Final = "divide the batch, or write it without atomic=True"
+
 
 @dataclass(frozen=True, slots=True)
 class Put:
@@ -83,7 +86,7 @@ class BatchEntries(Generic[T]):
     """The result of `batch_get`."""
 
     revision: int
-    """The revision at which all keys were read. -1 if they are in several partitions."""
+    """The revision at which all keys were read. -1 for no keys, or keys in several partitions."""
 
     entries: dict[str, Entry[T] | None]
     """The entry of each requested key, in the order of the keys. None if the key is absent."""
@@ -191,9 +194,9 @@ async def batch_get(
         key = decode_key(encoded)
         if key not in wanted:
             wanted[key] = None
-            _check_limit("MAX_TRANSACTION_OPERATIONS", len(wanted), "keys")
+            _check_limit("MAX_TRANSACTION_OPERATIONS", len(wanted), "keys", _READ_LESS)
     if not wanted:
-        raise InvalidArgument("batch_get was given no keys")
+        return BatchEntries(NO_REVISION, wanted)
 
     async def read(some: list[str]) -> int:
         atomic = kv.atomic()
@@ -369,8 +372,8 @@ class _Batch:
         atomic = self._kv.atomic()
         async for item in self._items(source, self._encode):
             chunk.append(item)
-            _check_limit("MAX_TRANSACTION_OPERATIONS", len(chunk.items), "items")
-            _check_limit("MAX_TRANSACTION_BYTES", chunk.size, "bytes")
+            _check_limit("MAX_TRANSACTION_OPERATIONS", len(chunk.items), "items", _WRITE_LESS)
+            _check_limit("MAX_TRANSACTION_BYTES", chunk.size, "bytes", _WRITE_LESS)
             if item.write is not None:
                 item.write(atomic)
         if chunk.items:
@@ -589,12 +592,11 @@ def _key_of_invalid_item(given: object) -> str:
             return ""
 
 
-def _check_limit(name: str, actual: int, what: str) -> None:
+def _check_limit(name: str, actual: int, what: str, advice: str) -> None:
     maximum: int = getattr(limits, name)
     if actual > maximum:
         raise LimitExceeded(
-            f"one transaction can have up to {maximum:,} {what}: divide the batch, or write it "
-            "without atomic=True",
+            f"one transaction can have up to {maximum:,} {what}: {advice}",
             limit=name,
             maximum=maximum,
             actual=actual,
