@@ -3,6 +3,7 @@
 import asyncio
 from datetime import timedelta
 
+import pydantic
 import pytest
 
 import kvorum
@@ -31,6 +32,46 @@ async def test_a_computed_value_is_stored_for_its_ttl(kv: KV) -> None:
 
     await eventually_true(is_gone)
     assert await pages.get_or_compute("a", source.compute) == 3
+
+
+async def test_an_entry_that_a_validator_rejects_is_a_miss(memory: KV) -> None:
+    class Rejected(Exception):
+        """Like the ValidationError of Django, it is no ValueError."""
+
+    interruptions: list[Exception] = []
+
+    class Article(pydantic.BaseModel):
+        slug: str
+
+        @pydantic.field_validator("slug")
+        @classmethod
+        def check(cls, slug: str) -> str:
+            if interruptions:
+                raise interruptions.pop()
+            if " " in slug:
+                raise Rejected
+            return slug
+
+    async def compute() -> Article:
+        return Article(slug="new")
+
+    await Cache(memory, "articles", ttl=300).set("a", {"slug": "Old Title"})
+    strict = kvorum.Codec("strict", bytes, Article.model_validate_json, errors=(ValueError,))
+    with pytest.raises(Rejected):
+        await Cache(memory, "articles", ttl=300, type=strict).get("a")
+    articles = Cache(memory, "articles", ttl=300, type=Article)
+    assert await articles.get("a") is None
+    assert await articles.get_or_compute("a", compute) == await articles.get("a")
+    interruptions.append(TimeoutError("from a signal handler"))
+    with pytest.raises(TimeoutError):
+        await articles.get("a")
+
+
+async def test_invalidating_no_tags_does_nothing(memory: KV) -> None:
+    pages, writing = Cache(memory, "pages", ttl=300), memory.atomic().put("a", 1)
+    await pages.invalidate()
+    pages.invalidate_in(writing)
+    assert len((await writing.commit()).results) == 1
 
 
 async def test_keys_and_tags_can_be_any_text(kv: KV) -> None:
@@ -97,15 +138,15 @@ async def test_invalid_arguments_are_refused_before_a_computation(kv: KV) -> Non
     for tag in (5, ["t"]):
         with pytest.raises(InvalidArgument, match="part of a key"):
             await get("a", source.compute, tags=[tag])  # type: ignore[list-item]  # no tag
-        with pytest.raises(InvalidArgument, match="part of a key"):
-            await pages.invalidate(tag)  # type: ignore[arg-type]  # the same
+    with pytest.raises(InvalidArgument, match="part of a key"):
+        await pages.invalidate(5)  # type: ignore[arg-type]  # the same
     with pytest.raises(InvalidArgument, match="part of a key"):
         await get(5, source.compute)  # type: ignore[arg-type]  # no key
     with pytest.raises(LimitExceeded, match="the tags of 'a' take") as raised:
         await get("a", source.compute, tags=[f"tag-{number:04}" for number in range(200)])
     assert raised.value.metadata["limit"] == "MAX_METADATA_BYTES"
-    with pytest.raises(InvalidArgument, match="at least one tag"):
-        await pages.invalidate()
+    with pytest.raises(InvalidArgument, match=r"unpack a list of tags with \*tags"):
+        await pages.invalidate(["users"])
     assert source.computations == 0
     assert await keys_of(kv) == []
 

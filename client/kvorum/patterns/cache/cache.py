@@ -390,6 +390,8 @@ class Cache(Generic[T]):
 
     async def invalidate(self, *tags: str, timeout: float | None = None) -> None:
         """Invalidate all entries with one of these tags. Each tag needs one write."""
+        if not tags:
+            return
         writing = self._kv.atomic()
         self.invalidate_in(writing, *tags)
         try:
@@ -404,8 +406,9 @@ class Cache(Generic[T]):
         pages.invalidate_in(atomic, "user:1")
         await atomic.commit()
         """
-        if not tags:
-            raise InvalidArgument("invalidate needs at least one tag")
+        given: tuple[object, ...] = tags
+        if any(isinstance(tag, Iterable) and not isinstance(tag, str | bytes) for tag in given):
+            raise InvalidArgument("each tag is an argument: unpack a list of tags with *tags")
         check_partition_of_writes(self._kv, check_writes(writes))
         self._records.invalidate_in(writes, check_tags(tags))
 

@@ -36,7 +36,7 @@ from typing import Any, Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
 from kvorum import keys, limits
 from kvorum.atomic import Atomic, AtomicResult
-from kvorum.codecs import Codec, ValueType, codec_of, decode_value
+from kvorum.codecs import JSON, Codec, ValueType, codec_of, decode_value
 from kvorum.durations import Duration, to_seconds
 from kvorum.entry import Entry, instant
 from kvorum.errors import (
@@ -406,8 +406,10 @@ class Records(Generic[T]):
             return None
         try:
             return replace(stored, value=decode_value(stored.value, codec, stored.key))
-        except DecodeError:
-            return None
+        except Exception as error:
+            if isinstance(error, DecodeError) or _is_rejection(error, codec, stored.value):
+                return None
+            raise
 
     def _remember(self, key: str, others: tuple[str, ...]) -> None:
         self._remembered.pop(key, None)
@@ -432,6 +434,23 @@ class Records(Generic[T]):
 def check_key(key: str) -> str:
     keys.below("", key)  # raises `InvalidArgument` if the key is not text
     return key
+
+
+def _is_rejection(error: Exception, codec: Codec[Any], data: bytes) -> bool:
+    """Whether the validator of a model has raised the error, which can have any class.
+
+    A signal handler can raise an error in the same place, for example for a time limit. That error
+    must reach the caller. Only the error of a validator occurs again.
+    """
+    if codec.errors != JSON.errors:  # A codec of the program has named its own errors.
+        return False
+    try:
+        codec.decode(data)
+    except type(error):
+        return True
+    except codec.errors:
+        pass
+    return False
 
 
 def check_tags(tags: Iterable[str]) -> tuple[str, ...]:
