@@ -3,6 +3,7 @@
 The user ids are fixed. A statistical test therefore always passes, or always fails.
 """
 
+import json
 import subprocess
 import sys
 from collections import Counter
@@ -329,3 +330,19 @@ def test_records_that_are_not_flags_are_an_error(data: bytes) -> None:
     with pytest.raises(DecodeError) as raised:
         rules.decode("flag:checkout", "checkout", data, 1)
     assert raised.value.key == "flag:checkout"
+
+
+@pytest.mark.parametrize(
+    ("data", "reason"),
+    [
+        (b"true", "it is not a JSON object"),
+        (b'{"enabled": true, "users": []}', "it lacks the fields percentage, where, "),
+        (
+            json.dumps(dict.fromkeys([*rules._STORED_FIELDS, "until"])).encode(),
+            "does not know the fields 'until'",
+        ),
+    ],
+)
+def test_the_error_for_a_record_names_its_fault(data: bytes, reason: str) -> None:
+    with pytest.raises(DecodeError, match=reason):
+        rules.decode("flag:a", "a", data, 1)

@@ -22,6 +22,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
 from hashlib import sha256
+from inspect import getfullargspec
 from typing import Any, Final, cast
 from uuid import UUID
 
@@ -198,14 +199,30 @@ def make(
         raise _invalid(name, str(error)) from error
 
 
+_STORED_FIELDS: Final = tuple(getfullargspec(make).kwonlyargs)
+
+
 def decode(key: str, name: str, data: bytes, revision: int) -> Flag:
     """Decode a record. Raise `DecodeError` if it is not a flag, or if it has unknown rules."""
     try:
-        return replace(make(name, **json.loads(data)), revision=revision)
+        return replace(make(name, **_check_fields(json.loads(data))), revision=revision)
     except (TypeError, ValueError, RecursionError) as error:
         raise DecodeError(
             f"the value of {key!r} is not a feature flag: {error}", key=key, type="flag"
         ) from error
+
+
+def _check_fields(record: object) -> dict[str, Any]:
+    if not isinstance(record, dict):
+        raise InvalidArgument("it is not a JSON object")
+    if missing := ", ".join(name for name in _STORED_FIELDS if name not in record):
+        raise InvalidArgument(
+            f"it lacks the fields {missing}. Delete the key, and create the flag with "
+            "FeatureFlags.set or `kvorum flag set`"
+        )
+    if unknown := ", ".join(repr(name) for name in record if name not in _STORED_FIELDS):
+        raise InvalidArgument(f"this version of kvorum does not know the fields {unknown}")
+    return record
 
 
 def read_context(given: object) -> Context:
