@@ -1,7 +1,7 @@
 """Looking at queues without taking their jobs, and handling all dead jobs at once."""
 
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 
@@ -175,3 +175,22 @@ def test_threads_list_queues_and_jobs(sync_kv: SyncKV) -> None:
     sync_kv.run(lambda kv: fail(Queue(kv, "mails"), 1))
     progress: list[int] = []
     assert (queue.retry_dead(on_progress=progress.append).retried, progress) == (1, [1])
+
+
+async def test_few_pages_of_dead_jobs_read_all_keys(memory: KV) -> None:
+    queue, ids = Queue(memory, "mails"), []
+    for number in range(60):
+        ids.append(await queue.put(number))
+        await fail(queue, 1)
+    with patch.object(KV, "scan", autospec=True, side_effect=KV.scan) as scan:
+        pages = [await queue.search_dead(limit=1)]
+        while cursor := pages[-1].cursor:
+            pages.append(await queue.search_dead(limit=1, cursor=cursor))
+            if len(pages) == 5:  # The queue has read these deaths ahead.
+                await queue.delete(ids.pop(50))
+                await queue.retry(again := ids.pop(40))
+                await fail(queue, 1)
+    assert [job.id for page in pages for job in page.jobs] == ids[::-1]
+    assert scan.call_count == 3
+    assert (await queue.search_dead(limit=1)).jobs[0].id == again
+    assert await queue.search_dead(limit=1, cursor=pages[2].cursor) == pages[3]

@@ -42,6 +42,11 @@ _SEARCHED_JOBS: Final = 5_000
 _SEARCHED_BYTES: Final = limits.MAX_RESULT_BYTES // 2
 """With `_SEARCHED_JOBS`: what one call of `search_dead` reads before it returns a cursor."""
 _SEARCH_WINDOW: Final = 100
+_READ_AHEAD: Final = 16
+"""Whenever a search reads the keys of dead jobs again, it keeps so many times more of them."""
+
+_Death = tuple[int, str]
+"""The revision at which a job has died, and its ID."""
 
 
 async def queue_names(kv: KV, prefix: str = "") -> list[str]:
@@ -94,6 +99,20 @@ class _Found:
     """The hold of a running job, or the record that marks a dead one."""
 
 
+@dataclass(frozen=True, slots=True)
+class _Deaths:
+    """The deaths that follow a cursor, the newest first.
+
+    They can serve later pages, because a job that dies in the meantime has a higher revision.
+    """
+
+    cursor: str | None
+    deaths: list[_Death]
+    wanted: int
+    """How many deaths the read of the keys could keep."""
+    is_complete: bool
+
+
 class Listing(Generic[T]):
     """Reads the jobs of one queue."""
 
@@ -101,6 +120,8 @@ class Listing(Generic[T]):
         self._kv = kv
         self._keys = queue_keys
         self._codec = codec
+        self._ahead: _Deaths | None = None
+        """For the page after the last `search_dead`."""
 
     async def job(self, id: str, timeout: float | None) -> JobInfo[T] | None:
         """Read a job, and then all keys that it can have, if it has not changed meanwhile."""
@@ -171,7 +192,8 @@ class Listing(Generic[T]):
         """The cursor is the revision at which the last job that was read has died, and its ID."""
         text, limit = check_text("text", text).casefold(), min(check_limit(limit), _MAX_PAGE_JOBS)
         most = _SEARCHED_JOBS if text else limit
-        deaths = await self._last_deaths(most + 1, None if cursor is None else _parse_death(cursor))
+        ahead = await self._deaths_after(cursor, most + 1)
+        deaths = ahead.deaths
         jobs: list[JobInfo[T]] = []
         damaged_keys: list[str] = []
         done = size = 0
@@ -192,20 +214,24 @@ class Listing(Generic[T]):
                     size += len(entry.value)
                 done += 1
         following = None if done == len(deaths) else "{}:{}".format(*deaths[done - 1])
+        self._ahead = replace(ahead, cursor=following, deaths=deaths[done:]) if following else None
         return JobPage(tuple(jobs), following, tuple(damaged_keys))
 
-    async def _last_deaths(
-        self, count: int, before: tuple[int, str] | None
-    ) -> list[tuple[int, str]]:
-        """Return the revisions and the IDs of the jobs that have died last, the newest first."""
-        newest: list[tuple[int, str]] = []
+    async def _deaths_after(self, cursor: str | None, count: int) -> _Deaths:
+        """Return at least `count` deaths, or all that follow."""
+        if (ahead := self._ahead) is not None and ahead.cursor == cursor:
+            if ahead.is_complete or len(ahead.deaths) >= count:
+                return ahead
+            count = max(count, ahead.wanted * _READ_AHEAD)
+        before = None if cursor is None else _parse_death(cursor)
+        newest: list[_Death] = []
         async for mark in self._kv.scan(self._keys.dead, keys_only=True):
             death = mark.revision, mark.key.removeprefix(self._keys.dead)
             if before is None or death < before:
                 heapq.heappush(newest, death)
                 if len(newest) > count:
                     heapq.heappop(newest)
-        return sorted(newest, reverse=True)
+        return _Deaths(cursor, sorted(newest, reverse=True), count, len(newest) < count)
 
     def _page_of(self, records: Iterable[tuple[_Found, Entry[bytes] | None]]) -> JobPage[T]:
         jobs, damaged_keys = [], []
@@ -319,7 +345,7 @@ def _contains(job: JobInfo[Any], text: str) -> bool:
     return any(text in part.casefold() for part in parts if part)
 
 
-def _parse_death(cursor: str) -> tuple[int, str]:
+def _parse_death(cursor: str) -> _Death:
     if match := re.fullmatch("([0-9]{1,19}):(.*)", check_text("cursor", cursor), re.DOTALL):
         return int(match[1]), match[2]
     raise InvalidCursor("the cursor was altered, or does not belong to a search in dead jobs")

@@ -100,6 +100,7 @@ class Queue(Generic[T]):
         self._search: Search | None = None
         """Of the event loop that has begun to consume last."""
         self._codec: Codec[T] = codec_of(kv.value_type if type is None else type)
+        self._listing = Listing(self._kv, self._keys, self._codec)
 
     async def put(
         self,
@@ -199,7 +200,7 @@ class Queue(Generic[T]):
 
     async def schedules(self) -> list[JobInfo[T]]:
         """Return the scheduled jobs, sorted by their keys. It reads all jobs that have a key."""
-        return await Listing(self._kv, self._keys, self._codec).schedules()
+        return await self._listing.schedules()
 
     async def consume(
         self,
@@ -414,8 +415,7 @@ class Queue(Generic[T]):
 
     async def get(self, id: str, *, timeout: float | None = None) -> JobInfo[T] | None:
         """Return a job in any state, without taking it. None if it is finished or deleted."""
-        listing = Listing(self._kv, self._keys, self._codec)
-        return await listing.job(check_text("the ID of a job", id), timeout)
+        return await self._listing.job(check_text("the ID of a job", id), timeout)
 
     async def jobs(
         self, state: JobState, *, limit: int = 100, cursor: str | None = None
@@ -431,7 +431,7 @@ class Queue(Generic[T]):
         Raises:
             InvalidCursor: the cursor belongs to another state.
         """
-        return await Listing(self._kv, self._keys, self._codec).page(state, limit, cursor)
+        return await self._listing.page(state, limit, cursor)
 
     async def search_dead(
         self, text: str = "", *, limit: int = 100, cursor: str | None = None
@@ -439,10 +439,13 @@ class Queue(Generic[T]):
         """Return a page of the dead jobs that contain the text, the newest first.
 
         The text can be in the ID, the key, the stored value, the errors or the traceback, in upper
-        or lower case. Each call reads the keys of all dead jobs, and searches up to 5,000 jobs. So
-        a page can be empty although it has a `cursor`. Otherwise like `jobs`.
+        or lower case. Each call searches up to 5,000 jobs, so a page can be empty although it has a
+        `cursor`. Otherwise like `jobs`.
+
+        The first page reads the keys of all dead jobs. Use the same `Queue` object for the
+        following pages, so that only a few of them read these keys again.
         """
-        return await Listing(self._kv, self._keys, self._codec).search_dead(text, limit, cursor)
+        return await self._listing.search_dead(text, limit, cursor)
 
     async def statistics(self) -> QueueStatistics:
         """Count the jobs. The store looks at the keys of all of them."""

@@ -416,8 +416,11 @@ class Queue(Generic[T]):
         """Return a page of the dead jobs that contain the text, the newest first.
 
         The text can be in the ID, the key, the stored value, the errors or the traceback, in upper
-        or lower case. Each call reads the keys of all dead jobs, and searches up to 5,000 jobs. So
-        a page can be empty although it has a `cursor`. Otherwise like `jobs`.
+        or lower case. Each call searches up to 5,000 jobs, so a page can be empty although it has a
+        `cursor`. Otherwise like `jobs`.
+
+        The first page reads the keys of all dead jobs. Use the same `Queue` object for the
+        following pages, so that only a few of them read these keys again.
         """
         return self._kv.run(lambda _: self._inner.search_dead(text, limit=limit, cursor=cursor))
 
