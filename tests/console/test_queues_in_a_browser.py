@@ -46,7 +46,7 @@ async def test_an_administrator_follows_retries_and_deletes_jobs(visit: Visit, s
     await page.get_by_role("link", name="1 running in emails").click()
     await expect(page.get_by_text(f"worker: {this_process()}")).to_be_visible()
     await page.get_by_role("link", name="Delayed").click()
-    await expect(page.get_by_text("repeats: 0 9 * * MON (UTC)")).to_be_visible()
+    await expect(page.get_by_text("digest repeats: 0 9 * * MON (UTC)")).to_be_visible()
     await page.get_by_role("link", name="Dead").click()
     await expect(page.get_by_text("ConnectionError: the server has refused ann")).to_be_visible()
     await tab.check("queue-dead")
