@@ -61,14 +61,36 @@ def test_a_pattern_matches_keys_of_one_prefix_key_prefix_and_version() -> None:
     assert [other.get("item") for other in others] == [None, None, 3]
 
 
-@pytest.mark.parametrize("pattern", ["", "a", "*a", "a*b*", "a?*", "[ab]*", "a\\*", b"a*"])
-def test_other_patterns_are_refused(pattern: str) -> None:
-    with pytest.raises(InvalidArgument, match=r"a prefix with one \* at its end"):
-        cache_with().delete_pattern(pattern)
+@pytest.mark.parametrize(
+    "params", [{}, {"KEY_FUNCTION": lambda key, _, version: f"{key}({version}"}]
+)
+@pytest.mark.parametrize(
+    ("pattern", "deleted"),
+    [
+        ("", ""),
+        ("a", "a"),
+        ("*b", "ab abab"),
+        ("*b*", "ab abab ébc"),
+        ("é*", "ébc"),
+        ("a?", "ab ac a* a. a]"),
+        ("a.", "a."),
+        ("a[b*]", "ab a*"),
+        ("a[^c-a]", "a* a. a]"),
+        (r"a[\]]", "a]"),
+        (r"a\*", "a*"),
+        ("a[]", ""),
+        ("*x" * 30 + "y", ""),
+    ],
+)
+def test_the_patterns_of_redis(params: dict[str, Any], pattern: str, deleted: str) -> None:
+    cache, keys = cache_with(params), {"a", "ab", "ac", "abab", "a*", "a.", "a]", "ébc", "x" * 200}
+    cache.set_many(dict.fromkeys(keys, 1))
+    assert cache.delete_pattern(pattern) == len(deleted.split())
+    assert keys - cache.get_many(keys).keys() == set(deleted.split())
 
 
-def test_a_pattern_is_refused_if_the_key_function_hides_prefixes() -> None:
-    cache = cache_with({"KEY_FUNCTION": lambda key, prefix, version: f"{key}:{version}"})
+def test_a_pattern_is_refused_if_the_key_function_hides_the_key() -> None:
+    cache = cache_with({"KEY_FUNCTION": lambda key, prefix, version: str(hash(key))})
     with pytest.raises(InvalidArgument, match="KEY_FUNCTION"):
         cache.delete_pattern("a*")
 

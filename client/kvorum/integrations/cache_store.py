@@ -31,7 +31,7 @@ from kvorum.codecs import encode_key
 from kvorum.durations import Duration, to_seconds
 from kvorum.entry import Entry
 from kvorum.errors import Conflict, IntegerOverflow, KvorumError, NamespaceNotFound, NotAnInteger
-from kvorum.integrations import evicting_store
+from kvorum.integrations import evicting_store, key_patterns
 from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard_sync, is_partly_away
 from kvorum.integrations.outage import Outage, ignoring
 from kvorum.integrations.shared_store import DEFAULT_HISTORY_SECONDS, shared_store
@@ -327,27 +327,36 @@ class CacheStore:
 
     def clear(self) -> bool:
         """Delete all keys of this cache. Return False if an error was ignored."""
-        return self.delete_prefix("") is not None
+        return self.delete_matching("*") is not None
 
-    def delete_prefix(self, prefix: str) -> int | None:
-        """Delete the keys that begin with the text. Return their number; None for an ignored error.
+    def delete_matching(self, pattern: str) -> int | None:
+        """Delete the keys that match a pattern. Return their number; None for an ignored error.
 
-        Keys that are stored as their hash only begin with the empty text.
+        key_patterns.py describes the patterns. A key that is stored as its hash counts as empty.
         """
+        prefix = self._prefix + key_patterns.prefix_of(_encode(pattern))
+        expression = key_patterns.translate(_encode(pattern))
+
+        def matches(entry: Entry[None]) -> bool:
+            key = encode_key(entry.key).removeprefix(self._prefix).partition(b"\xff")[0]
+            return expression.match(key) is not None
 
         # A loop of `delete_range` would not end while other processes fill the cache again.
         async def remove_all(kv: KV) -> int:
             cursor, count = None, 0
             while True:
                 page = await kv.list(
-                    self._prefix + _encode(prefix),
+                    prefix,
                     limit=BATCH_KEYS,
                     cursor=cursor,
                     keys_only=True,
                     timeout=self._timeout,
                 )
                 deleted = await asyncio.gather(
-                    *(kv.delete(entry.key, timeout=self._timeout) for entry in page.entries)
+                    *(
+                        kv.delete(entry.key, timeout=self._timeout)
+                        for entry in filter(matches, page)
+                    )
                 )
                 count += sum(deleted)
                 if page.complete:

@@ -9,7 +9,6 @@ CACHES = {
 }
 """
 
-import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import cached_property
@@ -24,7 +23,9 @@ from kvorum.errors import InvalidArgument
 from kvorum.integrations.cache_store import CacheStore, dump, load
 from kvorum.integrations.django.cache_lock import CacheLock
 from kvorum.integrations.django.project import cache_arguments, get_store, has_store
+from kvorum.integrations.key_patterns import escape
 from kvorum.integrations.prefix_option import choose_prefix
+from kvorum.patterns.shared.arguments import check_text
 
 Timeout = float | None
 """The lifetime of an entry in seconds; None means forever. One of 0 or less has expired."""
@@ -36,9 +37,6 @@ _MISSING: Final = object()
 
 _SESSION_PREFIX: Final = "django.contrib.sessions."
 """The keys of the session engines `cache` and `cached_db` begin with this."""
-
-_PREFIX_PATTERN: Final = re.compile(r"[^*?\[\\]*\*")
-"""Text without the special characters of Redis, followed by one asterisk."""
 
 
 def in_thread(name: str) -> Callable[..., Awaitable[Any]]:
@@ -218,24 +216,20 @@ class KvorumCache(BaseCache):  # type: ignore[misc]  # Django has no types
     ) -> int:
         """Delete the keys that match a pattern such as "product:*", and return their number.
 
-        `prefix` replaces the setting KEY_PREFIX. `itersize` has no effect. Raises `InvalidArgument`
-        unless the pattern is a prefix with one `*` at its end.
+        The patterns are those of Redis. `prefix` replaces the setting KEY_PREFIX. `itersize` has no
+        effect. Raises `InvalidArgument` if the KEY_FUNCTION changes keys, for example into hashes.
         """
-        if not _PREFIX_PATTERN.fullmatch(str(pattern)):
-            raise InvalidArgument(
-                'delete_pattern needs a prefix with one * at its end, such as "product:*", and '
-                f"without ?, [ and \\. It cannot match {pattern!r}"
-            )
         name: str = self.key_func(
-            pattern,
+            check_text("the pattern", pattern),
             self.key_prefix if prefix is None else prefix,
             self.version if version is None else version,
         )
-        if not name.endswith(pattern):
+        if (start := name.rfind(pattern)) < 0:
             raise InvalidArgument(
-                "delete_pattern needs a KEY_FUNCTION whose result ends with the unchanged key"
+                "delete_pattern needs a KEY_FUNCTION whose result contains the unchanged key"
             )
-        return self._store.delete_prefix(name.removesuffix("*")) or 0
+        before, after = escape(name[:start]), escape(name[start + len(pattern) :])
+        return self._store.delete_matching(before + pattern + after) or 0
 
     def lock(  # noqa: PLR0917 - the parameters of django-redis
         self,
