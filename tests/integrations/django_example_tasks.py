@@ -44,6 +44,11 @@ def succeed_at(context: Any, attempt: int) -> list[str]:
 
 
 @task
+def fail_with(message: str) -> None:
+    raise ValueError(message) from KeyError(message)
+
+
+@task
 def misbehave(how: str) -> object:
     if how == "exit":
         sys.exit(3)

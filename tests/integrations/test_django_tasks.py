@@ -174,6 +174,21 @@ def test_a_failed_task_is_a_dead_job_that_can_be_retried(sent: list[tuple[str, s
     assert result.last_attempted_at > result.started_at
 
 
+def test_the_log_escapes_control_characters(caplog: pytest.LogCaptureFixture) -> None:
+    tasks.fail_with.enqueue("a\x1b[2J\r\x9b")
+    work()
+    logged = {record.name: record.exc_text for record in caplog.records if record.exc_info}
+    assert logged.keys() == {"kvorum.patterns", signals.logger.name}
+    assert all(r"ValueError: a\x1b[2J\r\x9b" in text for text in logged.values())
+
+
+def test_long_messages_leave_room_for_the_frames() -> None:
+    result = tasks.fail_with.enqueue("first" + "x" * 100_000 + "last")
+    work()
+    [error] = fresh(result).errors
+    assert re.search(r"(?s)in fail_with\n.*ValueError: firstx+ \[...] x+last\n$", error.traceback)
+
+
 def test_a_task_is_ready_between_its_attempts(sent: list[tuple[str, str]]) -> None:
     with backend_with(max_attempts=2, backoff=3600):
         result = tasks.succeed_at.enqueue(2)
@@ -305,6 +320,41 @@ def test_the_runs_of_a_schedule_do_not_pile_up(caplog: pytest.LogCaptureFixture)
     with backend_with(schedules={"often": {"task": tasks.count.module_path, "every": 0.1}}):
         wait_for(lambda: not work("mails") and "is left out" in caplog.text)
     assert Queue(get_store(), "tasks.default").statistics().waiting == 1
+
+
+def test_a_waiting_run_of_a_renamed_task_is_replaced(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def waiting_with(task: Any) -> list[str]:
+        caplog.clear()
+        with backend_with(schedules={"often": {"task": task.module_path, "every": 0.1}}):
+            wait_for(lambda: not work("mails") and "is left out" in caplog.text)
+        return [
+            job.value["task"] for job in Queue(get_store(), "tasks.default").jobs("waiting").jobs
+        ]
+
+    assert waiting_with(tasks.echo) == waiting_with(tasks.count) == [tasks.echo.module_path]
+    monkeypatch.delattr(tasks, "echo")
+    assert waiting_with(tasks.count) == [tasks.count.module_path]
+
+
+def test_aliases_with_the_same_prefix_share_their_schedules(sent: list[tuple[str, str]]) -> None:
+    aliases = {
+        "default": with_schedule(every=0.25),
+        "same": with_schedule(every=0.25),
+        "yearly": with_schedule(cron="@yearly"),
+        "mail": {"QUEUES": ["mails"]},
+        "apart": {"OPTIONS": {**with_schedule(every=5)["OPTIONS"], "prefix": "apart"}},
+    }
+    path = "kvorum.integrations.django.tasks.KvorumBackend"
+    with override_settings(TASKS={name: {"BACKEND": path, **one} for name, one in aliases.items()}):
+        for alias in ("default", "apart", "mail"):
+            work("--backend", alias)
+        schedules = Queue(get_store(), "tasks._schedules").schedules()
+        assert [job.key for job in schedules] == ["a", "yearly:a"]
+        get_store().delete_range("queue:tasks.default:")
+        sent.clear()
+        wait_for(lambda: not work("--backend", "mail") and sent)
 
 
 def test_a_task_that_is_given_to_a_schedule_of_its_queue_runs_each_time() -> None:

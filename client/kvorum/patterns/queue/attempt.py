@@ -18,7 +18,7 @@ from kvorum.atomic import Atomic
 from kvorum.codecs import Codec, decode_value
 from kvorum.errors import KvorumError
 from kvorum.kv import KV
-from kvorum.patterns.queue.failures import AttemptFailed, Failure
+from kvorum.patterns.queue.failures import AttemptFailed, Failure, escape_controls, escape_traceback
 from kvorum.patterns.queue.running_job import running
 from kvorum.patterns.queue.taken_job import TakenJob
 from kvorum.toolkit import current_caller, keep_open
@@ -28,6 +28,7 @@ T = TypeVar("T")
 State = Literal["finished", "failed", "dead", "released", "unconfirmed"]
 
 _logger: Final = logging.getLogger("kvorum.patterns")
+_logger.addFilter(escape_traceback)
 
 _MAX_BACKOFF_SECONDS: Final = 3600.0
 _LEASE_LOST: Final = (
@@ -165,14 +166,16 @@ class Attempt(Generic[T]):
     def _log(self, error: BaseException) -> Failure:
         failure = Failure.of(error)
         cause = error.cause if isinstance(error, AttemptFailed) else error
+        reason = escape_controls(failure.reason)
         if failure.pause_seconds is not None:
-            _logger.debug("%r has asked for a later attempt: %s", self, failure.reason)
+            _logger.debug("%r has asked for a later attempt: %s", self, reason)
         elif cause is not None:
             _logger.warning("%r has failed", self, exc_info=cause)
         elif failure.traceback:
-            _logger.warning("%r has failed\n%s", self, "".join(failure.traceback).rstrip())
+            traceback = escape_controls("".join(failure.traceback).rstrip())
+            _logger.warning("%r has failed\n%s", self, traceback)
         else:
-            _logger.warning("%r has failed: %s", self, failure.reason)
+            _logger.warning("%r has failed: %s", self, reason)
         return failure
 
     async def _confirm(self, writing: Awaitable[object]) -> None:

@@ -1,5 +1,6 @@
 """Why an attempt has failed, and the exceptions with which a job decides about its next attempt."""
 
+import logging
 import re
 import traceback
 from dataclasses import dataclass
@@ -12,6 +13,8 @@ _MAX_TRACEBACK_BYTES: Final = 2000
 _MAX_PART_BYTES: Final = 400
 """Of a frame or a message. A long message must leave room for the frames."""
 _UNDERLINING: Final = re.compile(r"^[ |]*[~^]+\n", re.MULTILINE)
+_CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
+"""All control characters except the tab and the line feed."""
 
 
 class FinalError(Exception):
@@ -96,6 +99,20 @@ def describe(error: BaseException) -> str:
     except Exception as failure:  # noqa: BLE001 - it runs code of the exception
         text = f"str() has raised {failure.__class__.__name__}"
     return _storable(f"{error.__class__.__name__}: {text}")
+
+
+def escape_controls(text: str) -> str:
+    """An error can contain input of users, which must not control the terminal that shows a log."""
+    return _CONTROLS.sub(lambda control: repr(control[0])[1:-1], text)
+
+
+def escape_traceback(record: logging.LogRecord) -> bool:
+    """A filter for loggers. Formatters print `exc_text`, and error trackers get `exc_info`."""
+    if record.exc_info and not record.exc_text:
+        text = logging.Formatter().formatException(record.exc_info)
+        if _CONTROLS.search(text):
+            record.exc_text = escape_controls(text)
+    return True
 
 
 def _storable(text: str) -> str:

@@ -38,6 +38,8 @@ from kvorum.integrations.django.tasks.options import options_of
 from kvorum.patterns import JobInfo
 
 _MAX_TRACEBACK_CHARACTERS: Final = 50_000
+_MAX_PART_CHARACTERS: Final = 5_000
+"""Of each message in a traceback that is too long, so that room is left for the frames."""
 
 
 class TaskAborted(Exception):
@@ -137,9 +139,7 @@ class Run:
         return replace(self, ended_at=now(), is_successful=True, return_value=value)
 
     def failed(self, error: BaseException) -> Self:
-        kind, text = type(error), "".join(format_exception(error))[-_MAX_TRACEBACK_CHARACTERS:]
-        # A lone surrogate, as in the name of a file that is not UTF-8, cannot be stored.
-        text = text.encode(errors="backslashreplace").decode()
+        kind, text = type(error), _traceback(error)
         return self._ended(f"{kind.__module__}.{kind.__qualname__}", text, now())
 
     def beside(self, job: JobInfo[Any]) -> Self:
@@ -186,6 +186,20 @@ class Run:
         )
         object.__setattr__(result, "_return_value", self.return_value)  # as Django's backends do
         return result
+
+
+def _traceback(error: BaseException) -> str:
+    parts = format_exception(error)
+    if sum(map(len, parts)) > _MAX_TRACEBACK_CHARACTERS:
+        parts = [_without_middle(part, _MAX_PART_CHARACTERS) for part in parts]
+    text = _without_middle("".join(parts), _MAX_TRACEBACK_CHARACTERS)
+    # A lone surrogate, as in the name of a file that is not UTF-8, cannot be stored.
+    return text.encode(errors="backslashreplace").decode()
+
+
+def _without_middle(text: str, characters: int) -> str:
+    half = characters // 2
+    return text if len(text) <= characters else f"{text[:half]} [...] {text[-half:]}"
 
 
 def import_task(path: str) -> Any:

@@ -7,6 +7,9 @@ A scheduled job does not run its task. It enqueues the task in the transaction t
 job. So each run is enqueued exactly once, and has its own ID, result and attempts. Workers of
 versions without schedules can run these tasks, and never see the scheduled jobs.
 
+Aliases of the setting TASKS with the same prefix share these keys. So a worker declares the
+schedules of all these aliases, whichever it serves.
+
 Workers that declare the same schedules are one *deployment*. A worker joins the rank of its
 deployment. If no worker of that deployment is running, it takes a rank above all others. Only the
 running deployment with the highest rank changes the schedules:
@@ -36,10 +39,13 @@ from kvorum.durations import to_milliseconds, to_seconds
 from kvorum.errors import KvorumError, PermissionDenied
 from kvorum.integrations.django.project import get_store
 from kvorum.integrations.django.tasks.backend import KvorumBackend
+from kvorum.integrations.django.tasks.framework import task_backends
+from kvorum.integrations.django.tasks.schedules import PeriodicTask
 from kvorum.integrations.django.tasks.worker import enqueue_run
 from kvorum.kv import KV
 from kvorum.patterns import Queue
 from kvorum.patterns.shared.stopping import unless_stopped
+from kvorum.patterns.sync import BlockingJob
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 
@@ -69,10 +75,22 @@ def scheduling(backend: KvorumBackend, *, lease: float, once: bool) -> Iterator[
         running.result()
 
 
+def _schedules_of_prefix(own: KvorumBackend) -> dict[str, PeriodicTask]:
+    """If aliases use one name for different schedules, the later ones are called ALIAS:NAME."""
+    declared: dict[str, PeriodicTask] = {}
+    for alias in task_backends:
+        backend = own if alias == own.alias else task_backends[alias]
+        if isinstance(backend, KvorumBackend) and backend.settings.prefix == own.settings.prefix:
+            for name, task in backend.schedules.items():
+                if declared.setdefault(name, task).value != task.value:
+                    declared[f"{alias}:{name}"] = task
+    return declared
+
+
 class Scheduler:
     def __init__(self, backend: KvorumBackend, lease_seconds: float) -> None:
         self._alias = backend.alias
-        self._declared = backend.schedules
+        self._declared = _schedules_of_prefix(backend)
         self._queue_name = f"{backend.settings.prefix}._schedules"
         self._workers = f"{backend.settings.prefix}::worker:"
         self._key = self._workers + secrets.token_hex(8)
@@ -138,7 +156,7 @@ class Scheduler:
         while self._declared and not stop.is_set():
             with self._logging_errors():
                 await Queue(kv, self._queue_name).run(
-                    partial(enqueue_run, self._alias),
+                    self._enqueue_run,
                     grace=_LEAVING_SECONDS,
                     until_empty=until_empty,
                     lease=self._lease_seconds,
@@ -148,6 +166,10 @@ class Scheduler:
             if until_empty:
                 return
             await unless_stopped(asyncio.sleep(self._lease_seconds / _ROUNDS_PER_LEASE), stop)
+
+    def _enqueue_run(self, job: BlockingJob[Any]) -> None:
+        aliases = (task.alias for task in self._declared.values() if task.value == job.value)
+        enqueue_run(next(aliases, self._alias), job)
 
     @contextmanager
     def _logging_errors(self) -> Iterator[None]:

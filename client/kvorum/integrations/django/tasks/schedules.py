@@ -19,6 +19,7 @@ _KEYS: Final = ("task", "args", "kwargs", "every", "cron", "timezone")
 
 @dataclass(frozen=True, slots=True)
 class PeriodicTask:
+    alias: str
     call: Call
     times: dict[str, Any]
     """The arguments of `Queue.schedule` that say when the task runs."""
@@ -60,4 +61,4 @@ def _read(alias: str, declared: Mapping[str, Any]) -> PeriodicTask:
         times = {"cron": schedule.expression, "timezone": schedule.timezone}
     else:
         times = {"every": to_seconds(to_milliseconds("every", schedule.interval))}
-    return PeriodicTask(replace(call, enqueued_at=None), times)
+    return PeriodicTask(alias, replace(call, enqueued_at=None), times)

@@ -40,6 +40,7 @@ from kvorum.integrations.django.tasks.records import (
     now,
 )
 from kvorum.patterns import FinalError, Postpone, RetryLater
+from kvorum.patterns.queue.failures import escape_traceback
 from kvorum.patterns.sync import BlockingJob, Job
 
 LAST_ATTEMPT: Final = "This was the last attempt of the task."
@@ -103,7 +104,10 @@ def enqueue_run(alias: str, job: BlockingJob[Any]) -> None:
     )
     try:
         job.finish(enqueuing, timeout=_STORE_SECONDS)
-    except UniqueViolation:
+    except UniqueViolation as error:
+        if _cancel_if_renamed(backend, call, error.owner.rpartition(":")[2]):
+            enqueue_run(alias, job)
+            return
         _logger.warning(
             "the run of %s at %s is left out, because the last run is not finished",
             call.task,
@@ -113,6 +117,23 @@ def enqueue_run(alias: str, job: BlockingJob[Any]) -> None:
     with _like_a_request():
         result = Run(call).result(run, "READY", alias)
         signals.task_enqueued.send_robust(type(backend), task_result=result)
+
+
+def _cancel_if_renamed(backend: KvorumBackend, call: Call, last_job: str) -> bool:
+    """Cancel the last run if its task is gone from the schedule and from the code.
+
+    Otherwise, this run would wait a day for a worker, and block the schedule for that time.
+    """
+    queue = backend.queue(call.queue)
+    last = queue.get(last_job, timeout=_STORE_SECONDS)
+    if last is None or (task := Call.read(last.value).task) == call.task:
+        return False
+    with suppress(InvalidTask):
+        import_task(task)
+        return False
+    if is_cancelled := queue.cancel(last_job, timeout=_STORE_SECONDS):
+        _logger.info("a run of %s replaces the waiting run of %s", call.task, task)
+    return is_cancelled
 
 
 def attempt_task(backend: KvorumBackend, job: AnyJob) -> None:
@@ -228,6 +249,7 @@ def _put_unfinished(
 
 def _send_finished(backend: KvorumBackend, result: Any) -> None:
     """The outcome is stored by now, so an error of a receiver is only logged."""
+    signals.logger.addFilter(escape_traceback)  # Here, it also reaches child processes.
     signals.task_finished.send_robust(type(backend), task_result=result)
 
 
