@@ -91,6 +91,8 @@ class NodeInfo:
     up: bool
     draining: bool
     """Its replicas are moved away, because it is being removed."""
+    broken_link: bool = False
+    """It is not `up` for the node that has answered, but other nodes hear from it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,7 +121,9 @@ class Overview:
 
 def decode_overview(response: pb.GetNamespacesResponse) -> Overview:
     nodes = (
-        NodeInfo(node.name, node.address, node.host, node.zone, node.up, node.draining)
+        NodeInfo(
+            node.name, node.address, node.host, node.zone, node.up, node.draining, node.broken_link
+        )
         for node in response.nodes
     )
     namespaces = tuple(map(decode_namespace, response.namespaces))

@@ -121,7 +121,7 @@ class CatalogueCalls:
             case "drop":
                 changes.drop(catalogue, request.drop)
             case "recover":
-                led = [*filter(self._reports.leader_of, self._catalogue.current.groups)]
+                led = [*filter(self._reports.any_leader_of, self._catalogue.current.groups)]
                 recovery.recover(catalogue, request.recover, nodes, led)
             case "pause_moves":
                 catalogue.moves_paused = request.pause_moves
@@ -146,7 +146,7 @@ class CatalogueCalls:
 
     def _describe_group(self, group: GroupId) -> pb.GroupInfo:
         info = pb.GroupInfo(id=group)
-        if (leading := self._reports.leader_of(group)) is not None:
+        if (leading := self._reports.any_leader_of(group)) is not None:
             info.leader = node_name(leading.node)
             info.revision, info.size_bytes = leading.report.revision, leading.report.size_bytes
             info.evicted_records = leading.report.evicted_records
@@ -172,6 +172,7 @@ class CatalogueCalls:
             zone=state.zone,
             up=self._reports.is_up(node),
             draining=state.draining,
+            broken_link=node in self._reports.witnesses(),
         )
 
 

@@ -2,17 +2,26 @@
 
 Reports are not replicated, and may be lost or outdated. They are hints for routing and for the
 balancer. Only the committed configuration in a report is a fact, because it is never undone.
+
+If the reports of a node reach only some peers, these forward them. A forwarded report only tells
+operators that the node runs, and what it leads. Placement needs a direct connection.
 """
 
 import asyncio
-from collections.abc import Callable, Container, Iterable, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from typing import Final, NamedTuple, Protocol
 
 from kvorum_node.group.group import Group
 from kvorum_node.listeners import Listeners
 from kvorum_node.machine import levels
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId
-from kvorumpb.v1.namespace_pb2 import GroupReport, NodeReport, RoomReport, WaitingMoves
+from kvorumpb.v1.namespace_pb2 import (
+    ForwardedReport,
+    GroupReport,
+    NodeReport,
+    RoomReport,
+    WaitingMoves,
+)
 
 REPORT_SECONDS: Final = 1.0
 DOWN_SECONDS: Final = 3.5 * REPORT_SECONDS
@@ -92,6 +101,22 @@ class Reports:
         leading = self._leaders.get(group)
         return leading if leading is not None and self.is_up(leading.node) else None
 
+    def any_leader_of(self, group: GroupId) -> Leading | None:
+        """Like `leader_of`, but also finds a leader that only other nodes hear."""
+        forwarded = (
+            Leading(NodeId(report.node), led)
+            for _, report in self._forwarded()
+            for led in report.groups
+            if led.id == group
+        )
+        return self.leader_of(group) or max(
+            forwarded, key=lambda leading: leading.report.term, default=None
+        )
+
+    def witnesses(self) -> dict[NodeId, NodeId]:
+        """For each node that only others hear, one of those others."""
+        return {NodeId(report.node): peer for peer, report in self._forwarded()}
+
     def waiting_moves(self) -> Iterable[WaitingMoves]:
         """The moves that wait for room, according to the last report of the balancer's node."""
         leading = self.leader_of(DEFAULT_GROUP)
@@ -166,6 +191,22 @@ class Reports:
         if has_started or is_changed:
             self.changes.notify()
 
+    def _forwarded(self) -> Iterator[tuple[NodeId, ForwardedReport]]:
+        """The reports that arrive only through a peer, each with that peer."""
+        for peer, heard in self.heard.items():
+            for report in heard.report.forwarded:
+                if peer != self._node and self.is_up(peer) and not self.is_up(NodeId(report.node)):
+                    yield peer, report
+
+    def _to_forward(self) -> Iterator[ForwardedReport]:
+        # A node that has stopped must not seem to run, so only a report that is on time counts.
+        oldest = asyncio.get_running_loop().time() - 2 * REPORT_SECONDS
+        recent = {node: heard.report for node, heard in self.heard.items() if heard.at > oldest}
+        recent.pop(self._node, None)
+        missed = {node for report in recent.values() for node in report.unheard}
+        for node in sorted(recent.keys() & missed):
+            yield ForwardedReport(node=node, groups=recent[node].groups)
+
     def _remaining_seconds(self) -> float:
         return self._reported_at + REPORT_SECONDS - asyncio.get_running_loop().time()
 
@@ -175,6 +216,9 @@ class Reports:
         report.MergeFrom(self._own)
         report.room.CopyFrom(self._room())
         report.rules_version = self.rules_version
+        members = sorted(self._groups[DEFAULT_GROUP].addresses)
+        report.unheard.extend(node for node in members if not self.is_up(node))
+        report.forwarded.extend(self._to_forward())
         self.receive(self._node, report)
         # The report of a peer proves the feature level, even if this node has not applied it yet.
         if self._groups[DEFAULT_GROUP].feature_level >= levels.NAMESPACES or len(self.heard) > 1:

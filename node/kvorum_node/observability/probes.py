@@ -68,9 +68,10 @@ class Probes:
         self.is_ready = False
         self.is_ending = False
         self._name = name
-        self._readiness = Readiness(
-            max(MIN_BEHIND_SECONDS, BEHIND_ELECTION_TIMEOUTS * election_timeout_seconds)
+        self.behind_seconds: Final = max(
+            MIN_BEHIND_SECONDS, BEHIND_ELECTION_TIMEOUTS * election_timeout_seconds
         )
+        self._readiness = Readiness(self.behind_seconds)
         self._stuck_seconds = stuck_seconds
         self._loop = asyncio.get_running_loop()
         self._node: Node | None = None

@@ -49,6 +49,7 @@ from kvorum_node.group.timing import Timing
 from kvorum_node.node import Node
 from kvorum_node.observability import descriptors
 from kvorum_node.observability.admin_port import AdminPort
+from kvorum_node.observability.links import LinkMonitor
 from kvorum_node.observability.probes import Probes
 from kvorum_node.observability.security_status import SecurityStatus
 from kvorum_node.process import logs
@@ -175,7 +176,7 @@ async def _serve(config: NodeConfig, probes: Probes, termination: Termination) -
         node.start()
         probes.serving(node, ports.security_status)
         _log_start(config, node)
-        await _wait_for_stop(node, ports.security_status, termination)
+        await _wait_for_stop(node, probes, ports.security_status, termination)
     finally:
         termination.start_time_limit()
         probes.ending()
@@ -321,12 +322,15 @@ def _warn_of_another_address(node: Node, config: NodeConfig) -> None:
         )
 
 
-async def _wait_for_stop(node: Node, security: SecurityStatus, termination: Termination) -> None:
+async def _wait_for_stop(
+    node: Node, probes: Probes, security: SecurityStatus, termination: Termination
+) -> None:
     await _wait_for_first(
         node.wait_failed(),
         termination.wait_for_stop(),
         _warn_daily(security),
         _warn_without_leader(node),
+        LinkMonitor(node, probes.behind_seconds).run(),
     )
     termination.start_time_limit()
     logger.info(

@@ -9,7 +9,7 @@ happen between two of its calls, on the same thread.
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from kvorum import limits
@@ -108,6 +108,7 @@ class WatchHub:
         self._budget = WatchBudget()
         self._cache = Cache()
         self._catching_up = CatchingUp(machine, caught_up=self._caught_up, fail=fail)
+        self._refusal: KvorumError | None = None
         self._closed: KvorumError | None = None
 
     # Changes of the state.
@@ -204,10 +205,12 @@ class WatchHub:
     def begin(self, begin: BeginWatch, stream: WatchStream) -> Watch:
         """Start a watch. The request must have been validated.
 
-        Raises Compacted, NoLeader, Overloaded.
+        Raises Compacted, NoLeader, Overloaded, and the error of `refuse`.
         """
         if not self.connected():
             raise _no_leader()
+        if self._refusal is not None:
+            raise self._refusal.with_traceback(None)
         if len(self._watches) >= self._max_watches:
             raise Overloaded(
                 f"this node has {len(self._watches):,} watches, which is the maximum: try another"
@@ -313,6 +316,12 @@ class WatchHub:
         self._catching_up.close()
         self.end_streams(self._closed)
 
+    def refuse(self, error: KvorumError | None) -> None:
+        """End all watches with the error, and refuse new ones until this is called with None."""
+        self._refusal = error
+        if error is not None:
+            self.sending.run(self._end_all(self._watches, error))
+
     def end_streams(self, error: KvorumError) -> None:
         """End all watches with the error, and close their streams."""
         for stream in tuple(self._streams):
@@ -387,12 +396,12 @@ class WatchHub:
             LEADER_CHECK_SECONDS, self._check_leader, failures
         )
         if failures >= _LEADER_CHECKS:
-            self.sending.run(self._end_patient())
+            self.sending.run(self._end_all(self._patient, _no_leader()))
 
-    def _end_patient(self) -> Steps[None]:
-        status = to_status(_no_leader())
-        for watch in tuple(self._patient):
-            if watch in self._patient:  # It may have ended during a pause.
+    def _end_all(self, watches: Collection[Watch], error: KvorumError) -> Steps[None]:
+        status = to_status(error)
+        for watch in tuple(watches):
+            if watch in watches:  # It may have ended during a pause.
                 watch.owner.end(watch, status)
             yield
 

@@ -19,7 +19,7 @@ from kvorum.monitoring.placement import ClusterState, Health, NodeLoad
 from kvorum.units import format_duration, format_size
 
 if TYPE_CHECKING:
-    from kvorum.namespaces import GroupInfo, NamespaceInfo, Overview
+    from kvorum.namespaces import GroupInfo, NamespaceInfo, NodeInfo, Overview
 
 PAUSED: Final = "moves are paused: `kvorum namespace resume` continues them"
 
@@ -138,11 +138,11 @@ def groups_table(
 ) -> Table:
     numbers = ("revision", "size")
     table = console.new_table("group", "leader", "replicas", *numbers, "state", numbers=numbers)
-    down = {node.name for node in overview.nodes if not node.up}
+    down = {node.name: [_absence(node)] for node in overview.nodes if not node.up}
     for group in groups:
         replicas = []
         for one in group.replicas:
-            notes = [one.state] * (one.state != "active") + ["down"] * (one.node in down)
+            notes = [one.state] * (one.state != "active") + down.get(one.node, [])
             replicas.append(f"{one.node} ({', '.join(notes)})" if notes else one.node)
         table.add_row(
             console.line(group.name),
@@ -162,10 +162,15 @@ def nodes_table(overview: "Overview", only: Collection[str] | None = None) -> Ta
     for node in overview.nodes:
         if only is None or node.name in only:
             load = loads.get(node.name, NodeLoad())
-            state = ("up" if node.up else "[red]down[/]") + (", draining" if node.draining else "")
+            state = "up" if node.up else f"[red]{_absence(node)}[/]"
+            state += ", draining" if node.draining else ""
             texts = map(console.line, (node.name, node.host, node.zone or "-"))
             table.add_row(*texts, str(load.replicas), str(load.leaders), state)
     return table
+
+
+def _absence(node: "NodeInfo") -> str:
+    return "broken link" if node.broken_link else "down"
 
 
 def _some(names: Sequence[str]) -> str:

@@ -491,6 +491,7 @@ class NodeInfo(_message.Message):
     ZONE_FIELD_NUMBER: _builtins.int
     UP_FIELD_NUMBER: _builtins.int
     DRAINING_FIELD_NUMBER: _builtins.int
+    BROKEN_LINK_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     address: _builtins.str
     host: _builtins.str
@@ -499,6 +500,8 @@ class NodeInfo(_message.Message):
     """The answering node has heard from it in the last seconds."""
     draining: _builtins.bool
     """Its replicas are moved away, because it is being removed."""
+    broken_link: _builtins.bool
+    """It is not `up`, but other nodes hear from it."""
     def __init__(
         self,
         *,
@@ -508,10 +511,11 @@ class NodeInfo(_message.Message):
         zone: _builtins.str = ...,
         up: _builtins.bool = ...,
         draining: _builtins.bool = ...,
+        broken_link: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "draining", b"draining", "host", b"host", "name", b"name", "up", b"up", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "broken_link", b"broken_link", "draining", b"draining", "host", b"host", "name", b"name", "up", b"up", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -716,6 +720,8 @@ class NodeReport(_message.Message):
     ROOM_FIELD_NUMBER: _builtins.int
     WAITING_MOVES_FIELD_NUMBER: _builtins.int
     DISK_FIELD_NUMBER: _builtins.int
+    UNHEARD_FIELD_NUMBER: _builtins.int
+    FORWARDED_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     zone: _builtins.str
     stopping: _builtins.bool
@@ -746,6 +752,14 @@ class NodeReport(_message.Message):
     def disk(self) -> Global___DiskReport:
         """Absent in the reports of older versions."""
 
+    @_builtins.property
+    def unheard(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The members whose reports do not reach this node."""
+
+    @_builtins.property
+    def forwarded(self) -> _containers.RepeatedCompositeFieldContainer[Global___ForwardedReport]:
+        """The reports that reach this node, but that a peer misses according to its `unheard`."""
+
     def __init__(
         self,
         *,
@@ -759,14 +773,41 @@ class NodeReport(_message.Message):
         room: Global___RoomReport | None = ...,
         waiting_moves: _abc.Iterable[Global___WaitingMoves] | None = ...,
         disk: Global___DiskReport | None = ...,
+        unheard: _abc.Iterable[_builtins.int] | None = ...,
+        forwarded: _abc.Iterable[Global___ForwardedReport] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "room", b"room"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_restores", b"abandoned_restores", "complete_restores", b"complete_restores", "disk", b"disk", "groups", b"groups", "host", b"host", "room", b"room", "rules_version", b"rules_version", "stopping", b"stopping", "waiting_moves", b"waiting_moves", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_restores", b"abandoned_restores", "complete_restores", b"complete_restores", "disk", b"disk", "forwarded", b"forwarded", "groups", b"groups", "host", b"host", "room", b"room", "rules_version", b"rules_version", "stopping", b"stopping", "unheard", b"unheard", "waiting_moves", b"waiting_moves", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___NodeReport: _TypeAlias = NodeReport  # noqa: Y015
+
+@_typing.final
+class ForwardedReport(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_FIELD_NUMBER: _builtins.int
+    GROUPS_FIELD_NUMBER: _builtins.int
+    node: _builtins.int
+    @_builtins.property
+    def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupReport]:
+        """The groups that `node` leads."""
+
+    def __init__(
+        self,
+        *,
+        node: _builtins.int = ...,
+        groups: _abc.Iterable[Global___GroupReport] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["groups", b"groups", "node", b"node"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ForwardedReport: _TypeAlias = ForwardedReport  # noqa: Y015
 
 @_typing.final
 class DiskReport(_message.Message):

@@ -10,7 +10,7 @@ errors.
 Every node serves watches from its own state, which can be behind that of the leader. A node
 that has lost its leader reports nothing, not even `Progress`, and does not begin a watch: the
 error is NO_LEADER. After 15 s, it ends the watches whose progress interval is above 5 s with
-the same error.
+the same error. A node that stays far behind its leader ends and refuses watches with NOT_LEADER.
 
 To continue a watch after a lost connection, or after no message has arrived for several
 progress intervals, begin it again on any node. Set `after_revision` to the last revision that
