@@ -172,9 +172,9 @@ def mentions(node: ast.AST | None, *names: str) -> bool:
     )
 
 
-def has_mark(function: Function, mark: str) -> bool:
-    """Return whether the function has this decorator."""
-    return any(mentions(decorator, mark) for decorator in function.decorator_list)
+def has_mark(definition: Function | ast.ClassDef, mark: str) -> bool:
+    """Return whether the function or class has this decorator."""
+    return any(mentions(decorator, mark) for decorator in definition.decorator_list)
 
 
 def is_iterator(function: Function) -> bool:

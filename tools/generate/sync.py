@@ -57,12 +57,11 @@ STORE_CLASSES: Final = {
 """The asynchronous classes of the store, and the class that is generated from each. `SyncKV`
 inherits from `BlockingKV`. A method that `SyncKV` defines itself is not generated."""
 
-IN_CALLING_THREAD: Final = {
-    *("Reader", "KV", "Atomic", "Leases", "Counter", "ShardedCounter", "RateLimiter"),
-    *(f"Cache.{name}" for name in ("get", "set", "get_or_compute", "delete", "invalidate")),
-    *(f"SessionStore.{name}" for name in ("create", "get", "refresh", "destroy", "is_retired")),
-}
-"""The classes and methods whose coroutines begin in the calling thread: see `SyncKV.run`."""
+IN_CALLING_THREAD: Final = {"Reader", "KV", "Atomic", "Leases"}
+"""The classes of the store whose coroutines begin in the calling thread: see `SyncKV.run`."""
+
+STARTS_HERE: Final = "starts_in_calling_thread"
+"""The decorator that says the same about a class or a method of a pattern."""
 
 BLOCKING_IMPORTS: Final = {
     **dict.fromkeys(("Blocking", "entries", "items"), "kvorum._blocking.wrapper"),
@@ -132,6 +131,8 @@ class Translation(ast.NodeTransformer):
 def declaration(function: Function, body: str | None = None) -> ast.stmt:
     """Return the function for threads. `body` replaces its statements."""
     translated: ast.FunctionDef = Translation().visit(deepcopy(function))
+    marks = translated.decorator_list
+    translated.decorator_list = [mark for mark in marks if not mentions(mark, STARTS_HERE)]
     if not has_mark(function, "overload"):
         text = docstring(function)
         statements = translated.body[len(text) :] if body is None else ast.parse(body).body
@@ -392,7 +393,7 @@ def pattern_method(
     if block := AROUND.get(f"{owner.name}.{method.name}"):
         call = call.replace("stop=stop", "stop=flag")
         return f"with {block}: {pattern_call(method, 'self._kv', call)}"
-    is_here = bool({owner.name, f"{owner.name}.{method.name}"} & IN_CALLING_THREAD)
+    is_here = has_mark(owner, STARTS_HERE) or has_mark(method, STARTS_HERE)
     return at_once(owner, method) + pattern_call(method, "self._kv", call, is_here=is_here)
 
 

@@ -20,6 +20,7 @@ from kvorum.errors import InvalidArgument, NotAnInteger
 from kvorum.kv import KV
 from kvorum.model import Sum
 from kvorum.patterns.shared.arguments import check_writes
+from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.toolkit import check_amount, check_one_partition, check_partition_of_writes, check_store
 from kvorum.transaction import SyncTransaction, Transaction
 
@@ -46,6 +47,7 @@ Adding = Atomic | Transaction | SyncAtomic | SyncTransaction
 """The types of `kv.atomic()` and of an attempt of `kv.transaction()`."""
 
 
+@starts_in_calling_thread
 class Counter:
     """An integer of 64 bits to which many clients add.
 
@@ -128,6 +130,7 @@ class Counter:
         return f"<Counter {self._key}>"
 
 
+@starts_in_calling_thread
 class ShardedCounter:
     """A counter that is divided into shards. `add` changes a random shard, and `get` returns the
     sum.

@@ -18,6 +18,7 @@ from kvorum.errors import InvalidArgument
 from kvorum.kv import KV
 from kvorum.model import Algorithm, RateLimit, RateLimitState
 from kvorum.patterns.shared.arguments import check_type
+from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.toolkit import check_store
 
 
@@ -89,6 +90,7 @@ class RateDecisions:
         return self.allowed
 
 
+@starts_in_calling_thread
 class RateLimiter:
     """Allows at most `limit` events in a `window` (seconds, or a timedelta) for each identifier.
 

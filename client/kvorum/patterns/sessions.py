@@ -40,6 +40,7 @@ from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds
 from kvorum.entry import Entry, IndexEntry, Page, instant
 from kvorum.errors import InvalidArgument, InvalidToken, LimitExceeded
 from kvorum.kv import KV
+from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.toolkit import (
     StrongConsistency,
     check_limit,
@@ -162,6 +163,7 @@ class SessionStore:
         """The idle time of new sessions in seconds."""
         return self._idle
 
+    @starts_in_calling_thread
     async def create(
         self,
         user: str | None = None,
@@ -206,11 +208,13 @@ class SessionStore:
             expires_at=result.at + timedelta(milliseconds=self._idle_ms),
         )
 
+    @starts_in_calling_thread
     async def get(self, token: str, *, timeout: float | None = None) -> Session | None:
         """Read a session. None if it does not exist. `InvalidToken` if the text is not a token."""
         found = await self._read(_Token.parse(token), timeout, self._consistency)
         return None if found is None else found.session
 
+    @starts_in_calling_thread
     async def refresh(self, token: str, *, timeout: float | None = None) -> Session | None:
         """Read a session, and restart its idle time. Return None if the session does not exist.
 
@@ -304,6 +308,7 @@ class SessionStore:
         result = await atomic.otherwise().commit(timeout=timeout)
         return new.text if result.succeeded else None
 
+    @starts_in_calling_thread
     async def destroy(
         self, token: str, *, retire: bool = False, timeout: float | None = None
     ) -> bool:
@@ -319,6 +324,7 @@ class SessionStore:
             self._retire(atomic, parsed)
         return (await atomic.otherwise().commit(timeout=timeout)).succeeded
 
+    @starts_in_calling_thread
     async def is_retired(self, token: str, *, timeout: float | None = None) -> bool:
         """Whether a login, a log-out or a rotation has replaced the token in the last minute.
 

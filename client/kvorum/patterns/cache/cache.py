@@ -32,6 +32,7 @@ from kvorum.patterns.cache.records import (
 from kvorum.patterns.cache.result_types import check_awaitable, check_result, result_type
 from kvorum.patterns.near_cache import NearCacheOptions, near_cache_options
 from kvorum.patterns.shared.arguments import check_function, check_writes
+from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.patterns.shared.single_flight import Flight, Flights, Work
 from kvorum.toolkit import (
     DECLINED,
@@ -221,6 +222,7 @@ class Cache(Generic[T]):
     @overload
     async def get(self, key: str, default: D, *, timeout: float | None = None) -> T | D: ...
 
+    @starts_in_calling_thread
     async def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:
         """Return the value, or the default if there is no fresh value."""
         if (near := self._records.near) is not None:
@@ -239,6 +241,7 @@ class Cache(Generic[T]):
         self._counts["misses" if entry is None else "hits"] += 1
         return default if entry is None else entry.value
 
+    @starts_in_calling_thread
     async def set(
         self,
         key: str,
@@ -260,6 +263,7 @@ class Cache(Generic[T]):
         self._counts["refused"] += not stored
         return stored
 
+    @starts_in_calling_thread
     async def get_or_compute(
         self,
         key: str,
@@ -384,10 +388,12 @@ class Cache(Generic[T]):
 
         return decorate
 
+    @starts_in_calling_thread
     async def delete(self, key: str, *, timeout: float | None = None) -> bool:
         """Delete an entry. Return whether it existed. A running computation will not be stored."""
         return await self._records.delete(key, timeout)
 
+    @starts_in_calling_thread
     async def invalidate(self, *tags: str, timeout: float | None = None) -> None:
         """Invalidate all entries with one of these tags. Each tag needs one write."""
         if not tags:

@@ -6,6 +6,7 @@
     single_flight.py  one computation for all callers in a process that want its result
     stopping.py       flags that ask a worker to stop
     threads.py        functions for the generated classes in patterns/sync/
+    marks.py          marks the methods that these classes begin in the calling thread
 
 These modules import no pattern. They are internal: programs use `kvorum.toolkit`.
 """
