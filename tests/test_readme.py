@@ -14,9 +14,13 @@ import pytest
 import typer.main
 from typer.core import TyperGroup
 
-from kvorum import limits
+from kvorum import limits, open_sync
 from kvorum.cli.app import app
-from tests.support.pages import blocks_of, commands_of, programs_of
+from kvorum.patterns import sync
+from tests.support import targets as stores
+from tests.support.pages import LOCAL_CLUSTER, blocks_of, commands_of, programs_of
+
+target = stores.target
 
 ROOT = Path(__file__).parents[1]
 
@@ -47,11 +51,27 @@ def test_the_pages_for_programmers_have_programs() -> None:
     assert {page for page in PAGES if not blocks_of(page)} <= WITHOUT_PROGRAMS
 
 
-def test_the_program_of_the_readme_runs_by_itself_in_a_directory(tmp_path: Path) -> None:
+def test_the_program_of_the_readme_runs_on_every_kind_of_store(target: str) -> None:
     [example] = blocks_of("README.md")
-    program = example.replace('"memory:"', '"./data"')
-    subprocess.run([sys.executable, "-c", program], check=True, cwd=tmp_path, timeout=60)
-    assert (tmp_path / "data").is_dir()
+    assert LOCAL_CLUSTER in example
+    program = example.replace(LOCAL_CLUSTER, target)
+    output = subprocess.check_output([sys.executable, "-c", program], text=True, timeout=60)
+    assert output == "{'name': 'Ann'}\n1\n"
+
+
+def test_the_code_in_the_table_of_the_patterns_runs() -> None:
+    lines = re.findall(r"\(docs/patterns/\w+\.md\) \| `(.+?)` \|", prose_of("README.md"))
+    assert len(lines) == 9
+    with open_sync("memory:") as kv:
+        for line in lines:
+            exec(line, {**vars(sync), "kv": kv})
+
+
+def test_the_home_page_has_the_tested_commands_and_patterns_of_the_readme() -> None:
+    lines = re.findall(r"^(?:    \w|\|).*", prose_of("docs/index.md"), re.M)
+    readme = prose_of("README.md").replace("](docs/", "](").splitlines()
+    assert lines
+    assert [line for line in lines if line not in readme] == []
 
 
 NEEDS_A_PROCESS = re.compile(
@@ -179,9 +199,11 @@ def all_paths() -> list[str]:
 
 @cache
 def all_definitions() -> set[str]:
-    """The names of all classes and functions."""
-    code = "\n".join((ROOT / path.lstrip("/")).read_text() for path in find("*.py"))
-    return set(re.findall(r"^ *(?:class|def|async def) (\w+)", code, re.M))
+    """The names of all classes, functions and fields, also those of the protocol."""
+    paths = find("*.py") + find("*.pyi")
+    code = "\n".join((ROOT / path.lstrip("/")).read_text() for path in paths)
+    fields = re.findall(r"^    (\w+): .*[^,\n]$", code, re.M)
+    return {*re.findall(r"^ *(?:class|def|async def) (\w+)", code, re.M), *fields}
 
 
 def test_the_picture_of_the_demo_shows_a_run_that_has_passed() -> None:

@@ -17,7 +17,7 @@ import pytest
 
 from tests.support.django_project import follow_the_manual, new_project
 from tests.support.page_commands import assert_in_order, commands_below, run_commands
-from tests.support.pages import commands_of, programs_of
+from tests.support.pages import programs_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -191,9 +191,10 @@ def test_the_first_programs_run_in_memory_and_in_a_directory(
 
 @pytest.mark.cluster
 def test_the_commands_of_the_readme(with_node: Path, tmp_path: Path) -> None:
-    commands = "".join(f"kvorum {command}\n" for command in commands_of("README.md"))
+    (tmp_path / "deploy").symlink_to(ROOT / "deploy")
+    commands = commands_below("On your machine", "README.md")
     output = run_commands(commands, tmp_path, with_node)
-    assert_in_order(output, "started n1, n2, n3", '"hello"', "stopped, data removed")
+    assert_in_order(output, "started n1, n2, n3", "killed n", '"hello"', "stopped, data removed")
 
 
 @pytest.mark.cluster

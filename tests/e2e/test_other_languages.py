@@ -15,11 +15,15 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
+from google.protobuf import json_format
 
 import kvorum
 from kvorum.local_cluster.cluster import LocalCluster
+from kvorumpb.v1 import kv_pb2
 from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.page_commands import commands_below
 from tests.support.secured import secured_node
+from tools.support.wire_client import WireClient
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -107,3 +111,14 @@ async def test_a_client_prints_what_its_readme_says_through_failures(
         command = re.sub(r"127\.0\.0\.1:\S+", node.address, command)
         async with running(command, tmp_path) as output:
             assert await lines(output, len(promised)) == promised
+
+
+async def test_the_requests_of_the_readme(three_nodes: LocalCluster) -> None:
+    """Send the JSON of the commands without grpcurl, whose build takes minutes."""
+    commands = commands_below("From another language", "README.md")
+    calls = re.findall(r"-d '(.*)' \S+ kvorumpb\.v1\.KV/(\w+)", commands)
+    for (text, method), node in zip(calls, three_nodes.nodes[:2], strict=True):
+        request = json_format.Parse(text, getattr(kv_pb2, f"{method}Request")())
+        async with WireClient(node.address) as client:
+            reply = await client.kv(request, seconds=DEADLINE_SECONDS)
+    assert (request.key, reply.record.value) == (b"age", b"42")

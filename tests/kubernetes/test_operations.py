@@ -19,6 +19,7 @@ from tests.kubernetes.cluster import PROD, Cluster
 from tests.support import alerts
 from tests.support.manifests import documented, read
 from tests.support.metrics import exposed_names
+from tests.support.page_commands import commands_below
 from tests.support.polling import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
@@ -34,8 +35,8 @@ GET = "import sys, urllib.request as http; print(http.urlopen(sys.argv[1]).read(
 
 def test_the_overlay_dev_needs_no_script(in_namespace: Callable[[str], Cluster]) -> None:
     dev = in_namespace("dev")
-    dev.plane.must("kubectl create namespace dev")
-    dev.kubectl("apply --kustomize deploy/kubernetes/overlays/dev")
+    dev.plane.must(commands_below("On Kubernetes", "README.md"))
+    assert dev.kubectl("exec kvorum-0 -- kvorum get greeting").strip() == '"hello"'
     assert dev.voters() == {0: "n1"}
     dev.kubectl("delete statefulset kvorum")
 

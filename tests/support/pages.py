@@ -6,6 +6,8 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 
+LOCAL_CLUSTER = "kvorum://127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
+
 
 def blocks_of(page: str) -> list[str]:
     return re.findall(r"^```python\n(.*?)^```", (ROOT / page).read_text(), re.M | re.S)
@@ -18,9 +20,9 @@ def commands_of(page: str) -> list[str]:
 def programs_of(page: str) -> list[str]:
     """The complete programs of a page, and one program with all its other examples.
 
-    The other examples run with an open store.
+    The other examples run with an open store. A store in memory replaces the local cluster.
     """
-    blocks = blocks_of(page)
+    blocks = [block.replace(LOCAL_CLUSTER, "memory:") for block in blocks_of(page)]
     whole = [block for block in blocks if "asyncio.run(" in block or "__main__" in block]
     parts = "\n".join(block for block in blocks if block not in whole)
     if not parts:
