@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 from django.core import checks
+from django.core.cache import caches
 from django.test import override_settings
 
 from kvorum import InvalidArgument, PermissionDenied
@@ -56,6 +57,33 @@ def test_the_namespace_is_beside_that_of_the_project():
     with override_settings(KVORUM={"target": "memory:", "namespace": "shop"}):
         cache_with("", max_size="1GiB").set("a", 1)
         assert get_store().namespaces.get("shop-django-cache").evict
+
+
+def test_a_small_alias_does_not_shrink_the_namespace_of_a_large_one(tmp_path):
+    cache = {"BACKEND": "kvorum.integrations.django.KvorumCache"}
+    with override_settings(
+        INSTALLED_APPS=["kvorum.integrations.django"],
+        SESSION_ENGINE="django.contrib.sessions.backends.db",
+        KVORUM={"target": tmp_path},
+        CACHES={
+            "default": cache | {"OPTIONS": {"max_size": "64MiB"}},
+            "small": cache | {"LOCATION": f"{tmp_path}/.", "OPTIONS": {"max_size": "4MiB"}},
+            "apart": cache | {"OPTIONS": {"max_size": "1GiB", "prefix": "apart"}},
+        },
+    ):
+        caches["small"].get("a")
+        assert get_store().namespaces.get("django-cache").quota == 64 * MIB
+        [warning] = checks.run_checks(tags=["caches"])
+    assert warning.id == "kvorum.W004"
+    assert "'small' has no effect" in warning.msg
+
+
+def test_caches_of_cachelib_in_one_namespace_get_the_largest_size(tmp_path):
+    small = cachelib.KvorumCache(tmp_path, key_prefix="small", max_size="4MiB")
+    for size in (64 * MIB, 128 * MIB):
+        cachelib.KvorumCache(tmp_path, key_prefix="large", max_size=size)
+        small.get("a")
+        assert shared_store(tmp_path).namespaces.get("cachelib-cache").quota == size
 
 
 def test_a_namespace_with_other_data_is_not_made_a_cache():

@@ -96,7 +96,7 @@ class CacheStore:
 
     With `max_size`, the entries are in an evicting namespace of this size. Its name is
     `prefix` with "-cache" behind it. Beside another namespace than `default`, the name begins
-    with that one: "shop-django-cache".
+    with that one: "shop-django-cache". Caches that share it get the largest of their sizes.
 
     A `ttl` is in seconds. None means forever, and a value with a `ttl` of 0 or less has already
     expired.
@@ -127,7 +127,11 @@ class CacheStore:
         self._session_consistency = check_strong_consistency(session_consistency)
         self._near_options = near_cache_options(near_cache)
         self._near_identity = (self._prefix, consistency, *(self._near_options or {}).items())
-        self._size = None if max_size is None else evicting_store.size_in_bytes(max_size)
+        self._sizes = None
+        if max_size is not None:
+            shared = evicting_store.place_of(target, store_namespace, prefix)
+            size = evicting_store.size_in_bytes(max_size)
+            self._sizes = evicting_store.declare(shared, key_prefix, size)
         self._name = prefix
         self.target_store: Final = partial(
             shared_store, target, tls=tls, token=token, history=history, namespace=store_namespace
@@ -372,7 +376,7 @@ class CacheStore:
     def _store(self) -> SyncKV:
         """The store that has the entries."""
         store = self.target_store()
-        return store if self._size is None else evicting_store.find(store, self._name)
+        return store if self._sizes is None else evicting_store.find(store, self._name)
 
     def _near(self) -> NearCache | None:
         """The near cache. None without the option, and if the store cannot be opened."""
@@ -459,7 +463,7 @@ class CacheStore:
             try:
                 return self._run_guarded(work, names)
             except NamespaceNotFound:
-                if self._size is None:
+                if self._sizes is None:
                     raise
             evicting_store.forget(self.target_store(), self._name)
             return self._run_guarded(work, names)
@@ -468,8 +472,8 @@ class CacheStore:
     def _run_guarded(self, work: Callable[[SyncKV], T], names: list[str] | None) -> T:
         store, used = self._store(), None if names is None else map(self._key, names)
         with guard_sync(store, self._timeout, self._prefix, used):
-            if self._size is not None:
-                evicting_store.prepare(store, self._size, self._timeout)
+            if self._sizes is not None:
+                evicting_store.prepare(store, max(self._sizes.values()), self._timeout)
             return work(store)
 
 

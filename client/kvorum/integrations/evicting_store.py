@@ -1,20 +1,31 @@
 """The evicting namespace that a cache with the option `max_size` creates and uses.
 
 The first call of each process creates the namespace, or gives it the size of the option. A process
-without the permission for this uses the namespace as an administrator has created it.
+without the permission for this uses the namespace as an administrator has created it. Caches that
+share a namespace get the largest of their sizes, so that a small cache does not empty a large one.
 """
 
+import os
+from collections.abc import Mapping
 from contextlib import suppress
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakKeyDictionary
 
 from kvorum.errors import InvalidArgument, NamespaceExists, NamespaceNotFound, PermissionDenied
+from kvorum.integrations.shared_store import identity_of
 from kvorum.sync import SyncKV
 from kvorum.units import parse_size
+
+Place = tuple[object, str]
+"""Is equal for caches that share a namespace."""
+
+_sizes: dict[Place, dict[str, int]] = {}
+"""By the alias of Django, or the `key_prefix` of cachelib."""
 
 _stores: WeakKeyDictionary[SyncKV, dict[str, SyncKV]] = WeakKeyDictionary()
 """For each shared store, by the names of its caches."""
 
-_prepared: WeakSet[SyncKV] = WeakSet()
+_prepared: WeakKeyDictionary[SyncKV, int] = WeakKeyDictionary()
+"""The largest size that was requested for each store."""
 
 
 def size_in_bytes(max_size: object) -> int:
@@ -28,6 +39,17 @@ def size_in_bytes(max_size: object) -> int:
             f'max_size must be a number of bytes or a size such as "1GiB", not {max_size!r:.80}'
         )
     return size
+
+
+def place_of(target: str | os.PathLike[str], namespace: str | None, cache: str) -> Place:
+    return identity_of(target, namespace), cache
+
+
+def declare(place: Place, name: str, size: int) -> Mapping[str, int]:
+    """Note the size of a cache. The result has all sizes at the place, also later ones."""
+    sizes = _sizes.setdefault(place, {})
+    sizes[name] = size
+    return sizes
 
 
 def find(parent: SyncKV, cache: str) -> SyncKV:
@@ -50,7 +72,7 @@ def prepare(store: SyncKV, size: int, timeout: float) -> None:
     Raises `PermissionDenied` if it has to be created and that is not allowed, and `InvalidArgument`
     if a namespace that does not evict has its name.
     """
-    if store in _prepared:
+    if _prepared.get(store, 0) >= size:
         return
     name, namespaces = store.namespace_name, store.namespaces
     try:
@@ -74,4 +96,4 @@ def prepare(store: SyncKV, size: int, timeout: float) -> None:
     if found.quota != size:
         with suppress(PermissionDenied):
             namespaces.set(name, quota=size, timeout=timeout)
-    _prepared.add(store)
+    _prepared[store] = size

@@ -70,8 +70,12 @@ def shared_store(
 
 def is_same_store(one: str | os.PathLike[str], other: str | os.PathLike[str]) -> bool:
     """Whether two targets are spellings of the same store, whatever namespaces they name."""
-    first, second = (_identify(path, None, None, None) for path in (one, other))  # type: ignore[arg-type]  # paths are hashable
-    return first[:-1] == second[:-1]
+    return identity_of(one)[:-1] == identity_of(other)[:-1]
+
+
+def identity_of(target: str | os.PathLike[str], namespace: str | None = None) -> _Identity:
+    """Return a value that is equal for all spellings of a store and its namespace."""
+    return _identify(target, None, None, namespace)  # type: ignore[arg-type]  # paths are hashable
 
 
 def without_namespace(target: str | os.PathLike[str]) -> str | os.PathLike[str]:

@@ -20,9 +20,10 @@ from django import conf
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from kvorum.errors import InvalidArgument
+from kvorum.integrations import evicting_store
 from kvorum.integrations.cache_store import CacheStore, dump, load
 from kvorum.integrations.django.cache_lock import CacheLock
-from kvorum.integrations.django.project import cache_arguments, get_store, has_store
+from kvorum.integrations.django.project import cache_arguments, get_store, has_store, sized_caches
 from kvorum.integrations.key_patterns import escape
 from kvorum.integrations.prefix_option import choose_prefix
 from kvorum.patterns.shared.arguments import check_text
@@ -92,6 +93,9 @@ class KvorumCache(BaseCache):  # type: ignore[misc]  # Django has no types
             self._store = CacheStore(**arguments)
         except TypeError as error:
             raise InvalidArgument(f"OPTIONS of the cache {arguments['target']}: {error}") from None
+        if options.get("max_size"):
+            for alias, place, size in sized_caches():  # This process may never use the others.
+                evicting_store.declare(place, alias, size)
         self._target, self._params = target, params
         self._session_engine = conf.settings.SESSION_ENGINE if conf.settings.configured else ""
         self.ignores_errors = bool(options.get("ignore_errors"))

@@ -5,6 +5,8 @@ from typing import Any, Final
 from django import conf
 from django.core import checks
 
+from kvorum.integrations.django.project import sized_caches
+
 _ENGINES_WITHOUT_DATABASE: Final = (
     "kvorum.integrations.django_sessions",
     "django.contrib.sessions.backends.cache",
@@ -29,3 +31,19 @@ def check_sessions(**_arguments: Any) -> list[Any]:
             id="kvorum.W003",
         )
     ]
+
+
+def check_sizes(**_arguments: Any) -> list[Any]:
+    """Warn if a cache cannot have its `max_size`."""
+    warnings = []
+    for alias, place, size in (caches := sized_caches()):
+        if larger := [one.alias for one in caches if one.place == place and one.size > size]:
+            warnings.append(
+                checks.Warning(
+                    f"The max_size of the cache {alias!r} has no effect. It shares a namespace"
+                    f" with the cache {larger[0]!r}, which has a larger one.",
+                    hint=f'Add "prefix": "{alias}" to its OPTIONS. KEY_PREFIX is not enough.',
+                    id="kvorum.W004",
+                )
+            )
+    return warnings

@@ -6,14 +6,17 @@ The functions read the setting at each call. A cache reads it when Django create
 """
 
 from collections.abc import Mapping
-from contextlib import ExitStack
-from typing import Any, Final
+from contextlib import ExitStack, suppress
+from typing import Any, Final, NamedTuple
 
 from django import conf
 from django.core.exceptions import ImproperlyConfigured
 
 from kvorum import limits
+from kvorum.errors import InvalidArgument
 from kvorum.integrations.circuit_breaker import guard_sync
+from kvorum.integrations.evicting_store import Place, place_of, size_in_bytes
+from kvorum.integrations.prefix_option import choose_prefix
 from kvorum.integrations.shared_store import is_same_store, shared_store, without_namespace
 from kvorum.patterns.sync import FeatureFlags
 from kvorum.sync import SyncKV
@@ -94,3 +97,23 @@ def cache_arguments(location: str, options: Mapping[str, Any]) -> dict[str, Any]
         if is_same_store(location, project["target"]):
             options = {**options, "history": project["history"]}
     return {"target": location, **options}
+
+
+class SizedCache(NamedTuple):
+    alias: str
+    place: Place
+    size: int
+
+
+def sized_caches() -> list[SizedCache]:
+    """Return the caches with a `max_size` in the setting `CACHES`."""
+    found = []
+    for alias, cache in conf.settings.CACHES.items() if conf.settings.configured else ():
+        options = cache.get("OPTIONS") or {}
+        if cache.get("BACKEND", "").endswith("KvorumCache") and options.get("max_size"):
+            with suppress(InvalidArgument, ImproperlyConfigured):  # That cache raises it itself.
+                arguments = cache_arguments(cache.get("LOCATION", ""), options)
+                prefix = choose_prefix(options.get("prefix"), options.get("namespace"), "django")
+                place = place_of(arguments["target"], arguments.get("store_namespace"), prefix)
+                found.append(SizedCache(alias, place, size_in_bytes(options["max_size"])))
+    return found
