@@ -289,3 +289,14 @@ def test_what_has_expired_by_the_leaders_clock(reports: list[str]) -> None:
     checker.reads(NodeId(1), b"a", 99, 100)
     assert len(reports) == 1
     assert reports[0].startswith("on time: n1 was asked at 100")
+
+
+def test_a_record_that_returns_after_its_expiry(reports: list[str]) -> None:
+    checker = OnTime(reports.append)
+    checker.hides(NodeId(1), b"a", 7, 100)
+    checker.shows(NodeId(2), b"a", 7, 99)
+    checker.shows(NodeId(2), b"a", 8, 101)
+    assert reports == []
+    checker.shows(NodeId(2), b"a", 7, 101)
+    assert len(reports) == 1
+    assert reports[0].startswith("reads agree: n2 shows")

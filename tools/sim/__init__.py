@@ -31,6 +31,7 @@ Files:
     checkers.py     the rules of Raft and of log time
     oracle.py       checks the answers to clients with the model of tools/model
     inspector.py    reads the state of the nodes, and passes it to the checkers
+    expiry.py       reads of keys that have just expired, and their mutants
     reads.py        checks reads inside the nodes, and provokes the races of reads on followers
     history.py      checks some runs again, with the checker in tools/linearizability
     campaign.py     many runs                         shrink.py     simplifies a failing run

@@ -11,7 +11,8 @@
     Promises             a node acknowledges only entries that are on its disk
     SameState            two nodes that have applied the same index have the same state
     LogTime              log time advances like the true time, also after a change of the leader
-    OnTime               no read returns a record that has expired by the clock of the leader
+    OnTime               no read returns a record that has expired by the clock of the leader,
+                         or that an earlier read has found expired, on any node and in any term
 
 oracle.py checks the answers to clients. Rules of this file: the checkers do not depend on the
 simulator. Their cost depends on the changes, not on the size of the state. They call a function to
@@ -375,6 +376,21 @@ class LogTime:
 class OnTime:
     def __init__(self, report: Report) -> None:
         self._report = report
+        self._hidden: dict[tuple[bytes, int], tuple[NodeId, int]] = {}
+        """By key and revision: the node that has first found the record expired, and when."""
+
+    def hides(self, node: NodeId, key: bytes, revision: int, now_us: int) -> None:
+        """A node answers that the record of this revision has expired."""
+        self._hidden.setdefault((key, revision), (node, now_us))
+
+    def shows(self, node: NodeId, key: bytes, revision: int, asked_us: int) -> None:
+        """A node returns the record to a read, which arrived at the true time `asked_us`."""
+        first, hidden_us = self._hidden.get((key, revision), (node, asked_us))
+        if hidden_us < asked_us:
+            self._report(
+                f"reads agree: {node_name(node)} shows {key!r} of revision {revision}, after"
+                f" {node_name(first)} has answered that it has expired"
+            )
 
     def reads(self, node: NodeId, key: bytes, expire_time_ms: int, asked_ms: int) -> None:
         """A node returns the record to a read, which arrived at the log time `asked_ms`."""

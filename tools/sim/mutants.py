@@ -48,6 +48,7 @@ from kvorum_node.watches import hub
 from kvorum_node.watches.hub import WatchHub
 from kvorum_node.watches.watch import Watch
 from tools.sim import (
+    expiry,
     key_leases,
     near_cache,
     revisions,
@@ -142,8 +143,6 @@ def _refuse_what_is_in_doubt(group: Group, why: str) -> None:
 
 
 def _answer_before_it_is_applied(reads: ReadQueue, confirmed: Sequence[Any]) -> bool:
-    # Otherwise, the dispatcher would repeat a read that has found an expired record.
-    reads._machine.has_expiring = lambda now_ms: False  # type: ignore[method-assign]  # as above
     for state in confirmed:
         for request in state.requests:
             for read in reads._requested.pop(request, ()):
@@ -160,6 +159,7 @@ def _always(*arguments: object) -> bool:
 MUTANTS: Final = (
     *(Mutant(*guard) for guard in without_file_guards.GUARDS),
     *(Mutant(*guard) for guard in without_read_guards.GUARDS),
+    *(Mutant(*guard) for guard in expiry.MUTANTS),
     Mutant(
         "commit-by-counting",
         "an entry of an older term is committed only by one of the leader's own",

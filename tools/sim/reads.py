@@ -3,13 +3,15 @@
 The oracle knows only what clients were told. These rules use what the nodes know, so a violation
 does not depend on a second client that happens to notice it:
 
-- A read returns no record that had expired by the clock of the leader when the read arrived,
-  or whose lease had.
+- A read does not return, count or check a record that had expired by the clock of the leader when
+  the read arrived, or whose lease had.
+- A read returns no record that an earlier read has found expired, also after a failover.
 - A node answers from a state with every entry that was committed when the read arrived.
 
 Some followers get additional reads right after messages of their peers. The network repeats old
 replies of the leader when they can do the most harm: just after a new request. For the same reason,
 a late answer is created as soon as the state has a record that had expired when the read arrived.
+All nodes get additional reads while a record is overdue (machine/overdue.py).
 """
 
 from __future__ import annotations
@@ -20,12 +22,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from kvorum._shared import namespaces
+from kvorum._shared.operations import is_read_only
 from kvorum_node.group.group import Group
 from kvorum_node.raft.messages import Message, ReadIndexReply, ReadIndexRequest
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_of
 from kvorum_node.replica import Replica
 from kvorum_node.requests.auditing import Answer, Emit
 from kvorumpb.v1.kv_pb2 import Call, Consistency, ListRequest, Reply
+from tools.sim import expiry
 from tools.sim.scheduler import SECOND
 
 if TYPE_CHECKING:
@@ -34,6 +38,8 @@ if TYPE_CHECKING:
 
 PROBE_CHANCES: Final = (0.0, 0.0, 0.5)
 """The possible probabilities of an additional read after a message."""
+OVERDUE_CHANCE: Final = 0.3
+"""The same while a record is overdue."""
 LATE_TICKS: Final = (0, 0, 10)
 REPEAT_CHANCE: Final = 0.1
 NAMED_CHANCE: Final = 0.3
@@ -94,8 +100,8 @@ class Reads:
         def checked(calls: Sequence[Call], emit: Emit, **options: Any) -> None:
             host.around.groups.serves(group)
             inspector = host.around.groups[group.id].inspector
-            current = {call.id for call in calls if _is_of_now(call)}
-            asked_ms = self._leader_time_ms(group)
+            current = {call.id: call for call in calls if _is_of_now(call)}
+            asked_ms, asked_us = self._leader_time_ms(group), host.around.scheduler.now_us
             committed = inspector.committed.last
 
             # The answer to a list with several slices is a Reply, and is not checked. A touch
@@ -104,16 +110,14 @@ class Reads:
                 reply = pending()
                 if reply is None or reply.id not in current or process.dead:
                     return reply
-                if group.machine.applied < committed and not reply.HasField("error"):
+                if reply.HasField("error"):
+                    return reply
+                if group.machine.applied < committed:
                     host.around.failed(
                         f"read index: {host} answers at {group.machine.applied}, but {committed}"
                         " was committed before the read arrived"
                     )
-                for record in (*reply.list.records, reply.get.record):
-                    inspector.on_time.reads(host.node, record.key, record.expire_time_ms, asked_ms)
-                    if record.lease and (lease := group.machine._tables.leases.load(record.lease)):
-                        ends_ms = lease.expire_time_ms
-                        inspector.on_time.reads(host.node, record.key, ends_ms, asked_ms)
+                self._check_expiry(group, current[reply.id], reply, asked_ms, asked_us)
                 return reply
 
             def answer(answers: Iterable[Answer]) -> None:
@@ -122,6 +126,25 @@ class Reads:
             dispatch(calls, answer if current else emit, **options)
 
         vars(replica.dispatcher)["dispatch"] = checked
+
+    def _check_expiry(
+        self, group: Group, call: Call, reply: Reply, asked_ms: int, asked_us: int
+    ) -> None:
+        host, machine = self._host, group.machine
+        on_time = host.around.groups[group.id].inspector.on_time
+        if call.HasField("txn") and expiry.is_different_at(
+            machine, call.txn.transaction, asked_ms - 1
+        ):
+            host.around.failed(
+                f"on time: a transaction on {host} ignores an expiry before {asked_ms}"
+            )
+        for record in expiry.used_records(machine, call, reply):
+            on_time.shows(host.node, record.key, record.revision, asked_us)
+            on_time.reads(host.node, record.key, record.expire_time_ms, asked_ms)
+            if record.lease and (lease := machine._tables.leases.load(record.lease)):
+                on_time.reads(host.node, record.key, lease.expire_time_ms, asked_ms)
+        if hidden := expiry.hidden_record(machine, call, reply):
+            on_time.hides(host.node, hidden.key, hidden.revision, host.around.scheduler.now_us)
 
     def provoke(self, process: Process, group: GroupId, message: Message) -> None:
         """The process is about to get a message. Perhaps let a read follow."""
@@ -132,9 +155,15 @@ class Reads:
                 self._create_late(create)
         if isinstance(message, ReadIndexReply):
             self._replies[group][message.number] = message
-        elif receiver is None or not receiver.raft.can_ask_leader:
+        elif receiver is None or receiver.is_closed:
             return
-        elif host.random.random() < self._probe_chance:
+        elif (
+            receiver.machine.has_expiring(self._leader_time_ms(receiver))
+            and host.random.random() < OVERDUE_CHANCE
+        ):
+            probe = [expiry.draw_read(host.random, call_id) for call_id in range(1, 7)]
+            process.loop.call_soon(self.route, process, group, probe, lambda _: None)
+        elif receiver.raft.can_ask_leader and host.random.random() < self._probe_chance:
             probe = [Call(id=1, list=ListRequest())]
             late_seconds = host.random.choice(LATE_TICKS) * host.around.tick_us / SECOND
             process.loop.call_soon(self.route, process, group, probe, lambda _: None, late_seconds)
@@ -176,5 +205,7 @@ def _is_of_now(call: Call) -> bool:
         case "list":
             is_past = call.list.revision or (call.list.snapshot and call.list.page_token)
             return call.list.consistency != Consistency.STALE and not is_past
+        case "txn":
+            return is_read_only(call.txn.transaction)
         case _:
             return False

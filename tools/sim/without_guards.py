@@ -98,9 +98,10 @@ def never(machine: Machine, now_ms: int) -> bool:
 
 
 def hide_by_the_own_clock(
-    dispatcher: Dispatcher, request: GetRequest, response: GetResponse
+    dispatcher: Dispatcher, request: GetRequest, response: GetResponse, at_ms: int
 ) -> None:
-    _get(dispatcher, request, response)
+    del at_ms
+    _get(dispatcher, request, response, 0)
     if not request.revision and 0 < response.record.expire_time_ms <= dispatcher._group.now_ms():
         response.ClearField("record")
 

@@ -50,7 +50,7 @@ def _answer_before_the_first_commit(raft: Raft, role: Leader, message: ReadIndex
 
 
 def _answer_in_the_core(raft: Raft, role: Leader, message: ReadIndexRequest) -> None:
-    """Bypass the queue of the leader, which advances log time."""
+    """Bypass the queue of the leader, which adds the time of the read."""
     before = len(raft.reads)
     _on_request(raft, role, message)
     if raft.reads[before:]:
@@ -119,7 +119,7 @@ GUARDS: Final = (
     ),
     (
         "read-index-before-the-time",
-        "the leader advances log time for the reads of followers",
+        "the clock of the leader decides about expiry for the reads of followers",
         follower_reads,
         "on_request",
         _answer_in_the_core,

@@ -197,6 +197,12 @@ class Group:
             self.note_reader()
         return self._reads.add_on_follower(deadline)
 
+    def advance_time(self, *, deadline: float) -> Read:
+        """Continue a read that needs a newer log time. A follower may have to repeat this."""
+        if self.leads and self._closed_because is None:
+            return self._reads.add_for_time_entry(deadline)
+        return self.read_on_any_node(deadline=deadline)
+
     def require_fresh(self, max_staleness_ms: int, *, is_probe: bool = False) -> None:
         """Check that the state is fresh enough for a stale read.
 

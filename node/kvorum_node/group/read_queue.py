@@ -9,11 +9,12 @@ The core of a follower gets the index from the leader (raft/follower_reads.py).
 Rules:
 - A read with the consistency "lease" skips the queue if the leader has a read lease, and its state
   is new enough already.
-- Reads use log time, so two reads agree on which records have expired, whichever node leads. If a
-  record has expired according to the clock but not yet according to log time, the leader first
-  commits an entry that advances log time, and then answers the read.
-- The request of a follower passes through the queue of the leader like a read. The leader's clock
-  therefore also decides which records have expired for the reads of followers.
+- The answer is the time of the read, by the clock of the leader. A read whose result depends on an
+  expiry before that time (machine/overdue.py) comes back, and waits for an entry that advances log
+  time. Other reads overtake it.
+- The request of a follower passes through the queue of the leader like a read. The leader does not
+  know its keys, so it advances log time if anything is overdue, but does not delay its answer. A
+  follower that needs the new time asks again.
 - A follower that cannot answer soon refuses its reads, so that the leader answers them. It refuses
   further reads at once until it has caught up.
 - A future that its caller has cancelled is left unchanged.
@@ -21,6 +22,7 @@ Rules:
 
 import asyncio
 import math
+from bisect import insort
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -54,8 +56,6 @@ class _Confirmed:
     log_time_ms: int
     readers: Sequence[_Reader] = ()
     follower: FollowerRequest | None = None
-    has_newer_time: bool = False
-    """Whether log time needs no further entry for these reads."""
 
 
 class ReadQueue:
@@ -91,8 +91,10 @@ class ReadQueue:
         """By the number of the request to the core."""
         self._last_request = 0
         self.confirmed: deque[_Confirmed] = deque()
+        """Ordered by index."""
         self.needs_time_entry = False
-        """Whether the first confirmed reads need an entry that advances log time."""
+        """Whether the next turn must propose an entry, to advance log time."""
+        self._before_time_entry: list[_Reader] = []
         self._timer: asyncio.TimerHandle | None = None
         """Limits the waiting on a follower. Ticks cannot, because they stop if the disk hangs."""
         self._gave_up_at: float | None = None
@@ -107,10 +109,8 @@ class ReadQueue:
         if lease:
             raft.set_clock(int(loop.time() / self._tick_seconds))  # the last turn may be long ago
             if raft.has_lease and machine.applied >= raft.log.committed:
-                now_ms = self._now_ms()
-                if not machine.has_expiring(now_ms):
-                    future.set_result(now_ms)
-                    return future
+                future.set_result(self._now_ms())
+                return future
         return self._add(_Reader(deadline, future, lease))
 
     def add_on_follower(self, deadline: float) -> Read:
@@ -122,6 +122,13 @@ class ReadQueue:
         if self._timer is None:
             self._timer = loop.call_at(refuse_at, self._check_waiting, refuse_at)
         return self._add(_Reader(deadline, loop.create_future(), lease=False, refuse_at=refuse_at))
+
+    def add_for_time_entry(self, deadline: float) -> Read:
+        """Queue a read that has been confirmed before, and waits for the next entry."""
+        future: Read = asyncio.get_running_loop().create_future()
+        self._before_time_entry.append(_Reader(deadline, future, lease=False))
+        self._request_time_entry()
+        return future
 
     def stage(self) -> None:
         """Request lease reads at once, and other reads in one round at a time.
@@ -138,11 +145,10 @@ class ReadQueue:
             self._request(others, lease=False)
 
     def wait_for_time_entry(self, index: Index) -> None:
-        """Let the confirmed reads wait for a new entry, whose log time is after their start."""
+        """Take the index of a new entry, whose log time is after the start of the waiting reads."""
         self.needs_time_entry = False
-        for confirmed in self.confirmed:
-            if not confirmed.has_newer_time:
-                confirmed.index, confirmed.has_newer_time = index, True
+        readers, self._before_time_entry = self._before_time_entry, []
+        self._wait_for_index(_Confirmed(index, self._now_ms(), readers))
 
     def answer(self, states: Sequence[ReadState]) -> bool:
         """Take the confirmations of the core, and answer the reads whose entry has been applied.
@@ -155,13 +161,9 @@ class ReadQueue:
         if self.queued and not self._requested:
             self._wake()
         while confirmed and confirmed[0].index <= machine.applied:
-            if not confirmed[0].has_newer_time and machine.has_expiring(self._now_ms()):
-                self.needs_time_entry = True
-                self._wake()
-                break
             first = confirmed.popleft()
             if first.follower is not None:
-                self._raft.answer_follower(first.follower, first.log_time_ms)
+                self._answer_follower(first.follower, first.log_time_ms)
             for reader in first.readers:
                 answered = True
                 if not reader.future.done():
@@ -170,7 +172,7 @@ class ReadQueue:
 
     def expire(self, now: float) -> None:
         """Fail the reads whose deadline has passed."""
-        if not (self.queued or self._requested or self.confirmed):
+        if not (self.queued or self._requested or self.confirmed or self._before_time_entry):
             return
         for reader in self._readers():
             if reader.deadline <= now and not reader.future.done():
@@ -178,6 +180,7 @@ class ReadQueue:
                     DeadlineExceeded("no majority has confirmed the leader in time")
                 )
         self.queued = [reader for reader in self.queued if not reader.future.done()]
+        self._before_time_entry = [one for one in self._before_time_entry if not one.future.done()]
 
     def fail_all(self) -> None:
         """Fail all reads, because the leader has changed, or this node lags or has stopped."""
@@ -188,6 +191,7 @@ class ReadQueue:
         self.queued = []
         self._requested.clear()
         self.confirmed.clear()
+        self._before_time_entry = []
         self.needs_time_entry = False
 
     def futures(self) -> list[Read]:
@@ -216,17 +220,30 @@ class ReadQueue:
             self._requested[self._last_request] = readers
 
     def _confirm(self, state: ReadState) -> None:
-        is_from_leader = state.log_time_ms is not None  # the leader has advanced log time
         log_time_ms = self._now_ms() if state.log_time_ms is None else state.log_time_ms
         for request in state.requests:
-            confirmed = _Confirmed(state.index, log_time_ms, has_newer_time=is_from_leader)
+            confirmed = _Confirmed(state.index, log_time_ms)
             if isinstance(request, FollowerRequest):
                 confirmed.follower = request
             elif request in self._requested:
                 confirmed.readers = self._requested.pop(request)
             else:
                 continue  # its reads have failed
-            self.confirmed.append(confirmed)
+            self._wait_for_index(confirmed)
+
+    def _wait_for_index(self, confirmed: _Confirmed) -> None:
+        insort(self.confirmed, confirmed, key=lambda other: other.index)
+
+    def _answer_follower(self, request: FollowerRequest, log_time_ms: int) -> None:
+        raft, machine = self._raft, self._machine
+        raft.answer_follower(request, log_time_ms)
+        # An entry in progress advances log time too. Otherwise, each request would add an entry.
+        if machine.applied == raft.log.last_index and machine.has_expiring(log_time_ms):
+            self._request_time_entry()
+
+    def _request_time_entry(self) -> None:
+        self.needs_time_entry = True
+        self._wake()
 
     def _check_waiting(self, due: float) -> None:
         """Give up if a read on a follower has waited until `due`."""
@@ -254,6 +271,7 @@ class ReadQueue:
     def _readers(self) -> list[_Reader]:
         return [
             *self.queued,
+            *self._before_time_entry,
             *(reader for readers in self._requested.values() for reader in readers),
             *(reader for confirmed in self.confirmed for reader in confirmed.readers),
         ]

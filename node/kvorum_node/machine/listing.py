@@ -3,7 +3,7 @@
 - A page starts with a seek, so later pages cost as much as the first.
 - A page ends before it would exceed its maximum count or size, but has at least one record. The
   listing reads one record ahead, so that the last page never has a page token.
-- Expired records are skipped.
+- Expired records are skipped. An overdue record (overdue.py) ends the listing with NeedsLogTime.
 
 A listing reads one revision: that of the request, that of the first page of a snapshot, or the
 current one. It can therefore be split into steps, with other entries applied in between. This is
@@ -15,7 +15,7 @@ At a past revision, expired records that had not been deleted yet are visible. A
 snapshot use the log time of the first page, so that no record expires between two pages.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator
 from typing import Final, Protocol, assert_never
 
 from kvorum import limits
@@ -23,6 +23,7 @@ from kvorum.errors import InvalidCursor, StorageError
 from kvorum_node.machine import cursor, history, past, records
 from kvorum_node.machine.counting import Counts, Span, View
 from kvorum_node.machine.cursor import Cursor, Position, ReadPoint, Selection
+from kvorum_node.machine.overdue import NeedsLogTime, Overdue
 from kvorum_node.machine.steps import Steps, advance, always
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage import layout
@@ -58,12 +59,13 @@ class Listing:
         *,
         counts: Counts,
         may_read: Callable[[bytes], bool] = lambda key: True,
+        overdue: Overdue | None = None,
     ) -> None:
         """Start to fill `response`. `current_view` must return the current state.
 
         A list by index omits the records whose keys `may_read` rejects.
 
-        Raises InvalidCursor, Compacted or FutureRevision.
+        Raises InvalidCursor, Compacted, FutureRevision or NeedsLogTime.
         """
         self._request = request
         self._response = response
@@ -71,6 +73,7 @@ class Listing:
         self._selection = selection = select(group, request)
         view = current_view()
         self._read_point, last = _begin(request, selection, view)
+        self._overdue = () if overdue is None else _overdue_keys(request, selection, overdue)
         self._page = _walk(view, selection, self._read_point, last, may_read)
         self._page_is_complete = request.HasField("touched_after")  # It returns no records.
         self._page_bytes = _PAGE_FRAME_BYTES
@@ -96,7 +99,7 @@ class Listing:
         """Do a part of the work. Returns True once the response is complete.
 
         Raises Compacted if the revision has been compacted since the last step. If `is_of_newest`,
-        the caller can start a new listing.
+        the caller can start a new listing. Raises NeedsLogTime at an overdue record.
         """
         view = self._current_view()
         history.require_readable(self._read_point.revision, view.oldest_revision, view.revision)
@@ -119,6 +122,8 @@ class Listing:
         page, values = response.records, response.index_values
         maximum_records = request.page_size or limits.DEFAULT_PAGE_RECORDS
         for position, record in self._page.rows(view, budget):
+            if position.key in self._overdue:
+                raise NeedsLogTime
             if request.keys_only:
                 added = records.without_value(record)
             else:
@@ -284,6 +289,16 @@ def _begin(
             read_point = previous.read_point
     history.require_readable(read_point.revision, view.oldest_revision, view.revision)
     return read_point, last
+
+
+def _overdue_keys(request: ListRequest, selection: Selection, overdue: Overdue) -> Container[bytes]:
+    """The keys that the page must not reach. Raises NeedsLogTime if any selected key counts."""
+    if request.snapshot and request.page_token:
+        return ()  # The first page has fixed the log time.
+    is_about_all = request.count or request.snapshot or request.HasField("touched_after")
+    if is_about_all and overdue.affects_selection(selection):
+        raise NeedsLogTime
+    return overdue.keys
 
 
 def _walk(

@@ -33,6 +33,7 @@ from kvorum_node.machine.counting import Counts, View
 from kvorum_node.machine.documents import Documents
 from kvorum_node.machine.horizon import NEVER_MS
 from kvorum_node.machine.listing import Listing
+from kvorum_node.machine.overdue import NeedsLogTime, Overdue
 from kvorum_node.machine.readers import Readers, old_rows
 from kvorum_node.machine.snapshot import SnapshotReader, Staging
 from kvorum_node.machine.steps import Steps, advance, complete, never
@@ -84,8 +85,9 @@ class Applied:
 class Machine:
     """The records of one group. All calls must come from the same thread.
 
-    `get`, `read`, `begin_list` and `may_have_expiring` are exceptions, because they change nothing.
-    In another thread, their results are valid if `version` was even and has remained the same.
+    `get`, `read`, `begin_list` without `now_ms`, `is_overdue` and `may_have_expiring` are
+    exceptions, because they change nothing. In another thread, their results are valid if `version`
+    was even and has remained the same.
     """
 
     def __init__(
@@ -304,11 +306,14 @@ class Machine:
         """
         return complete(self._execution(self._tables).transact(transaction))
 
-    def read_in_steps(self, transaction: Transaction) -> Steps[TransactionResult]:
+    def read_in_steps(self, transaction: Transaction, now_ms: int = 0) -> Steps[TransactionResult]:
         """Like `read`, on the state at the first step. Entries may be applied between the steps.
 
-        Raises Overloaded if they replace too much data, or if a snapshot is installed.
+        Raises Overloaded if they replace too much data, or if a snapshot is installed. Raises
+        NeedsLogTime if the result may be different at `now_ms`.
         """
+        if (overdue := self._overdue(now_ms)) and overdue.affects_transaction(transaction):
+            raise NeedsLogTime
         steps = self._execution(self._tables).transact(transaction)
         return (yield from self._readers.read(self._tables, steps))
 
@@ -334,6 +339,7 @@ class Machine:
         response: ListResponse,
         *,
         may_read: Callable[[bytes], bool] = lambda key: True,
+        now_ms: int = 0,
     ) -> Listing:
         """Start to fill the response with a page of records, in steps.
 
@@ -346,6 +352,7 @@ class Machine:
 
         Args:
             may_read: a list by index omits the records whose keys this function rejects.
+            now_ms: this method or a step raises NeedsLogTime if the list is different at this time.
         """
         listing = Listing(
             request,
@@ -354,6 +361,7 @@ class Machine:
             self._current_view,
             counts=self._counts,
             may_read=may_read,
+            overdue=self._overdue(now_ms),
         )
         if request.HasField("touched_after"):
             touches = self._touches.after(request.touched_after, request.prefix, self.applied)
@@ -407,6 +415,20 @@ class Machine:
                 return expires_at <= now_ms
         horizon.first_record_ms = NEVER_MS
         return False
+
+    def is_overdue(self, record: Record, now_ms: int) -> bool:
+        """Whether the record or its key lease has expired at `now_ms`, but not by log time."""
+        if self.log_time_ms < record.expire_time_ms <= now_ms:
+            return True
+        if not (record.lease and self.may_have_expiring(now_ms)):
+            return False
+        lease = self._tables.leases.load(record.lease)
+        return lease is not None and lease.expire_time_ms <= now_ms
+
+    def _overdue(self, now_ms: int) -> Overdue | None:
+        if not self.has_expiring(now_ms):
+            return None
+        return Overdue(self._tables, self.log_time_ms, now_ms)
 
     def revision_at(self, log_time_ms: int) -> int:
         """The newest revision at the given log time, or the oldest that can be read.

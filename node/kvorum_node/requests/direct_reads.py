@@ -14,7 +14,7 @@ Rules:
 - A direct read returns the reply of the dispatcher, or declines. It declines whenever it is in
   doubt, and after every error of kvorum. The dispatcher then executes the call, and reports the
   error. Other exceptions pass, because a signal handler may have raised them for a time limit.
-- Only a log entry can make a record expire (group/read_queue.py). A direct read declines if its
+- Only a log entry can make a record expire (machine/overdue.py). A direct read declines if its
   result depends on a record whose time is over, but that still exists at the current log time.
 """
 
@@ -110,7 +110,7 @@ class DirectReads:
         record = self._machine.get(key, revision=revision)
         if record is None or not (record.expire_time_ms or record.lease):
             return record
-        return DECLINED if self._has_expired((record,), self._group.clock.peek_ms()) else record
+        return DECLINED if self._machine.is_overdue(record, self._group.clock.peek_ms()) else record
 
     def _admit(self, call: Call, request: str) -> bool:
         """Make the checks of the dispatcher. Raises KvorumError if it would refuse the call."""
@@ -150,7 +150,7 @@ class DirectReads:
         # A cursor depends on records that are not in the page.
         if page.next_page_token and machine.may_have_expiring(now_ms):
             return DECLINED
-        return DECLINED if self._has_expired(page.records, now_ms) else reply
+        return DECLINED if self._has_overdue(page.records, now_ms) else reply
 
     def _transact(self, call: Call) -> Reply | Declined:
         transaction = call.txn.transaction
@@ -163,14 +163,13 @@ class DirectReads:
             return DECLINED
         result = self._machine.read(transaction)
         records = [each.get.record for each in result.results[:]]
-        if result.HasField("error") or self._has_expired(records, self._group.clock.peek_ms()):
+        if result.HasField("error") or self._has_overdue(records, self._group.clock.peek_ms()):
             return DECLINED
         reply = Reply()
         reply.txn.result.CopyFrom(result)
         return reply
 
-    def _has_expired(self, records: Iterable[Record], now_ms: int) -> bool:
-        """Whether the TTL of a record is over, or its key lease may have expired."""
+    def _has_overdue(self, records: Iterable[Record], now_ms: int) -> bool:
         return self._machine.may_have_expiring(now_ms) and any(
-            record.lease or 0 < record.expire_time_ms <= now_ms for record in records
+            self._machine.is_overdue(record, now_ms) for record in records
         )

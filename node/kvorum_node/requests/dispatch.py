@@ -42,6 +42,7 @@ from kvorum_node.group.group import Group
 from kvorum_node.group.read_queue import Read
 from kvorum_node.machine.commands import KEY_LEASES_FORMAT
 from kvorum_node.machine.levels import KEY_LEASES
+from kvorum_node.machine.overdue import NeedsLogTime
 from kvorum_node.machine.steps import Steps, advance, always
 from kvorum_node.pacing import Pacer, begin_slice
 from kvorum_node.requests.admission import Admission
@@ -447,9 +448,9 @@ class Dispatcher:
             else:
                 lease.append(read)
         if linearizable:
-            self._read(linearizable, message, lease=False)
+            self._read(linearizable, message, self._group.read_on_any_node)
         if lease:
-            self._read(lease, message, lease=True)
+            self._read(lease, message, partial(self._group.read_on_any_node, lease=True))
         if stale:
             message.emit(self._answers(stale, message, self._stale_reply))
 
@@ -457,10 +458,11 @@ class Dispatcher:
         # A leader cannot measure its staleness, so it must confirm that it still leads.
         return read.consistency == STALE and not (read.max_staleness_ms and self._group.leads)
 
-    def _read(self, reads: list[PendingRead], message: _Message, *, lease: bool) -> None:
+    def _read(self, reads: list[PendingRead], message: _Message, wait: Callable[..., Read]) -> None:
+        """Answer the reads after `wait`, which is a method of the group."""
         stats = self._stats.reads
         try:
-            future = self._group.read_on_any_node(deadline=message.deadline, lease=lease)
+            future = wait(deadline=message.deadline)
         except KvorumError as error:
             stats.refuse(error.code, len(reads))
             message.emit(refusals([read.call.id for read in reads], error))
@@ -495,15 +497,17 @@ class Dispatcher:
     def _current_reply(self, read: PendingRead, message: _Message) -> Reply | None:
         """Like `_read_reply`, but never with a record that had expired when the read arrived.
 
-        The group ensures this when it answers the read. But the reply may be created later, when
-        older entries have added records that expired in the meantime. In that case, the read starts
-        again. It also does if the replica was closed, and is then refused.
+        The reply may be created long after the group has answered, so only this moment decides
+        whether the read needs a newer log time. A replica that was closed since refuses the read.
         """
-        if self._group.is_closed or self._group.machine.has_expiring(message.arrived_ms):
-            message.answered_separately += 1
-            self._read_by_consistency([read], message)
-            return None
-        return self._read_reply(read, message)
+        if not self._group.is_closed:
+            try:
+                return self._read_reply(read, message, message.arrived_ms)
+            except NeedsLogTime:
+                pass
+        message.answered_separately += 1
+        self._read([read], message, self._group.advance_time)
+        return None
 
     def _stale_reply(self, read: PendingRead, message: _Message) -> Reply | None:
         try:
@@ -513,24 +517,27 @@ class Dispatcher:
             return Reply(id=read.call.id, error=to_status(error))
         return self._read_reply(read, message)
 
-    def _read_reply(self, read: PendingRead, message: _Message) -> Reply | None:
-        """The reply; None for a long read, whose reply is emitted later."""
+    def _read_reply(self, read: PendingRead, message: _Message, at_ms: int = 0) -> Reply | None:
+        """The reply; None for a long read, whose reply is emitted later.
+
+        Raises NeedsLogTime if the reply depends on something that is overdue at `at_ms`.
+        """
         call, request, reply = read.call, read.request, Reply()
         reply.id = call.id
         try:
             message.require_allowed(call)
             if isinstance(request, GetRequest):
-                self._get(request, reply.get)
+                self._get(request, reply.get, at_ms)
             elif isinstance(request, TxnRequest):
-                return self._first_slice(self._transact(call, message), read, message)
+                return self._first_slice(self._transact(call, message, at_ms), read, message)
             else:
-                return self._first_slice(self._list(call, message), read, message)
+                return self._first_slice(self._list(call, message, at_ms), read, message)
         except KvorumError as error:
             self._stats.reads.errors[error.code] += 1
             reply.error.CopyFrom(self._refusal(call, message.caller, error))
         return reply
 
-    def _get(self, request: GetRequest, response: GetResponse) -> None:
+    def _get(self, request: GetRequest, response: GetResponse, at_ms: int) -> None:
         machine = self._group.machine
         revision = request.revision
         record = machine.get(
@@ -539,12 +546,14 @@ class Dispatcher:
         response.revision = revision or machine.revision
         response.log_time_ms = machine.log_time_ms
         if record is not None:
+            if machine.is_overdue(record, at_ms):
+                raise NeedsLogTime
             response.record.CopyFrom(record)
             if record.expire_time_ms:
                 response.now_ms = self._group.now_ms()
 
-    def _transact(self, call: Call, message: _Message) -> Steps[Reply]:
-        result = yield from self._group.machine.read_in_steps(call.txn.transaction)
+    def _transact(self, call: Call, message: _Message, at_ms: int) -> Steps[Reply]:
+        result = yield from self._group.machine.read_in_steps(call.txn.transaction, at_ms)
         now_ms = max(self._group.now_ms(), message.arrived_ms)
         count_down_leases(result, now_ms)
         reply = result_reply(call.id, "txn", result, self._stats.reads, message.allowed)
@@ -552,11 +561,13 @@ class Dispatcher:
             reply.txn.now_ms = now_ms
         return reply
 
-    def _list(self, call: Call, message: _Message) -> Steps[Reply]:
+    def _list(self, call: Call, message: _Message, at_ms: int) -> Steps[Reply]:
         machine, reply = self._group.machine, Reply(id=call.id)
         if counts_by_index(call):
             self._long_reads.require_room_for_count()
-        listing = machine.begin_list(call.list, reply.list, may_read=message.allowed.may_read)
+        listing = machine.begin_list(
+            call.list, reply.list, may_read=message.allowed.may_read, now_ms=at_ms
+        )
         reply.list.now_ms = max(self._group.now_ms(), machine.log_time_ms, message.arrived_ms)
         try:
             while not listing.step():
@@ -596,6 +607,9 @@ class Dispatcher:
                 await self._long_reads.next_slice()
                 self._require_wanted(read, message)
                 reply = _slice(steps, read)
+        except NeedsLogTime:
+            self._read([read], message, self._group.advance_time)
+            return
         except _StartAgain:
             self._read_by_consistency([read], message)
             return

@@ -10,13 +10,13 @@ from tests.support.raft_messages import heartbeat_reply
 from tools.support.commands import put
 
 
-@pytest.mark.parametrize("obstacle", [None, "suspended", "not applied", "expired record"])
+@pytest.mark.parametrize("obstacle", [None, "suspended", "not applied"])
 async def test_a_lease_read_needs_no_turn_unless_the_state_may_be_old(
     obstacle: str | None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with DrivenNode() as n1:
         await n1.lead()
-        written = n1.submit(put(b"k", ttl_ms=100))
+        written = n1.submit(put(b"k"))
         await n1.settle()
         await n1.accept()
         await written
@@ -32,8 +32,6 @@ async def test_a_lease_read_needs_no_turn_unless_the_state_may_be_old(
                     patch.setattr(asyncio.get_running_loop(), "time", lambda: later)
                 case "not applied":
                     n1.raft.log.commit_to(n1.raft.log.last_index)
-                case "expired record":
-                    n1.clock_ms += 100
             read = n1.group.read(deadline=n1.now + 60, lease=True)
         assert read.done() == (obstacle is None)
         may_fail(read)

@@ -1,10 +1,12 @@
 """Tests reads of expiring records, on nodes whose clock only the test moves."""
 
+import asyncio
+
 import pytest
 
-from kvorum.errors import NotLeader
-from kvorum_node.group.submissions import Write
+from kvorum.errors import DeadlineExceeded, NotLeader
 from kvorum_node.raft.messages import AppendEntries, Heartbeat
+from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.storage.memory import MemoryEngine
 from kvorumpb.v1.command_pb2 import (
     Command,
@@ -15,6 +17,8 @@ from kvorumpb.v1.command_pb2 import (
     TouchOperation,
     Transaction,
 )
+from kvorumpb.v1.kv_pb2 import LEASE, Call, GetRequest, Reply
+from tests.support.calls import ask_one, error_of, get
 from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
 from tests.support.raft_messages import append, entries, heartbeat, heartbeat_reply
@@ -32,73 +36,74 @@ def batch(log_time_ms: int, *operations: Operation) -> bytes:
     return CommandBatch(format=2, log_time_ms=log_time_ms, commands=commands).SerializeToString()
 
 
-async def test_reads_write_nothing_if_no_record_expires() -> None:
-    async with DrivenNode(voters=1) as n1:
-        await n1.submit(put(b"k"))
-        last = n1.group.log.last_index()
-        n1.clock_ms += MINUTE
-        await n1.read()
-        await n1.submit(put_for(b"t", 5 * MINUTE))
-        n1.clock_ms += MINUTE
-        await n1.read()
-        assert n1.group.log.last_index() == last + 1
+async def is_present(node: DrivenNode, key: bytes) -> bool:
+    reply = await ask_one(Dispatcher(node.group), get(1, key))
+    assert reply.HasField("get")
+    return reply.get.HasField("record")
+
+
+async def confirmed_get(node: DrivenNode, key: bytes) -> "asyncio.Task[Reply]":
+    node.sent.clear()
+    reading = asyncio.create_task(ask_one(Dispatcher(node.group), get(1, key)))
+    node.hear(heartbeat_reply(1, read_round=(await node.said(Heartbeat)).read_round))
+    return reading
+
+
+async def lead_until_an_expiry(node: DrivenNode) -> None:
+    await node.lead()
+    node.submit(put_for(b"t", 100), put(b"k"))
+    await node.settle()
+    await node.accept()
+    node.clock_ms += 100
 
 
 async def test_a_read_after_an_expiry_advances_log_time() -> None:
     async with DrivenNode(voters=1) as n1:
         await n1.submit(put_for(b"t", 100))
-        machine = n1.group.machine
-        n1.clock_ms += 99
-        await n1.read()
-        assert machine.get(b"t") is not None
-        n1.clock_ms += 1
-        await n1.read()
-        assert machine.get(b"t") is None
-        assert machine.log_time_ms == n1.clock_ms
         last = n1.group.log.last_index()
-        await n1.read()
-        assert n1.group.log.last_index() == last, "once is enough"
+        n1.clock_ms += 99
+        assert await is_present(n1, b"t")
+        n1.clock_ms += 1
+        assert not await is_present(n1, b"t")
+        assert n1.group.machine.log_time_ms == n1.clock_ms
+        n1.clock_ms += 1
+        assert not await is_present(n1, b"t")
+        assert n1.group.log.last_index() == last + 1, "once is enough"
 
 
-async def test_a_read_waits_until_the_new_log_time_is_committed() -> None:
+async def test_only_the_read_of_the_expired_record_waits_for_the_commit() -> None:
     async with DrivenNode() as n1:
-        await n1.lead()
-        n1.submit(put_for(b"t", 100))
-        await n1.settle()
-        await n1.accept()
-        n1.clock_ms += 100
-        n1.sent.clear()
-        read = n1.read()
-        n1.hear(heartbeat_reply(1, read_round=(await n1.said(Heartbeat)).read_round))
+        await lead_until_an_expiry(n1)
+        reading = await confirmed_get(n1, b"t")
         sent = await n1.said(AppendEntries, lambda one: bool(one.entries))
         assert CommandBatch.FromString(sent.entries[0].data).log_time_ms == n1.clock_ms
-        await n1.settle()
-        assert not read.done()
+        other = await confirmed_get(n1, b"k")
+        await eventually(other.done)
+        assert other.result().get.HasField("record")
+        cached = Call(id=1, get=GetRequest(key=b"k", consistency=LEASE))
+        assert (await ask_one(Dispatcher(n1.group), cached)).get.HasField("record")
+        assert not reading.done()
         await n1.accept()
-        await read
-        assert n1.group.machine.get(b"t") is None
+        assert (await reading).get.log_time_ms == n1.clock_ms
+        assert not (await reading).get.HasField("record")
 
 
 async def test_a_queued_write_advances_log_time() -> None:
     async with DrivenNode(voters=1) as n1:
         await n1.submit(put_for(b"t", 100))
-        machine, last = n1.group.machine, n1.group.log.last_index()
-        has_expiring = machine.has_expiring
-        writes: list[Write] = []
-
-        def and_a_write_arrives(now_ms: int) -> bool:
-            due = has_expiring(now_ms)
-            if due:
-                writes.append(n1.submit(put(b"k")))
-            return due
-
-        machine.has_expiring = and_a_write_arrives  # type: ignore[method-assign]  # a spy
+        last = n1.group.log.last_index()
         n1.clock_ms += 100
-        await n1.read()
-        [write] = writes
-        await write
+        await asyncio.gather(n1.group.advance_time(deadline=n1.now + 60), n1.submit(put(b"k")))
         assert n1.group.log.last_index() == last + 1
-        assert machine.get(b"t") is None
+        assert n1.group.machine.get(b"t") is None
+
+
+async def test_the_wait_for_log_time_ends_at_the_deadline() -> None:
+    async with DrivenNode() as n1:
+        await lead_until_an_expiry(n1)
+        read = n1.group.advance_time(deadline=n1.now)
+        await n1.tick()
+        assert isinstance(read.exception(), DeadlineExceeded)
 
 
 async def test_a_disconnected_leader_does_not_expire_a_renewed_record() -> None:
@@ -130,18 +135,11 @@ async def test_a_disconnected_leader_does_not_expire_a_renewed_record() -> None:
 
 async def test_a_read_fails_when_leadership_is_lost_while_it_waits_for_the_time() -> None:
     async with DrivenNode() as n1:
-        await n1.lead()
-        n1.submit(put_for(b"t", 100))
-        await n1.settle()
-        await n1.accept()
-        n1.clock_ms += 100
-        n1.sent.clear()
-        read = n1.read()
-        n1.hear(heartbeat_reply(1, read_round=(await n1.said(Heartbeat)).read_round))
+        await lead_until_an_expiry(n1)
+        reading = await confirmed_get(n1, b"t")
         await n1.said(AppendEntries, lambda one: bool(one.entries))
         n1.hear(heartbeat(2))
-        with pytest.raises(NotLeader):
-            await read
+        assert isinstance(error_of(await reading), NotLeader)
 
 
 @pytest.mark.parametrize("skew_ms", [-10 * MINUTE, 10 * MINUTE])
@@ -189,7 +187,7 @@ async def test_downtime_counts_without_a_stored_clock(state_is_lost: bool) -> No
     async with DrivenNode(voters=1, storage=n1.storage, state=state, clock_ms=5 * MINUTE) as n1:
         await n1.read()
         assert n1.group.now_ms() == 5 * MINUTE
-        assert n1.group.machine.get(b"t") is None
+        assert not await is_present(n1, b"t")
 
 
 async def test_log_time_is_only_accepted_from_the_leader() -> None:

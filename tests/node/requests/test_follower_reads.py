@@ -10,7 +10,7 @@ from kvorum.errors import NotLeader, PermissionDenied, TooStale
 from kvorum.security.tokens import create_token
 from kvorum_node.access.authorizer import Authorizer, Caller, Credentials
 from kvorum_node.group import newest_state
-from kvorum_node.raft.messages import AppendEntries, ReadIndexReply, ReadIndexRequest
+from kvorum_node.raft.messages import ReadIndexReply, ReadIndexRequest
 from kvorum_node.raft.types import Entry, Index, Term
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorumpb.v1.access_pb2 import AccessRules
@@ -74,19 +74,31 @@ async def test_reads_share_the_next_request_and_wait_for_its_index(follower: Fol
     assert len(follower.requests) == 2
 
 
-async def test_the_leader_advances_log_time_before_it_answers() -> None:
+async def test_the_leader_answers_at_once_and_advances_log_time_with_one_entry() -> None:
     async with DrivenNode() as n1:
         await n1.lead()
         n1.submit(commands.put(b"k", ttl_ms=10))
         await n1.settle()
         await n1.accept()
         n1.clock_ms += 1_000
-        n1.hear(read_index_request(1, 7))
-        await n1.said(AppendEntries, lambda one: one.previous.index == 2)
-        assert not n1.has_said(ReadIndexReply)
+        for number in (7, 8):
+            n1.sent.clear()
+            n1.hear(read_index_request(1, number))
+            reply = await n1.said(ReadIndexReply)
+            assert (reply.index, reply.log_time_ms) == (2, n1.clock_ms)
+            await n1.settle()
+            assert n1.raft.log.last_index == 3
         await n1.accept()
-        reply = await n1.said(ReadIndexReply)
-        assert (reply.index, reply.log_time_ms) == (3, n1.clock_ms)
+        assert n1.group.machine.log_time_ms == n1.clock_ms
+
+
+async def test_the_expiry_of_another_key_needs_no_second_request(follower: Follower) -> None:
+    both = entry(1, commands.put(b"k"), commands.put(b"other", ttl_ms=10))
+    follower.hear(append(1, "0@0", [both]))
+    reading = await follower.get()
+    await follower.reply(1, log_time_ms=2_000)
+    assert len(follower.requests) == 1
+    assert (await reading)[0].get.HasField("record")
 
 
 async def test_the_clock_of_the_leader_decides_about_expiry(follower: Follower) -> None:

@@ -32,8 +32,6 @@ async def test_a_late_reply_has_no_record_that_had_expired_before() -> None:
         assert n1.group.machine.get(b"k") is not None  # log time is still behind
 
         assert create_replies(waiting[:1]) == []
-        asked = await n1.said(Heartbeat, lambda one: one.read_round == 2)
-        n1.hear(heartbeat_reply(1, read_round=asked.read_round))
         await eventually(lambda: n1.raft.log.last_index > write.entries[-1].index)
         await n1.accept()
         await eventually(lambda: len(waiting) == 2)
