@@ -1,4 +1,4 @@
-"""`kvorum member list | add | promote | remove`: the members of a cluster.
+"""`kvorum member list | add | promote | remove | move-leader`: the members of a cluster.
 
 The command asks the nodes of the target for the leader, and the leader for the change. If the
 command is interrupted, a change that has started continues without it. A message tells the user so.
@@ -26,8 +26,9 @@ from kvorum.cli.common.membership import (
     showing_removal,
     waiting_text,
 )
+from kvorum.cli.common.namespace_option import NamespaceOption
 from kvorum.cli.common.options import FAILED, INTERRUPTED, ClusterOption, JsonOption
-from kvorum.cli.common.store import with_admin
+from kvorum.cli.common.store import choose_namespace, choose_target, with_admin
 from kvorum.cli.nodes import node_commands
 from kvorum.errors import KvorumError, MembershipChangeRefused
 from kvorum.monitoring import node_status
@@ -207,6 +208,40 @@ def remove(
         else "you can delete its data directory"
     )
     console.out().print(f"{escape(name)} was removed; {advice}", soft_wrap=True)
+
+
+@app.command("move-leader")
+def move_leader(
+    name: Annotated[
+        str,
+        typer.Argument(
+            help="The next leader, such as n2. Default: the leader chooses one.", show_default=False
+        ),
+    ] = "",
+    *,
+    target: ClusterOption = None,
+    namespace: NamespaceOption = None,
+    timeout: TimeoutOption = TIMEOUT_SECONDS,
+) -> None:
+    """Make another voter the leader of `default`, or of the group that --namespace names.
+
+    In a partitioned namespace, name one partition: --namespace cache/3. The leader of a namespace
+    other than `default` moves back after ten seconds, unless you run `kvorum namespace pause`. A
+    node with a slow disk or damaged data passes the leadership on.
+    """
+    group = choose_namespace(choose_target(target), namespace)
+
+    async def move(admin: "ClusterAdmin") -> str:
+        address = await admin.find_leader(timeout=timeout, namespace=group)
+        if (await admin.status(address, namespace=group)).name == name:
+            return name
+        return await admin.transfer_leadership(address, name, timeout=timeout, namespace=group)
+
+    leader = _change(target, "moving the leader", move)
+    if name not in ("", leader):
+        console.print_error(f"{leader} has become the leader instead of {name}")
+        raise typer.Exit(FAILED)
+    console.out().print(escape(f"{leader} leads {group or 'default'}"))
 
 
 def start_command(name: str, address: str, survey: "Survey") -> list[str]:
