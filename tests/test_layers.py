@@ -45,6 +45,7 @@ NODE_LAYERS = (
     "group",
     "requests",
     "catalogue",
+    "health",
     "peers",
     "config",
     "replica",

@@ -18,6 +18,7 @@ The layers, from the top. Each one imports only from those below it:
     replica.py         the parts that a node has for each group
     config.py          the settings
     peers/             connections to the other nodes
+    health/            notices a slow, hanging or damaged disk, and hands over leadership
     catalogue/         the namespaces: their placement, their replicas on this node, and routing
     requests/          admission control; translates calls into commands
     group/             one Raft group: queues, membership and snapshots; the driver of all groups

@@ -24,7 +24,7 @@ from kvorum_node.catalogue.hosting import Hosting
 from kvorum_node.catalogue.mover import Mover
 from kvorum_node.catalogue.nodes import PlacementSettings
 from kvorum_node.catalogue.removal import Removal
-from kvorum_node.catalogue.reports import Reports
+from kvorum_node.catalogue.reports import Reports, Sickness
 from kvorum_node.catalogue.restores import Restores
 from kvorum_node.catalogue.router import Router
 from kvorum_node.catalogue.store import CatalogueStore
@@ -32,6 +32,7 @@ from kvorum_node.group.driver import LOG_MAX_ENTRIES, SNAPSHOT_BYTES_PER_SECOND,
 from kvorum_node.group.feature_level import Report
 from kvorum_node.group.members import data_directory_lost, removed_from_cluster
 from kvorum_node.group.timing import Timing
+from kvorum_node.health.monitor import DiskMonitor
 from kvorum_node.listeners import Listeners
 from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.peers.transport import Transport
@@ -124,6 +125,13 @@ class Node:
             announce=self._announce,
         )
         self._open_groups(addresses, placement)
+        self._disk_monitor = DiskMonitor(
+            self.driver.groups,
+            self.reports,
+            self.problems,
+            syncs=self.stats.sync,
+            directory=storage.path if storage.uses_fsync else None,
+        )
         self.max_connections = FileBudget.current().connections(len(self.replicas) - 1)
         """How many connections of clients and peers the ports accept together."""
 
@@ -277,6 +285,12 @@ class Node:
         self.catalogue.reload()
         self.replica.group.raft.hurry_heartbeats()
 
+    def on_damage(self, replica: Replica) -> bool:
+        return self._disk_monitor.on_damage(replica.group)
+
+    def sickness(self, member: NodeId, group: GroupId) -> Sickness:
+        return self.reports.sickness(member, group)
+
     def _make_transport(self, peer_port: int, report: Report) -> Transport:
         return Transport(
             self.storage.identity,
@@ -340,6 +354,8 @@ class Node:
         self._background.start(self.gate.run(), "gate")
         self._background.start(self.mover.run(), "mover")
         self._background.start(self._balancer.run(), "balancer")
+        if self.replica.group.addresses.get(self.id) != "":  # An embedded store has no peers.
+            self._background.start(self._disk_monitor.run(), "disk")
         if self.storage.path is not None:
             self._background.start(self.space_monitor.run(), "space")
 
@@ -378,6 +394,7 @@ class Node:
         await self.router.close()
         await self._transport.stop()
         self.driver.close()
+        self._disk_monitor.close()
         try:
             self.storage.close()
         except StorageError as error:

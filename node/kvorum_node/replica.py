@@ -24,6 +24,7 @@ from kvorum.errors import (
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.authorizer import Authorizer
 from kvorum_node.background import BackgroundTasks
+from kvorum_node.catalogue.reports import Sickness
 from kvorum_node.group import eviction
 from kvorum_node.group.driver import Driver
 from kvorum_node.group.feature_level import FeatureLevel, Report
@@ -121,6 +122,11 @@ class Owner(Protocol):
     def on_documents_changed(self) -> None:
         """The access rules or the catalogue may have changed."""
 
+    def on_damage(self, replica: "Replica") -> bool:
+        """The state is damaged. Returns whether another node can serve the reads instead."""
+
+    def sickness(self, member: NodeId, group: GroupId) -> Sickness: ...
+
 
 class Replica:
     """One group on one node, from `start` to `stop`."""
@@ -179,9 +185,17 @@ class Replica:
         self._history_seconds = history_seconds
         self.level_gate = gate = LevelGate(group, (default or self).group, self.feature_level)
         self.dispatcher = Dispatcher(
-            group, shared.admission, stats, shortage=self.shortage, audit=shared.audit, gate=gate
+            group,
+            shared.admission,
+            stats,
+            shortage=self.shortage,
+            audit=shared.audit,
+            gate=gate,
+            on_damage=self._on_damage,
         )
-        self.spreader = ReadSpreader(group.raft, group.members)
+        self.spreader = ReadSpreader(
+            group.raft, group.members, is_sick=lambda member: bool(owner.sickness(member, group_id))
+        )
         self.verifier = Verifier(
             group,
             on_corrupt=self._on_corrupt,
@@ -261,7 +275,7 @@ class Replica:
         """Transfer leadership, and return the new leader.
 
         Args:
-            target: the next leader. None: the active voter with the newest log.
+            target: the next leader. None: the healthiest active voter with the newest log.
             avoiding: voters that are not selected if `target` is None.
 
         Raises:
@@ -277,7 +291,11 @@ class Replica:
             progress = raft.role.progress
             target = max(
                 progress.keys() & raft.configuration.voters - {*avoiding},
-                key=lambda member: (progress[member].recently_active, progress[member].match),
+                key=lambda member: (
+                    progress[member].recently_active,
+                    -self._owner.sickness(member, self.group.id),
+                    progress[member].match,
+                ),
                 default=None,
             )
         if target is None:
@@ -411,6 +429,13 @@ class Replica:
             raft.campaign()
             self._shared.driver.wake()
             await asyncio.sleep(timing.tick_seconds)
+
+    def _on_damage(self, error: KvorumError) -> bool:
+        """A read has met damaged data. Returns whether another node can answer it."""
+        if not self.group.state.is_damaged:
+            self.group.logger.error("has damaged data: %s", error)
+            self.group.state.mark_damaged()
+        return self._owner.on_damage(self)
 
     def _on_corrupt(self, why: StateCorrupt, corrupt: frozenset[NodeId]) -> None:
         """Stop serving, and prevent the data directory from being used again."""

@@ -159,6 +159,9 @@ class StateDisks:
         if database in self._disks:
             self._deleted[database] = self._disks.pop(database)
 
+    def damage_mark(self, database: DatabaseId) -> None:
+        """Simulated databases have no folders."""
+
     def delete_others(self, current: DatabaseId) -> None:
         self.current[current.group] = self._disks[current]
         for database in tuple(self._disks):

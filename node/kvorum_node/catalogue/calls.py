@@ -170,7 +170,7 @@ class CatalogueCalls:
             address=self._default.addresses[node],
             host=state.host,
             zone=state.zone,
-            up=self._reports.is_up(node),
+            up=self._reports.is_up(node) and not self._reports.hangs(node),
             draining=state.draining,
             broken_link=node in self._reports.witnesses(),
         )

@@ -98,13 +98,19 @@ class Mover:
                 role = group.raft.role
                 if not isinstance(role, Leader):
                     is_done &= group.id not in given or group.raft.leader is not None
-                elif group.id != DEFAULT_GROUP and (successors := self._successors(group, role)):
+                elif group.id != DEFAULT_GROUP and (
+                    successors := successors_of(group, role, self._reports)
+                ):
                     is_done = False
                     if role.transfer is None:
                         counts = Counter(map(node_of, given.values()))
                         given[group.id] = min(
                             successors,
-                            key=lambda one: (not _has_caught_up(group, one), counts[node_of(one)]),
+                            key=lambda one: (
+                                self._reports.sickness(one, group.id),
+                                not has_caught_up(group, one),
+                                counts[node_of(one)],
+                            ),
                         )
                         group.transfer_leadership(given[group.id])
             if is_done:
@@ -131,13 +137,19 @@ class Mover:
 
     def _pass_on(self, group: Group, role: Leader, entry: CatalogueGroup) -> bool:
         """Transfer the leadership if another member should have it. Returns whether one should."""
-        successors = [one for one in self._successors(group, role) if one in entry.active]
-        preferred = [one for one in successors if node_of(one) == entry.preferred_leader]
+        successors = [
+            one for one in successors_of(group, role, self._reports) if one in entry.active
+        ]
+        is_sick = self._reports.sickness(NodeId(entry.preferred_leader), group.id)
+        preferred = [
+            one for one in successors if node_of(one) == entry.preferred_leader and not is_sick
+        ]
         times, now = self._leaderships[group.id], asyncio.get_running_loop().time()
         if group.raft.node in entry.leaving:
             successors, due_at = preferred + successors, times.leave_at
         elif (
             entry.preferred_leader == self._node
+            or is_sick
             or self._catalogue.current.message.moves_paused
             or entry.joining  # a new leader would begin the snapshot again
             or not self._reports.is_available(NodeId(entry.preferred_leader))
@@ -147,22 +159,24 @@ class Mover:
             return True
         else:
             successors, due_at = preferred, times.balance_at
-        ready = [member for member in successors if _has_caught_up(group, member)]
+        ready = [member for member in successors if has_caught_up(group, member)]
         if ready and now >= due_at:
             times.leave_at = now + _LEAVING_PAUSE_SECONDS
             times.balance_at = now + _BALANCING_PAUSE_SECONDS
             group.transfer_leadership(ready[0])
         return True
 
-    def _successors(self, group: Group, role: Leader) -> list[NodeId]:
-        """The other voters that answer, and are not shutting down."""
-        return [
-            member
-            for member, progress in role.progress.items()
-            if member in group.raft.configuration.voters
-            and progress.recently_active
-            and not self._reports.is_stopping(node_of(member))
-        ]
+
+def successors_of(group: Group, role: Leader, reports: Reports) -> list[NodeId]:
+    """The other voters that answer and are not shutting down, the healthiest first."""
+    voters = {
+        member: reports.sickness(member, group.id)
+        for member, progress in role.progress.items()
+        if member in group.raft.configuration.voters
+        and progress.recently_active
+        and not reports.is_stopping(node_of(member))
+    }
+    return sorted(voters, key=voters.__getitem__)
 
 
 def _continued(before: _Leadership | None, group: Group, entry: CatalogueGroup) -> _Leadership:
@@ -188,7 +202,7 @@ def _is_transferring(group: Group) -> bool:
     return isinstance(group.raft.role, Leader) and group.raft.role.transfer is not None
 
 
-def _has_caught_up(group: Group, member: NodeId) -> bool:
+def has_caught_up(group: Group, member: NodeId) -> bool:
     """Whether the member lacks few entries. Writes wait while a transfer sends them."""
     role = group.raft.role
     if not isinstance(role, Leader):

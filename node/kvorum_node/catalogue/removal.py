@@ -98,7 +98,11 @@ class Removal:
 
     def _needing(self, node: NodeId, *, waits: bool) -> list[Placed]:
         """The groups that must move before the node leaves. Refuses if one of them cannot move."""
-        view, is_up = self._catalogue.current, self._reports.is_up
+
+        def is_up(other: NodeId) -> bool:
+            return self._reports.is_up(other) and not self._reports.hangs(other)
+
+        view = self._catalogue.current
         needing: list[Placed] = []
         for placed in map(view.groups.__getitem__, view.replicas_on(node)):
             others = [other for other in nodes_of(placed.members) if other != node]

@@ -8,14 +8,17 @@ operators that the node runs, and what it leads. Placement needs a direct connec
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from enum import IntEnum
 from typing import Final, NamedTuple, Protocol
 
 from kvorum_node.group.group import Group
 from kvorum_node.listeners import Listeners
 from kvorum_node.machine import levels
-from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId
+from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_of
 from kvorumpb.v1.namespace_pb2 import (
+    DiskReport,
     ForwardedReport,
     GroupReport,
     NodeReport,
@@ -33,6 +36,15 @@ _EARLY_SECONDS: Final = 0.45 * REPORT_SECONDS
 class Send(Protocol):
     def __call__(self, report: NodeReport, *, hold: bool = False) -> None:
         """Send a report to all peers. With `hold`, it leaves with the heartbeats that are due."""
+
+
+class Sickness(IntEnum):
+    """Why a node should not lead a group, from good to bad (health/)."""
+
+    NONE = 0
+    SLOW = 1
+    DAMAGED = 2
+    HUNG = 3
 
 
 class Heard(NamedTuple):
@@ -69,7 +81,7 @@ class Reports:
         """The last known size of state and log. It remains while a group elects a leader."""
         self.changes: Final = Listeners()
         """Called after the leader, the term or the members of a group have changed, and after a
-        node has come up or begun to stop."""
+        node has come up, begun to stop, become sick or recovered."""
         self.rules_version = 0
         """The version of the access rules of this node, which gate.py sets."""
         self.newest_rules_version = 0
@@ -92,9 +104,28 @@ class Reports:
         """Whether the last report of the node has announced its shutdown."""
         return node in self.heard and self.heard[node].report.stopping
 
+    def hangs(self, node: NodeId) -> bool:
+        """Whether the last report of the node says that it cannot store entries."""
+        return self._disk_of(node).hangs
+
     def is_available(self, node: NodeId) -> bool:
         """Whether the node can take replicas and leaders."""
-        return self.is_up(node) and not self.is_stopping(node)
+        return self.is_up(node) and not self.is_stopping(node) and not self.hangs(node)
+
+    def sickness(self, member: NodeId, group: GroupId) -> Sickness:
+        """According to the last report of the member's node. Older versions report none."""
+        disk = self._disk_of(node_of(member))
+        if disk.hangs:
+            return Sickness.HUNG
+        if group in disk.damaged_groups:
+            return Sickness.DAMAGED
+        return Sickness.SLOW if disk.is_slow else Sickness.NONE
+
+    def sync_seconds(self, member: NodeId) -> float:
+        """How long a sync takes on the member's node; infinite if that is unknown."""
+        disk = self._disk_of(node_of(member))
+        is_known = self.is_up(node_of(member)) and disk.HasField("sync_seconds")
+        return disk.sync_seconds if is_known else math.inf
 
     def leader_of(self, group: GroupId) -> Leading | None:
         """The node that has reported the highest term, unless that node is down."""
@@ -135,6 +166,13 @@ class Reports:
         """Report the shutdown at once, so that the peers know it before they take over groups."""
         self._own.stopping = True
         self._report()
+
+    def announce_disk(self, disk: DiskReport) -> None:
+        """Add the state of the disk to the next reports. A new or ended fault is sent at once."""
+        is_changed = _faults(disk) != _faults(self._own.disk)
+        self._own.disk.CopyFrom(disk)
+        if is_changed:
+            self._report()
 
     def announce_restores(self, *, complete: list[int], abandoned: list[int]) -> None:
         """Report which restores this node has completed or abandoned (restores.py)."""
@@ -207,6 +245,11 @@ class Reports:
         for node in sorted(recent.keys() & missed):
             yield ForwardedReport(node=node, groups=recent[node].groups)
 
+    def _disk_of(self, node: NodeId) -> DiskReport:
+        if node == self._node:
+            return self._own.disk
+        return self.heard[node].report.disk if node in self.heard else DiskReport()
+
     def _remaining_seconds(self) -> float:
         return self._reported_at + REPORT_SECONDS - asyncio.get_running_loop().time()
 
@@ -247,4 +290,8 @@ def _standing(report: NodeReport) -> tuple[object, ...]:
     groups = [
         (one.id, one.term, one.members[:], one.voters[:], one.last_member) for one in report.groups
     ]
-    return report.host, report.zone, report.stopping, groups
+    return report.host, report.zone, report.stopping, _faults(report.disk), groups
+
+
+def _faults(disk: DiskReport) -> tuple[object, ...]:
+    return disk.is_slow, disk.hangs, disk.damaged_groups[:]

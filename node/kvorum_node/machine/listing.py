@@ -19,7 +19,7 @@ from collections.abc import Callable, Container, Iterator
 from typing import Final, Protocol, assert_never
 
 from kvorum import limits
-from kvorum.errors import InvalidCursor, StorageError
+from kvorum.errors import InvalidCursor
 from kvorum_node.machine import cursor, history, past, records
 from kvorum_node.machine.counting import Counts, Span, View
 from kvorum_node.machine.cursor import Cursor, Position, ReadPoint, Selection
@@ -27,7 +27,7 @@ from kvorum_node.machine.overdue import NeedsLogTime, Overdue
 from kvorum_node.machine.steps import Steps, advance, always
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage import layout
-from kvorum_node.storage.engine import REPLACE_NODE
+from kvorum_node.storage.engine import REPLACE_NODE, damage_error
 from kvorumpb.v1.command_pb2 import Record
 from kvorumpb.v1.kv_pb2 import IndexSelection, ListRequest, ListResponse
 
@@ -233,7 +233,7 @@ class _Index:
                 view.tables, key, self._read_point.revision, newest=view.revision
             )
             if record is None:
-                raise StorageError(
+                raise damage_error(
                     f"an entry of the index {self._name!r} leads to the key {key[:48]!r}, which"
                     f" has no record: the disk has altered it; {REPLACE_NODE}"
                 )

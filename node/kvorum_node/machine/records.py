@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 from kvorum.errors import StorageError
 from kvorum_node.machine.tables import Table
 from kvorum_node.storage import layout
-from kvorum_node.storage.engine import REPLACE_NODE
+from kvorum_node.storage.engine import REPLACE_NODE, damage_error
 from kvorumpb.v1.command_pb2 import Record
 
 # Looking up a method of a message is slow, and every write calls these.
@@ -59,7 +59,7 @@ def value_apart(record: Record, key: bytes, values: Table) -> bytes:
     """Load a value that is stored separately. Raises StorageError."""
     value = values.get(layout.version_key(key, record.revision))
     if value is None:
-        raise StorageError(
+        raise damage_error(
             f"the value of {key[:48]!r} at revision {record.revision} is not there: the disk"
             f" has lost it; {REPLACE_NODE}"
         )
@@ -98,7 +98,7 @@ def without_value(record: Record) -> Record:
 
 
 def _damaged(key: bytes) -> StorageError:
-    return StorageError(
+    return damage_error(
         f"what is stored under the key {key[:48]!r} is not a record: the disk has altered it;"
         f" {REPLACE_NODE}"
     )

@@ -150,8 +150,4 @@ def why_not_stoppable(node: Node) -> list[str]:
 def _stays_up(node: Node, peer: NodeId) -> bool:
     if node.replica.group.feature_level < levels.NAMESPACES:  # there are no reports
         return peer not in node.missing_members
-    return (
-        peer not in node.missing_members
-        and node.reports.is_up(peer)
-        and not node.reports.heard[peer].report.stopping
-    )
+    return peer not in node.missing_members and node.reports.is_available(peer)

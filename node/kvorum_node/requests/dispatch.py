@@ -68,6 +68,7 @@ from kvorum_node.requests.translation import (
     validated_read,
 )
 from kvorum_node.stats import Stats, clock
+from kvorum_node.storage.engine import is_damage
 from kvorumpb.v1.command_pb2 import (
     CommandBatch,
     TransactionResult,
@@ -133,6 +134,7 @@ class Dispatcher:
         shortage: Callable[[], KvorumError | None] = lambda: None,
         audit: Audit | None = None,
         gate: LevelGate | None = None,
+        on_damage: Callable[[KvorumError], bool] = lambda _: False,
     ) -> None:
         """Serve calls of a group.
 
@@ -141,6 +143,7 @@ class Dispatcher:
             shortage: returns the error for writes that need disk space; None if they are accepted.
             audit: logs denied calls. If the audit log includes data, it logs every call.
             gate: None allows calls of every feature level.
+            on_damage: called if a read meets damaged data. True sends the client to another node.
         """
         self._group = group
         self._admission = admission or Admission()
@@ -148,6 +151,7 @@ class Dispatcher:
         self._shortage = shortage
         self._audit = audit
         self._gate = gate
+        self._on_damage = on_damage
         self._draining = False
         self._reading_transactions = 0
         self._long_reads = LongReads(self._admission)
@@ -294,6 +298,8 @@ class Dispatcher:
 
     def _refusal(self, call: Call, caller: Caller | None, error: KvorumError) -> Status:
         """Return the error for the reply. Logs the call if the caller lacks the permission."""
+        if is_damage(error) and self._on_damage(error):
+            error = self._send_to_leader(call, "the data of this node is damaged")
         if self._audit is not None:
             self._audit.refuse(call, caller, error)
         return to_status(error)
@@ -346,15 +352,17 @@ class Dispatcher:
                 if self._group.leads:
                     raise
                 # The user may have new permissions that this follower does not know yet.
-                raise self._send_to_leader(call) from None
+                raise self._send_to_leader(
+                    call, "the leader knows the newest permissions"
+                ) from None
         if shortage is not None and takes_space(call):
             raise shortage
         return request != "txn" or self._gate is None or not self._gate.holds_back(call)
 
-    def _send_to_leader(self, call: Call) -> KvorumError:
+    def _send_to_leader(self, call: Call, why: str) -> KvorumError:
         """The error that makes the client, or this node, ask the leader."""
         if STALE in (call.get.consistency, call.list.consistency):
-            return TooStale("the leader knows the newest permissions")
+            return TooStale(why)
         return self._group.not_leader()
 
     async def execute(self, calls: Sequence[Call], *, caller: Caller | None = None) -> list[Reply]:

@@ -14,6 +14,7 @@ again, which repeats the advice if it is still busy. No guarantee depends on thi
 
 import math
 from collections import Counter
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
@@ -21,6 +22,7 @@ from kvorum_node.group.members import Members
 from kvorum_node.raft.core import Raft
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.progress import ProgressState
+from kvorum_node.raft.types import NodeId
 from kvorum_node.requests.translation import only_reads
 from kvorumpb.v1.kv_pb2 import LEASE, STALE, Call
 
@@ -49,10 +51,17 @@ class Reader:
 class ReadSpreader:
     """Counts the messages with reads of all sessions of a replica. This class does no I/O."""
 
-    def __init__(self, raft: Raft, members: Members | None = None) -> None:
+    def __init__(
+        self,
+        raft: Raft,
+        members: Members | None = None,
+        *,
+        is_sick: Callable[[NodeId], bool] = lambda _: False,
+    ) -> None:
         """`members` has the addresses, if the configuration of the group does not."""
         self._members = members
         self._raft = raft
+        self._is_sick = is_sick
         self._messages: Counter[Reader] = Counter()
         self._window_began = -math.inf
         self._nodes = [_LEADER]
@@ -94,4 +103,5 @@ class ReadSpreader:
             and progress.is_alive
             and progress.state is ProgressState.REPLICATE
             and not progress.paused
+            and not self._is_sick(member)
         ]

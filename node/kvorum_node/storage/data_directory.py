@@ -278,6 +278,7 @@ class Storage:
     known_peers: KnownPeers = field(default_factory=KnownPeers, repr=False)
     directory: DataDirectory | None = field(default=None, repr=False)
     """None for a store in memory."""
+    uses_fsync: bool = False
     states: dict[GroupId, StateDatabase] = field(default_factory=dict, init=False, repr=False)
     """The groups for which `state_of` was called."""
 
@@ -405,7 +406,7 @@ class Storage:
         )
         resources.callback(folders.close)
         storage = cls(
-            directory.identity, log, folders, ExitStack(), directory.known_peers, directory
+            directory.identity, log, folders, ExitStack(), directory.known_peers, directory, fsync
         )
         storage.state_of(FIRST.group)
         storage._resources.push(resources.pop_all())

@@ -19,6 +19,8 @@ from itertools import islice
 from typing import Final, Generic, Protocol, TypeVar
 from weakref import ref
 
+from kvorum.errors import KvorumError, StorageError
+
 S = TypeVar("S")
 
 COUNTED_ROWS: Final = 1_000
@@ -30,6 +32,15 @@ REPLACE_NODE: Final = (
     " See docs/operations/replacing-a-node.md"
 )
 """The end of each message about lost or damaged data. The store may have no other node."""
+
+
+def damage_error(message: str) -> StorageError:
+    """The error for data that is altered or lost. Other errors of a read may be temporary."""
+    return StorageError(message, damaged="true")
+
+
+def is_damage(error: KvorumError) -> bool:
+    return "damaged" in error.metadata
 
 
 class Family(bytes, Enum):

@@ -94,7 +94,7 @@ from kvorum_node.raft.types import (
     Position,
     Term,
 )
-from kvorum_node.storage.engine import REPLACE_NODE, Family
+from kvorum_node.storage.engine import REPLACE_NODE, Family, damage_error
 
 STATE_FAMILIES: Final = tuple(sorted(family for family in Family if family is not Family.LOG))
 """The families of the state, in the order of their tags."""
@@ -362,7 +362,7 @@ def split_client_key(stored: bytes) -> tuple[int, Index]:
 
 
 def _damaged(what: str) -> StorageError:
-    return StorageError(f"{what} is damaged: the disk has altered it; {REPLACE_NODE}")
+    return damage_error(f"{what} is damaged: the disk has altered it; {REPLACE_NODE}")
 
 
 # META

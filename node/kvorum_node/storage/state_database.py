@@ -17,7 +17,7 @@ Rules:
 """
 
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping
-from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager, suppress
 from pathlib import Path
 from typing import Final, NamedTuple, Protocol
 
@@ -63,6 +63,9 @@ class Databases(Protocol):
     def open(self, database: DatabaseId) -> Engine:
         """Open a database, or return its open engine. Raises StorageError."""
 
+    def damage_mark(self, database: DatabaseId) -> Path | None:
+        """The file whose existence marks the database as damaged. None if it has no folder."""
+
     def checkpoint(self, engine: Engine) -> AbstractAsyncContextManager[Files]:
         """See checkpoint.Checkpoint.take."""
 
@@ -100,6 +103,16 @@ class StateDatabase:
         self.databases = databases
         self._staged: tuple[DatabaseId, Engine] | None = None
         databases.delete_others(self.id)
+        mark = databases.damage_mark(self.id)
+        self.is_damaged = mark is not None and mark.exists()
+        """Whether a read has found damage in the current database, also before a restart."""
+
+    def mark_damaged(self) -> None:
+        """The mark need not be durable: if it is lost, the next read of the damage sets it."""
+        self.is_damaged = True
+        with suppress(OSError, StorageError):
+            if (mark := self.databases.damage_mark(self.id)) is not None:
+                mark.touch()
 
     @asynccontextmanager
     async def checkpoint(self) -> AsyncIterator[Files]:
@@ -138,6 +151,7 @@ class StateDatabase:
         if self._staged is None:
             return False
         (self.id, self.engine), self._staged = self._staged, None
+        self.is_damaged = False
         return True
 
 
@@ -149,6 +163,9 @@ class MemoryDatabases:
 
     def open(self, database: DatabaseId) -> Engine:
         return self._engines.setdefault(database.group, MemoryEngine())
+
+    def damage_mark(self, database: DatabaseId) -> None:
+        del database
 
     def checkpoint(self, engine: Engine) -> AbstractAsyncContextManager[Files]:
         del engine

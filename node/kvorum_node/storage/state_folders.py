@@ -2,6 +2,7 @@
 
     state/              database 0 of group 1. Directories of format 1 have only this one
     states/1/812/       database 812 of group 1
+    .../DAMAGED         an empty file in a database in which a read has found damage
     checkpoints/        hard links to the files that are being sent; deleted at each start
 
 All databases share one memory budget, also while a group has two of them open.
@@ -69,6 +70,9 @@ class StateFolders:
                 reach=self._reach,
             )
         return self._engines[database]
+
+    def damage_mark(self, database: DatabaseId) -> Path:
+        return self._reach(self._path(database) / "DAMAGED")
 
     def checkpoint(self, engine: Engine) -> AbstractAsyncContextManager[Checkpoint]:
         return Checkpoint.take(engine, self._checkpoints, self._reach)

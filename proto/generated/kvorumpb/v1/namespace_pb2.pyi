@@ -497,7 +497,7 @@ class NodeInfo(_message.Message):
     host: _builtins.str
     zone: _builtins.str
     up: _builtins.bool
-    """The answering node has heard from it in the last seconds."""
+    """The answering node has heard from it in the last seconds, and its disk does not hang."""
     draining: _builtins.bool
     """Its replicas are moved away, because it is being removed."""
     broken_link: _builtins.bool

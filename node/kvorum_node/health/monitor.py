@@ -1,0 +1,133 @@
+"""Measures the disk once a second, and reports the result to the peers and as problems.
+
+A measurement is the mean duration of the syncs of the log since the last check. If there were none,
+the monitor syncs a temporary file instead, so that an idle node also notices a fault or a recovery.
+
+A wait is counted in checks. A process that was suspended therefore does not blame its disk.
+"""
+
+import asyncio
+import math
+from collections.abc import Mapping
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryFile
+from typing import Final
+
+from kvorum._platform import system
+from kvorum._platform.os_threads import WorkerThread
+from kvorum_node.catalogue.reports import REPORT_SECONDS, Reports
+from kvorum_node.group.group import Group
+from kvorum_node.health.handover import Handover
+from kvorum_node.health.sync_times import SyncTimes
+from kvorum_node.problems import Problems
+from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_name
+from kvorum_node.stats import Histogram, timed
+from kvorumpb.v1.namespace_pb2 import DiskReport
+
+HANG_SECONDS: Final = 5.0
+
+
+class DiskMonitor:
+    def __init__(
+        self,
+        groups: Mapping[GroupId, Group],
+        reports: Reports,
+        problems: Problems,
+        *,
+        syncs: Histogram,
+        directory: Path | None,
+    ) -> None:
+        """The caller keeps `groups` up to date with the groups of this node.
+
+        Args:
+            syncs: the durations of the syncs of the log.
+            directory: the place for the temporary file; None if the node does not use fsync.
+        """
+        self._groups = groups
+        self._node = groups[DEFAULT_GROUP].raft.node
+        self._reports = reports
+        self._problems = problems
+        self._syncs = syncs
+        self._directory = directory
+        self._handover = Handover(groups, reports)
+        self._times = SyncTimes()
+        self._thread = WorkerThread("kvorum-disk-probe")
+        self._probe: asyncio.Future[float | None] | None = None
+        self._waited_seconds = 0.0
+        """For how long the driver or the probe has been waiting, while no sync has ended."""
+
+    async def run(self) -> None:
+        """Run until this task is cancelled."""
+        syncs, default = self._syncs, self._groups[DEFAULT_GROUP]
+        while True:
+            count, total, ticked_at = syncs.count, syncs.total, default.ticked_at
+            await asyncio.sleep(REPORT_SECONDS)
+            if syncs.count > count:
+                self._add((syncs.total - total) / (syncs.count - count))
+                self._probe, self._waited_seconds = None, 0.0
+            elif default.ticked_at == ticked_at or (self._probe and not self._probe.done()):
+                self._waited_seconds += REPORT_SECONDS
+            else:
+                self._waited_seconds = 0.0
+                self._next_probe()
+            self._react()
+
+    def close(self) -> None:
+        """Stop the thread after the current probe."""
+        self._thread.close()
+
+    def on_damage(self, group: Group) -> bool:
+        """React at once to a damaged state. Returns whether another node can serve its reads."""
+        self._react()
+        return not group.leads or bool(self._handover.healthier_voters(group))
+
+    def _next_probe(self) -> None:
+        if self._probe is not None and (seconds := self._probe.result()) is not None:
+            self._add(seconds)
+        if self._directory is not None:
+            loop = asyncio.get_running_loop()
+            self._probe = loop.run_in_executor(self._thread, _time_sync, self._directory)
+
+    def _add(self, seconds: float) -> None:
+        peers = [
+            self._reports.sync_seconds(one) for one in self._reports.heard if one != self._node
+        ]
+        self._times.add(seconds, fastest_peer=min(peers, default=math.inf))
+
+    def _react(self) -> None:
+        seconds, waited = self._times.seconds, self._waited_seconds
+        disk = DiskReport(
+            sync_seconds=max(seconds or 0.0, waited) if waited else seconds,
+            is_slow=self._times.is_slow,
+            hangs=waited >= HANG_SECONDS,
+            damaged_groups=[one.id for one in self._groups.values() if one.state.is_damaged],
+        )
+        self._report_problems(disk)
+        self._reports.announce_disk(disk)
+        self._handover.begin_transfers()
+
+    def _report_problems(self, disk: DiskReport) -> None:
+        name = node_name(self._node)
+        slow = (
+            f"the disk of {name} has been much slower than that of another node: an fsync now takes"
+            f" {disk.sync_seconds * 1000:.0f} ms"
+        )
+        hung = f"the disk of {name} hangs: no fsync has ended for {self._waited_seconds:.0f} s"
+        damaged = f"{name} cannot read a part of its data, and must be replaced"
+        for kind, is_present, message in (
+            ("slow_disk", disk.is_slow, slow),
+            ("hung_disk", disk.hangs, hung),
+            ("damaged_data", bool(disk.damaged_groups), damaged),
+        ):
+            self._problems.set(kind, {self._node: message} if is_present else {})
+
+
+def _time_sync(directory: Path) -> float | None:
+    """None after an error, such as a full disk. Only errors of the real data stop a node."""
+    try:
+        with TemporaryFile(dir=directory, buffering=0) as file:
+            file.write(b"probe")  # The sync of an unchanged file need not reach the disk.
+            return timed(partial(system.sync_data, file.fileno()))
+    except OSError:
+        return None
