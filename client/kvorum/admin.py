@@ -209,7 +209,7 @@ class ClusterAdmin(ClusterClient):
         route = self._cluster.route_to(address)
         rpc: grpc.aio.StreamStreamMultiCallable[
             cluster_pb2.RestoreNamespaceRequest, cluster_pb2.RestoreNamespaceResponse
-        ] = self._channel(route.address).stream_stream(
+        ] = self._channel(route.address, for_uploads=True).stream_stream(
             "/kvorumpb.v1.Cluster/RestoreNamespace",
             request_serializer=cluster_pb2.RestoreNamespaceRequest.SerializeToString,
             response_deserializer=cluster_pb2.RestoreNamespaceResponse.FromString,

@@ -195,7 +195,7 @@ class Transport:
         address = self._addresses.get(peer)
         if address is None:
             raise SnapshotFailed(f"{node_name(peer)} is no member any more")
-        async with await self._connect(self._reached_at(address)) as channel:
+        async with await self._connect(self._reached_at(address), for_uploads=True) as channel:
             call = channel.stream_unary(
                 SNAPSHOT_METHOD,
                 request_serializer=partial(_serialize, self._stats.peers[peer]),
@@ -248,11 +248,11 @@ class Transport:
             return address
         return f"{address.rpartition(':')[0]}:{self._port}" if self._port else address
 
-    async def _connect(self, address: str) -> grpc.aio.Channel:
-        if self._security is None:
-            return connect(address)
-        plain = await self._security.find_plain_address(address)
-        return connect(address, self._security) if plain is None else connect(plain)
+    async def _connect(self, address: str, *, for_uploads: bool) -> grpc.aio.Channel:
+        security = self._security
+        if security is not None and (plain := await security.find_plain_address(address)):
+            address, security = plain, None
+        return connect(address, security, for_uploads=for_uploads)
 
     def _hello(self, peer: NodeId) -> raft_pb2.PeerHello:
         return raft_pb2.PeerHello(
@@ -308,11 +308,11 @@ class Transport:
                     stopping.add_done_callback(self._stopping.discard)
         for key, address in wanted.items():
             if key not in self._lanes:
-                peer, _ = key
+                peer, entries = key
                 self._lanes[key] = lane = _Lane(
                     peer,
                     address,
-                    self._connect,
+                    partial(self._connect, for_uploads=entries),
                     self._hello,
                     self._notice,
                     stats=self._stats.peers[peer],

@@ -1,6 +1,7 @@
 """The options of all gRPC servers."""
 
 from kvorum import limits
+from kvorum._shared.network.channels import QUEUED_PING_TIMEOUT_MS
 
 SERVER_OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_send_message_length", limits.MAX_MESSAGE_BYTES),
@@ -19,8 +20,8 @@ SERVER_OPTIONS: list[tuple[str, int]] = [
 PING_OPTIONS: list[tuple[str, int]] = [
     ("grpc.keepalive_time_ms", 10_000),
     # These pings only free the resources of frozen clients. The timeout is therefore generous: some
-    # gRPC libraries do not answer while their program computes.
-    ("grpc.http2.ping_timeout_ms", 20_000),
+    # gRPC libraries do not answer while their program computes, and a ping waits behind a download.
+    ("grpc.http2.ping_timeout_ms", QUEUED_PING_TIMEOUT_MS),
     ("grpc.keepalive_timeout_ms", 3_000),  # as in kvorum/_shared/network/channels.py
 ]
 """For servers on TCP ports."""

@@ -52,6 +52,10 @@ _SMALL_MESSAGE_BYTES = 2 * limits.MAX_BATCH_BYTES
 FILL_SECONDS = 0.005
 """After this time, no more replies are added to a message, so that other sessions get a turn."""
 
+KEEP_ALIVE_SECONDS = 2.0
+_MAX_KEEP_ALIVE_SECONDS = 60.0
+"""See SessionRequest.keep_alive in kv.proto."""
+
 _MAX_REFUSED = 64
 """How many refused calls a session remembers, to ignore their remaining parts. A part of an older
 refused call gets another error reply."""
@@ -85,6 +89,10 @@ class ServerSession:
         self._leadership: Leadership | None = None
         """The information about the leader that the next message will contain."""
         self._announced: Leadership | None = None
+        self._heard_at = 0.0
+        self._keep_alive_timer: asyncio.TimerHandle | None = None
+        self._must_send = False
+        """True if the next message is sent even if it has no replies."""
         self._ending = False
         self._error: KvorumError | None = None
         self._drained = asyncio.Event()
@@ -94,6 +102,7 @@ class ServerSession:
         """Send the client the leader and the addresses of the members, unless it has them."""
         if leadership != self._announced:
             self._announced = self._leadership = leadership
+            self._must_send = True
             self._has_work.set()
 
     def end(self, error: KvorumError) -> None:
@@ -104,6 +113,9 @@ class ServerSession:
     async def take(self, message: bytes) -> None:
         """Start the calls of a SessionRequest. Wait if the session has too many pending calls."""
         request = SessionRequest.FromString(message)
+        self._heard_at = self._now()
+        if request.keep_alive and self._keep_alive_timer is None:
+            self._keep_alive()
         if request.HasField("part"):
             self._arriving.take(request.part)
         if len(message) > _SMALL_MESSAGE_BYTES:
@@ -135,12 +147,14 @@ class ServerSession:
         """Release all reservations when the stream has ended."""
         self._arriving.close()
         self._replies.close()
+        if self._keep_alive_timer is not None:
+            self._keep_alive_timer.cancel()
 
     async def write(self) -> None:
         """Send replies and leader changes as soon as flow control accepts a message."""
         pacer = self._node.replica.dispatcher.replies
         while True:
-            while self._leadership is None and self._replies.is_empty:
+            while not self._must_send and self._replies.is_empty:
                 if self._ending:
                     return
                 if self._error is not None and not self._pending:
@@ -152,18 +166,25 @@ class ServerSession:
             response = SessionResponse(leadership=self._leadership)
             with pacer:
                 answered = self._replies.fill(response)
-            if self._leadership is None and not response.replies and not response.HasField("part"):
+            if not (self._must_send or response.replies or response.HasField("part")):
                 if self._replies.has_small_replies:
                     await asyncio.sleep(0)
                 elif not self._replies.is_empty:  # a large reply waits for memory
                     self._has_work.clear()
                     await self._has_work.wait()
                 continue
-            self._leadership = None
+            self._leadership, self._must_send = None, False
             await self._context.write(response)
             self._pending -= answered
             if self._pending < limits.MAX_SESSION_CALLS // 2:
                 self._drained.set()
+
+    def _keep_alive(self) -> None:
+        self._must_send, self._keep_alive_timer = True, None
+        self._has_work.set()
+        if self._now() < self._heard_at + _MAX_KEEP_ALIVE_SECONDS:
+            loop = asyncio.get_running_loop()
+            self._keep_alive_timer = loop.call_later(KEEP_ALIVE_SECONDS, self._keep_alive)
 
     def _start(self, calls: Iterable[Call], emit: Emit, *, known: bool = False) -> None:
         calls = tuple(calls)
@@ -180,6 +201,7 @@ class ServerSession:
         if address := replica.spreader.advise(self._reader, self._now()):
             self._leadership = Leadership(read_from=address)
             self._leadership.MergeFrom(announced)
+            self._must_send = True
 
     def _start_large(self, call: Call, reservation: Reservation) -> None:
         """Start a call that was received in parts."""

@@ -232,7 +232,7 @@ async def test_an_unanswered_connection_attempt_is_retried(
     monkeypatch.setattr(transport, "FAILING_SECONDS", 0.05)
     made: list[str] = []
 
-    def connect(address: str) -> grpc.aio.Channel:
+    def connect(address: str, *_: object, **__: object) -> grpc.aio.Channel:
         made.append(address)
         return channels.connect(address)
 
@@ -259,7 +259,7 @@ async def test_a_returning_peer_is_connected_at_once(
     """Otherwise, an attempt to connect to a peer that was down could last for 12 s."""
     made: list[str] = []
 
-    def connect(address: str) -> grpc.aio.Channel:
+    def connect(address: str, *_: object, **__: object) -> grpc.aio.Channel:
         made.append(address)
         return channels.connect(address)
 

@@ -20,6 +20,9 @@ C = TypeVar("C")
 FAILING_SECONDS: Final = 3.0
 """The timeout for an attempt to connect. A channel that fails for longer than this is replaced."""
 
+QUEUED_PING_TIMEOUT_MS: Final = 60_000
+"""For a ping that can wait behind data. Flow control allows about 5 MiB, or 42 s at 1 Mbit/s."""
+
 _OPTIONS: Sequence[tuple[str, int]] = (
     ("grpc.max_send_message_length", limits.MAX_MESSAGE_BYTES),
     ("grpc.max_receive_message_length", limits.MAX_MESSAGE_BYTES),
@@ -51,15 +54,24 @@ _PING_OPTIONS: Sequence[tuple[str, int]] = (
 only paused has no substitute. Its guests would lose the answers to their calls."""
 
 
-def connect(address: str, security: Security | None = None) -> grpc.aio.Channel:
+def connect(
+    address: str, security: Security | None = None, *, for_uploads: bool = False
+) -> grpc.aio.Channel:
     """Return a channel to host:port. It connects when it is first used.
+
+    A channel `for_uploads` carries much data to a node that sends nothing in the meantime. It
+    works on slow links, but needs 70 s to detect a frozen node.
 
     Raises:
         Closed: this process was forked while gRPC was running.
     """
     prepare_poller()
     return _connect(
-        address, security, uninstrumented.insecure_channel, uninstrumented.secure_channel
+        address,
+        security,
+        uninstrumented.insecure_channel,
+        uninstrumented.secure_channel,
+        for_uploads=for_uploads,
     )
 
 
@@ -74,11 +86,19 @@ def connect_blocking(address: str, security: Security | None = None) -> grpc.Cha
 
 
 def _connect(
-    address: str, security: Security | None, insecure: Callable[..., C], secure: Callable[..., C]
+    address: str,
+    security: Security | None,
+    insecure: Callable[..., C],
+    secure: Callable[..., C],
+    *,
+    for_uploads: bool = False,
 ) -> C:
     forks.check()
     target, credentials = (address, None) if security is None else security.route(address)
-    options = [*_OPTIONS, *(() if address.startswith("unix:") else _PING_OPTIONS)]
+    pings = dict(_PING_OPTIONS)
+    if for_uploads:
+        pings["grpc.http2.ping_timeout_ms"] = QUEUED_PING_TIMEOUT_MS
+    options = [*_OPTIONS, *(() if address.startswith("unix:") else pings.items())]
     if security is None or credentials is None:
         channel = insecure(target, options=options)
     else:
@@ -100,8 +120,9 @@ class Channels:
     called on it, because it would examine all tasks of the process.
     """
 
-    def __init__(self, security: Security | None = None) -> None:
-        """Without `security`, connections are not encrypted."""
+    def __init__(self, security: Security | None = None, *, for_uploads: bool = False) -> None:
+        """Without `security`, connections are not encrypted. `connect` explains `for_uploads`."""
+        self._for_uploads = for_uploads
         self._security = security
         self._version: object = None if security is None else security.version
         self._channels: dict[str, grpc.aio.Channel] = {}
@@ -117,7 +138,8 @@ class Channels:
             self._channels.clear()
         channel = self._channels.get(address)
         if channel is None or self._fails_for_long(address, channel):
-            channel = self._channels[address] = connect(address, self._security)
+            channel = connect(address, self._security, for_uploads=self._for_uploads)
+            self._channels[address] = channel
             self._failing_since.pop(address, None)
         return channel
 

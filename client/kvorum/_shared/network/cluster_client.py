@@ -49,6 +49,7 @@ class ClusterClient:
         """host:port of some nodes, which are asked for the other nodes and the leader."""
         self._security = Security.from_environment() if security is None else security
         self._channels = Channels(self._security)
+        self._uploads = Channels(self._security, for_uploads=True)
         self._cluster = ClusterView(self.addresses)
         self._cluster_id = ""
         """The cluster that has answered the last survey."""
@@ -197,6 +198,7 @@ class ClusterClient:
         """Close the connections. Unfinished calls fail."""
         self._closed = True
         await self._channels.close()
+        await self._uploads.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -285,10 +287,10 @@ class ClusterClient:
                 raise NoNodeReachable(str(reason), nodes=[address]) from reason
             raise translate(cause, address, write=write, timeout=timeout) from cause
 
-    def _channel(self, address: str) -> grpc.aio.Channel:
+    def _channel(self, address: str, *, for_uploads: bool = False) -> grpc.aio.Channel:
         if self._closed:
             raise Closed("the ClusterAdmin was closed")
-        return self._channels.to(address)
+        return (self._uploads if for_uploads else self._channels).to(address)
 
 
 def translate(

@@ -16,11 +16,14 @@ collected:
 - A call above limits.MAX_BATCH_BYTES is sent in parts (parts.py), one with each message, so that
   small calls do not wait for all of it.
 
+Before a long message, the session asks the node for empty responses (kv.proto: keep_alive).
+
 A session makes no decisions. It reports messages of the node to its owner. When it ends, the owner
 handles the calls that are still unanswered.
 """
 
 import asyncio
+import math
 from collections.abc import Iterator, Sequence
 from itertools import chain, count, islice
 from typing import Final, Protocol
@@ -43,6 +46,12 @@ MIN_HALF_WRITES: Final = 64
 node syncs its log for it."""
 MIN_BUSY_CALLS: Final = 8
 MAX_BUSY_INTERVAL_SECONDS: Final = 2.0
+
+_LONG_MESSAGE_BYTES: Final = 32 * limits.KIB
+"""At 100 kbit/s, a ping behind a longer message can time out."""
+_KEEP_ALIVE: Final = SessionRequest(keep_alive=True).SerializeToString()
+_KEEP_ALIVE_REPEAT_SECONDS: Final = 30.0
+"""The node follows the request for at least twice as long."""
 
 METHOD: Final = "/kvorumpb.v1.KV/Session"
 
@@ -202,6 +211,8 @@ class SessionStream:
         return None if self._given_up else cause
 
     def _receive(self, response: SessionResponse) -> None:
+        if self.is_open and not response.replies and not response.ListFields():
+            return  # This only prevents pings. A leader that is cut off sends it, too.
         self.heard_at = self._loop.time()
         self._owed_since = None
         if response.HasField("leadership") or not self.is_open:
@@ -225,9 +236,13 @@ class SessionStream:
             self._wake.set()
 
     async def _write(self) -> None:
+        ask_again_at = -math.inf
         try:
             while not self._given_up:
                 message = self._next_message()
+                if len(message) > _LONG_MESSAGE_BYTES and self._loop.time() >= ask_again_at:
+                    ask_again_at = self._loop.time() + _KEEP_ALIVE_REPEAT_SECONDS
+                    await self._stream.write(_KEEP_ALIVE)
                 if message:
                     await self._stream.write(message)
                     self._written_at = self._loop.time()

@@ -745,6 +745,12 @@ class SessionRequest(_message.Message):
 
     CALLS_FIELD_NUMBER: _builtins.int
     PART_FIELD_NUMBER: _builtins.int
+    KEEP_ALIVE_FIELD_NUMBER: _builtins.int
+    keep_alive: _builtins.bool
+    """Asks for an empty response now and every two seconds, until the client has sent nothing for a
+    minute. Send this in a message of its own before much data. gRPC pings a silent node, and on a
+    slow link the ping would time out behind the data. Older versions ignore this field.
+    """
     @_builtins.property
     def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___Call]: ...
     @_builtins.property
@@ -758,10 +764,11 @@ class SessionRequest(_message.Message):
         *,
         calls: _abc.Iterable[Global___Call] | None = ...,
         part: Global___CallPart | None = ...,
+        keep_alive: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["part", b"part"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "part", b"part"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "keep_alive", b"keep_alive", "part", b"part"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
