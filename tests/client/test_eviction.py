@@ -35,21 +35,32 @@ def disk_bytes(directory: Path) -> int:
         return disk_bytes(directory)
 
 
-async def test_a_guest_sees_that_the_records_that_expire_soonest_are_evicted(
-    tmp_path: Path,
-) -> None:
+async def test_a_guest_sees_that_the_oldest_record_is_evicted(tmp_path: Path) -> None:
     with kvorum.open_sync(tmp_path):
         async with kvorum.open(tmp_path) as root:
             await root.namespaces.create("pages", quota=100 * KIB, evict=True)
             kv = root.namespace("pages")
             for key, ttl in (("forever", None), ("soon", 600), ("later", 700)):
                 await kv.put(key, PAGE, ttl=ttl, type="bytes")
-            assert await kv.get("soon", type="bytes") is not None  # The guest keeps a copy.
-            async with kv.watch("soon") as watch:
+            assert await kv.get("forever", type="bytes") is not None  # The guest keeps a copy.
+            async with kv.watch("forever") as watch:
                 await kv.put("new", PAGE, ttl=800, type="bytes")
                 assert (await anext(watch)).kind == "delete"
-            assert await kv.get("soon", type="bytes") is None
-            assert await keys_of(kv) == ["forever", "later", "new"]
+            assert await kv.get("forever", type="bytes") is None
+            assert await keys_of(kv) == ["later", "new", "soon"]
+
+
+@pytest.mark.parametrize("ttl", [None, 86400])
+async def test_a_counter_with_a_short_ttl_outlives_older_records(ttl: int | None) -> None:
+    async with kvorum.open("memory:") as root:
+        await root.namespaces.create("pages", quota=300 * KIB, evict=True)
+        kv = root.namespace("pages")
+        for number in range(40):
+            await kv.add("attempts", ttl=600)
+            await kv.put(f"page:{number}", PAGE, ttl=ttl, type="bytes")
+            keys = await wait_for_at_most(kv, 11)
+        assert keys == ["attempts", *(f"page:{number}" for number in range(30, 40))]
+        assert (await kv.get("attempts")).value == 40
 
 
 async def test_each_partition_keeps_its_share_and_follows_a_lower_quota() -> None:

@@ -4,7 +4,7 @@ from random import Random
 
 import pytest
 
-from kvorum_node.machine import Machine
+from kvorum_node.machine import Machine, victims
 from kvorum_node.machine.usage import Usage
 from kvorum_node.storage.memory import MemoryEngine
 from tests.support.machine_disks import GROUP
@@ -64,8 +64,41 @@ def test_a_deleted_value_counts_as_history_until_it_is_compacted(machine: Machin
     assert usage.history_bytes < len(LARGE) < usage.freed_bytes
 
 
-def test_records_that_expire_soonest_go_first_and_the_others_take_turns(machine: Machine) -> None:
-    for key, ttl_ms in ((b"a", 0), (b"b", 900), (b"c", 0), (b"d", 500), (b"e", 0)):
-        run_one(machine, put(key, ttl_ms=ttl_ms))
-    order = [victim.key for victim in machine.victims(after=b"c") if victim is not None]
-    assert order == [b"d", b"b", b"e", b"a", b"c"]
+def searched(machine: Machine, start: bytes = b"", quota_bytes: int = 0) -> victims.VictimSearch:
+    search = victims.VictimSearch(start, machine.revision, quota_bytes)
+    while not search.is_complete:
+        search.step(machine.tables)
+    return search
+
+
+def taken(machine: Machine, search: victims.VictimSearch) -> list[bytes]:
+    return [victim.key for victim in search.take(machine.tables) if victim is not None]
+
+
+def test_the_oldest_records_go_first_also_if_not_all_can_be_remembered(machine: Machine) -> None:
+    random = Random(1)
+    keys = [random.randbytes(random.randrange(8, 4000)) for _ in range(100)]
+    for key in keys:
+        run_one(machine, put(key, ttl_ms=random.choice((0, 500, 900))))
+    search = searched(machine, b"m")
+    run_one(machine, put(keys[0]), delete(keys[1]))
+    order = taken(machine, search)
+    assert 10 < len(order) < 50
+    assert order == keys[2 : 2 + len(order)]
+
+
+def test_the_parts_of_a_large_group_take_turns(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(victims, "STEP_ROWS", 1)
+    monkeypatch.setattr(victims, "SEARCH_ROWS", 3)
+    for key in (b"e", b"d", b"c", b"b", b"a"):
+        run_one(machine, put(key))
+    assert taken(machine, first := searched(machine)) == [b"c", b"b", b"a"]
+    assert taken(machine, searched(machine, first.next_key)) == [b"e", b"d", b"a"]
+
+
+def test_markers_are_only_spared_up_to_their_share(machine: Machine) -> None:
+    for key in (b"a", b"b", b"c"):
+        run_one(machine, put(key, b"null", ttl_ms=500))
+    assert taken(machine, searched(machine, quota_bytes=6400)) == [b"b", b"c"]

@@ -28,7 +28,7 @@ from kvorum_node.group.housekeeping import COMMAND_SECONDS
 from kvorum_node.group.submissions import Write
 from kvorum_node.listeners import Listeners
 from kvorum_node.machine.usage import Usage
-from kvorum_node.machine.victims import Victim
+from kvorum_node.machine.victims import Victim, VictimSearch
 from kvorum_node.storage.engine import Engine
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, Compaction
 
@@ -51,6 +51,9 @@ RECLAIM_SHARE: Final = 16
 BATCH_ROWS: Final = 100
 """How many rows are read for one submission, between two turns of the event loop."""
 
+SEARCH_STEPS: Final = 20
+"""The steps of a search for victims in one round. The history is not compacted meanwhile."""
+
 RETRY_SECONDS: Final = 0.02
 """The pause after an error, and while only new history is above its share."""
 
@@ -65,7 +68,7 @@ class Evictor:
         self._reclaim_is_due = Listeners()
         self._target_bytes: int | None = None
         """The size of the records that the last round has aimed at. None while there is no work."""
-        self._last_key = b""
+        self._search: VictimSearch | None = None
         self._checked: tuple[Usage, int] | None = None
         """`Usage.freed_bytes` at the last check of the files. A snapshot replaces the `Usage`."""
 
@@ -133,14 +136,28 @@ class Evictor:
         return min(self._quota_bytes // STEP_SHARE, MAX_STEP_BYTES)
 
     async def _round(self, usage: Usage) -> bool:
-        """Delete history and records above their shares. Returns whether anything was proposed."""
+        """Delete history and records above their shares. Returns False if it has to wait."""
         submitted: list[Write] = []
         if (compaction := self._compaction(usage)) is not None:
             submitted.append(self._submit(CommandBatch(commands=[compaction])))
-        if (excess_bytes := self._excess_bytes(usage)) > 0:
-            submitted += await self._evict(excess_bytes)
+        excess_bytes = usage.record_bytes - self._share(RECORDS_PERCENT)
+        if excess_bytes > 0 and (search := await self._find_victims(excess_bytes)).is_complete:
+            submitted += await self._evict(search, self._excess_bytes(usage))
         await asyncio.gather(*submitted)
-        return bool(submitted)
+        return excess_bytes > 0 or bool(submitted)
+
+    async def _find_victims(self, excess_bytes: int) -> VictimSearch:
+        """Continue to search if that is necessary. A long search needs several rounds."""
+        machine, search = self._group.machine, self._search
+        if search is None or search.is_used_up:
+            start = b"" if search is None else search.next_key
+            search = VictimSearch(start, machine.revision, self._quota_bytes, excess_bytes)
+            self._search = search
+        for _ in range(SEARCH_STEPS):
+            if not search.is_complete and self._group.leads:
+                search.step(machine.tables)
+                await asyncio.sleep(0)
+        return search
 
     def _compaction(self, usage: Usage) -> Command | None:
         machine, most = self._group.machine, self._share(HISTORY_PERCENT)
@@ -161,16 +178,16 @@ class Evictor:
         self._target_bytes = max(level, most) - self._step_bytes
         return size - self._target_bytes
 
-    async def _evict(self, size_bytes: int) -> list[Write]:
-        """Propose to delete records of this size."""
+    async def _evict(self, search: VictimSearch, size_bytes: int) -> list[Write]:
+        """Propose to delete records of this size, or as many as the search has left."""
+        if size_bytes <= 0 or not self._group.leads:
+            return []
         submitted: list[Write] = []
         chosen: list[Victim] = []
-        for count, victim in enumerate(self._group.machine.victims(self._last_key), 1):
+        for count, victim in enumerate(search.take(self._group.machine.tables), 1):
             if victim is not None:
                 chosen.append(victim)
                 size_bytes -= victim.size_bytes
-                if not victim.has_ttl:
-                    self._last_key = victim.key
             if size_bytes <= 0:
                 break
             if count % BATCH_ROWS == 0:

@@ -18,7 +18,7 @@ other space. Installing them is one batch, which switches the spaces and empties
 files of a snapshot replace the whole engine instead (`switch_to`).
 """
 
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeAlias, assert_never
 
@@ -42,7 +42,6 @@ from kvorum_node.machine.touches import RecentTouches
 from kvorum_node.machine.transactions.commit import Transition
 from kvorum_node.machine.transactions.execution import Execution
 from kvorum_node.machine.usage import Usage
-from kvorum_node.machine.victims import Victim, victims
 from kvorum_node.raft.types import Entry, EntryKind, GroupId, Index
 from kvorum_node.storage import layout
 from kvorum_node.storage.engine import REPLACE_NODE, Batch, Engine, Family
@@ -452,6 +451,11 @@ class Machine:
             self._engine, self._space, self._applied_state.applied, self._applied_state.revision
         )
 
+    @property
+    def tables(self) -> Tables:
+        """The applied state, from which a leader prepares commands. It must only be read."""
+        return self._tables
+
     # Eviction.
 
     def count_usage(self) -> None:
@@ -459,11 +463,6 @@ class Machine:
         if self._paused is None:
             self.usage = self.usage or Usage()
             self.usage.count_more(self._tables)
-
-    def victims(self, after: bytes) -> Iterator[Victim | None]:
-        """The records in the order of their eviction: see victims.py."""
-        self.next_expiry_ms()  # It moves the horizon past the tombstones of earlier evictions.
-        return victims(self._tables, after)
 
     # Snapshots.
 

@@ -1,60 +1,107 @@
-"""The order in which records are evicted. Only the leader selects them (group/eviction.py).
+"""Finds the records that are evicted next: those whose last write is the oldest.
 
-Records with a TTL come first, in the order of their expiry. The others follow in the order of their
-keys, beginning after the last one that was evicted, so that each one gets its turn.
+No table is sorted by revision, and every write would have to pay for one. Instead, the leader
+(group/eviction.py) reads the records, and remembers the oldest ones. Whatever is written later is
+newer, so the result stays valid until it is used up.
 
-The first *markers*, whose value is `null`, come last. They would free hardly anything, and `Cache`
-stores a computed value only if the short-lived marker of its computation still exists.
+*Markers*, which have a TTL and the value `null`, are spared up to a small share of the quota. They
+would free hardly anything, and `Cache` needs them for newer records: the marker of a tag is older
+than all entries that depend on it.
 """
 
 from collections.abc import Iterator
-from itertools import chain
+from heapq import heappop, heappush
+from itertools import islice
 from typing import Final, NamedTuple
 
+from kvorum.limits import KIB, MIB
 from kvorum_node.machine import records
 from kvorum_node.machine.tables import Tables
 from kvorum_node.machine.usage import size_of
-from kvorum_node.storage import layout
-from kvorum_node.storage.layout import ExpiryKind
 
-_SPARED_MARKERS: Final = 256
-"""Each round has to pass them again."""
+SEARCH_ROWS: Final = 1_000_000
+"""Limits the reads for each victim. The next search continues behind these rows, so the order is
+only approximate in a larger group."""
+
+STEP_ROWS: Final = 2_000
+"""Far more than the writes between two steps, because nothing is evicted during a search."""
+
+_MEMORY_SHARE: Final = 16
+_MIN_MEMORY_BYTES: Final = 64 * KIB
+_MAX_MEMORY_BYTES: Final = 16 * MIB
+_CANDIDATE_BYTES: Final = 130
+"""The memory for a remembered record, without its key."""
+
+_MARKER_SHARE: Final = 64
 
 
 class Victim(NamedTuple):
     key: bytes
     revision: int
     size_bytes: int
-    has_ttl: bool
-    is_marker: bool
 
 
-def victims(tables: Tables, after: bytes) -> Iterator[Victim | None]:
-    """The stored records. None stands for a skipped row, so that the caller can pause.
+class VictimSearch:
+    """One search and its result. Entries may be applied between all calls."""
 
-    Entries may be applied between the items. A record that changes meanwhile may be left out.
+    def __init__(
+        self, start: bytes, revision: int, quota_bytes: int, excess_bytes: int = 0
+    ) -> None:
+        """Search from the key `start` on, among the records up to the current `revision`."""
+        self.next_key = start
+        self.is_complete = False
+        self._stop: bytes | None = None
+        """Is set when the search has passed the last key, and continues with the first one."""
+        self._start = start
+        self._rows_left = SEARCH_ROWS
+        self._max_revision = revision
+        self._found: list[tuple[int, bytes]] = []
+        """The negative revisions and the keys. The newest record is the first one."""
+        # The result must cover the excess even with the smallest records, or the excess would grow.
+        memory_bytes = max(quota_bytes // _MEMORY_SHARE + 2 * excess_bytes, _MIN_MEMORY_BYTES)
+        self._free_bytes = min(memory_bytes, _MAX_MEMORY_BYTES)
+        self._marker_bytes = min(quota_bytes // _MARKER_SHARE, _MAX_MEMORY_BYTES)
 
-    Args:
-        after: the last evicted key that had no TTL.
-    """
-    spared: list[Victim] = []
-    for row in tables.expiry.rows():
-        expire_time_ms, kind, key = layout.split_expiry_key(row)
-        victim = _victim(tables, key, expire_time_ms) if kind is ExpiryKind.RECORD else None
-        if victim is not None and victim.is_marker and len(spared) < _SPARED_MARKERS:
-            spared.append(victim)
-            victim = None
-        yield victim
-    start = after + b"\0"
-    for key, _ in chain(tables.data.scan(start), tables.data.scan(b"", start)):
-        yield _victim(tables, key, 0)
-    yield from spared
+    @property
+    def is_used_up(self) -> bool:
+        return self.is_complete and not self._found
 
+    def step(self, tables: Tables) -> None:
+        """Read the next records."""
+        rows = list(islice(tables.data.scan(self.next_key, self._stop), STEP_ROWS))
+        for key, data in rows:
+            record = records.parse(key, data)
+            if record.revision > self._max_revision:
+                continue
+            if record.expire_time_ms and record.value == b"null":
+                self._marker_bytes -= size_of(key, data, record, tables)
+                if self._marker_bytes >= 0:
+                    continue
+            self._remember(key, record.revision)
+        self._rows_left -= len(rows)
+        if len(rows) == STEP_ROWS:
+            self.next_key, self.is_complete = rows[-1][0] + b"\0", self._rows_left <= 0
+        elif self._start and self._stop is None:
+            self.next_key, self._stop = b"", self._start
+        else:
+            self.next_key, self.is_complete = b"", True
+        if self.is_complete:
+            self._found.sort()
 
-def _victim(tables: Tables, key: bytes, expire_time_ms: int) -> Victim | None:
-    """The current record, if it has this expiry time. A scan returns the rows at its start."""
-    data = tables.data.get(key)
-    if data is None or (record := records.parse(key, data)).expire_time_ms != expire_time_ms:
-        return None
-    size_bytes = size_of(key, data, record, tables)
-    return Victim(key, record.revision, size_bytes, expire_time_ms > 0, record.value == b"null")
+    def take(self, tables: Tables) -> Iterator[Victim | None]:
+        """Use up the result, the oldest record first. None stands for one that has changed."""
+        while self._found:
+            negative, key = self._found.pop()
+            data = tables.data.get(key)
+            if data is None or (record := records.parse(key, data)).revision != -negative:
+                yield None
+            else:
+                yield Victim(key, record.revision, size_of(key, data, record, tables))
+
+    def _remember(self, key: bytes, revision: int) -> None:
+        heappush(self._found, (-revision, key))
+        self._free_bytes -= _CANDIDATE_BYTES + len(key)
+        while self._free_bytes < 0:
+            negative, newest = heappop(self._found)
+            self._free_bytes += _CANDIDATE_BYTES + len(newest)
+            self._max_revision = -negative - 1

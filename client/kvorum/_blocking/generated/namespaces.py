@@ -39,7 +39,7 @@ class SyncNamespaces(Blocking):
             quota: writes raise `QuotaExceeded` while the data has more bytes. By default, there is
                 no limit.
             evict: makes the namespace a cache. Near its quota, it deletes records instead of
-                refusing writes, first those that expire soonest. Its history lasts only seconds.
+                refusing writes, the oldest ones first. Its history lasts only seconds.
                 This needs a `quota`, and cannot be changed later.
 
         Raises:
