@@ -140,6 +140,27 @@ async def test_several_limits_are_taken_from_together_or_not_at_all(
     assert (await users.peek("ann")).remaining == 4, "a refusal takes from no limit"
 
 
+async def test_each_window_and_algorithm_of_a_name_holds(kv: KV, name: str) -> None:
+    limiters = [
+        RateLimiter(kv, name, limit=5, window=window, algorithm=algorithm)
+        for window in (YEAR, YEAR / 2)
+        for algorithm in ALGORITHMS
+    ]
+    decisions = await asyncio.gather(*(limiter.check("ann") for limiter in limiters * 8))
+    assert [sum(map(bool, decisions[first::6])) for first in range(6)] == [5] * 6
+    await limiters[0].reset("ann")
+    assert [bool(await one.check("ann")) for one in reversed(limiters)] == [False] * 5 + [True]
+
+
+async def test_a_burst_limit_is_checked_together_with_a_long_one(kv: KV, name: str) -> None:
+    burst = RateLimiter(kv, name, limit=10, window=0.001)
+    yearly = RateLimiter(kv, name, limit=3, window=YEAR)
+    longest = "a" * (limits.MAX_KEY_BYTES - len(f"rate_limit:{name}:"))
+    for number in range(6):
+        decisions = await RateLimiter.check_all([(burst, longest, 1), (yearly, longest, 1)])
+        assert decisions.allowed is (number < 3)
+
+
 async def test_checks_that_cannot_be_made_together_are_refused(
     kv: KV, name: str, memory: KV
 ) -> None:

@@ -16,6 +16,7 @@ from kvorum._calls.arguments import (
     check_past_revision,
 )
 from kvorum._calls.ranges import encode_range
+from kvorum._shared.operations import qualified_key
 from kvorum.codecs import Codec, Key, decode_entry, encode_bound, encode_key, encode_value
 from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds, window_to_milliseconds
 from kvorum.entry import IndexEntry, Page
@@ -174,7 +175,7 @@ def rate_limit(rules: Sequence[RateLimit]) -> pb.Operation:
         raise InvalidArgument("rate_limit takes at least one RateLimit")
     _check_limit("the number of rate limits", "MAX_RATE_LIMITS", limits.MAX_RATE_LIMITS, len(rules))
     operation = pb.RateLimitOperation(limits=[_encode_limit(rule) for rule in rules])
-    if len({limit.key for limit in operation.limits}) < len(rules):
+    if len(set(map(qualified_key, operation.limits))) < len(rules):
         raise InvalidArgument("two rate limits have the same key: each needs its own key")
     return pb.Operation(rate_limit=operation)
 
@@ -278,7 +279,7 @@ def written_key(operation: pb.Operation) -> bytes | None:
 
 def limited_keys(operation: pb.Operation) -> list[bytes]:
     """Return the keys of the rate limits. A branch may use each of them only once."""
-    return [limit.key for limit in operation.rate_limit.limits]
+    return [qualified_key(limit) for limit in operation.rate_limit.limits]
 
 
 def check_size(transaction: pb.Transaction) -> None:

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from kvorumpb.v1.command_pb2 import KeyRange, Transaction
+from kvorumpb.v1.command_pb2 import KeyRange, RateLimit, Transaction
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,3 +87,14 @@ def level_of(transaction: Transaction) -> int:
             if getattr(asked, later):
                 level = max(level, added)
     return level
+
+
+def is_limiter_key(key: bytes) -> bool:
+    """Whether the key of a rate limit is `rate_limit:NAME:IDENTIFIER`, as for a `RateLimiter`."""
+    return key.startswith(b"rate_limit:") and key.count(b":") == 2
+
+
+def qualified_key(limit: RateLimit) -> bytes:
+    """Identifies the state of a limit. A `RateLimiter` has one for each algorithm and window."""
+    key = limit.key
+    return b"%b:%d:%d" % (key, limit.algorithm, limit.window_ms) if is_limiter_key(key) else key

@@ -3,6 +3,7 @@
 dispatch.py        starts the writes and reads of calls, and builds the replies
 translation.py     validates a call, and turns it into a command or a read
 level_gate.py      holds back calls that need a higher feature level
+limiter_keys.py    keeps the windows and algorithms of one rate limiter apart
 replies.py         the replies to writes, and the delivery of all replies
 long_reads.py      runs reads that need several slices of time
 direct_reads.py    short reads of an embedded store, in the thread of the caller

@@ -48,6 +48,7 @@ from kvorum_node.pacing import Pacer, begin_slice
 from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.auditing import Answer, Emit, audit_denials, audited
 from kvorum_node.requests.level_gate import LevelGate
+from kvorum_node.requests.limiter_keys import LimiterKeys
 from kvorum_node.requests.long_reads import LongReads, counts_by_index
 from kvorum_node.requests.replies import (
     count_down_leases,
@@ -151,6 +152,7 @@ class Dispatcher:
         self._shortage = shortage
         self._audit = audit
         self._gate = gate
+        self._limiter_keys = LimiterKeys(group)
         self._on_damage = on_damage
         self._draining = False
         self._reading_transactions = 0
@@ -223,6 +225,8 @@ class Dispatcher:
                     self._gate.wait(call, partial(self._after_gate, call, plain_emit, emit, caller))
                 elif only_reads(call, request):
                     reads.append(validated_read(call, request))
+                elif request == "txn" and self._limiter_keys.holds_back(call.txn.transaction):
+                    self._dispatch_later([call], plain_emit, known=True, caller=caller)
                 else:
                     writes.append(self._add_write(call, request, commands, allowed, caller))
             except KvorumError as error:
@@ -252,6 +256,8 @@ class Dispatcher:
             return DECLINED
         try:
             if not self.admit(call, request, self._shortage()):
+                return DECLINED
+            if request == "txn" and self._limiter_keys.holds_back(call.txn.transaction):
                 return DECLINED
             write = self._add_write(call, request, commands, EVERYTHING, None)
         except KvorumError:
@@ -294,7 +300,10 @@ class Dispatcher:
             if restrict_leases(commands.commands[-1], allowed) and self._audit is not None:
                 action = self._audit.describe(call, caller)
         self._reading_transactions += reading
-        return PendingWrite(call.id, request, reading, changes, action)
+        write = PendingWrite(call.id, request, reading, changes, action)
+        if request == "txn":
+            write.reservations = self._limiter_keys.choose(commands.commands[-1].transaction)
+        return write
 
     def _refusal(self, call: Call, caller: Caller | None, error: KvorumError) -> Status:
         """Return the error for the reply. Logs the call if the caller lacks the permission."""
@@ -305,9 +314,9 @@ class Dispatcher:
         return to_status(error)
 
     def _dispatch_later(
-        self, calls: Sequence[Call], emit: Emit, *, known: bool, caller: Caller
+        self, calls: Sequence[Call], emit: Emit, *, known: bool, caller: Caller | None
     ) -> None:
-        """Start the calls once this new leader has the newest access rules, after a round trip."""
+        """Start the calls once this new leader has the newest state, after a round trip."""
         deadline = asyncio.get_running_loop().time() + limits.MAX_CALL_TIMEOUT_MS / 1000
         try:
             settled = self._group.read(deadline=deadline)

@@ -1,5 +1,6 @@
 """Validates single calls, and translates them: a write into a command, a read into its request."""
 
+from collections.abc import Sequence
 from dataclasses import dataclass
 
 from kvorum import limits
@@ -8,6 +9,7 @@ from kvorum.errors import InvalidArgument
 from kvorum_node import validation
 from kvorum_node.access.audit import Action
 from kvorum_node.access.permissions import Permissions
+from kvorum_node.requests.limiter_keys import Reservation
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, Transaction
 from kvorumpb.v1.kv_pb2 import (
     LEASE,
@@ -36,6 +38,8 @@ class PendingWrite:
     """See `changes_of`."""
     action: Action | None = None
     """For the audit log, if the state machine can deny the write."""
+    reservations: Sequence[Reservation] = ()
+    """They end when this object is released."""
 
 
 @dataclass(slots=True)

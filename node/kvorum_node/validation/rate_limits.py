@@ -7,6 +7,7 @@ the cost is never above the capacity of the limit.
 from typing import Final
 
 from kvorum import limits
+from kvorum._shared.operations import qualified_key
 from kvorum.errors import InvalidArgument, LimitExceeded
 from kvorum_node.validation.parts import shown, too_long
 from kvorumpb.v1.command_pb2 import RateLimit, RateLimitOperation
@@ -39,12 +40,12 @@ def validate_rate_limit(operation: RateLimitOperation, where: str, taken: set[by
         )
     for limit in operation.limits:
         _validate_key(limit.key, where)
-        if limit.key in taken:
+        if (key := qualified_key(limit)) in taken:
             raise InvalidArgument(
                 f"{where} of the transaction uses the rate limit {shown(limit.key)} a second time:"
                 " use it once, with the total cost"
             )
-        taken.add(limit.key)
+        taken.add(key)
         _validate_setting(limit)
         _validate_cost(limit)
 

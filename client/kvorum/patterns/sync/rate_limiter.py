@@ -32,8 +32,10 @@ class RateLimiter:
       of the previous window were spread evenly.
     - "gcra": evenly spaced events after a `burst`, which is `limit` by default.
 
-    Cost: one round trip for each method. A refused check changes nothing. To change the limit, the
-    window or the algorithm, use a new name.
+    Cost: one round trip for each method. A refused check changes nothing.
+
+    Limiters with the same name count separately if their windows or algorithms differ. With nodes
+    before version 0.4, they need different names.
     """
 
     def __init__(

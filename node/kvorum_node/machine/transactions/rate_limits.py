@@ -36,7 +36,7 @@ import struct
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Final, Protocol, Self
+from typing import Final, NamedTuple, Protocol, Self
 from zlib import crc32
 
 from kvorum import limits
@@ -392,6 +392,19 @@ def _divide_rounding_up(number: int, by: int) -> int:
 
 
 # Stored state
+
+
+class Counting(NamedTuple):
+    """The settings that decide how long a state keeps a request."""
+
+    algorithm: int
+    window_ms: int
+
+
+def counting_of(state: bytes) -> Counting:
+    """The settings of a stored state. Raises StorageError if the state is damaged."""
+    algorithm, body = _unseal(state)
+    return Counting(algorithm, _read_varint(body, 0)[0])
 
 
 def _nothing(limit: RateLimit) -> _Counted:

@@ -1,0 +1,82 @@
+"""Gives each window and algorithm of a `RateLimiter` a state of its own.
+
+A state has one window and one algorithm. If two limits used it, each would erase the events of the
+other. Clients always send the plain key, and the leader chooses the key for the log:
+
+    rate_limit:NAME:IDENTIFIER                      the plain key, for the limit that finds it free
+    rate_limit:NAME:IDENTIFIER:ALGORITHM:WINDOW_MS  for each further limit
+
+The log has only ordinary commands, so this needs no feature level. A name with one limit uses the
+plain key, as it does with older nodes.
+
+Rules:
+
+- A limit keeps its key until its state is deleted.
+- The choice depends on all earlier writes. Those of this leader have *reservations* until they are
+  answered, and a new leader first applies those of earlier leaders. A write that has timed out has
+  no reservation and may not be counted, but it has not allowed anything.
+"""
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from weakref import WeakValueDictionary
+
+from kvorum._shared.operations import is_limiter_key, qualified_key
+from kvorum.errors import StorageError
+from kvorum_node.group.group import Group
+from kvorum_node.group.newest_state import LeaderCatchUp
+from kvorum_node.machine.transactions.rate_limits import Counting, counting_of
+from kvorum_node.raft.types import Term
+from kvorum_node.storage import layout
+from kvorumpb.v1.command_pb2 import RateLimit, Transaction
+
+
+@dataclass(frozen=True)
+class Reservation:
+    """A key belongs to this limit as long as the object exists."""
+
+    counting: Counting
+
+
+class LimiterKeys:
+    """Chooses the keys for one group."""
+
+    def __init__(self, group: Group) -> None:
+        self._group = group
+        self._catch_up = LeaderCatchUp(group)
+        self._reserved = WeakValueDictionary[tuple[Term, bytes], Reservation]()
+
+    def holds_back(self, transaction: Transaction) -> bool:
+        """Whether the transaction needs a choice, and this node does not know all writes."""
+        knows_all = self._group.leads and self._catch_up.is_complete()
+        return not knows_all and next(_limits_of(transaction), None) is not None
+
+    def choose(self, transaction: Transaction) -> list[Reservation]:
+        """Set the keys in a command. Keep the result until the command is answered."""
+        reservations = []
+        for limit in _limits_of(transaction):
+            counting = Counting(limit.algorithm, limit.window_ms)
+            # The command keeps the key of a damaged row, so that the state machine reports it.
+            with suppress(StorageError):
+                if (holder := self._holder(plain := limit.key)) != counting:
+                    limit.key = qualified_key(limit)
+                    if holder is None and self._holder(limit.key) is None:
+                        limit.key = plain
+            place = self._group.raft.term, limit.key
+            reservations.append(self._reserved.setdefault(place, Reservation(counting)))
+        return reservations
+
+    def _holder(self, key: bytes) -> Counting | None:
+        if (reservation := self._reserved.get((self._group.raft.term, key))) is not None:
+            return reservation.counting
+        stored = self._group.machine.tables.limits.get(key)
+        return None if stored is None else counting_of(layout.decode_limit(stored)[1])
+
+
+def _limits_of(transaction: Transaction) -> Iterator[RateLimit]:
+    for operation in transaction.operations[:] + transaction.otherwise[:]:
+        if operation.HasField("rate_limit"):
+            for limit in operation.rate_limit.limits[:]:
+                if is_limiter_key(limit.key):
+                    yield limit
