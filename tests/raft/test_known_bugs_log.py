@@ -51,7 +51,7 @@ def test_a_vote_is_not_sent_before_it_is_on_disk() -> None:
 
     Known from: Raft, figure 2 ("updated on stable storage before responding"). PySyncObj keeps term
     and vote only in memory.
-    Guard: votes are promises, which wait for the fsync (core.Raft.promise, Ready.promises).
+    Guard: votes are promises, which wait for the fsync (core.Raft.promise, LogWrite.promises).
     Without it: the vote for n2 is among the messages that are sent immediately.
     """
     host = Host()
@@ -92,7 +92,7 @@ def test_term_and_vote_are_never_on_the_disk_without_each_other() -> None:
 
     Known from: implementations that store them in separate files or records. The member votes
     twice.
-    Guard: both are one value, written by one Ready (types.HardState, core.Raft.ready).
+    Guard: both are one value, written by one LogWrite (types.HardState, core.Raft.take_write).
     Without it: term 5 is stored without the vote.
     """
     left = set()
@@ -162,9 +162,9 @@ def test_a_late_fsync_counts_for_nothing_once_the_entries_were_replaced() -> Non
     assert whole(host.raft.log) == "1@1 2@2"
     assert host.raft.log.stable_index == 1
 
-    ready = host.cycle()
-    assert written(ready.entries) == "2@2"
-    assert ready.promises == (accepted(2, 2, sender=1, to=2),)
+    write = host.write()
+    assert written(write.entries) == "2@2"
+    assert write.promises == (accepted(2, 2, sender=1, to=2),)
     assert written(host.disk.synced_log) == "1@1 2@2"
 
 

@@ -150,7 +150,7 @@ def test_a_proposal_keeps_its_kind_and_data() -> None:
     host = leader()
     where = host.raft.propose(b"abc")
 
-    (entry,) = host.cycle().entries
+    (entry,) = host.write().entries
 
     assert (entry.index, entry.term, entry.kind, entry.data) == (
         where.index,

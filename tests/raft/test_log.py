@@ -192,7 +192,6 @@ def test_entries_are_handed_out_once_and_again_when_replaced() -> None:
     log.append(entries("4@1"))
     assert written(log.take_unstable()) == "4@1"
     log.append(entries("3@2"))
-    assert log.has_new_entries
     assert written(log.take_unstable()) == "3@2"
 
 

@@ -91,7 +91,7 @@ def test_a_change_of_voters_takes_two_entries_the_second_once_the_first_is_commi
 def test_the_entry_carries_the_whole_configuration() -> None:
     host = leader()
     host.raft.change_members([AddLearner(N4, "h4:7100", join=True)])
-    [entry] = host.cycle().entries
+    [entry] = host.write().entries
     assert entry.kind is EntryKind.CONFIGURATION
     assert Configuration.decode(entry.data) == host.raft.configuration
 

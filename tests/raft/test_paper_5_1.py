@@ -76,11 +76,9 @@ def test_5_1_a_higher_term_forgets_the_vote_of_the_older_one() -> None:
     host = Host(term=1, vote=3)
 
     host.step(heartbeat(2, sender=2))
-    ready = host.cycle()
+    stored = host.write().hard_state
 
-    assert ready.hard_state is not None
-    assert (ready.hard_state.term, ready.hard_state.vote) == (2, None)
-    assert ready.must_sync
+    assert (stored.term, stored.vote) == (2, None)
 
 
 @pytest.mark.parametrize(

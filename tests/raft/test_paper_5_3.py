@@ -40,8 +40,6 @@ def test_5_3_a_leader_appends_a_proposal_and_sends_it_to_all_in_parallel() -> No
         append(1, "1@1", new, commit=1, sender=1, to=2),
         append(1, "1@1", new, commit=1, sender=1, to=3),
     )
-    assert ready.entries == new
-    assert ready.must_sync
     assert host.disk.synced_log[1:] == new
 
 
@@ -168,10 +166,10 @@ def test_5_3_a_follower_replaces_what_conflicts_and_appends_what_is_missing(
     host.follow(leader=2, term=4)
 
     host.step(append(4, previous, sent))
-    ready = host.cycle()
+    write = host.write()
 
     assert whole(host.raft.log) == log
-    assert written(ready.entries) == new
+    assert written(write.entries if write else ()) == new
     assert written(host.disk.synced_log) == log
 
 

@@ -254,7 +254,7 @@ class Run:
         """Deliver all messages in order until there are no more."""
         for _ in range(10_000):
             for host in self.hosts.values():
-                while host.pending is not None or host.raft.has_ready():
+                while host.pending is not None or host.has_work:
                     self.work_of(host)
             if not self.network:
                 return
@@ -320,25 +320,19 @@ class Run:
             self.work_of(host)
 
     def work_of(self, host: Host) -> None:
-        """Execute the first half of a Ready, the second half, or both."""
-        if host.pending is None:
-            if not host.raft.has_ready():
-                return
+        """Execute a turn. Its fsync may last for further turns."""
+        if host.has_work:
             self.note("take", host.node)
             before = host.disk.log
             self.say(host, host.take())
             self.checker.counts["truncations"] += host.disk.log[: len(before)] != before
-            if self.random.random() < 0.3:
-                return
-        ready = host.pending
-        assert ready is not None
-        self.note("complete", host.node)
-        promises = host.complete()
-        self.checker.stores(host, ready.entries)
-        self.say(host, promises)
-        self.checker.applies(host, ready.committed)
-        for state in ready.reads:
-            self.checker.answers(host, state.requests, state.index)
+            self.checker.applies(host, host.ready.committed)
+            for state in host.ready.reads:
+                self.checker.answers(host, state.requests, state.index)
+        if host.pending is not None and self.random.random() < 0.7:
+            self.note("complete", host.node)
+            self.checker.stores(host, host.pending.entries)
+            self.say(host, host.complete())
         self.checker.look_at(host)
 
     def say(self, host: Host, messages: Iterable[Message]) -> None:

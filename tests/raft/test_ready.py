@@ -1,4 +1,4 @@
-"""The rules of Ready: the order of sending, writing and applying.
+"""The rules of raft/effects.py: the order of sending, writing and applying.
 
 A host between the two steps `take` and `complete` has written the data, but not fsynced it. A crash
 at that point must not revoke anything that was sent.
@@ -11,7 +11,7 @@ import pytest
 from kvorum_node.raft.configuration import AddLearner
 from kvorum_node.raft.messages import AppendEntries, Heartbeat, Message
 from kvorum_node.raft.types import HardState, Index, NodeId, Settings, Term
-from tests.support.raft_group import ELECTION_TICKS, Group, Host, is_follower, is_leader
+from tests.support.raft_group import ELECTION_TICKS, NO_EFFECTS, Group, Host, is_follower, is_leader
 from tests.support.raft_messages import (
     accepted,
     append,
@@ -41,12 +41,9 @@ def test_a_leaders_appends_and_heartbeats_leave_at_once() -> None:
     host.stand()
     host.step(vote(1))
 
-    ready = host.raft.ready()
-
-    assert ready.messages == to_both(heartbeat, 1) + to_both(append, 1, "0@0", "1@1")
-    assert ready.promises == ()
-    assert written(ready.entries) == "1@1"
-    assert ready.must_sync
+    assert host.take() == to_both(heartbeat, 1) + to_both(append, 1, "0@0", "1@1")
+    assert host.pending.promises == ()
+    assert written(host.pending.entries) == "1@1"
 
 
 def test_timeout_now_is_sent_at_once() -> None:
@@ -54,11 +51,8 @@ def test_timeout_now_is_sent_at_once() -> None:
     host.lead_established()
     host.raft.transfer_leadership(NodeId(3))
 
-    ready = host.raft.ready()
-
-    assert ready.messages == (timeout_now(1, sender=1, to=3),)
-    assert ready.promises == ()
-    assert not ready.must_sync
+    assert host.take() == (timeout_now(1, sender=1, to=3),)
+    assert host.pending is None
 
 
 @pytest.mark.parametrize(
@@ -108,11 +102,10 @@ def test_every_answer_waits_for_the_disk(
     host = Host(log="1@1", term=4)
 
     host.step(message)
-    ready = host.raft.ready()
 
-    assert ready.messages == ()
-    assert ready.promises == (answer,)
-    assert ready.must_sync is must_sync
+    assert host.take() == (() if must_sync else (answer,))
+    assert (host.pending is not None) is must_sync
+    assert [*host.complete(), *host.drain()] == ([answer] if must_sync else [])
 
 
 def test_a_single_voter_sends_its_term_after_it_is_on_disk() -> None:
@@ -133,19 +126,17 @@ def test_a_single_voter_sends_its_term_after_it_is_on_disk() -> None:
     host.raft.propose(b"x")
 
     assert host.take() == ()
-    assert {type(message) for message in host.complete()} == {AppendEntries, Heartbeat}
+    host.complete()
+    assert {type(message) for message in host.take()} == {AppendEntries, Heartbeat}
 
 
 def test_a_candidates_requests_wait_for_its_own_vote_to_be_on_the_disk() -> None:
     host = Host()
     host.step(timeout_now(0))
 
-    ready = host.raft.ready()
-
-    assert ready.messages == ()
-    assert ready.promises == to_both(request_vote, 1, transfer=True)
-    assert ready.hard_state == HardState(Term(1), NodeId(1), Index(0))
-    assert ready.must_sync
+    assert host.take() == ()
+    assert host.pending.hard_state == HardState(Term(1), NodeId(1), Index(0))
+    assert host.complete() == to_both(request_vote, 1, transfer=True)
 
 
 def test_a_commit_index_is_written_with_the_next_entries_and_not_before() -> None:
@@ -153,25 +144,21 @@ def test_a_commit_index_is_written_with_the_next_entries_and_not_before() -> Non
     host.follow(leader=2, term=1)
 
     host.step(heartbeat(1, commit=2))
-    ready = host.raft.ready()
-
-    assert ready.hard_state is None
-    assert not ready.must_sync
-    host.raft.advance(ready)
+    assert host.write() is None
 
     host.step(append(1, "2@1", "3@1", commit=2))
-    assert host.raft.ready().hard_state == HardState(Term(1), None, Index(2))
+    assert host.write().hard_state == HardState(Term(1), None, Index(2))
 
 
 def test_a_hard_state_that_has_not_changed_is_not_written_again() -> None:
     host = Host(term=3, vote=2)
 
     host.step(heartbeat(3))
-    assert host.cycle().hard_state is None
+    assert host.write() is None
     host.step(append(3, "0@0", "1@3", commit=1))
-    assert host.cycle().hard_state == HardState(Term(3), NodeId(2), Index(1))
+    assert host.write().hard_state == HardState(Term(3), NodeId(2), Index(1))
     host.step(heartbeat(3, commit=1))
-    assert host.cycle().hard_state is None
+    assert host.write() is None
 
 
 def test_a_new_term_is_written_even_without_a_reply() -> None:
@@ -216,15 +203,20 @@ def test_a_leader_counts_itself_only_after_its_own_fsync() -> None:
     assert host.raft.log.committed == 2
 
 
-def test_a_majority_of_followers_commits_without_the_leaders_disk() -> None:
+def test_the_reads_of_a_leader_do_not_wait_for_its_own_fsync() -> None:
+    """They would have to if the two followers were enough to commit the entry."""
     host = Host()
     host.lead_established()
     host.raft.propose(b"x")
     host.take()
-
     host.accept(2)
 
-    assert host.raft.log.committed == 2
+    host.raft.read_index(7)
+    host.take()
+    host.step(heartbeat_reply(1, read_round=1))
+    host.take()
+
+    assert [read.index for read in host.reads] == [host.raft.log.applied] == [1]
     host.complete()
     assert written(host.cycle().committed) == "2@1"
 
@@ -251,7 +243,19 @@ def test_entries_that_arrive_during_an_fsync_are_not_covered_by_it() -> None:
 
     assert promises == (accepted(1, 1, sender=1, to=2),)
     assert host.raft.log.stable_index == 1
-    assert written(host.cycle().entries) == "2@1"
+    assert written(host.write().entries) == "2@1"
+
+
+def test_a_repeated_acknowledgement_waits_for_the_running_fsync() -> None:
+    host = Host(term=1)
+    host.step(append(1, "0@0", "1@1"))
+    host.take()
+
+    host.step(append(1, "0@0", "1@1"), heartbeat(1))
+
+    assert host.take() == (heartbeat_reply(1, sender=1, to=2),)
+    assert [*host.complete(), *host.take()] == [accepted(1, 1, sender=1, to=2)] * 2
+    assert host.pending is None
 
 
 # Committed entries.
@@ -282,15 +286,14 @@ def test_one_entry_larger_than_the_portion_is_handed_out_alone() -> None:
     assert [written(host.cycle().committed) for _ in range(3)] == ["1@1", "2@1", "3@1"]
 
 
-def test_what_is_committed_is_in_the_same_ready_or_was_written_before() -> None:
+def test_a_committed_entry_is_applied_only_after_its_fsync() -> None:
     """One message can contain an entry and the news that it is committed."""
-    host = Host()
-    host.step(append(1, "0@0", "1@1 2@1", commit=2))
+    host = Host(log="1@1", term=1)
+    host.step(append(1, "1@1", "2@1", commit=2))
 
-    ready = host.cycle()
-
-    assert written(ready.entries) == written(ready.committed) == "1@1 2@1"
-    assert ready.hard_state == HardState(Term(1), None, Index(2))
+    assert host.write().hard_state == HardState(Term(1), None, Index(2))
+    assert written(host.applied) == "1@1"
+    assert written(host.cycle().committed) == "2@1"
 
 
 def test_nothing_is_ready_when_nothing_has_happened() -> None:
@@ -301,12 +304,8 @@ def test_nothing_is_ready_when_nothing_has_happened() -> None:
     host.tick()
     assert not host.raft.has_ready()
 
-    ready = host.raft.ready()
-    assert (ready.messages, ready.promises, ready.entries, ready.committed, ready.reads) == (
-        (),
-    ) * 5
-    assert ready.hard_state is None
-    assert not ready.must_sync
+    assert host.raft.ready() == NO_EFFECTS
+    assert host.raft.is_stable
 
 
 def test_a_ready_must_be_carried_out_before_the_next_one() -> None:
@@ -334,9 +333,8 @@ def test_a_member_starts_again_from_its_hard_state_and_its_log() -> None:
     assert is_follower(raft)
     assert (raft.term, raft.vote, raft.leader) == (4, 3, None)
     assert (raft.log.committed, raft.log.applied, whole(raft.log)) == (2, 0, "1@1 2@2 3@2")
-    ready = host.cycle()
-    assert written(ready.committed) == "1@1 2@2"
-    assert (ready.hard_state, ready.entries, ready.must_sync) == (None, (), False)
+    assert host.write() is None
+    assert written(host.applied) == "1@1 2@2"
 
 
 def test_entries_that_the_state_holds_are_not_handed_out_again() -> None:
@@ -395,11 +393,10 @@ def test_a_single_member_elects_itself_and_writes_down_that_it_did() -> None:
     host = Host(voters=1, log=of_terms(1), term=1)
     host.tick(host.raft.election_timeout)
 
-    ready = host.cycle()
+    write = host.write()
 
     assert is_leader(host.raft)
-    assert ready.hard_state == HardState(Term(2), NodeId(1), Index(0))
-    assert written(ready.entries) == "2@2"
-    assert (ready.messages, ready.promises) == ((), ())
-    host.drain()
+    assert write.hard_state == HardState(Term(2), NodeId(1), Index(0))
+    assert written(write.entries) == "2@2"
+    assert (write.promises, host.drain()) == ((), [])
     assert written(host.applied) == "1@1 2@2"

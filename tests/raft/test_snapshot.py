@@ -171,11 +171,8 @@ def test_a_snapshot_takes_the_place_of_the_log() -> None:
     host.step(install_snapshot(2, "5@2", FOUR))
     assert host.take() == ()
 
-    ready = host.pending
-    assert ready is not None
-    assert ready.snapshot == Snapshot(position("5@2"), FOUR)
-    assert ready.must_sync
-    assert (ready.entries, ready.committed) == ((), ())
+    assert host.pending.snapshot == Snapshot(position("5@2"), FOUR)
+    assert (host.pending.entries, host.applied) == ((), [])
     assert host.complete() == (accepted(2, 5, sender=1, to=2),)
 
     assert host.disk.start == position("5@2")
@@ -205,15 +202,15 @@ def test_a_crash_after_the_fsync_leaves_the_snapshot() -> None:
     assert host.raft.configuration == FOUR
 
 
-def test_entries_go_on_after_the_snapshot_in_the_same_ready() -> None:
+def test_entries_go_on_after_the_snapshot_in_the_same_write() -> None:
     host = Host()
     host.step(install_snapshot(2, "5@2"), append(2, "5@2", "6@2 7@2", commit=6))
-    ready = host.cycle()
+    write = host.write()
 
-    assert ready.snapshot is not None
-    assert written(ready.entries) == "6@2 7@2"
-    assert ready.promises == (accepted(2, 5, sender=1, to=2), accepted(2, 7, sender=1, to=2))
-    assert written(ready.committed) == "6@2"
+    assert write.snapshot is not None
+    assert written(write.entries) == "6@2 7@2"
+    assert write.promises == (accepted(2, 5, sender=1, to=2), accepted(2, 7, sender=1, to=2))
+    assert written(host.cycle().committed) == "6@2"
     assert written(host.disk.synced_log) == "6@2 7@2"
 
 

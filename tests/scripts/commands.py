@@ -157,7 +157,7 @@ def _sync(story: Story, arguments: Arguments) -> None:
     if not arguments.flag("once"):
         story.slow.discard(host.node)
     story.tell(f"{node_name(host.node)} has synced", detail=True)
-    story.complete(host)
+    story.send(host.complete())
 
 
 def _cut(story: Story, arguments: Arguments) -> None:

@@ -8,7 +8,7 @@ Two leaders in the same term, or different entries applied at the same index, al
 
 from collections.abc import Callable, Sequence
 
-from kvorum_node.raft.core import Ready
+from kvorum_node.raft.effects import LogWrite
 from kvorum_node.raft.messages import Message
 from kvorum_node.raft.types import (
     Entry,
@@ -82,7 +82,7 @@ class Story:
         """Let all members handle their Ready until there is nothing left to do."""
         for host in self.all_up():
             self.look(host)
-            while host.pending is None and host.raft.has_ready():
+            while host.has_work:
                 self._take(host)
 
     def look(self, host: Host) -> None:
@@ -102,41 +102,37 @@ class Story:
 
     def _take(self, host: Host) -> None:
         """Write and send. Then sync, unless the disk is slow."""
-        before, log = host.disk.hard_state, host.disk.log
+        before, log, was_syncing = host.disk.hard_state, host.disk.log, host.pending is not None
         said = host.take()
-        ready = host.pending
-        assert ready is not None
-        waits = ready.must_sync and host.node in self.slow
-        if ready.must_sync:
-            unsynced = ", not synced" if waits else ""
-            self._tell_write(host.node, ready, before, log, unsynced)
+        waits = host.node in self.slow
+        if host.pending is not None and not was_syncing:
+            self._tell_write(host.node, host.pending, before, log, ", not synced" if waits else "")
         self.send(said)
-        for node in ready.snapshots_to:
+        for node in host.ready.snapshots_to:
             self.tell(f"{node_name(host.node)}: {node_name(node)} needs a snapshot")
         if not waits:
-            self.complete(host)
+            self.send(host.complete())
+        self._tell_applied(host)
 
     def _tell_write(
-        self, node: NodeId, ready: Ready, before: HardState, log: Sequence[Entry], unsynced: str
+        self, node: NodeId, write: LogWrite, before: HardState, log: Sequence[Entry], unsynced: str
     ) -> None:
         words = []
-        after = ready.hard_state
-        if after is not None and (after.term, after.vote) != (before.term, before.vote):
+        after = write.hard_state
+        if (after.term, after.vote) != (before.term, before.vote):
             vote = "nobody" if after.vote is None else node_name(after.vote)
             words.append(f"term {after.term} vote {vote}")
-        if ready.snapshot is not None:
-            words.append(f"snapshot {ready.snapshot.last} {{{ready.snapshot.configuration}}}")
-        if ready.entries:
-            words.append(wording.entries(ready.entries))
-            replaced = [one for one in log if one.index >= ready.entries[0].index]
-            if replaced and ready.snapshot is None:
+        if write.snapshot is not None:
+            words.append(f"snapshot {write.snapshot.last} {{{write.snapshot.configuration}}}")
+        if write.entries:
+            words.append(wording.entries(write.entries))
+            replaced = [one for one in log if one.index >= write.entries[0].index]
+            if replaced and write.snapshot is None:
                 words.append(f"in place of {wording.entries(replaced)}")
         self.tell(f"{node_name(node)} writes {' '.join(words)}{unsynced}", detail=True)
 
-    def complete(self, host: Host) -> None:
-        ready = host.pending
-        assert ready is not None
-        self.send(host.complete())
+    def _tell_applied(self, host: Host) -> None:
+        ready = host.ready
         if ready.committed:
             self.tell(f"{node_name(host.node)} applies {wording.entries(ready.committed)}")
         for entry in ready.committed:

@@ -198,6 +198,7 @@ class DrivenNode(GroupListener):
 
     async def tick(self, count: int = 1) -> None:
         for _ in range(count):
+            await eventually(lambda: not self._sync_will_finish())  # a group that pauses misses it
             self.driver._on_timer()
             await eventually(lambda: not self.driver._tick_due)
         await self.settle()
@@ -214,7 +215,7 @@ class DrivenNode(GroupListener):
             await self.driver._cutting
 
     def _sync_will_finish(self) -> bool:
-        """Whether a turn waits for the sync thread, and the test does not block the disk."""
+        """Whether a sync is running, and the test does not block the disk."""
         disk = self.storage.log
         is_held = isinstance(disk, ScriptedDisk) and disk.is_held
         return bool(self.driver._syncing) and not is_held and not self.driver._ended.done()

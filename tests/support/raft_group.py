@@ -1,6 +1,6 @@
 """Runs Raft cores with disks and messages in memory, and without a clock.
 
-    Host    one member: a `Raft` and its disk. It follows the rules of `Ready` (core.py)
+    Host    one member: a `Raft` and its disk. It follows the rules of raft/effects.py
     Group   several hosts, and the messages between them
 
 Tests are deterministic: nothing waits, hosts and messages are processed in a fixed order, and
@@ -13,7 +13,8 @@ from random import Random
 
 from kvorum_node.raft.candidate import Candidate
 from kvorum_node.raft.configuration import Configuration
-from kvorum_node.raft.core import Raft, Ready
+from kvorum_node.raft.core import Raft
+from kvorum_node.raft.effects import LogWrite, Ready
 from kvorum_node.raft.follower import Follower
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.log import Snapshot
@@ -37,6 +38,7 @@ from tests.support.raft_messages import accepted, entries, heartbeat, timeout_no
 ELECTION_TICKS = 10
 HEARTBEAT_TICKS = 2
 SETTINGS = Settings(election_ticks=ELECTION_TICKS, heartbeat_ticks=HEARTBEAT_TICKS)
+NO_EFFECTS = Ready(messages=(), committed=(), reads=(), snapshots_to=())
 
 
 def lowest(low: int, high: int) -> int:
@@ -46,7 +48,7 @@ def lowest(low: int, high: int) -> int:
 
 
 class Host:
-    """One member, which follows the rules of `Ready`: write, send, fsync, send promises, apply."""
+    """One member. `take` is a turn of the driver, and `complete` is the end of an fsync."""
 
     def __init__(
         self,
@@ -70,7 +72,10 @@ class Host:
         hard_state = HardState(Term(term), None if vote is None else NodeId(vote), Index(commit))
         self.disk = Disk(entries(log) if isinstance(log, str) else log, hard_state, start, initial)
         self.up = True
-        self.pending: Ready | None = None
+        self.ready = NO_EFFECTS
+        """The Ready of the last turn."""
+        self.pending: LogWrite | None = None
+        """The write whose fsync is running."""
         self.applied: list[Entry] = []
         """The entries that were passed to the state machine since the process started, in order."""
         self.reads: list[ReadState] = []
@@ -88,44 +93,52 @@ class Host:
     def leads(self) -> bool:
         return self.up and isinstance(self.raft.role, Leader)
 
-    # The rules of `Ready`, in two parts: before and after the fsync.
+    @property
+    def has_work(self) -> bool:
+        return self.raft.has_ready() or (self.pending is None and not self.raft.is_stable)
 
     def take(self) -> tuple[Message, ...]:
-        """Take a Ready and write it. Returns the messages that may be sent before the fsync."""
-        self.pending = ready = self.raft.ready()
-        if ready.hard_state is not None:
-            self.disk.write(ready.entries, ready.hard_state, ready.snapshot)
-        self.snapshots_to.extend(ready.snapshots_to)
-        return ready.messages
+        """Execute a Ready, and write unless an fsync is running. Returns the messages."""
+        self.ready = NO_EFFECTS
+        if self.raft.has_ready():
+            self.ready = ready = self.raft.ready()
+            self.snapshots_to.extend(ready.snapshots_to)
+            self.applied.extend(ready.committed)
+            self.reads.extend(ready.reads)
+            self.raft.advance(ready)
+        if self.pending is None and not self.raft.is_stable:
+            self.pending = write = self.raft.take_write()
+            self.disk.write(write.entries, write.hard_state, write.snapshot)
+        return self.ready.messages
 
     def complete(self) -> tuple[Message, ...]:
-        """Fsync, apply and advance. Returns the messages that had to wait for the fsync."""
-        ready, self.pending = self.pending, None
-        if ready is None:
-            raise AssertionError("nothing was taken")
-        if ready.must_sync:
-            self.disk.sync()
-        if ready.snapshot is not None:
-            self.installed.append(ready.snapshot)
-        self.applied.extend(ready.committed)
-        self.reads.extend(ready.reads)
-        self.raft.advance(ready)
-        return ready.promises
+        """Finish the fsync, if one is running. Returns the messages that had to wait for it."""
+        write, self.pending = self.pending, None
+        if write is None:
+            return ()
+        self.disk.sync()
+        if write.snapshot is not None:
+            self.installed.append(write.snapshot)
+        self.raft.synced(write)
+        return write.promises
+
+    def write(self) -> LogWrite | None:
+        """Execute one turn with its fsync, and return what was written."""
+        self.take()
+        write = self.pending
+        self.complete()
+        return write
 
     def cycle(self) -> Ready:
-        """Execute one Ready, and return it."""
-        self.take()
-        ready = self.pending
-        self.complete()
-        if ready is None:
-            raise AssertionError("nothing was taken")
-        return ready
+        """Like `write`, but returns the Ready."""
+        self.write()
+        return self.ready
 
     def drain(self) -> list[Message]:
         """Execute all effects of the core. Returns all messages that it has sent."""
         said: list[Message] = []
         for _ in range(1000):
-            if not self.raft.has_ready():
+            if not self.has_work:
                 return said
             said += self.take()
             said += self.complete()

@@ -38,6 +38,7 @@ Files:
     mutants.py      removes guards from the code, to prove that the simulator finds the errors
                     (without_core_guards.py: for the Raft core; without_guards.py: the data model;
                     without_file_guards.py: for the files of snapshots;
+                    without_sync_guards.py: for turns during a sync;
                     without_read_guards.py: for reads on followers)
     known_seeds.py  a seed that finds each mutant
 
@@ -47,16 +48,17 @@ A run has two phases. The first one tests safety, for a given number of events:
   disks.
 - The network loses, delays, repeats and reorders messages. Partitions begin and end, in one
   direction or in both.
-- Disks are slow or fail. Clocks run too fast or too slow. Wall clocks differ by minutes from the
+- Disks are slow, hang or fail. Messages arrive and machines crash during a sync.
+- Clocks run too fast or too slow. Wall clocks differ by minutes from the
   beginning, and are changed.
 - Leadership is transferred, and members are changed. Nodes are updated and rolled back.
 - Logs are truncated so early that followers often need snapshots. The history is deleted after
   seconds.
 
 The checkers run after every event. In the second phase, which tests liveness, the faults of a
-majority of the nodes end. The other nodes remain down or disconnected. The majority must elect a
-leader, commit a write and have the same records within `healing.LIVELY_TICKS`. Then every
-watcher must receive all changes.
+majority of the nodes end. The other nodes remain down or disconnected, or their disks hang. The
+majority must elect a leader, commit a write and have the same records within
+`healing.LIVELY_TICKS`. Then every watcher must receive all changes.
 
 One seed in `plan.WITH_NAMESPACES` has namespaces. Operators then create, change and drop them,
 pause the moves, and add and remove nodes. Faults last long enough for replicas to be rebuilt. Each

@@ -238,6 +238,18 @@ class Promises:
                 f"promises: {node_name(node)} acknowledges {index}, its disk ends at {durable_last}"
             )
 
+    def names_term(self, node: NodeId, term: Term, durable: HardState) -> None:
+        """The node sends a message of this term."""
+        if durable.term < term:
+            self._report(f"promises: {node_name(node)} sends term {term}, its disk has {durable}")
+
+    def applies(self, node: NodeId, index: Index, durable_last: Index) -> None:
+        """A node cannot start if a crash has left its state ahead of its log."""
+        if durable_last < index:
+            self._report(
+                f"promises: {node_name(node)} has applied {index}, its disk ends at {durable_last}"
+            )
+
     def goes_on(self, node: NodeId) -> None:
         """The node continues to send messages although its disk has failed."""
         self._report(f"promises: {node_name(node)} goes on with a disk that has failed")

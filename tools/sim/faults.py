@@ -281,6 +281,20 @@ class Faults:
 
         return end
 
+    def _hanging_disk(self, random: Random) -> End:
+        """No sync finishes, while messages arrive. Some hosts crash before their disk recovers."""
+        host = self._victim(random, random.choice((self._leaders, self._running))())
+        if host is None:
+            return nothing
+        host.disk_hangs = True
+
+        def end() -> None:
+            if random.random() < 0.3 and host.is_up:
+                self._crash_one(host)()
+            host.release_disk()
+
+        return end
+
     def _sync_error(self, random: Random) -> End:
         return self._break_disk("fail_sync", random)
 

@@ -74,7 +74,7 @@ class Healing:
         for node, host in sorted(self._hosts.items()):
             host.heal()
             if node in self._dead:
-                self._silence(host, self._random.choice(("down", "isolated", "deaf")))
+                self._silence(host, self._random.choice(("down", "isolated", "deaf", "hanging")))
             else:
                 simulation.restart(host)
 
@@ -92,7 +92,7 @@ class Healing:
         return dead if has_majorities and default.survives(gone | leaving) else frozenset()
 
     def _silence(self, host: Host, how: str) -> None:
-        """Keep a host down, or disconnect it in one or both directions."""
+        """Keep a host down, let its disk hang, or disconnect it in one or both directions."""
         simulation = self._simulation
         simulation.note("stays", how, host)
         if how == "down":
@@ -100,6 +100,9 @@ class Healing:
             simulation.kept_down.add(host.node)
             return
         simulation.restart(host)
+        if how == "hanging":
+            host.disk_hangs = True
+            return
         others = [node for node in sorted(self._hosts) if node != host.node]
         simulation.network.break_links((node, host.node) for node in others)
         if how == "isolated":

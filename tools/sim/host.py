@@ -107,6 +107,8 @@ class Host:
         self.is_founder = node in around.founders.members
         self.slowness = 1.0
         """The factor by which syncs take longer than usual."""
+        self.disk_hangs = False
+        self.hanging_syncs: list[Callable[[], None]] = []
         self.version = Report()
         self.reads = Reads(self)
         self.heartbeats: dict[GroupId, Heartbeat] = {}
@@ -163,6 +165,12 @@ class Host:
             self.paused = False
             if self.process is not None:
                 self.process.wake()
+
+    def release_disk(self) -> None:
+        """Let the syncs of a hanging disk finish, in their order."""
+        self.disk_hangs = False
+        while self.hanging_syncs:
+            self.hanging_syncs.pop(0)()
 
     def heal(self) -> None:
         """Repair disks and clocks, and resume a paused process. Do not start a process."""

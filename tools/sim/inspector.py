@@ -219,6 +219,7 @@ class Inspector:
             disk.written = seen.states.follow
         if group.machine.applied != seen.applied:
             seen.applied = group.machine.applied
+            self.promises.applies(member, seen.applied, seen.durable.last)
             digest = seen.states.digest(group.machine._space.number)
             self.same_state.holds(member, seen.applied, digest)
             machine = group.machine
@@ -242,6 +243,8 @@ class Inspector:
         node, durable = message.sender, self._seen[message.sender].durable
         if host.process is not None and host.process.knows_log_has_failed:
             self.promises.goes_on(node)
+        if not (isinstance(message, RequestVote | RequestVoteReply) and message.pre):
+            self.promises.names_term(node, message.term, durable.hard_state)
         match message:
             case RequestVote(pre=False, term=term):
                 self.one_vote.says(node, term, node, durable.hard_state)

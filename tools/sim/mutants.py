@@ -6,11 +6,6 @@
 A mutant replaces one function of the node in this process. The simulator can find it through any
 rule: a missing guard of the log can appear as a lost write, or as a node that cannot start.
 The seed in known_seeds.py is tried first, and then the seeds from 0.
-
-Two guards are only tested by tests/raft, because a complete node never needs them. The driver waits
-for a sync before it takes new input, so entries are never replaced during their sync. And a leader
-finds the position at which the logs match before it sends entries, so no append ends before the end
-of the matching log.
 """
 
 import argparse
@@ -19,7 +14,7 @@ import logging
 import re
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from itertools import chain, count, islice
@@ -38,7 +33,7 @@ from kvorum_node.machine.clients import Clients
 from kvorum_node.machine.transactions import commit
 from kvorum_node.machine.transactions.execution import Execution
 from kvorum_node.raft import candidate, follower, leader, membership
-from kvorum_node.raft.core import HANDLERS, Ready
+from kvorum_node.raft.core import HANDLERS
 from kvorum_node.raft.log import RaftLog
 from kvorum_node.raft.types import HardState, Index
 from kvorum_node.requests.dispatch import Dispatcher
@@ -56,6 +51,7 @@ from tools.sim import (
     without_file_guards,
     without_guards,
     without_read_guards,
+    without_sync_guards,
 )
 from tools.sim.known_seeds import EVENTS, KNOWN_SEEDS
 from tools.sim.namespaces import guards
@@ -109,15 +105,6 @@ def _forget_the_vote(store: RaftLogStore, batch: Batch, hard_state: HardState) -
 _save_hard_state = RaftLogStore.save_hard_state
 
 
-def _promise_before_the_sync(driver: Driver, work: Mapping[Group, Ready]) -> None:
-    for group, ready in work.items():
-        driver._send(group.id, ready.promises)
-    _write(driver, work)
-
-
-_write = Driver._write
-
-
 async def _cut_before_the_flush(driver: Driver, group: Group, through: Index) -> None:
     batch = Batch()
     group.log.cut(batch, through)
@@ -142,13 +129,12 @@ def _refuse_what_is_in_doubt(group: Group, why: str) -> None:
         group._refuse(proposal.submissions)
 
 
-def _answer_before_it_is_applied(reads: ReadQueue, confirmed: Sequence[Any]) -> bool:
+def _answer_before_it_is_applied(reads: ReadQueue, confirmed: Sequence[Any]) -> None:
     for state in confirmed:
         for request in state.requests:
             for read in reads._requested.pop(request, ()):
                 if not read.future.done():
                     read.future.set_result(0)
-    return bool(confirmed)
 
 
 def _always(*arguments: object) -> bool:
@@ -159,6 +145,7 @@ def _always(*arguments: object) -> bool:
 MUTANTS: Final = (
     *(Mutant(*guard) for guard in without_file_guards.GUARDS),
     *(Mutant(*guard) for guard in without_read_guards.GUARDS),
+    *(Mutant(*guard) for guard in without_sync_guards.GUARDS),
     *(Mutant(*guard) for guard in expiry.MUTANTS),
     Mutant(
         "commit-by-counting",
@@ -169,7 +156,7 @@ MUTANTS: Final = (
     ),
     Mutant(
         "commit-without-own-sync",
-        "a leader counts itself with what it has synced",
+        "a leader commits only what it has synced",
         leader,
         "advance_commit",
         without_core_guards.commit_without_own_sync,
@@ -201,13 +188,6 @@ MUTANTS: Final = (
         RaftLogStore,
         "save_hard_state",
         _forget_the_vote,
-    ),
-    Mutant(
-        "promise-before-the-sync",
-        "promises wait for the sync",
-        Driver,
-        "_write",
-        _promise_before_the_sync,
     ),
     Mutant(
         "read-unconfirmed",
@@ -278,6 +258,13 @@ MUTANTS: Final = (
         leader,
         "heartbeats",
         without_core_guards.heartbeats_commit_all,
+    ),
+    Mutant(
+        "append-commits-all",
+        "an append commits only entries that it has compared with those of the leader",
+        follower,
+        "on_append_entries",
+        without_core_guards.append_commits_all,
     ),
     Mutant(
         "keep-truncated-configurations",

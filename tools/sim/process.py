@@ -244,6 +244,9 @@ class Process:
     ) -> None:
         if self.dead:
             return
+        if self.host.disk_hangs:
+            self.host.hanging_syncs.append(partial(self._thread_done, finish, succeeded, failed))
+            return
         self.host.around.note("synced", self.host)
         try:
             result = finish()

@@ -12,6 +12,7 @@ from kvorum_node.raft.follower import Follower
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.log import RaftLog, Snapshot
 from kvorum_node.raft.messages import (
+    AppendEntries,
     Heartbeat,
     InstallSnapshot,
     RequestVote,
@@ -33,7 +34,7 @@ def _advance(raft: Raft, role: Leader, own: Index, *, older_terms: bool) -> None
     """Like leader.advance_commit, except for the arguments."""
     matched = {member: progress.match for member, progress in role.progress.items()}
     matched[raft.node] = own
-    index = Index(quorum.reached_by_quorum(raft.configuration, matched))
+    index = Index(min(own, quorum.reached_by_quorum(raft.configuration, matched)))
     if index <= raft.log.committed:
         return
     if raft.log.term(index) != raft.term and not older_terms:
@@ -78,6 +79,15 @@ def heartbeats_commit_all(raft: Raft, *arguments: Any, **options: Any) -> list[H
 
 
 _heartbeats = leader.heartbeats
+
+
+def append_commits_all(raft: Raft, role: Follower, message: AppendEntries) -> None:
+    _on_append_entries(raft, role, message)
+    if raft.log.matches(message.previous):
+        raft.log.commit_to(min(message.commit, raft.log.last_index))
+
+
+_on_append_entries = follower.on_append_entries
 
 
 def read_at_once(raft: Raft, role: Leader) -> None:

@@ -1,19 +1,23 @@
 """The driver: executes the effects of the Raft cores, in turns.
 
-One turn serves all groups of the node that have input. A tick is input unless a group rests. All
-input that arrives during an fsync is handled together in the next turn (group commit). The messages
-of all groups to one peer leave together:
+One turn serves all groups of the node that have input. A tick is input unless a group rests. The
+messages of all groups to one peer leave together:
 
     take in   messages, unreachable peers, ticks and queued requests are passed to the cores
-    send      appends and heartbeats, which need not wait for the disk
-    write     entries, terms and votes: one write to the log engine and one fsync for all groups
-    promise   votes and acknowledgements are sent
-    finish    committed entries are applied, callers are answered
+    send      messages that depend on no unsynced data
+    write     if no sync is running: one write to the log engine for all groups, and its sync begins
+    apply     committed entries that are on disk are applied, and callers are answered
 
-`_write`, `_promise` and `_finish` follow the ordering rules of `Ready`. They are the only place
-where a running node decides about durability. Turns are callbacks of the event loop, because a
-switch to a task would cost each call one more iteration.
+Turns continue during a sync. The entries that arrive meanwhile share the next one (group commit).
+After a sync, `_promise` sends the votes and acknowledgements that were taken with its write, and
+tells the cores what is durable. `_write` and `_promise` follow the rules of raft/effects.py. They
+are the only place where a running node decides about durability.
 
+A group *pauses* while its term, its vote or a snapshot is not durable: it gets no ticks and has no
+effects. All groups pause when a sync has lasted for an election timeout, because a leader whose
+disk hangs must be replaced.
+
+Turns are callbacks of the event loop, because a task would cost each call one more iteration.
 `commit_alone` is a shortcut for one write of an embedded store. It follows the same rules.
 `_short_turn` is a shortcut for the messages of reads, which usually need no disk.
 
@@ -36,7 +40,7 @@ from kvorum_node.group.snapshots.stream import Stream
 from kvorum_node.group.snapshots.transfer import Snapshots
 from kvorum_node.group.sync_thread import SyncThread
 from kvorum_node.raft.configuration import Configuration
-from kvorum_node.raft.core import Ready
+from kvorum_node.raft.effects import LogWrite, Ready
 from kvorum_node.raft.messages import (
     Heartbeat,
     HeartbeatReply,
@@ -109,7 +113,7 @@ class Driver:
         self._tick_seconds, self._on_tick = tick_seconds, on_tick
         self._log_limit = LogSize(log_max_bytes, log_max_entries)
         self._awake: dict[Group, None] = {}
-        """The groups with input that no turn has taken in. A dict keeps their order."""
+        """The groups with input or effects for the next turn. A dict keeps their order."""
         self._are_all_awake = False
         self._may_cut = False
         """Whether a tick has passed since the sizes of all logs were checked."""
@@ -118,23 +122,23 @@ class Driver:
         """Until this time, more than one group counts as busy."""
         self._rests_until: dict[Group, int] = {}
         self._serving: dict[Group, None] = {}
-        """The groups of the current turn. Between turns, those that have effects left."""
+        """The groups of the current turn."""
         self._inbox: list[tuple[GroupId, Message]] = []
         self._lost: set[NodeId] = set()
         self._removing: dict[Group, asyncio.Future[None]] = {}
-        self._delivered: list[asyncio.Future[bool]] = []
-        self._taken_in: list[asyncio.Future[bool]] = []
-        """The futures of `_delivered` whose messages are part of the current turn."""
+        self._delivered: dict[asyncio.Future[bool], GroupId] = {}
         self._failure: Exception | None = None
         self._stopping = False
         self._tick_due = True
         self._has_input = False
-        """Whether there is input that no turn has taken in."""
+        """Whether another turn is needed."""
         self._busy = True
         """Whether a turn is scheduled or running. True until `run`, so that no turn starts
         before."""
-        self._syncing: Mapping[Group, Ready] = {}
-        """The part of the current turn that waits for the sync of the log."""
+        self._syncing: Mapping[Group, LogWrite] = {}
+        """The writes whose sync is running."""
+        self._served_during_sync: dict[Group, None] = {}
+        """These groups may have work that waits for the disk, so they get a turn after the sync."""
         self._ticks_of_sync = 0
         self._cutting: asyncio.Task[None] | None = None
         # Log and state are synced independently, so each of them has its own thread.
@@ -151,7 +155,7 @@ class Driver:
         self._share_cache()
 
     async def remove_group(self, group: Group) -> None:
-        """Stop to serve the group after the current turn, and end its work on the disk."""
+        """Stop to serve the group after the current sync, and end its work on the disk."""
         removed = self._removing[group] = self._loop.create_future()
         self.wake()
         await asyncio.shield(removed)
@@ -190,7 +194,7 @@ class Driver:
         self._has_input = True
         if not self._busy:
             self._busy = True
-            self._loop.call_soon(self._execute, self._begin)
+            self._loop.call_soon(self._execute, self._turn)
 
     def receive(self, group: GroupId, message: Message, *, is_last: bool = True) -> None:
         """Take a message from a peer. Replies wait for the last one of those that came together."""
@@ -203,9 +207,9 @@ class Driver:
             self._flush()
 
     def deliver(self, group: GroupId, message: Message) -> asyncio.Future[bool]:
-        """Like `receive`. The future is true after the turn, false if the node stops before."""
+        """Like `receive`. The result is true after its effects, false if the node stops before."""
         delivered: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
-        self._delivered.append(delivered)
+        self._delivered[delivered] = group
         self.receive(group, message)
         return delivered
 
@@ -216,7 +220,7 @@ class Driver:
             self.wake()
 
     def fail(self, error: Exception) -> None:
-        """Make `run` raise the error after the current turn. Only the first error counts."""
+        """Make `run` raise the error after the current sync. Only the first error counts."""
         self._failure = self._failure or error
         self.wake()
 
@@ -232,15 +236,16 @@ class Driver:
         """
         self._storage.check_place()
         raft, disk = group.raft, self._log_disk
-        if self._busy or self._ended.done() or disk.last_seconds > SLOW_SYNC_SECONDS:
+        has_work = self._busy or self._syncing
+        if has_work or self._ended.done() or disk.last_seconds > SLOW_SYNC_SECONDS:
             return None
         try:
             group.propose_alone(commands)
-            ready, batch = raft.ready(), Batch()
-            group.save(batch, ready)
+            write, batch = raft.take_write(), Batch()
+            group.save(batch, write)
             self._storage.log.write(batch)
             disk.sync_here()
-            raft.advance(ready)  # The entry is durable, so the core commits it.
+            raft.synced(write)  # The entry is durable, so the core commits it.
             ready = raft.ready()
             results = group.apply_alone(ready)
             raft.advance(ready)
@@ -273,14 +278,14 @@ class Driver:
             # No further turn would answer these callers.
             for group in self.groups.values():
                 group.close(why_ended)
-            for delivered in (*self._taken_in, *self._delivered):
+            for delivered in self._delivered:
                 delivered.set_result(False)
             await self.snapshots.close()
             if self._cutting is not None:
                 await self._cutting
 
     def stop(self) -> None:
-        """Make `run` return after the current turn."""
+        """Make `run` return after the current sync."""
         self._stopping = True
         self.wake()
 
@@ -310,23 +315,7 @@ class Driver:
         self.wake(DEFAULT_GROUP)
         self._on_tick(int(self._loop.time() / self._tick_seconds))
         if self._syncing:
-            self._send_heartbeats()
-
-    def _send_heartbeats(self) -> None:
-        """Send heartbeats during a long sync, for up to one election timeout.
-
-        A large value or a busy disk must not cause an election. But a leader whose disk hangs must
-        be replaced.
-        """
-        if not self._log_disk.is_syncing:  # after a failed sync, send nothing
-            return
-        self._ticks_of_sync += 1
-        for group in self.groups.values():
-            settings = group.raft.settings
-            is_due = self._ticks_of_sync % settings.heartbeat_ticks == 0
-            if is_due and self._ticks_of_sync < settings.election_ticks:
-                self._send(group.id, group.raft.heartbeats_during_sync())
-        self._flush()
+            self._ticks_of_sync += 1
 
     def _share_cache(self) -> None:
         for group in self.groups.values():
@@ -343,64 +332,62 @@ class Driver:
         except BaseException as error:  # noqa: BLE001 - includes panics of RocksDB; `run` raises it
             self._end(error)
 
-    def _begin(self) -> None:
-        """Take in new input, and execute the effects that need no sync."""
-        has_input = self._has_input
-        if has_input:
-            self._take_in()
-        work = self._collect()
+    def _turn(self) -> None:
+        """Take in new input, and execute the effects that need not wait for the disk."""
+        is_ending = self._stopping or self._failure is not None
+        may_write = not (self._syncing or is_ending)
+        self._take_in(may_write=may_write)
+        active = [group for group in self._serving if not self._pauses(group)]
+        work = {group: group.raft.ready() for group in active if group.raft.has_ready()}
         for group, ready in work.items():  # first, because the followers need longer than the disk
             self._send(group.id, ready.messages)
         self._flush()
-        if any(ready.must_sync for ready in work.values()):
-            self._write(work)
-            return  # `_synced` continues the turn
-        if has_input or work:
-            self._promise(work)
-            self._finish(work)
-        self._serving = {group: None for group in work if group.raft.has_ready()}
-        if self._has_input or self._serving:
-            # Input that arrives before the next iteration joins the next turn.
-            self._loop.call_soon(self._execute, self._begin)
-        else:
-            self._busy = False
+        if may_write:
+            self._write()
+        self._apply(work)
+        self._finish(active)
+        if self._syncing:
+            self._served_during_sync.update(self._serving)
+        elif is_ending:
+            if self._failure is not None:
+                raise self._failure
+            self._storage.check_place()
+            self._ended.set_result(None)
+        self._schedule_next()
 
     def _short_turn(self, group: Group, message: Message) -> None:
-        """Handle a message at once. Continue with a whole turn unless it causes only replies.
-
-        Requires that no turn is scheduled or running, so that everything is on disk.
-        """
+        """Handle a message at once. Continue with a whole turn unless it causes only replies."""
         raft, leader = group.raft, group.raft.leader
         self._busy = True
         raft.set_clock(int(self._loop.time() / self._tick_seconds))
         self._step(group, message)
-        if raft.leader != leader or raft.needs_ready():
-            self._has_input, self._awake[group] = True, None
-            self._begin()
+        if raft.leader != leader or raft.needs_ready() or self._pauses(group):
+            self.wake(group.id)
+            self._turn()
             return
         group.answer_reads(raft.take_reads())
         self._send(group.id, raft.take_messages())
-        self._busy = False
-        if self._has_input:
-            self.wake(group.id)
+        self._schedule_next()
 
-    def _collect(self) -> dict[Group, Ready]:
-        """Take the effects of the cores."""
-        work = {}
-        for group in self._serving:
-            if group.raft.has_ready():
-                work[group] = group.raft.ready()
-        return work
+    def _schedule_next(self) -> None:
+        """Schedule the next turn if it is needed. Callers that were answered run before it.
 
-    def _take_in(self) -> None:
+        Unary and embedded reads therefore see the state for which they were answered.
+        """
+        self._busy = self._has_input
+        if self._busy:
+            self._loop.call_soon(self._execute, self._turn)
+
+    def _pauses(self, group: Group) -> bool:
+        raft = group.raft
+        return raft.waits_for_disk or self._ticks_of_sync >= raft.settings.election_ticks
+
+    def _take_in(self, *, may_write: bool) -> None:
         """Pass the input since the last turn to the cores."""
         self._has_input = False
-        while self._removing:
+        while self._removing and not self._syncing:
             self._remove(*self._removing.popitem())
-        if self._are_all_awake:
-            self._serving = dict.fromkeys(self.groups.values())
-        else:
-            self._serving.update(self._awake)
+        self._serving = dict.fromkeys(self.groups.values()) if self._are_all_awake else self._awake
         self._awake, self._are_all_awake = {}, False
         now = self._loop.time()
         # The clock includes time without ticks, for example while the process was suspended.
@@ -412,10 +399,9 @@ class Driver:
             self._may_cut = True
         for group in self._serving:
             group.raft.set_clock(clock)
-            if tick_due:
+            if tick_due and not self._pauses(group):
                 group.tick(now)
         self.snapshots.report()
-        self._taken_in, self._delivered = self._delivered, []
         inbox, self._inbox = self._inbox, []
         for group_id, message in inbox:
             recipient = self.groups.get(group_id)
@@ -425,10 +411,11 @@ class Driver:
         for group in self._serving:
             for node in lost:
                 group.raft.report_unreachable(group.members.member_on(node) or node)
-            group.stage()
+            group.stage(with_writes=may_write)
 
     def _remove(self, group: Group, removed: asyncio.Future[None]) -> None:
         del self.groups[group.id]
+        self._awake.pop(group, None)
         self._rests_until.pop(group, None)
         self._share_cache()
         group.close("its replica was moved or dropped")
@@ -458,74 +445,65 @@ class Driver:
             self._storage.mark_corrupt(str(corrupt))
             raise corrupt from why
 
-    def _write(self, work: Mapping[Group, Ready]) -> None:
-        """Write what must be durable before the turn can finish, and start the sync."""
+    def _write(self) -> None:
+        """Write everything that is not on disk yet, and start the sync."""
+        unstable = [group for group in self._serving if not group.raft.is_stable]
+        if not unstable:
+            return
         self._storage.check_place()
+        self._syncing = {group: group.raft.take_write() for group in unstable}
         batch, entries = Batch(), 0
-        for group, ready in work.items():
-            group.save(batch, ready)
-            entries += len(ready.entries)
+        for group, write in self._syncing.items():
+            group.save(batch, write)
+            entries += len(write.entries)
         self._storage.log.write(batch)
         if entries:  # otherwise the batch has only a term or a vote
             self._stats.entries_per_sync.observe(entries)
-        self._syncing, self._ticks_of_sync = work, 0
         self._log_disk.begin()
 
     def _synced(self, seconds: float) -> None:
         self._stats.sync.observe(seconds)
-        self._execute(self._after_sync)
+        self._execute(self._promise)
 
-    def _after_sync(self) -> None:
-        """Finish the turn that has waited for the disk, and start the next one."""
-        work = self._syncing
-        self._promise(work)
-        answered = self._finish(work)
-        self._serving = dict.fromkeys(work)
-        if answered:
-            self._loop.call_soon(self._execute, self._begin)
-        elif not self._ended.done():
-            self._begin()
-
-    def _promise(self, work: Mapping[Group, Ready]) -> None:
-        """Send the messages that require everything in `work` to be durable."""
-        for group, ready in work.items():
-            group.install(ready)  # first, because the log now starts after the old state
-            self._send(group.id, ready.promises)
+    def _promise(self) -> None:
+        """Send the messages that have waited for the sync, and tell the cores what is durable."""
+        for group, write in self._syncing.items():
+            group.install(write)  # first, because the log now starts after the old state
+            self._send(group.id, write.promises)
+            group.raft.synced(write)
         self._flush()
+        for group in self._served_during_sync:
+            self.wake(group.id)
+        self._syncing, self._served_during_sync, self._ticks_of_sync = {}, {}, 0
 
-    def _finish(self, work: Mapping[Group, Ready]) -> bool:
-        """Apply committed entries and answer callers. Requires that `work` is durable.
-
-        Returns whether reads were answered. Unary and embedded reads use the state in the next
-        iteration of the event loop. No entries are applied before that, so that they all see the
-        state for which they were answered.
-        """
-        self._syncing, answered = {}, False
+    def _apply(self, work: Mapping[Group, Ready]) -> None:
+        """Apply committed entries, answer callers, and begin to send snapshots."""
         share = 1.0 if len(self.groups) == 1 else self._share_of_applying(work)
         for group, ready in work.items():
-            answered = group.apply(ready, share=share) or answered
+            group.apply(ready, share=share)
             group.raft.advance(ready, applied=group.machine.applied)
             for node in ready.snapshots_to:
                 self.snapshots.send(group, node)
-        taken_in, self._taken_in = self._taken_in, []
-        for delivered in taken_in:
-            delivered.set_result(True)
-        for group in self._serving:
+            if group.raft.has_ready():
+                self.wake(group.id)
+        if (self._may_cut and work) or len(self._serving) == len(self.groups):
+            self._may_cut = False
+            self._cut_logs()
+
+    def _finish(self, active: Iterable[Group]) -> None:
+        """Report the changes of this turn to the rest of the node."""
+        for delivered, group_id in tuple(self._delivered.items()):
+            if group_id not in self.groups or not self._pauses(self.groups[group_id]):
+                del self._delivered[delivered]
+                delivered.set_result(True)
+        for group in active:
             group.observe()
             if group.id != DEFAULT_GROUP:
                 self._rests_until[group] = group.raft.rests_until()
             self.snapshots.cancel_unneeded(group)
-            if group.id == DEFAULT_GROUP and group.members.has_removed_this_node:
+            is_removed = group.id == DEFAULT_GROUP and group.members.has_removed_this_node
+            if is_removed and self._failure is None:
                 self.fail(removed_from_cluster(group.raft.node))
-        if (self._may_cut and work) or len(self._serving) == len(self.groups):
-            self._may_cut = False
-            self._cut_logs()
-        if self._failure is not None:
-            raise self._failure
-        if self._stopping:
-            self._storage.check_place()
-            self._ended.set_result(None)
-        return answered
 
     def _share_of_applying(self, work: Mapping[Group, Ready]) -> float:
         """The part of the time for applying that each group gets in this turn.

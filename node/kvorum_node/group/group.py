@@ -8,8 +8,8 @@ positions to futures:
 Rules:
 - Every future is resolved exactly once: with a result, or with an error that says whether the write
   may have been applied.
-- No method awaits. The driver calls `stage` before it takes a Ready from the core, and `save`,
-  `install` and `apply` while it executes the Ready.
+- No method awaits. The driver calls `stage` before it takes the effects of the core, `apply` for a
+  Ready, and `save` and `install` for a LogWrite.
 - Reads wait in read_queue.py, and membership changes in members.py.
 """
 
@@ -45,7 +45,8 @@ from kvorum_node.machine import FORMAT, Applied, Machine
 from kvorum_node.pacing import begin_slice
 from kvorum_node.raft.candidate import Candidate
 from kvorum_node.raft.configuration import Change
-from kvorum_node.raft.core import Raft, Ready
+from kvorum_node.raft.core import Raft
+from kvorum_node.raft.effects import LogWrite, Ready
 from kvorum_node.raft.follower import Follower
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.progress import ProgressState
@@ -251,11 +252,16 @@ class Group:
 
     # Methods for the driver.
 
-    def stage(self) -> None:
-        """Pass queued requests to the core: writes in few entries, reads in one request."""
+    def stage(self, *, with_writes: bool = True) -> None:
+        """Pass queued requests to the core: writes in few entries, reads in one request.
+
+        While the disk is busy, a leader collects its writes, so that they share an entry.
+        """
         reads = self._reads
         if reads.queued:
             reads.stage()
+        if not with_writes and self.leads:
+            return
         if self._queued:
             queued = self._take_queued()
             for submissions in cut_into_entries(queued):
@@ -284,21 +290,19 @@ class Group:
         self._queued_bytes = sum(len(submission.commands) for submission in left)
         return taken
 
-    def save(self, batch: Batch, ready: Ready) -> None:
-        """Add everything to the batch that the Ready requires on disk."""
-        if ready.snapshot is not None:
-            self.log.restore(batch, ready.snapshot.last, ready.snapshot.configuration)
-            self.state.save_name(batch, ready.snapshot.last.index)
-        if ready.entries:
-            self.log.append(batch, ready.entries)
-        if ready.hard_state is not None:
-            self.log.save_hard_state(batch, ready.hard_state)
+    def save(self, batch: Batch, write: LogWrite) -> None:
+        """Add the data of the write to the batch."""
+        if write.snapshot is not None:
+            self.log.restore(batch, write.snapshot.last, write.snapshot.configuration)
+            self.state.save_name(batch, write.snapshot.last.index)
+        self.log.append(batch, write.entries)
+        self.log.save_hard_state(batch, write.hard_state)
 
-    def install(self, ready: Ready) -> None:
-        """Switch to the received snapshot, if the Ready contains one."""
-        if ready.snapshot is None:
+    def install(self, write: LogWrite) -> None:
+        """Switch to the received snapshot, if the write contains one."""
+        if write.snapshot is None:
             return
-        last = ready.snapshot.last
+        last = write.snapshot.last
         if self.state.switch():
             self.machine.switch_to(self.state.engine)
         else:
@@ -311,12 +315,10 @@ class Group:
             self._fail_as_unknown(proposals.pop(index), "a snapshot of another node was installed")
         self._refuse_replaced(last.term)
 
-    def apply(self, ready: Ready, *, share: float = 1.0) -> bool:
+    def apply(self, ready: Ready, *, share: float = 1.0) -> None:
         """Apply committed entries for a `share` of the time of a turn, and answer their callers.
 
         The next Ready has the remaining entries, including one that was begun.
-
-        Returns whether reads were answered. Their callers then read the current state.
         """
         if ready.committed:
             proposals = self._proposals
@@ -343,11 +345,12 @@ class Group:
                     self._refuse_replaced(entry.term)
             if self._queued:  # large submissions may be proposed now
                 self._wake()
-        return self.answer_reads(ready.reads)
+        self.answer_reads(ready.reads)
 
-    def answer_reads(self, confirmed: Sequence[ReadState]) -> bool:
-        """Answer the reads for which the state is new enough. Returns whether there were any."""
-        return bool(confirmed or self._reads.confirmed) and self._reads.answer(confirmed)
+    def answer_reads(self, confirmed: Sequence[ReadState]) -> None:
+        """Answer the reads for which the state is new enough."""
+        if confirmed or self._reads.confirmed:
+            self._reads.answer(confirmed)
 
     def propose_alone(self, commands: CommandBatch) -> None:
         """Propose an entry for `Driver.commit_alone`. No future waits for it."""

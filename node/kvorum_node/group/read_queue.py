@@ -150,12 +150,9 @@ class ReadQueue:
         readers, self._before_time_entry = self._before_time_entry, []
         self._wait_for_index(_Confirmed(index, self._now_ms(), readers))
 
-    def answer(self, states: Sequence[ReadState]) -> bool:
-        """Take the confirmations of the core, and answer the reads whose entry has been applied.
-
-        Returns whether reads were answered.
-        """
-        machine, confirmed, answered = self._machine, self.confirmed, False
+    def answer(self, states: Sequence[ReadState]) -> None:
+        """Take the confirmations of the core, and answer the reads whose entry has been applied."""
+        machine, confirmed = self._machine, self.confirmed
         for state in states:
             self._confirm(state)
         if self.queued and not self._requested:
@@ -165,10 +162,8 @@ class ReadQueue:
             if first.follower is not None:
                 self._answer_follower(first.follower, first.log_time_ms)
             for reader in first.readers:
-                answered = True
                 if not reader.future.done():
                     reader.future.set_result(first.log_time_ms)
-        return answered
 
     def expire(self, now: float) -> None:
         """Fail the reads whose deadline has passed."""

@@ -18,7 +18,8 @@ Read the modules in this order:
 
     types.py          data types
     messages.py       the messages between members
-    core.py           inputs, effects (`Ready`) and the table of message handlers
+    effects.py        what the host must do, and what must wait for the disk
+    core.py           inputs and the table of message handlers
     follower.py, candidate.py, leader.py
                       the roles
     log.py            stored and unstable entries, snapshots, the current configuration
@@ -38,8 +39,9 @@ The core extends figure 2 of the paper:
   terms, because these could otherwise block each other.
 - Conflict hints: the reply that rejects an append contains the last position at which the logs may
   match. Both sides skip whole terms.
-- Parallel fsync: the leader sends entries while it writes them to its own disk. It counts itself
-  towards the majority only after its own fsync (dissertation, section 10.2.1).
+- Parallel fsync: the leader sends entries while it writes them to its own disk. It commits them
+  only after its own fsync (dissertation, section 10.2.1). Heartbeats, reads and the commit of
+  earlier entries continue during an fsync.
 - Linearizable reads without log entries, by read rounds or by a lease (dissertation, section 6.4).
   Many reads share one round. Followers can answer them too.
 - The leader sends no separate message when an entry is committed. The next append or heartbeat

@@ -2,8 +2,8 @@
 
 Inputs: `step` (a message arrived), `tick` (time passed), `propose`, `read_index`, `ask_leader`,
 `answer_follower`, `change_members`, `transfer_leadership`, `report_unreachable`, `report_snapshot`.
-Effects: `ready()` returns all effects as one value. The host carries them out and then calls
-`advance(ready)`. The core never blocks and uses no clocks, sockets or disks.
+Effects: `ready` and `take_write` return them, and the host carries them out (effects.py). The core
+never blocks and uses no clocks, sockets or disks.
 
 The table `HANDLERS` selects the function that handles a message, by the role of the member and the
 type of the message. The roles are in follower.py, candidate.py and leader.py, each with its own
@@ -15,10 +15,11 @@ from collections.abc import Callable, Sequence
 from kvorum_node.raft import candidate, follower, follower_reads, leader
 from kvorum_node.raft.candidate import Candidate
 from kvorum_node.raft.configuration import Change, Configuration
+from kvorum_node.raft.effects import LogWrite, Ready
 from kvorum_node.raft.follower import Follower
 from kvorum_node.raft.freshness import Freshness
 from kvorum_node.raft.leader import Leader
-from kvorum_node.raft.log import LogReader, RaftLog, Snapshot
+from kvorum_node.raft.log import LogReader, RaftLog
 from kvorum_node.raft.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -34,7 +35,6 @@ from kvorum_node.raft.messages import (
 )
 from kvorum_node.raft.read_index import FollowerRequest, ReadState
 from kvorum_node.raft.types import (
-    Entry,
     EntryKind,
     HardState,
     Index,
@@ -43,59 +43,11 @@ from kvorum_node.raft.types import (
     Position,
     Settings,
     Term,
-    immutable,
 )
 
 _MAX_DOUBLINGS = 3
 _RESTED_HEARTBEATS = 3
 """A follower of a quiet group gets a whole tick after this many heartbeats."""
-
-
-@immutable
-class Ready:
-    """All effects that the host must carry out, in the order of the fields.
-
-    1. Send `messages`. They need not wait for the disk.
-    2. Write `hard_state`, `snapshot` and `entries` in one atomic write, and fsync it.
-    3. Send `promises`. None of them may leave before the fsync has finished, because a crash must
-       not revoke a vote or an acknowledgement.
-    4. Apply `committed`, or only its first entries.
-    5. Answer those `reads` whose index the state has reached.
-    6. Call `advance`. Only then may the host call `ready` again.
-    """
-
-    messages: tuple[Message, ...]
-    """Appends and heartbeats of a leader. They do not depend on the data that this Ready writes.
-    While the term is not on disk yet, they are in `promises` instead."""
-
-    hard_state: HardState | None
-    """Replaces the stored hard state. Set if the term or the vote has changed, or if a snapshot or
-    entries are written."""
-
-    snapshot: Snapshot | None
-    """Replaces the whole stored log and the applied state. The state is the one that the host had
-    received when it passed InstallSnapshot to `step`. The log continues after the snapshot."""
-
-    entries: tuple[Entry, ...]
-    """Replace all stored entries from the index of the first one on."""
-
-    promises: tuple[Message, ...]
-    """Votes, acknowledgements and requests that depend on the data that this Ready writes."""
-
-    committed: tuple[Entry, ...]
-    """Entries to apply, in order. Each is returned once, and is in `entries` or stored already."""
-
-    reads: tuple[ReadState, ...]
-
-    snapshots_to: tuple[NodeId, ...]
-    """Followers that need a snapshot of the state. The host decides when and how to send it. The
-    core sends them no entries until the host calls `report_snapshot`, which it must do for each of
-    them."""
-
-    @property
-    def must_sync(self) -> bool:
-        """Whether there is data to write, which always needs an fsync."""
-        return self.hard_state is not None
 
 
 class Raft:
@@ -139,7 +91,10 @@ class Raft:
         self.reads: list[ReadState] = []
         self.snapshots_to: list[NodeId] = []
         self.randint = randint
-        self._written = (hard_state.term, hard_state.vote)
+        self._stable_vote = (hard_state.term, hard_state.vote)
+        """The term and the vote that are on disk."""
+        self._is_writing = False
+        """True from `take_write` until `synced`."""
         self._messages: list[Message] = []
         self._promises: list[Message] = []
         self._awaits_advance = False
@@ -358,86 +313,66 @@ class Raft:
 
     # Effects.
 
+    @property
+    def waits_for_disk(self) -> bool:
+        """Whether a term, a vote or a snapshot is not on disk yet. There is no Ready until then.
+
+        Every message contains the term. The only voter of a group becomes the leader without
+        messages, and after a crash it could otherwise lead the same term with different entries.
+        """
+        return (self.term, self.vote) != self._stable_vote or self.log.is_installing
+
+    @property
+    def is_stable(self) -> bool:
+        """Whether everything is on disk. Otherwise, a LogWrite is in progress or needed."""
+        return not (self.log.has_unstable or self.waits_for_disk)
+
     def has_ready(self) -> bool:
-        """Whether `ready` would return any effect."""
-        return bool(self._messages or self._promises or self.reads or self.needs_ready())
+        """Whether `ready` may be called, and would return any effect."""
+        has_messages = self._messages or (self._promises and self.is_stable)
+        return bool(has_messages or self.reads or self.needs_ready()) and not self.waits_for_disk
 
     def needs_ready(self) -> bool:
-        """Whether there are effects that `take_reads` and `take_messages` do not return."""
-        return (
-            self.log.has_new_entries
-            or self.log.has_snapshot
-            or (self.term, self.vote) != self._written
-            or self.log.applied < self.log.committed
-            or (isinstance(self.role, Leader) and leader.has_work(self, self.role))
+        """Whether a Ready has effects that `take_reads` and `take_messages` do not return."""
+        return self.log.applied < self.log.applicable or (
+            isinstance(self.role, Leader) and leader.has_work(self, self.role)
         )
 
     def ready(self) -> Ready:
-        """Return all effects since the previous call."""
+        """Return the effects that need not wait for the disk. `advance` must follow."""
         if self._awaits_advance:
             raise AssertionError("advance must follow ready before the next one")
         self._awaits_advance = True
         if isinstance(self.role, Leader):
             leader.send_due_messages(self, self.role)
-        snapshot = self.log.take_snapshot()
-        entries = self.log.take_unstable()
-        changed = (self.term, self.vote) != self._written
-        # The only voter of a group becomes the leader without messages. Its term must be on disk
-        # before other members learn it. After a crash, the node could otherwise lead the same term
-        # again with different entries.
-        at_once, later = ([], self._messages) if changed else (self._messages, [])
-        committed: Sequence[Entry] = ()
-        if self.log.applied < self.log.committed:
-            last = min(self.log.committed, self.log.applied + self.settings.max_apply_entries)
-            committed = self.log.entries(
-                Index(self.log.applied + 1), self.settings.max_apply_bytes, high=Index(last + 1)
-            )
-        ready = Ready(
-            messages=tuple(at_once),
-            # The commit index alone is not worth a write. It is written with the next entries.
-            hard_state=self.hard_state if changed or entries or snapshot else None,
-            snapshot=snapshot,
-            entries=entries,
-            promises=(*later, *self._promises),
-            committed=tuple(committed),
-            reads=tuple(self.reads),
-            snapshots_to=tuple(self.snapshots_to),
+        log, settings = self.log, self.settings
+        last = min(log.applicable, log.applied + settings.max_apply_entries)
+        entries = log.entries(
+            Index(log.applied + 1), settings.max_apply_bytes, high=Index(last + 1)
         )
-        self._written = (self.term, self.vote)
-        self._messages.clear()
-        self._promises.clear()
-        self.reads.clear()
-        self.snapshots_to.clear()
-        return ready
+        snapshots_to, self.snapshots_to = self.snapshots_to, []
+        return Ready(
+            messages=self.take_messages(),
+            committed=tuple(entries),
+            reads=self.take_reads(),
+            snapshots_to=tuple(snapshots_to),
+        )
 
-    def take_reads(self) -> Sequence[ReadState]:
-        """Return `Ready.reads` without a Ready. Has the requirements of `take_messages`."""
+    def take_reads(self) -> tuple[ReadState, ...]:
+        """Return `Ready.reads` without a Ready."""
         reads, self.reads = self.reads, []
-        return reads
+        return tuple(reads)
 
-    def take_messages(self) -> Sequence[Message]:
-        """Return `Ready.messages` and `Ready.promises` without a Ready.
-
-        Requires that `advance` has followed the last Ready, and that `needs_ready` is false.
-        Everything is then on disk, so the promises may leave at once.
-        """
-        if self._awaits_advance:
-            raise AssertionError("promises must wait for advance")
-        messages = (*self._messages, *self._promises)
-        self._messages.clear()
-        self._promises.clear()
+    def take_messages(self) -> tuple[Message, ...]:
+        """Return `Ready.messages` without a Ready. They include promises that need no write."""
+        if self.waits_for_disk:
+            raise AssertionError("messages must wait for the term, the vote or the snapshot")
+        messages, self._messages = self._messages, []
+        if self._promises and self.is_stable:
+            messages += self._promises
+            self._promises.clear()
         self.freshness.applied(self.log.applied)
-        return messages
-
-    def heartbeats_during_sync(self) -> Sequence[Heartbeat]:
-        """Heartbeats that may be sent at any time, also between `ready` and `advance`.
-
-        Only a leader that has committed an entry of its own term returns any. A majority, this node
-        included, then has the term on disk, so the heartbeats do not depend on unwritten data.
-        """
-        if isinstance(self.role, Leader) and self.role.established:
-            return leader.heartbeats(self, self.role)
-        return ()
+        return tuple(messages)
 
     def advance(self, ready: Ready, *, applied: Index | None = None) -> None:
         """Report that the host has carried out the effects of the Ready.
@@ -453,19 +388,37 @@ class Raft:
             last = ready.committed[-1].index if applied is None else applied
             self.log.applied = max(self.log.applied, last)
         self.freshness.applied(self.log.applied)
-        if ready.snapshot is not None:
+
+    def take_write(self) -> LogWrite:
+        """Return everything that is not on disk yet. `synced` must follow."""
+        if self._is_writing:
+            raise AssertionError("synced must follow take_write before the next one")
+        self._is_writing = True
+        promises, self._promises = self._promises, []
+        return LogWrite(
+            hard_state=self.hard_state,
+            snapshot=self.log.take_snapshot(),
+            entries=self.log.take_unstable(),
+            promises=tuple(promises),
+        )
+
+    def synced(self, write: LogWrite) -> None:
+        """Report that the write is durable. The fsync does not cover input since `take_write`."""
+        self._is_writing = False
+        self._stable_vote = (write.hard_state.term, write.hard_state.vote)
+        if write.snapshot is not None:
             self.log.installed()
-        # If a snapshot has arrived since `ready`, it replaces the entries that were just written.
+        # If a snapshot has arrived during the fsync, it replaces the entries that were written.
         # They are deleted from the disk when the host installs the snapshot.
-        if ready.entries and not self.log.has_snapshot:
-            self.log.stable(ready.entries[-1])
+        if write.entries and not self.log.has_snapshot:
+            self.log.stable(write.entries[-1])
             if isinstance(self.role, Leader):
                 leader.advance_commit(self, self.role)
 
     # Methods for the roles.
 
     def send(self, message: Message) -> None:
-        """Send a message immediately. It must not depend on data that is not written yet."""
+        """Send a message that depends on the term, but not on entries that are not on disk."""
         self._messages.append(message)
 
     def promise(self, message: Message) -> None:

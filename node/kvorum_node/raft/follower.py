@@ -78,7 +78,7 @@ def on_heartbeat(raft: Raft, role: Follower, message: Heartbeat) -> None:
     _commit(raft, role, message.commit)
     raft.freshness.learn(message.committed, message.echo)
     role.reads.is_supported = message.answers_reads
-    raft.promise(
+    raft.send(
         HeartbeatReply(
             sender=raft.node,
             recipient=message.sender,

@@ -206,13 +206,14 @@ def on_heartbeat_reply(raft: Raft, role: Leader, message: HeartbeatReply) -> Non
 def advance_commit(raft: Raft, role: Leader) -> None:
     """Commit the entries that a majority has on disk (sections 5.3 and 5.4.2).
 
-    The leader counts itself only for the entries that it has fsynced. It commits an entry of an
-    older term only together with a later entry of its own term. Figure 8 of the paper shows why
-    counting the copies of older entries would be wrong.
+    The leader commits only entries that it has fsynced itself. It could not apply later ones, so
+    its reads would have to wait for its disk. It commits an entry of an older term only together
+    with a later entry of its own term. Figure 8 of the paper shows why counting the copies of older
+    entries would be wrong.
     """
     matched = {member: progress.match for member, progress in role.progress.items()}
-    matched[raft.node] = raft.log.stable_index
-    index = Index(reached_by_quorum(raft.configuration, matched))
+    matched[raft.node] = stable = raft.log.stable_index
+    index = Index(min(stable, reached_by_quorum(raft.configuration, matched)))
     if index <= raft.log.committed or raft.log.term(index) != raft.term:
         return
     raft.log.commit_to(index)

@@ -7,7 +7,7 @@
 Rules:
 
 - An entry is unstable until the host has fsynced it and calls `stable`. Unstable entries do not
-  count towards a majority.
+  count towards a majority, and are not applied.
 - Entries up to `committed` never change.
 - `applied` is at most `committed`. It is lower while the host applies entries.
 - A snapshot replaces the whole log. The log already behaves as if the snapshot were installed while
@@ -110,6 +110,11 @@ class RaftLog:
     def stable_index(self) -> Index:
         """The last index that is fsynced on this node."""
         return Index(self._unstable[0].index - 1) if self._unstable else self._stored.last_index()
+
+    @property
+    def applicable(self) -> Index:
+        """The last index that is both committed and fsynced on this node."""
+        return min(self.committed, self.stable_index) if self._unstable else self.committed
 
     @property
     def configuration(self) -> Configuration:
@@ -255,6 +260,11 @@ class RaftLog:
         """Whether there is a snapshot that `take_snapshot` has not returned to the host yet."""
         return self._snapshot is not None
 
+    @property
+    def is_installing(self) -> bool:
+        """Whether there is a snapshot for which the host has not called `installed` yet."""
+        return self._stored is not self._disk
+
     def take_snapshot(self) -> Snapshot | None:
         snapshot, self._snapshot = self._snapshot, None
         return snapshot
@@ -271,8 +281,8 @@ class RaftLog:
         return entries
 
     @property
-    def has_new_entries(self) -> bool:
-        return self._handed_out < len(self._unstable)
+    def has_unstable(self) -> bool:
+        return bool(self._unstable)
 
     def stable(self, through: Entry) -> None:
         """The host has fsynced all entries up to this one.

@@ -81,20 +81,70 @@ async def test_an_acknowledgement_is_sent_only_after_the_sync() -> None:
         assert (await n1.said(AppendEntriesReply)).index == 2
 
 
-async def test_a_leader_sends_heartbeats_during_a_sync_for_a_limited_time() -> None:
+async def test_a_leader_whose_disk_hangs_is_silent_after_an_election_timeout() -> None:
     disk = ScriptedDisk()
     settings = Settings(election_ticks=20, heartbeat_ticks=2)
     async with DrivenNode(log=disk, settings=settings) as n1:
         await lead_into_a_sync(n1, disk)
         n1.sent.clear()
-        ticks = n1.ticks
         for _ in range(3 * settings.election_ticks):
-            n1.driver._on_timer()
-        await n1.settle()
-        # Two followers get nine each. They end because a leader whose disk hangs must be replaced.
-        assert [type(one) for one in n1.sent] == [Heartbeat] * 2 * 9
-        assert n1.ticks == ticks
+            n1.hear(heartbeat_reply(1))
+            await n1.tick()
         disk.release()
+        assert len([one for one in n1.sent if isinstance(one, Heartbeat)]) == 2 * 9
+
+
+async def test_a_leader_answers_reads_and_earlier_writes_during_a_sync() -> None:
+    disk = ScriptedDisk()
+    async with DrivenNode(log=disk) as n1:
+        await n1.lead()
+        earlier = n1.submit(put(b"a"))
+        await n1.settle()
+        disk.hold()
+        later, read = n1.submit(put(b"b")), n1.read()
+        await n1.settle()
+        n1.hear(accepted(1, 3), accepted(1, 3, sender=3), heartbeat_reply(1, read_round=1))
+        await n1.settle()
+        disk.release()
+        assert (earlier.done(), read.done(), later.done()) == (True, True, False)
+        await later
+
+
+async def test_a_follower_answers_heartbeats_and_applies_earlier_entries_during_a_sync() -> None:
+    disk = ScriptedDisk()
+    async with DrivenNode(log=disk) as n1:
+        n1.hear(append(1, log="1@1"))
+        await n1.settle()
+        n1.sent.clear()
+        disk.hold()
+        n1.hear(append(1, "1@1", "2@1"))
+        await n1.settle()
+        n1.hear(append(1, "2@1", "3@1", commit=3), heartbeat(1, read_round=1))
+        await n1.settle()
+        disk.release()
+        assert [type(one) for one in n1.sent] == [HeartbeatReply]
+        assert n1.group.machine.applied == 1
+        await eventually(lambda: n1.group.machine.applied == 3)
+        assert [one.index for one in n1.sent[1:]] == [2, 3]
+
+
+async def test_a_group_with_a_new_term_pauses_alone_and_is_removed_after_the_sync() -> None:
+    disk = ScriptedDisk()
+    node = DrivenNode(log=disk)
+    second = node.add_group(GroupId(2), [NodeId(1), NodeId(2), NodeId(3)])
+    async with node as n1:
+        n1.hear(heartbeat(1))
+        await n1.settle()
+        n1.sent.clear()
+        disk.hold()
+        n1.driver.receive(second.id, heartbeat(5))
+        removal = asyncio.create_task(n1.driver.remove_group(second))
+        n1.hear(heartbeat(1))
+        await n1.settle()
+        disk.release()
+        assert [one.term for one in n1.sent] == [1]
+        assert not removal.done()
+        await removal
 
 
 async def test_a_follower_applies_entries_only_after_the_sync() -> None:
@@ -292,9 +342,8 @@ async def test_a_leader_sends_no_heartbeats_after_its_disk_has_failed() -> None:
         disk.fail_syncs = BROKEN
         disk.release()
         n1.sent.clear()
-        # A busy event loop can handle the next tick before the report of the failure.
-        while n1.driver._log_disk.is_syncing:
-            time.sleep(0.001)  # noqa: ASYNC251 - keeps the loop busy
+        # A busy event loop finds the report of the failure and the next tick at the same time.
+        n1.driver._log_disk._thread.submit(int).result()
         n1.driver._on_timer()
         assert await n1.ended() is BROKEN
         assert n1.sent == []

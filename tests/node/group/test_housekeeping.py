@@ -238,10 +238,10 @@ async def test_downtime_counts_after_a_restart() -> None:
         await n1.submit(put_for(b"t", 10_000))
         Housekeeper(n1.group, history_seconds=3600, flush=no_flush).store_clock()
     async with DrivenNode(voters=1, storage=storage, clock_ms=10_999) as n1:
-        await n1.read()
+        await n1.group.advance_time(deadline=n1.now + 60)
         assert n1.group.machine.get(b"t") is not None
     async with DrivenNode(voters=1, storage=storage, clock_ms=11_000) as n1:
-        await n1.read()
+        await n1.group.advance_time(deadline=n1.now + 60)
         assert n1.group.machine.get(b"t") is None
 
 

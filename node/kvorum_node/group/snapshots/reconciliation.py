@@ -1,7 +1,7 @@
 """Completes or discards an interrupted snapshot installation when a node starts.
 
 Files need no such step, because the log names their database (storage/state_database.py). The rows
-of a snapshot are installed in four steps (raft/core.py, Ready.snapshot). Step 2 decides:
+of a snapshot are installed in four steps (raft/effects.py, LogWrite). Step 2 decides:
 
     1  The snapshot is staged next to the current state, and synced.
     2  The log is reset to start after the snapshot, and synced.
