@@ -130,13 +130,15 @@ def test_a_lost_acceptance_is_made_up_for_by_the_next_heartbeat() -> None:
     assert group[1].raft.log.committed == where.index
 
 
-def test_a_lost_probe_is_repeated_at_a_sign_of_life_and_not_before() -> None:
+def test_a_probe_is_repeated_at_a_sign_of_life_and_without_entries() -> None:
+    """The first probe may be lost, but it may also still be on a slow link."""
     host = Host(log="1@1", term=1)
     assert appends_to(2, host.lead()) == ["1@1 | 2@2"]
 
     host.raft.propose(b"x")
     assert appends_to(2, host.drain()) == []
-    assert appends_to(2, host.ask(heartbeat_reply(2))) == ["1@1 | 2@2 3@2"]
+    assert appends_to(2, host.ask(heartbeat_reply(2))) == ["1@1 |"]
+    assert appends_to(2, host.ask(accepted(2, 1))) == ["1@1 | 2@2 3@2"]
 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))))
@@ -336,7 +338,7 @@ def test_an_unreachable_follower_costs_no_messages_but_heartbeats() -> None:
     host.accept(by=[3])
     assert host.raft.log.committed == 21
     (probe,) = appends_to(2, host.ask(heartbeat_reply(1)))
-    assert probe.startswith("2@1 | 3@1 4@1")
+    assert probe == "2@1 |"
     (repair,) = appends_to(2, host.ask(rejected(1, 2, "1@1")))
     assert repair.startswith("1@1 | 2@1 3@1 4@1")
 

@@ -315,7 +315,8 @@ def _send_appends(raft: Raft, member: NodeId, progress: Progress) -> None:
         before = Index(progress.next - 1)
         try:
             previous = Position(before, log.term(before))
-            entries = log.entries(progress.next, raft.settings.max_append_bytes)
+            max_bytes = raft.settings.max_append_bytes
+            entries = [] if progress.has_probed else log.entries(progress.next, max_bytes)
         except Compacted:
             progress.needs_snapshot()
             raft.snapshots_to.append(member)

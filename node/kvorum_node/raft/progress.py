@@ -8,6 +8,9 @@
 A rejection or an unreachable peer changes the state to PROBE. In PROBE, only a rejection lowers
 `next`. Missing acknowledgements do not prove that entries are missing, and a lower `next` could
 cause an unnecessary snapshot if the leader has deleted older entries in the meantime.
+
+A probe is repeated after each reply to a heartbeat, but without entries. The first one may still be
+on its way, and copies of a large entry would fill a slow link.
 """
 
 from collections import deque
@@ -83,6 +86,9 @@ class Progress:
     probing: bool = False
     """In PROBE: a message is in flight. No other message is sent until the follower replies."""
 
+    has_probed: bool = False
+    """In PROBE: a message was sent for the current value of `next`."""
+
     due: bool = False
     """Send a message even without new entries: one may be lost, or the commit index is new."""
 
@@ -128,7 +134,7 @@ class Progress:
         """Record a sent message that contains `count` entries up to `last`."""
         self.due = False
         if self.state is ProgressState.PROBE:
-            self.probing = True
+            self.probing = self.has_probed = True
         elif count:
             self.next = Index(last + 1)
             self.inflight.add(last, size_bytes)
@@ -213,7 +219,7 @@ class Progress:
 
     def _enter(self, state: ProgressState) -> None:
         self.state = state
-        self.probing = False
+        self.probing = self.has_probed = False
         self.inflight.clear()
         if state is not ProgressState.PROBE:
             self.next = Index(self.match + 1)
