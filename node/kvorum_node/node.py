@@ -158,6 +158,7 @@ class Node:
             host=placement.host,
             zone=placement.zone,
             room=self.space_monitor.report,
+            bulk=self.admission.bulk,
         )
         self.mover = Mover(self.id, self.driver.groups, self.catalogue, self.reports)
         self._balancer = Balancer(

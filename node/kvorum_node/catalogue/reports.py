@@ -17,6 +17,7 @@ from kvorum_node.group.group import Group
 from kvorum_node.listeners import Listeners
 from kvorum_node.machine import levels
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_of
+from kvorum_node.requests.bulk import BulkQueue
 from kvorumpb.v1.namespace_pb2 import (
     DiskReport,
     ForwardedReport,
@@ -71,6 +72,7 @@ class Reports:
         host: str = "",
         zone: str = "",
         room: Callable[[], RoomReport] = RoomReport,
+        bulk: BulkQueue | None = None,
     ) -> None:
         """The caller keeps `groups` up to date with the groups of this node."""
         self._own = NodeReport(host=host, zone=zone)
@@ -90,6 +92,7 @@ class Reports:
         self._groups = groups
         self._send = send
         self._room = room
+        self._bulk = bulk or BulkQueue()
         self._leaders: dict[GroupId, Leading] = {}
         self._due = Listeners()
         self._is_changed = True
@@ -202,6 +205,8 @@ class Reports:
         before, was_up = self.heard.get(node), self.is_up(node)
         standing = _standing(report)
         self.heard[node] = Heard(report, asyncio.get_running_loop().time(), standing)
+        if report.has_single_calls and node != self._node:
+            self._bulk.note_single_calls_on_peer(self.heard[node].at)
         current = {GroupId(led.id): led for led in report.groups}
         is_changed = before is None or before.standing != standing
         for led in before.report.groups if before is not None and is_changed else ():
@@ -258,6 +263,7 @@ class Reports:
         report = NodeReport(groups=[_report_of(one) for one in self._groups.values() if one.leads])
         report.MergeFrom(self._own)
         report.room.CopyFrom(self._room())
+        report.has_single_calls = self._bulk.has_single_calls(self._reported_at)
         report.rules_version = self.rules_version
         members = sorted(self._groups[DEFAULT_GROUP].addresses)
         report.unheard.extend(node for node in members if not self.is_up(node))

@@ -9,6 +9,7 @@ long_reads.py      runs reads that need several slices of time
 direct_reads.py    short reads of an embedded store, in the thread of the caller
 batches.py         collects unary calls that arrive together, so that they share a dispatch
 admission.py       limits the memory that large calls and replies use at a time
+bulk.py            lets single calls overtake bulk writes
 space.py           refuses writes when the quota or the disk is nearly exhausted
 auditing.py        logs calls with their replies
 read_spreading.py  decides when a busy leader sends readers to its followers

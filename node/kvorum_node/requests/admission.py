@@ -13,6 +13,7 @@ from collections import deque
 
 from kvorum import limits
 from kvorum.errors import Overloaded
+from kvorum_node.requests.bulk import BulkQueue
 
 RETRY_DELAY_MS = 250
 """How long a refused client should wait before it retries. A value of 25 MiB takes about as long to
@@ -26,6 +27,7 @@ class Admission:
         self.calls = ByteBudget("MAX_CALL_BYTES_UNDER_WAY", limits.MAX_CALL_BYTES_UNDER_WAY)
         self.arrivals = ByteBudget("MAX_ARRIVAL_BYTES", limits.MAX_ARRIVAL_BYTES)
         self.replies = ByteBudget("MAX_REPLY_BYTES_UNDER_WAY", limits.MAX_REPLY_BYTES_UNDER_WAY)
+        self.bulk = BulkQueue()
         self.long_reads = asyncio.Lock()
         """The long reads of all groups take turns, one in each iteration of the event loop."""
 

@@ -6,7 +6,8 @@ the others. An embedded store also has shortcuts, for short reads (direct_reads.
 that is alone (`Driver.commit_alone`). Their calls still pass `Dispatcher.admit`.
 
 Calls are started in the order of their arrival, for one slice per iteration of the event loop
-(pacing.py). A read that is not complete after a slice continues in long_reads.py.
+(pacing.py). A read that is not complete after a slice continues in long_reads.py. A bulk write may
+wait in bulk.py.
 
 This module makes no decisions about data: validation/ checks the requests, the state machine
 executes them, and kvorum/_shared/status.py encodes errors.
@@ -40,6 +41,7 @@ from kvorum_node.access.permissions import EVERYTHING, Permissions
 from kvorum_node.access.rules import Rules
 from kvorum_node.group.group import Group
 from kvorum_node.group.read_queue import Read
+from kvorum_node.group.submissions import Write
 from kvorum_node.machine.commands import KEY_LEASES_FORMAT
 from kvorum_node.machine.levels import KEY_LEASES
 from kvorum_node.machine.overdue import NeedsLogTime
@@ -47,6 +49,7 @@ from kvorum_node.machine.steps import Steps, advance, always
 from kvorum_node.pacing import Pacer, begin_slice
 from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.auditing import Answer, Emit, audit_denials, audited
+from kvorum_node.requests.bulk import weight_of
 from kvorum_node.requests.level_gate import LevelGate
 from kvorum_node.requests.limiter_keys import LimiterKeys
 from kvorum_node.requests.long_reads import LongReads, counts_by_index
@@ -164,6 +167,7 @@ class Dispatcher:
     def drain(self) -> None:
         """Refuse new calls. Calls in progress continue."""
         self._draining = True
+        self._admission.bulk.flush()
 
     async def close(self) -> None:
         """Refuse new calls, and end long reads with an error."""
@@ -173,6 +177,7 @@ class Dispatcher:
         await self._long_reads.close()
         while not self._calls.is_idle:  # noqa: ASYNC110 - each iteration makes progress
             await asyncio.sleep(0)
+        self._admission.bulk.flush()
 
     def dispatch(
         self,
@@ -239,6 +244,7 @@ class Dispatcher:
             message = _Message(began, arrived, deadline, emit, allowed, caller, rules)
             yield from self._write_in_parts(writes, commands, message)
         if reads:
+            self._admission.bulk.note_single_call(arrived)
             message = _Message(began, arrived, deadline, emit, allowed, caller, rules)
             self._read_by_consistency(reads, message)
         if refused:
@@ -302,6 +308,7 @@ class Dispatcher:
         self._reading_transactions += reading
         write = PendingWrite(call.id, request, reading, changes, action)
         if request == "txn":
+            write.weight = weight_of(call.txn.transaction)
             write.reservations = self._limiter_keys.choose(commands.commands[-1].transaction)
         return write
 
@@ -403,6 +410,14 @@ class Dispatcher:
         self, writes: list[PendingWrite], commands: CommandBatch, message: _Message
     ) -> Steps[None]:
         """Submit the writes in parts that each fit into one log entry."""
+        if held := self._admission.bulk.select(writes, message.arrived):
+            for position in held:
+                write, own = writes[position], _part(commands, slice(position, position + 1))
+                self._admission.bulk.add(write.weight, partial(self._write, [write], own, message))
+            for position in reversed(held):
+                del writes[position], commands.commands[position]
+            if not writes:
+                return
         first = changes = 0
         for position, write in enumerate(writes):
             changes += write.changes
@@ -414,14 +429,17 @@ class Dispatcher:
         rest = _part(commands, slice(first, None)) if first else commands
         self._write(writes[first:], rest, message)
 
-    def _write(self, writes: list[PendingWrite], commands: CommandBatch, message: _Message) -> None:
+    def _write(
+        self, writes: list[PendingWrite], commands: CommandBatch, message: _Message
+    ) -> Write | None:
+        """Submit the writes. Returns their future, unless they were refused or divided."""
         data = commands.SerializeToString()
         if len(data) > limits.MAX_TRANSACTION_BYTES and len(writes) > 1:
             # An entry must fit into one message to a peer.
             half = len(writes) // 2
             for part in (slice(half), slice(half, None)):
                 self._write(writes[part], _part(commands, part), message)
-            return
+            return None
         reading = sum(write.reading for write in writes)
         changes = sum(write.changes for write in writes)
         try:
@@ -433,7 +451,7 @@ class Dispatcher:
             self._reading_transactions -= reading
             self._stats.writes.refuse(error.code, len(writes))
             message.emit(refusals([write.call for write in writes], error))
-            return
+            return None
 
         def answer(future: asyncio.Future[list[TransactionResult]]) -> None:
             self._reading_transactions -= reading
@@ -452,6 +470,7 @@ class Dispatcher:
                 message.emit(refusals([write.call for write in writes], error, stats))
 
         future.add_done_callback(answer)
+        return future
 
     def _read_by_consistency(self, reads: list[PendingRead], message: _Message) -> None:
         linearizable: list[PendingRead] = []

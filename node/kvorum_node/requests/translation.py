@@ -38,6 +38,8 @@ class PendingWrite:
     """See `changes_of`."""
     action: Action | None = None
     """For the audit log, if the state machine can deny the write."""
+    weight: int = 0
+    """See `bulk.weight_of`."""
     reservations: Sequence[Reservation] = ()
     """They end when this object is released."""
 

@@ -1,0 +1,118 @@
+"""Lets few bulk writes into the logs at a time, while clients also make single calls.
+
+A call waits for all entries before it in its log, and for the event loops that apply the entries of
+other groups. A bulk write therefore waits here, where other calls can overtake it.
+
+Rules:
+
+- Nothing waits unless this node or a peer has had single calls recently (catalogue/reports.py).
+- All groups of a node share one queue, because they share the event loop and the disk.
+- The queue only delays writes, and for a limited time. It never refuses one.
+"""
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from typing import Final
+
+from kvorum import limits
+from kvorum_node.group.submissions import Write
+from kvorum_node.requests.translation import PendingWrite
+from kvorumpb.v1.command_pb2 import Transaction
+
+MIN_WEIGHT: Final = 32
+"""A lighter transaction is no bulk write."""
+MAX_RUNNING_WEIGHT: Final = 512
+"""No further write starts at this weight, which is that of one chunk of `batch_put`."""
+MAX_WAITING_WEIGHT: Final = 32 * MAX_RUNNING_WEIGHT
+"""Above this weight, the oldest writes start anyway. This limits their memory and their delay."""
+RUNNING_SECONDS: Final = 0.05
+"""After this time, a write no longer counts as running. It probably waits for a distant node or a
+lost majority, which must not hold up the other writes."""
+RECENT_SECONDS: Final = 2.0
+"""For this time after a single call or a bulk write, the node expects further ones. It exceeds the
+interval of the reports of peers."""
+
+
+def weight_of(transaction: Transaction) -> int:
+    """The number of operations or of KiB, whichever is higher. 0 for a single call.
+
+    A few plain puts or deletes are no single call: they may be the first or last chunk of a load.
+    One operation is no bulk write, whatever its size.
+    """
+    operations = transaction.operations
+    if len(operations) < MIN_WEIGHT and (
+        transaction.checks
+        or any(one.WhichOneof("operation") not in ("put", "delete") for one in operations[:])
+    ):
+        return 0
+    if len(operations) == 1:
+        return 1
+    return max(len(operations), transaction.ByteSize() // limits.KIB)
+
+
+class BulkQueue:
+    """The bulk writes of one node. Times are on the event loop's clock."""
+
+    def __init__(self) -> None:
+        self._single_calls_until = 0.0
+        self._on_peers_until = 0.0
+        self._load_until = 0.0
+        self._waiting: deque[tuple[int, Callable[[], Write | None]]] = deque()
+        self._waiting_weight = 0
+        self._running: dict[Write, int] = {}
+
+    def note_single_call(self, now: float) -> None:
+        self._single_calls_until = now + RECENT_SECONDS
+
+    def note_single_calls_on_peer(self, now: float) -> None:
+        self._on_peers_until = now + RECENT_SECONDS
+
+    def has_single_calls(self, now: float) -> bool:
+        """Whether this node itself has had single calls recently."""
+        return now < self._single_calls_until
+
+    def select(self, writes: Sequence[PendingWrite], now: float) -> Sequence[int]:
+        """Take note of new writes. Returns the positions of those that must join the queue."""
+        bulk, has_single_call = [], False
+        for position, write in enumerate(writes):
+            if write.weight >= MIN_WEIGHT:
+                bulk.append(position)
+            elif not write.weight and write.request != "register_client":
+                has_single_call = True
+        if bulk:
+            if now >= self._load_until:  # Earlier calls may only have prepared this load.
+                self._single_calls_until = 0.0
+            self._load_until = now + RECENT_SECONDS
+        if has_single_call:
+            self.note_single_call(now)
+        return bulk if now < self._single_calls_until or now < self._on_peers_until else ()
+
+    def add(self, weight: int, submit: Callable[[], Write | None]) -> None:
+        """Call `submit` when it is the turn of this write. It returns None after a refusal."""
+        self._waiting.append((weight, submit))
+        self._waiting_weight += weight
+        self._admit()
+
+    def flush(self) -> None:
+        """Start all waiting writes, so that a replica that stops can answer its own."""
+        while self._waiting:
+            self._start_next()
+
+    def _admit(self) -> None:
+        while self._waiting and (
+            sum(self._running.values()) < MAX_RUNNING_WEIGHT
+            or self._waiting_weight > MAX_WAITING_WEIGHT
+        ):
+            self._start_next()
+
+    def _start_next(self) -> None:
+        weight, submit = self._waiting.popleft()
+        self._waiting_weight -= weight
+        if (write := submit()) is not None:
+            self._running[write] = weight
+            write.add_done_callback(self._release)
+            write.get_loop().call_later(RUNNING_SECONDS, self._release, write)
+
+    def _release(self, write: Write) -> None:
+        self._running.pop(write, None)
+        self._admit()
