@@ -119,7 +119,7 @@ async def test_a_stopping_node_hands_over_all_groups_and_gets_them_back(
         # A follower that has caught up is preferred to one that leads fewer groups.
         await eventually(
             lambda: all(
-                mover._has_caught_up(group, member)
+                mover.has_caught_up(group, member)
                 for group in stopping.node.driver.groups.values()
                 if group.id in own
                 for member in group.raft.configuration.voters - {group.raft.node}

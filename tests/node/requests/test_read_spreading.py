@@ -13,8 +13,8 @@ from tests.support.raft_group import Host
 class Sessions:
     """Sessions that follow the advice of the leader n1, for longer than a test lasts."""
 
-    def __init__(self, host: Host) -> None:
-        self._spreader = ReadSpreader(host.raft)
+    def __init__(self, host: Host, *sick: int) -> None:
+        self._spreader = ReadSpreader(host.raft, is_sick=lambda member: member in sick)
         self._now = 0.0
 
     def read(self, readers: list[Reader], per_second: int) -> Counter[str]:
@@ -52,6 +52,10 @@ def test_many_sessions_are_spread_until_the_load_ends(host: Host) -> None:
         assert sessions.read(many, 2_000) == {"n1": 8, "n2": 12, "n3": 12}
     sessions.read(many, 100)
     assert sessions.read(many, 100) == {"n1": 32}
+
+
+def test_a_sick_follower_is_not_named(host: Host) -> None:
+    assert Sessions(host, 2).read(readers(30), 2_000) == {"n1": 12, "n3": 18}
 
 
 def test_an_unreachable_follower_is_not_named(host: Host) -> None:
