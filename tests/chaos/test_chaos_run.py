@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.node_processes import nodes_of
 from tools.chaos.faults import FAULTS as ALL_FAULTS
+from tools.support import slow_disk
 
 pytestmark = pytest.mark.slow
 
@@ -68,7 +69,7 @@ def test_without_network_namespaces_nodes_are_joined_by_proxies(tmp_path: Path) 
     directory = tmp_path / "chaos"
     faults = {"one-way", "delay", "pause-leader", "replace", "interrupt-snapshot"}
     ran = chaos(
-        *("--minutes", "0", "--seed", "12", "--faults", ",".join([*sorted(faults), "slow-disk"])),
+        *("--minutes", "0", "--seed", "12", "--faults", ",".join([*sorted(faults), "full-disk"])),
         *("--directory", str(directory), "--calls-per-second", "150", "--network", "proxies"),
         *("--nodes", "3", "--only-default"),
     )
@@ -76,8 +77,23 @@ def test_without_network_namespaces_nodes_are_joined_by_proxies(tmp_path: Path) 
     report = json.loads((directory / "report.json").read_text())
     struck = {kind for event in report["events"] for kind in event["fault"].split("+")}
     assert struck == faults
-    assert report["left_out"] == {"slow-disk": "small file systems need network namespaces"}
+    assert report["left_out"] == {"full-disk": "small file systems need network namespaces"}
     assert nodes_of(directory) == []
+
+
+@pytest.mark.cluster
+@pytest.mark.timeout(RUN_SECONDS + 30)
+def test_slow_and_hanging_disks_break_no_guarantee(tmp_path: Path) -> None:
+    if slow_disk.missing():
+        pytest.skip(slow_disk.missing())
+    faults = ["hung-disk", "slow-disk", "slow-disks"]
+    ran = chaos(
+        *("--minutes", "0", "--seed", "13", "--faults", ",".join(faults), "--only-default"),
+        *("--directory", str(tmp_path), "--calls-per-second", "75", "--nodes", "3"),
+    )
+    assert ran.returncode == 0, ran.stdout + ran.stderr
+    report = json.loads((tmp_path / "report.json").read_text())
+    assert sorted(event["fault"] for event in report["events"]) == faults
 
 
 @pytest.mark.parametrize(

@@ -361,6 +361,9 @@ def test_each_wrong_is_found(changes: dict[str, Any], expected: str) -> None:
 
 
 CERTAIN = [lease(0, PUT, ttl=10.0, value="v", revision=1)]
+EXPIRED = [*CERTAIN, lease(10, GET, found=False)]
+PUT_AGAIN = [*EXPIRED, lease(9.8, PUT, ttl=5.0, value="w", revision=2)]
+PUT_IN_DOUBT = [*EXPIRED, lease(2, PUT, IN_DOUBT, ttl=5.0, value="w")]
 DOUBTFUL = [*CERTAIN, lease(2, PUT, IN_DOUBT, ttl=1.0, value="w")]
 TOUCHED = [*CERTAIN, lease(2, TOUCH, found=True, ttl=20.0)]
 REPLACED = [*TOUCHED, lease(3, PUT, ttl=1.0, value="w", revision=2)]
@@ -395,6 +398,13 @@ WAITED = [
         (REPLACED, lease(3.2, GET, found=True, value="v", lifetime=22.0), ""),
         (RACING, lease(4, GET, found=False), ""),
         (RACING, lease(20, TTL, found=True, left=2.0), ""),
+        (EXPIRED, lease(10.4, GET, found=True, value="v", lifetime=10.0), ""),
+        (EXPIRED, lease(10.6, GET, found=True, value="v", lifetime=10.0), "seen as expired"),
+        (EXPIRED, lease(10.6, TTL, found=True, left=0.1), "seen as expired"),
+        (EXPIRED, lease(10.6, TOUCH, found=True, ttl=5.0), "seen as expired"),
+        (PUT_AGAIN, lease(10.6, GET, found=True, value="w", lifetime=5.0), ""),
+        (PUT_IN_DOUBT, lease(10.6, GET, found=True, value="w", lifetime=5.0), ""),
+        (PUT_IN_DOUBT, lease(10.6, GET, found=True, value="v", lifetime=10.0), "seen as expired"),
         (WAITED, lease(11, GET, found=False), "early"),
     ],
 )

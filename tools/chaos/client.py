@@ -10,6 +10,7 @@ After SIGTERM, the process completes its calls and exits. The keys:
     p<epoch>:<i>   pairs: written and read together, in transactions
     n<epoch>:<i>   counters: their sums show whether each add was applied once
     t<epoch>:<i>   leases: put with a TTL, touched, and read before and after they expire
+    t<round>:all   all clients read this key again and again at the moment of its expiry
     ledger:...     a new key for each write: all acknowledged writes must exist at the end
 
 Each epoch lasts EPOCH_SECONDS and uses new keys. The history of a single key is therefore short,
@@ -26,13 +27,13 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, get_args
 
 import kvorum
 from kvorum._transport.cluster import read_route
 from kvorum._transport.cluster.backend import ClusterBackend
 from tools.chaos.groups import Group, from_argument
-from tools.chaos.leases import LEASES, LeaseCall, LeaseRecorder
+from tools.chaos.leases import LEASES, LeaseCall, LeaseRecorder, Way
 from tools.chaos.leases import to_line as lease_to_line
 from tools.chaos.watches import PAIRS
 from tools.linearizability.histories import Record, Recorder, to_line
@@ -47,6 +48,10 @@ COUNTERS: Final = 2
 LEASES_PER_EPOCH: Final = 30
 LEASE_SECONDS: Final = (1.0, 3.0, 8.0)
 """The possible TTLs."""
+ROUND_SECONDS: Final = 2.0
+ROUND_WRITER: Final = "c1"
+ROUND_READS_SECONDS: Final = (-0.2, -0.1, -0.03, 0.0, 0.005, 0.01, 0.02, 0.05, 0.2)
+"""When the key of a round is read, counted from its earliest possible expiry."""
 LEDGER: Final = "ledger:"
 LEDGER_PADDING: Final = "." * 1000
 """Makes the log of the nodes grow by tens of KB per second, so that it is truncated often."""
@@ -125,6 +130,22 @@ class Caller:
                 self._seen[register] = 0
 
 
+async def read_at_expiry(
+    leases: LeaseRecorder, name: str, tag: str, stopping: asyncio.Event
+) -> None:
+    """In each round, one key expires. Random reads would rarely come close to that moment."""
+    chance, ttl = random.Random(name + tag), ROUND_SECONDS / 2
+    while not stopping.is_set():
+        number = int(time.monotonic() / ROUND_SECONDS) + 1
+        key, begins = f"{LEASES}{number}:all{tag}", number * ROUND_SECONDS
+        await asyncio.sleep(begins - time.monotonic())
+        if name == ROUND_WRITER:
+            await leases.put(key, key, ttl)
+        for offset in ROUND_READS_SECONDS:
+            await asyncio.sleep(begins + ttl + offset - time.monotonic())
+            await leases.get(key, chance.choice(get_args(Way)))
+
+
 async def spread_reads(kv: kvorum.KV, stopping: asyncio.Event) -> None:
     """Name another node at regular intervals, also nodes that have just failed."""
     read_route.AVOID_SECONDS = 0.0  # type: ignore[misc]  # only in this process
@@ -167,6 +188,8 @@ async def call_group(
                 recorder = Recorder(kv, client=client, note=note)
                 leases = LeaseRecorder(kv, client=client, note=note_lease)
                 tasks.create_task(call_on_and_on(client, recorder, leases))
+            leases = LeaseRecorder(kv, client=f"{name}.0", note=note_lease)
+            tasks.create_task(read_at_expiry(leases, name, group.tag, stopping))
 
 
 async def run(

@@ -8,8 +8,8 @@ it.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -25,10 +25,11 @@ from tools.chaos.disks import Disks
 from tools.chaos.groups import Group
 from tools.chaos.network import BLOCKED, Network, Quality, between
 from tools.chaos.nodes import Nodes, until
+from tools.support.slow_disk import HANG
 
 LOSS: Final = 0.2
 DELAY_MS: Final = 80
-SLOW_WRITES_PER_SECOND: Final = 8
+SYNC_DELAYS_SECONDS: Final = (0.02, 0.2, 0.5)
 CLOCK_OFFSETS_SECONDS: Final = (-86_400, -3_600, -30, -2, 2, 30, 3_600, 86_400)
 SNAPSHOT_SECONDS: Final = 0.3
 """About the duration of a snapshot, at the low rate that the nodes are given."""
@@ -254,13 +255,46 @@ async def full_disk(arena: Arena, chance: Random) -> AsyncIterator[str]:
 
 @asynccontextmanager
 async def slow_disk(arena: Arena, chance: Random) -> AsyncIterator[str]:
-    """Allow the disk of one node so few writes per second that each fsync has to wait."""
+    """Delay the fsyncs of one node. Messages then arrive while it syncs."""
     name = await chance.choice((arena.leader, arena.follower))(chance)
-    pid = arena.nodes.pid_of(name)
-    assert pid is not None
-    arena.disks.slow_down(name, pid, writes_per_second=SLOW_WRITES_PER_SECOND)
-    yield f"{name}: {SLOW_WRITES_PER_SECOND} writes/s"
-    arena.disks.speed_up(name)
+    seconds = chance.choice(SYNC_DELAYS_SECONDS)
+    with _delayed(arena, seconds, name):
+        yield f"{name}: {seconds:g} s per fsync"
+
+
+@asynccontextmanager
+async def slow_disks(arena: Arena, chance: Random) -> AsyncIterator[str]:
+    seconds = chance.choice(SYNC_DELAYS_SECONDS[:-1])
+    with _delayed(arena, seconds, *arena.nodes.members):
+        yield f"{seconds:g} s per fsync"
+
+
+@asynccontextmanager
+async def hung_disk(arena: Arena, chance: Random) -> AsyncIterator[str]:
+    """Let the fsyncs of a leader hang. Another node must take over before the disk recovers."""
+    nodes, group = arena.nodes, chance.choice(arena.groups).name
+    await _wait_for_repairs(arena)
+    name, crashes = await nodes.leader(group), chance.random() < 0.5
+
+    async def is_replaced() -> bool:
+        return await nodes.leader(group) != name
+
+    with _delayed(arena, HANG, name):
+        await until(f"{name}, whose disk hangs, is replaced as the leader of {group}", is_replaced)
+        yield f"{name}, which is then killed" if crashes else name
+        if crashes:
+            nodes.kill(name)
+    if crashes:
+        nodes.start(name)
+
+
+@contextmanager
+def _delayed(arena: Arena, seconds: float, *names: str) -> Iterator[None]:
+    for name in names:
+        arena.disks.set_delay(name, seconds)
+    yield
+    for name in names:
+        arena.disks.set_delay(name, 0)
 
 
 @asynccontextmanager
@@ -394,7 +428,9 @@ FAULTS: Final = {
     "loss": Fault(loss, (3, 7)),
     "delay": Fault(delay, (3, 7), lambda arena: arena.network.lacks_delay),
     "full-disk": Fault(full_disk, (2, 5), lambda arena: arena.disks.lacks_full),
-    "slow-disk": Fault(slow_disk, (2, 6), lambda arena: arena.disks.lacks_slow),
+    "slow-disk": Fault(slow_disk, (2, 12), lambda arena: arena.disks.lacks_slow),
+    "slow-disks": Fault(slow_disks, (2, 6), lambda arena: arena.disks.lacks_slow),
+    "hung-disk": Fault(hung_disk, (0.5, 8), lambda arena: arena.disks.lacks_slow),
     "clocks": Fault(
         clocks,
         (1, 4),

@@ -9,6 +9,9 @@ so does each write that may have been the last one before the answer. The answer
 agrees with one of these writes, within EARLY_SECONDS and LATE_SECONDS. The clocks of the nodes are
 not used.
 
+One rule has no tolerance: after any client has seen that a key is absent, only a put can bring the
+key back. The nodes may be wrong about the time, but must agree with each other.
+
 Reasons for the tolerance (node/kvorum_node/group/log_clock.py):
 
 - A leader whose wall clock is wrong adjusts log time by up to 1/2000 of the time that passes.
@@ -26,7 +29,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from enum import Enum
 from pathlib import Path
-from typing import Any, Final
+from typing import Any, Final, Literal
 
 from kvorum import KV
 from kvorum.errors import KvorumError
@@ -38,6 +41,9 @@ EARLY_SECONDS: Final = 0.5
 LATE_SECONDS: Final = 3.0
 SLEW: Final = 1 / 2000
 SHOWN: Final = 5
+
+Way = Literal["linearizable", "lease", "list"]
+"""The ways to read a key. A node has other code for each one."""
 
 
 class Kind(Enum):
@@ -101,9 +107,13 @@ class LeaseRecorder:
 
         await self._record(Kind.TOUCH, key, call(), ttl=ttl)
 
-    async def get(self, key: str) -> None:
+    async def get(self, key: str, way: Way = "linearizable") -> None:
         async def call() -> dict[str, Any]:
-            entry = await self._kv.get(key)
+            if way == "list":
+                page = await self._kv.list(key)
+                entry = next((one for one in page.entries if one.key == key), None)
+            else:
+                entry = await self._kv.get(key, consistency=way)
             if entry is None:
                 return {"found": False}
             assert entry.expires_at is not None, f"{key} was put with a ttl, and has none"
@@ -193,6 +203,7 @@ class _Judging:
     figures: LeaseFigures = field(default_factory=LeaseFigures)
     early: list[str] = field(default_factory=list)
     late: list[str] = field(default_factory=list)
+    revived: list[str] = field(default_factory=list)
     stale: list[str] = field(default_factory=list)
     lifetimes: list[str] = field(default_factory=list)
 
@@ -211,6 +222,7 @@ def look_into_leases(calls: Sequence[LeaseCall]) -> tuple[LeaseFigures, list[str
         for what, which in (
             ("answers say that a key has expired early", judging.early),
             ("answers say that a key has expired late, or not at all", judging.late),
+            ("answers have a key that was already seen as expired", judging.revived),
             ("answers have a value that was replaced, or that nobody wrote", judging.stale),
             ("entries have another lifetime than was asked for", judging.lifetimes),
         )
@@ -233,6 +245,7 @@ def _look_into_key(calls: Sequence[LeaseCall], judging: _Judging) -> None:
         last, is_written = _last_before(call, writes)
         if call.found:
             judging.figures.found += 1
+            _look_for_revival(call, calls, judging)
         elif is_written:
             judging.figures.expired += 1
         if call.value is not None and call.kind is Kind.GET:
@@ -307,6 +320,19 @@ def _expiries(writes: Iterable[LeaseCall]) -> Iterator[_Span]:
         # A write with an unknown outcome can take effect at any later time.
         returned = write.returned if write.outcome is CallOutcome.RETURNED else math.inf
         yield _Span(write.invoked + write.ttl * (1 - SLEW), returned + write.ttl * (1 + SLEW))
+
+
+def _look_for_revival(read: LeaseCall, calls: Sequence[LeaseCall], judging: _Judging) -> None:
+    """If the key was absent before this call found it, a put must fit between the two calls."""
+    absences = [call for call in calls if call.found is False and call.returned < read.invoked]
+    if absences and not any(
+        put.kind is Kind.PUT
+        and read.value in (None, put.value)
+        and put.invoked <= read.returned
+        and (put.outcome is CallOutcome.UNKNOWN or put.returned >= absences[-1].invoked)
+        for put in calls
+    ):
+        judging.revived.append(_shown(read, absences[-1:], "without a put"))
 
 
 def _look_at_value(read: LeaseCall, writes: Sequence[LeaseCall], judging: _Judging) -> None:

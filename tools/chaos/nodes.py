@@ -230,6 +230,7 @@ class Nodes:
         return [
             *place.prefix,
             *dies_with_us(),
+            *self.disks.prefix(name),
             *self._clock(node),
             *(sys.executable, "-P", "-m", "kvorum.cli", "node", name),
             *("--data-dir", str(self.disks.data_dir(name)), "--listen", place.listen),

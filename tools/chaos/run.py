@@ -55,7 +55,7 @@ CONFINED: Final = "c3"
 ON_TOP: Final = ("kill-leader", "kill-follower", "pause-leader")
 UNDERNEATH: Final = (
     *("isolate-leader", "partition", "bridge", "one-way", "loss", "delay"),
-    "add-and-remove",
+    *("slow-disk", "slow-disks", "add-and-remove"),
 )
 ON_TOP_CHANCE: Final = 0.3
 """The probability that a fault of ON_TOP is injected during a fault of UNDERNEATH."""
@@ -96,7 +96,7 @@ class Outcome:
     """The faults that this machine does not support, with the reasons."""
     network: str
     log_lines: dict[str, int]
-    """How often the logs of the nodes contain each line of LOG_LINES."""
+    """How often the logs of the nodes and the clients contain each line of LOG_LINES."""
 
 
 class Run:
@@ -135,6 +135,7 @@ class Run:
             await self._end_clients()
             processes.send(self._watcher, SIGKILL)
         logs = [node.log_file for node in self._nodes.nodes.values() if node.log_file.exists()]
+        logs += self._options.directory.glob("c[0-9]*.log")
         text = "".join(log.read_text("utf-8", "replace") for log in logs)
         log_lines = {what: text.count(line) for what, line in LOG_LINES.items()}
         accidents = [*self._accidents, *self._nodes.accidents, *self._changes.findings]
@@ -305,7 +306,7 @@ class Run:
     async def _heal(self, kv: KV) -> None:
         await self._arena.network.set({})
         for name in self._nodes.members:
-            self._arena.disks.speed_up(name)
+            self._arena.disks.set_delay(name, 0)
             self._arena.disks.free(name)
         await self._nodes.revive()
         await self._writable(kv)
