@@ -1,22 +1,34 @@
 """Tests nodes that run, but whose connections are broken or slow."""
 
+import array
 import asyncio
+import socket
+import struct
 from collections.abc import AsyncIterator
 from pathlib import Path
 
+import psutil
 import pytest
 
 import kvorum
+from kvorum._shared.network import channels
+from kvorum.security.connection import Security
 from tests.support import command_line
+from tests.support.backends import backend_of
 from tests.support.clusters import LASTING_LEADER
+from tests.support.eventually import eventually
 from tools.chaos.disks import Disks
-from tools.chaos.network import between
+from tools.chaos.network import BLOCKED, between
 from tools.chaos.nodes import PATIENCE_SECONDS, Nodes, until
-from tools.chaos.proxies import Proxies
+from tools.chaos.proxies import CLIENT, Proxies
+from tools.support.port_forwards import forwarding
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 NAMES = ("n1", "n2", "n3")
+SO_ATTACH_FILTER = 26
+RETURN_NOTHING = struct.pack("HBBI", 6, 0, 0, 0)
+"""A socket filter with one instruction, which drops every packet."""
 
 
 @pytest.fixture
@@ -66,3 +78,40 @@ async def test_a_leader_behind_a_broken_link_is_not_mistaken_for_a_lost_one(
     nodes.kill(second)
     await status_with(nodes.target, "no leader: app")
     await until("the problem ends", link_is_not_blamed)
+
+
+def drop_packets_to(address: str) -> None:
+    """Let a port of this process ignore all packets, so that not even TCP acknowledges them."""
+    program = array.array("B", RETURN_NOTHING)
+    option = struct.pack("HP", 1, program.buffer_info()[0])
+    for one in psutil.Process().net_connections("tcp4"):
+        if f"{one.laddr.ip}:{one.laddr.port}" == address:
+            with socket.fromfd(one.fd, one.family, one.type) as copy:
+                copy.setsockopt(socket.SOL_SOCKET, SO_ATTACH_FILTER, option)
+
+
+async def test_a_relay_completes_a_write_whose_path_breaks_before_the_answer(
+    cluster: tuple[Nodes, Proxies],
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    nodes, network = cluster
+    leader = await nodes.leader()
+    # A ping would find the fault too, but only after the default timeout of a call.
+    rare_pings = dict(channels._PING_OPTIONS) | {"grpc.keepalive_time_ms": 3_600_000}
+    monkeypatch.setattr(channels, "_PING_OPTIONS", tuple(rare_pings.items()))
+    async with forwarding(nodes.places[leader].address) as path:
+        detours = {nodes.places[leader].address: path}
+        monkeypatch.setattr(Security, "route", lambda _, to: (detours.get(to, to), None))
+        async with kvorum.open(nodes.target, timeout=PATIENCE_SECONDS) as kv:
+            await kv.add("counter", 1)
+            await eventually(lambda: not backend_of(kv)._leader.member)
+            assert "does not answer" not in await output(nodes.target, "status", "--timeout", "60")
+            session = backend_of(kv)._leader
+            await network.set({(leader, CLIENT): BLOCKED})
+            adding = asyncio.ensure_future(kv.add("counter", 1))
+            await eventually(lambda: session.silent_for() > 5)  # a slow leader keeps its calls
+            drop_packets_to(path)
+            assert await adding == 2
+        assert f"{leader} still leads, but does not answer this client" in caplog.text
+        await status_with(nodes.target, f"{leader} runs, but does not answer this client")

@@ -9,6 +9,7 @@ Rule: a change is only sent again if the answer says that it was not applied.
 import asyncio
 from collections.abc import Iterable, Sequence
 from functools import partial
+from itertools import compress
 from typing import Final, Self, TypeVar
 
 import grpc.aio
@@ -111,6 +112,26 @@ class ClusterClient:
         self._is_target_down = survey.answers.keys().isdisjoint(given)
         self._remember(survey, is_of_all_members=not namespace)
         return survey
+
+    async def broken_paths(
+        self, survey: Survey, *, timeout: float = STATUS_TIMEOUT_SECONDS
+    ) -> list[str]:
+        """Return the addresses of the members that answer this client only through another member.
+
+        `survey` must be the latest one. The result is empty behind a proxy, which needs relays.
+        """
+        members = {one.address for status in survey.answers.values() for one in status.members}
+        ways = {address: self._cluster.route_to(address).address for address in survey.answers}
+        relayed = [address for address, way in ways.items() if way in members - {address}]
+
+        async def is_broken(address: str) -> bool:  # In the survey, the relay may have been faster.
+            try:
+                await self._status(Route(address), timeout=timeout)
+            except KvorumError as error:
+                return isinstance(error, NoNodeReachable | DeadlineExceeded)
+            return False
+
+        return list(compress(relayed, await asyncio.gather(*map(is_broken, relayed))))
 
     async def find_leader(
         self, *, timeout: float = MEMBERSHIP_TIMEOUT_SECONDS, namespace: str = ""

@@ -406,15 +406,27 @@ class ClusterBackend(RootBackend):
             self._probe_for_leader(now)
             return
         if (way := self._nodes.of(self._leader)) is not self._logged:
-            self._logged = way
-            logger.info("calls go to %s: %s", way.address, str(self._view))
+            self._log_way(way)
         if self._leader.silent_for() > PATIENCE_SECONDS:
+            self._leader.check_path()
             self._open_sessions(now)
             self._move_stale_reads()
         else:
             self._retire_others(self._leader, now)
         for pending in tuple(self._waiting.values()):
             self._leader.submit(pending)
+
+    def _log_way(self, way: KnownNode) -> None:
+        before, self._logged = self._logged, way
+        if way.member and before is not None and before.address == self._view.address:
+            logger.warning(
+                "%s still leads, but does not answer this client at %s: %s relays the calls",
+                way.member,
+                before.address,
+                way.address,
+            )
+        else:
+            logger.info("calls go to %s: %s", way.address, str(self._view))
 
     def _move_stale_reads(self) -> None:
         """Give the stale reads to any node that answers."""

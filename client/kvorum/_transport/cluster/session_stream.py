@@ -52,6 +52,8 @@ _LONG_MESSAGE_BYTES: Final = 32 * limits.KIB
 _KEEP_ALIVE: Final = SessionRequest(keep_alive=True).SerializeToString()
 _KEEP_ALIVE_REPEAT_SECONDS: Final = 30.0
 """The node follows the request for at least twice as long."""
+PATH_CHECK_SECONDS: Final = 0.5
+"""The pause between the empty messages to a silent node."""
 
 METHOD: Final = "/kvorumpb.v1.KV/Session"
 
@@ -120,6 +122,7 @@ class SessionStream:
         node."""
         self._awaited: set[int] = set()
         """The unanswered calls of the last message."""
+        self._must_write = False
         self._given_up = False
         self._timer: asyncio.TimerHandle | None = None
         self._timer_due = 0.0
@@ -148,6 +151,17 @@ class SessionStream:
         else:
             return 0.0
         return self._loop.time() - max(self.heard_at, since)
+
+    def check_path(self) -> None:
+        """Send a message, even an empty one, unless one was sent recently.
+
+        TCP notices a broken path only while it has data to deliver, and then ends the stream
+        (channels.py). A node that is only slow keeps the stream, because its kernel acknowledges
+        the data. That matters for writes: only their first answer has all results.
+        """
+        if self._loop.time() > self._written_at + PATH_CHECK_SECONDS:
+            self._must_write = True
+            self._wake.set()
 
     def note_owed(self, since: float) -> None:
         """The node has not answered a call of this time, which the session does not have."""
@@ -243,9 +257,9 @@ class SessionStream:
                 if len(message) > _LONG_MESSAGE_BYTES and self._loop.time() >= ask_again_at:
                     ask_again_at = self._loop.time() + _KEEP_ALIVE_REPEAT_SECONDS
                     await self._stream.write(_KEEP_ALIVE)
-                if message:
+                if message or self._must_write:
                     await self._stream.write(message)
-                    self._written_at = self._loop.time()
+                    self._written_at, self._must_write = self._loop.time(), False
                 else:
                     self._wake.clear()
                     await self._wake.wait()

@@ -20,7 +20,7 @@ from kvorum.errors import KvorumError, PermissionDenied
 from kvorum.monitoring import node_status, placement
 
 if TYPE_CHECKING:
-    from kvorum.admin import Status, Survey
+    from kvorum.admin import ClusterAdmin, Status, Survey
 
 
 def status(
@@ -51,7 +51,12 @@ def status(
         directory_status.show(place.path, as_json=as_json)
         return
     name = choose_namespace(choose_target(target), namespace)
-    look = with_admin(target, lambda admin: placement.look(admin, name, timeout=timeout))
+
+    async def ask(admin: "ClusterAdmin") -> tuple[placement.ClusterState, list[str]]:
+        look = await placement.look(admin, name, timeout=timeout)
+        return look, await admin.broken_paths(look.survey, timeout=timeout)
+
+    look, broken_paths = with_admin(target, ask)
     survey = look.survey
     if as_json:
         rows = [_status_row(address, outcome) for address, outcome in survey.outcomes.items()]
@@ -62,6 +67,12 @@ def status(
         _print_survey(survey)
         for part in namespace_view.summary(look):
             console.out().print(part)
+    for address in broken_paths:
+        console.err().print(
+            f"{escape(survey.answers[address].name)} runs, but does not answer this client at"
+            f" {escape(address)}: another node relays the calls. Check the network on this path",
+            soft_wrap=True,
+        )
     if not survey.answers:
         raise typer.Exit(FAILED)
 
