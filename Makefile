@@ -11,7 +11,7 @@ SOURCES := client node tests tools deploy examples
 TYPED := client node deploy examples tests/typing
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-all test-container test-outside coverage test-newest test-newest-grpc test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers docs lock clean
+.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-all test-container test-outside coverage test-newest test-newest-grpc test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter docs lock clean
 
 help:  ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -171,6 +171,8 @@ bench: $(call with,test)  ## Measure calls, overload and TLS with three local no
 bench-peers: $(call with,peers)  ## Compare with diskcache, and with etcd, Redis and RQ if Go and redis-server are installed
 	$(BIN)/python -m tools.bench.peers $(BENCH_OPTIONS)
 
+bench-datacenter: $(BIN)/etcd-server  ## Compare with etcd on a slow network and slow disks; needs root, Go and cc [ROUNDS=3 ONLY='sick bulk']
+	$(BIN)/python -m tools.bench.datacenter --etcd $< $(ROUNDS:%=--rounds %) $(ONLY:%=--only %) $(BENCH_OPTIONS)
 
 # The newest cryptography has no wheel for Macs with Intel processors, so pip chooses one there.
 NOT_INTEL_MAC := sys_platform != "darwin" or platform_machine != "x86_64"

@@ -12,7 +12,8 @@ from subprocess import PIPE
 
 import pytest
 
-from tools.bench import everyday, jobs, websites
+from tests.support.manifests import program
+from tools.bench import datacenter, everyday, jobs, websites
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -44,15 +45,18 @@ BENCHMARKS = {
 }
 
 
-@pytest.mark.parametrize("command", BENCHMARKS)
-async def test_a_benchmark_prints_its_results(command: str) -> None:
-    name, *options = command.split()
+async def results_of(name: str, *options: str) -> list[dict]:
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", f"tools.bench.{name}", *options, "--json", stdout=PIPE
     )
     output, _ = await process.communicate()
     assert process.returncode == 0
-    results = json.loads(output.splitlines()[0])["results"]
+    return json.loads(output.splitlines()[0])["results"]
+
+
+@pytest.mark.parametrize("command", BENCHMARKS)
+async def test_a_benchmark_prints_its_results(command: str) -> None:
+    results = await results_of(*command.split())
     assert results
     for row in results:
         assert BENCHMARKS[command] <= row.keys()
@@ -86,3 +90,19 @@ async def test_queues_are_compared() -> None:
     rows = await jobs.bench(rounds=1, seconds=0.05, ours=jobs.OURS[1:2])
     assert [row["queue"] for row in rows] == ["RQ Worker", "RQ SimpleWorker", "cluster, 16"]
     assert all(float(row["per_second"]) > 0 < float(row["start_p50_ms"]) for row in rows)
+
+
+@pytest.mark.timeout(300)
+async def test_both_stores_get_the_delays_of_a_data_center() -> None:
+    if reason := datacenter.missing():
+        pytest.skip(reason)
+    rows = await results_of(
+        *("datacenter", f"--etcd={program('etcd')}", "--rounds=1", "--seconds=0.1"),
+        *("--round-trip-ms=20", "--fsync-ms=30", "--only=alone", "--only=expiry", "--only=bulk"),
+    )
+    put, get, *others = rows
+    assert (put["call"], get["call"], len(others)) == ("put alone", "get alone", 6)
+    # A call needs one round trip to the leader and one to a follower.
+    assert min(get["kvorum_ms"], get["etcd_ms"]) >= 2 * 20
+    assert min(put["kvorum_ms"], put["etcd_ms"]) >= 2 * 20 + 30
+    assert put["ratio"] == put["etcd_ms"] / put["kvorum_ms"]
