@@ -15,9 +15,10 @@ from kvorum import (
     DecodeError,
     InvalidArgument,
     LimitExceeded,
+    SyncKV,
     limits,
 )
-from kvorum.patterns import chunked
+from kvorum.patterns import chunked, sync
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.round_trips import RoundTrips
 from tests.support.targets import on_every_kind
@@ -235,7 +236,7 @@ async def test_bad_input_writes_nothing(kv: KV, monkeypatch: pytest.MonkeyPatch)
         yield "text"
 
     data: Any
-    for data in ("text", None, [b"a"]):
+    for data in ("text", None, 5):
         with pytest.raises(
             InvalidArgument, match="the data of 'a' must be bytes or an async iterable"
         ):
@@ -299,3 +300,9 @@ async def test_current_data_can_be_read_without_history(kv: KV) -> None:
     await kv.compact(await kv.put("other", 2))
     parts += [part async for part in reading]
     assert b"".join(parts) == some_bytes(300)
+
+
+def test_a_thread_can_write_a_list_of_parts(sync_kv: SyncKV) -> None:
+    for parts in ([], [b"a", b"bc"], (b"d",)):
+        sync.chunked.put(sync_kv, "a", parts)
+        assert sync.chunked.get(sync_kv, "a") == b"".join(parts)

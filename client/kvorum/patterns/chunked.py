@@ -19,7 +19,7 @@ the reader uses the current chunks. They have not changed, because no chunk is w
 
 import hashlib
 import json
-from collections.abc import AsyncIterable, AsyncIterator
+from collections.abc import AsyncIterable, AsyncIterator, Sequence
 from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Final
@@ -272,7 +272,8 @@ def _check(key: str, data: object, chunk_bytes: object) -> None:
     encode_key(_chunk(key, limits.MAX_INTEGER, MAX_CHUNKS))  # the longest key of the data
     if isinstance(data, bytes):
         _check_count(key, -(-len(data) // chunk_bytes))
-    elif not isinstance(data, AsyncIterable):
+    # The API for threads passes a list of parts on unchanged.
+    elif isinstance(data, str) or not isinstance(data, AsyncIterable | Sequence):
         raise _not_bytes(key, data)
 
 
