@@ -3,7 +3,6 @@
     follower                                    leader
     reads arrive
     ReadIndexRequest ─────────────────────────▶ confirms that it still leads
-                                                its host advances log time if necessary
     commits up to the index ◀────────────────── ReadIndexReply: commit index, log time
     answers when the index is applied
 

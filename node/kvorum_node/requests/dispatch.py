@@ -582,7 +582,8 @@ class Dispatcher:
         response.revision = revision or machine.revision
         response.log_time_ms = machine.log_time_ms
         if record is not None:
-            if machine.is_overdue(record, at_ms):
+            # No leader advances log time for the TTL of a version that was replaced.
+            if machine.is_overdue(record, at_ms) and machine.has_expiring(at_ms):
                 raise NeedsLogTime
             response.record.CopyFrom(record)
             if record.expire_time_ms:

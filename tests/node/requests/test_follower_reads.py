@@ -15,7 +15,7 @@ from kvorum_node.raft.types import Entry, Index, Term
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorumpb.v1.access_pb2 import AccessRules
 from kvorumpb.v1.command_pb2 import Operation
-from kvorumpb.v1.kv_pb2 import Reply
+from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.calls import ask_one, error_of, get
 from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
@@ -90,6 +90,18 @@ async def test_the_leader_answers_at_once_and_advances_log_time_with_one_entry()
             assert n1.raft.log.last_index == 3
         await n1.accept()
         assert n1.group.machine.log_time_ms == n1.clock_ms
+
+
+async def test_the_ttl_of_a_replaced_version_needs_no_second_request(follower: Follower) -> None:
+    """Nothing expires, so an idle leader would never advance log time."""
+    versions = [entry(1, commands.put(b"k", ttl_ms=10)), entry(2, commands.put(b"k"))]
+    follower.hear(append(1, "0@0", versions))
+    call = Call(id=1, get={"key": b"k", "revision": 1})
+    reading = asyncio.create_task(follower.dispatcher.execute([call]))
+    await follower.settle()
+    await follower.reply(2, log_time_ms=2_000)
+    assert len(follower.requests) == 1
+    assert (await reading)[0].get.record.revision == 1
 
 
 async def test_the_expiry_of_another_key_needs_no_second_request(follower: Follower) -> None:
