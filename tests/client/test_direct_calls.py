@@ -417,7 +417,8 @@ def until_alone(kv: SyncKV, write: Callable[[], object]) -> None:
         node = node_of(kv)
         await node.replica._background.cancel()
         node.driver._timer.cancel()
-        while node.driver._busy or not backend_of(kv)._idle.is_set():  # noqa: ASYNC110 - no event
+        driver = node.driver
+        while driver._busy or driver._syncing or not backend_of(kv)._idle.is_set():  # noqa: ASYNC110 - no event
             await asyncio.sleep(0)
 
     kv.run(stop_ticks)

@@ -15,7 +15,7 @@ are the only place where a running node decides about durability.
 
 A group *pauses* while its term, its vote or a snapshot is not durable: it gets no ticks and has no
 effects. All groups pause when a sync has lasted for an election timeout, because a leader whose
-disk hangs must be replaced.
+disk hangs must be replaced. They also pause during the last sync of a node that has failed.
 
 Turns are callbacks of the event loop, because a task would cost each call one more iteration.
 `commit_alone` is a shortcut for one write of an embedded store. It follows the same rules.
@@ -379,8 +379,8 @@ class Driver:
             self._loop.call_soon(self._execute, self._turn)
 
     def _pauses(self, group: Group) -> bool:
-        raft = group.raft
-        return raft.waits_for_disk or self._ticks_of_sync >= raft.settings.election_ticks
+        hangs = self._ticks_of_sync >= group.raft.settings.election_ticks
+        return group.raft.waits_for_disk or hangs or bool(self._failure and self._syncing)
 
     def _take_in(self, *, may_write: bool) -> None:
         """Pass the input since the last turn to the cores."""
@@ -501,8 +501,7 @@ class Driver:
             if group.id != DEFAULT_GROUP:
                 self._rests_until[group] = group.raft.rests_until()
             self.snapshots.cancel_unneeded(group)
-            is_removed = group.id == DEFAULT_GROUP and group.members.has_removed_this_node
-            if is_removed and self._failure is None:
+            if group.id == DEFAULT_GROUP and group.members.has_removed_this_node:
                 self.fail(removed_from_cluster(group.raft.node))
 
     def _share_of_applying(self, work: Mapping[Group, Ready]) -> float:

@@ -349,6 +349,19 @@ async def test_a_leader_sends_no_heartbeats_after_its_disk_has_failed() -> None:
         assert n1.sent == []
 
 
+async def test_a_failed_node_sends_nothing_while_its_last_sync_ends() -> None:
+    disk = ScriptedDisk()
+    async with DrivenNode(log=disk) as n1:
+        await lead_into_a_sync(n1, disk)
+        n1.sent.clear()
+        n1.driver.fail(BROKEN)
+        may_fail(n1.read())
+        await n1.tick(3)
+        disk.release()
+        assert n1.sent == []
+        assert await n1.ended() is BROKEN
+
+
 async def test_nothing_is_sent_after_a_failed_write() -> None:
     disk = ScriptedDisk()
     async with DrivenNode(log=disk) as n1:
