@@ -31,6 +31,9 @@ class FakeAdmin(AdminStub):
             raise self.error
         return max(revision, self.oldest_revision)
 
+    async def broken_paths(self, *_: object, **__: object) -> list[str]:
+        return []
+
     async def survey(self, *, timeout: float, namespace: str) -> Survey:
         assert not namespace
         del timeout
