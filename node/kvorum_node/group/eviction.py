@@ -141,8 +141,10 @@ class Evictor:
         if (compaction := self._compaction(usage)) is not None:
             submitted.append(self._submit(CommandBatch(commands=[compaction])))
         excess_bytes = usage.record_bytes - self._share(RECORDS_PERCENT)
-        if excess_bytes > 0 and (search := await self._find_victims(excess_bytes)).is_complete:
-            submitted += await self._evict(search, self._excess_bytes(usage))
+        if excess_bytes > 0:
+            search = await self._find_victims(excess_bytes)
+            if search.is_complete and self._group.leads:
+                submitted += await self._evict(search, self._excess_bytes(usage))
         await asyncio.gather(*submitted)
         return excess_bytes > 0 or bool(submitted)
 
@@ -180,7 +182,7 @@ class Evictor:
 
     async def _evict(self, search: VictimSearch, size_bytes: int) -> list[Write]:
         """Propose to delete records of this size, or as many as the search has left."""
-        if size_bytes <= 0 or not self._group.leads:
+        if size_bytes <= 0:
             return []
         submitted: list[Write] = []
         chosen: list[Victim] = []
