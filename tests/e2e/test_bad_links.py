@@ -33,7 +33,7 @@ RETURN_NOTHING = struct.pack("HBBI", 6, 0, 0, 0)
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[tuple[Nodes, Proxies]]:
-    async with Proxies(NAMES, lambda name: nodes.pid_of(name)) as network:  # noqa: PLW0108 - `nodes` does not exist yet
+    async with Proxies(NAMES, lambda name: nodes.pid_of(name)) as network:  # noqa: PLW0108 - the nodes do not exist yet
         disks = Disks(tmp_path, NAMES, may_mount=False)
         nodes: Nodes = Nodes(tmp_path, network.places, list(NAMES), disks, LASTING_LEADER)
         try:
