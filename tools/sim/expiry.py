@@ -12,32 +12,36 @@ from kvorum_node.machine.overdue import Overdue
 from kvorum_node.machine.steps import complete
 from kvorum_node.machine.tables import Tables
 from kvorumpb.v1.command_pb2 import Record, Transaction, TransactionResult
-from kvorumpb.v1.kv_pb2 import Call, ListRequest, Reply
+from kvorumpb.v1.kv_pb2 import Call, GetRequest, ListRequest, Reply
 from tools.sim.calls import KEYS, LEASES, RANGES
 from tools.sim.key_leases import IDS
 
 
-def draw_read(random: Random, call_id: int) -> Call:
+def draw_reads(random: Random) -> list[Call]:
+    """Gets of all keys, because few keys have a lease, and some other reads."""
+    gets = [Call(id=id_, get=GetRequest(key=key)) for id_, key in enumerate((*KEYS, *LEASES), 1)]
+    return gets + [_draw_read(random, len(gets) + number) for number in range(1, 6)]
+
+
+def _draw_read(random: Random, call_id: int) -> Call:
     """A read that can depend on an expiry in only one way, so that no other guard covers it."""
     call, key, keys = Call(id=call_id), random.choice((*KEYS, *LEASES)), random.choice(RANGES)
     transaction = call.txn.transaction
-    match random.randrange(10):
-        case 0 | 1:
-            call.get.key = key
-        case 2:
+    match random.randrange(8):
+        case 0:
             call.list.range.CopyFrom(keys)
-        case 3:
+        case 1:
             call.list.CopyFrom(ListRequest(range=keys, page_size=1, count=True))
-        case 4:
+        case 2:
             call.list.CopyFrom(ListRequest(range=keys, page_size=1, snapshot=True))
-        case 5:
+        case 3:
             transaction.checks.add(key=key, exists=True)
             transaction.operations.add().get.key = b"absent"
-        case 6:
+        case 4:
             transaction.operations.add().get.key = key
-        case 7:
+        case 5:
             transaction.operations.add().list.range.CopyFrom(keys)
-        case 8:
+        case 6:
             transaction.operations.add().get_lease.id = random.choice(IDS)
         case _:
             transaction.operations.add().list_leases.SetInParent()

@@ -157,11 +157,8 @@ class Reads:
             self._replies[group][message.number] = message
         elif receiver is None or receiver.is_closed:
             return
-        elif (
-            receiver.machine.has_expiring(self._leader_time_ms(receiver))
-            and host.random.random() < OVERDUE_CHANCE
-        ):
-            probe = [expiry.draw_read(host.random, call_id) for call_id in range(1, 7)]
+        elif self._should_read_overdue(receiver):
+            probe = expiry.draw_reads(host.random)
             process.loop.call_soon(self.route, process, group, probe, lambda _: None)
         elif receiver.raft.can_ask_leader and host.random.random() < self._probe_chance:
             probe = [Call(id=1, list=ListRequest())]
@@ -175,6 +172,14 @@ class Reads:
         if self._host.random.random() < REPEAT_CHANCE:
             return replies[next(reversed(replies))]
         return replies.get(message.number)
+
+    def _should_read_overdue(self, group: Group) -> bool:
+        """An overdue lease is rare, so it is always read."""
+        machine, now_ms = group.machine, self._leader_time_ms(group)
+        return machine.has_expiring(now_ms) and (
+            machine._tables.leases.first_expiry_ms() <= now_ms
+            or self._host.random.random() < OVERDUE_CHANCE
+        )
 
     def _create_late(self, create: Callable[[], None]) -> None:
         if self._late.pop(create, None) is not None:
