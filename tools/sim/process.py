@@ -267,9 +267,10 @@ class LogDisk:
     def __init__(self, process: Process) -> None:
         self._process = process
         self.is_syncing = False
+        self._began = 0.0
 
     def begin(self) -> None:
-        self.is_syncing = True
+        self.is_syncing, self._began = True, self._process.time()
         process = self._process
         process.in_thread(self, process.node.storage.log.sync, self._synced, self._failed)
 
@@ -278,7 +279,7 @@ class LogDisk:
 
     def _synced(self, _: None) -> None:
         self.is_syncing = False
-        self._process.node.driver._synced(0.0)
+        self._process.node.driver._synced(self._process.time() - self._began)
 
     def _failed(self, error: Exception) -> None:
         self.is_syncing = False
