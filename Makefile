@@ -11,7 +11,7 @@ SOURCES := client node tests tools deploy examples
 TYPED := client node deploy examples tests/typing
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-all test-container test-outside coverage test-newest test-newest-grpc test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter docs lock clean
+.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-all test-container test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter docs lock clean
 
 help:  ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -102,6 +102,26 @@ test-newest-grpc: $(call with,test-all)  ## Run the tests of forks, threads and 
 	$(BIN)/python -m pip install --quiet --no-warn-conflicts --target $(VENV)/newest grpcio grpcio-health-checking grpcio-reflection 'protobuf<8'
 	@ls $(VENV)/newest | grep -E '^(grpcio|protobuf)-'
 	PYTHONPATH=$(abspath $(VENV)/newest) $(BIN)/python -m pytest $(PYTEST_OPTIONS) $(GRPC_TESTS)
+
+LOWEST := $(VENV)/lowest
+# These tests depend most on other packages. Sessions have asynchronous methods since Django 5.1.
+# msgpack 1.1 accepts one of the damaged values, a timestamp with too many nanoseconds.
+LOWEST_TESTS := tests/integrations tests/console/test_app.py tests/etcd/server/test_json_api.py \
+	$(patsubst %,tests/cli/test_%.py,app certs data importing lock node_command) tests/client/test_codecs.py \
+	tests/node/process tests/node/observability/test_admin_port.py tests/patterns/test_queue_schedules.py \
+	--deselect tests/client/test_codecs.py::test_a_value_of_another_type_is_a_decode_error_with_its_key \
+	--deselect tests/integrations/test_django_cache.py::test_sessions \
+	--deselect tests/integrations/test_django_sessions.py::test_a_session_that_was_not_read_is_not_overwritten
+
+# If two bounds contradict each other, uv says so at once, while pip searches for many minutes.
+# Warnings are ignored, because the old packages use deprecated parts of their newest dependencies.
+test-lowest:  ## Run some tests with the lowest versions that pyproject.toml allows; use Python 3.11
+	$(PYTHON) -m venv --clear $(LOWEST)
+	sed -n 's/^ *"\([A-Za-z0-9_.-]*\)>=\([0-9.]*\).*/\1==\2/p' pyproject.toml > $(LOWEST)/constraints.txt
+	$(LOWEST)/bin/python -m pip install --quiet uv
+	$(LOWEST)/bin/python -m uv pip install --quiet --system-certs --python $(LOWEST) \
+		--constraint $(LOWEST)/constraints.txt --editable '.[test,reload]'
+	$(LOWEST)/bin/python -m pytest $(PYTEST_OPTIONS) -W ignore -m 'not slow' $(LOWEST_TESTS)
 
 # Python 3.11 cannot run Django 6, so constraints.txt has Django 5.2 and the package django-tasks.
 DJANGO_6 := $(VENV)/django-6

@@ -187,3 +187,9 @@ def test_flask_caching(names: list[str]) -> None:
         assert double(4) == 8
     assert calls == [4, 4]
     assert shared_store("memory:").list("pages:", keys_only=True).entries
+
+
+def test_an_old_version_of_flask_caching_is_named_as_the_cause() -> None:
+    app = Flask(__name__)
+    with pytest.raises(TypeError, match=r"needs Flask-Caching 2\.5"):
+        KvorumCache(app, app.config, ["memory:"], {"default_timeout": 300})

@@ -9,7 +9,7 @@ import os
 import sys
 from collections.abc import Mapping
 from datetime import timedelta
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Never
 
 from kvorum.durations import Duration
 from kvorum.integrations import missing
@@ -77,7 +77,7 @@ class KvorumCache(BaseCache):
         self,
         target: str | os.PathLike[str],
         default_timeout: int | timedelta = 300,
-        *,
+        *_unexpected: Never,
         prefix: str | None = None,
         key_prefix: str | None = None,
         call_timeout: float = DEFAULT_CALL_SECONDS,
@@ -93,6 +93,11 @@ class KvorumCache(BaseCache):
         max_size: int | str | None = None,
         namespace: str | None = None,
     ) -> None:
+        if _unexpected:
+            raise TypeError(
+                "KvorumCache takes at most two positional arguments. As a CACHE_TYPE, it needs"
+                " Flask-Caching 2.5 or newer, because older versions pass four"
+            )
         if (config := _flask_caching_config()) is not None:
             if key_prefix is None and config["CACHE_KEY_PREFIX"] != _FLASK_DEFAULT_PREFIX:
                 key_prefix = config["CACHE_KEY_PREFIX"]
