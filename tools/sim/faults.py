@@ -282,13 +282,18 @@ class Faults:
         return end
 
     def _hanging_disk(self, random: Random) -> End:
-        """No sync finishes, while messages arrive. Some hosts crash before their disk recovers."""
+        """No sync finishes, while messages arrive. Some hosts crash before their disk recovers.
+
+        Some cannot send, so that a new leader replaces the entries that they are syncing.
+        """
         host = self._victim(random, random.choice((self._leaders, self._running))())
         if host is None:
             return nothing
         host.disk_hangs = True
+        mend = self._cut(self._between([host.node], both=False) if random.random() < 0.5 else [])
 
         def end() -> None:
+            mend()
             if random.random() < 0.3 and host.is_up:
                 self._crash_one(host)()
             host.release_disk()

@@ -243,6 +243,8 @@ class Inspector:
         node, durable = message.sender, self._seen[message.sender].durable
         if host.process is not None and host.process.knows_log_has_failed:
             self.promises.goes_on(node)
+        if host.process and (host.process.ticks_of_sync or 0) > host.around.settings.election_ticks:
+            self._report(f"hanging disk: {node_name(node)} still sends, so it cannot be replaced")
         if not (isinstance(message, RequestVote | RequestVoteReply) and message.pre):
             self.promises.names_term(node, message.term, durable.hard_state)
         match message:

@@ -38,7 +38,7 @@ WEIGHTS: Final[dict[str, int]] = {
 }
 """Every kind of fault, with its relative frequency."""
 
-OUTLASTED: Final = frozenset({"overthrow", "isolate leader", "pause leader"})
+OUTLASTED: Final = frozenset({"overthrow", "isolate leader", "pause leader", "hanging disk"})
 """These faults last until there is another leader. Otherwise they would have no effect."""
 
 WITH_NAMESPACES: Final = 15

@@ -74,6 +74,11 @@ class SimulatedNode(Node):
     def _make_transport(self, *_: Any, **__: Any) -> Any:
         return self.transport
 
+    def _join_heartbeats(self, clock: int) -> None:
+        super()._join_heartbeats(clock)
+        if self._process.ticks_of_sync is not None:
+            self._process.ticks_of_sync += 1
+
     def _make_space_monitor(self, bounds: Bounds) -> SpaceMonitor:
         if has_small_disks(self._process.host.around.plan):
             return SimulatedMonitor(self._process.host, self)
@@ -115,6 +120,8 @@ class Process:
         self._threads: dict[int, int] = {}  # the time until which each executor is busy, by its ID
         self.knows_log_has_failed = False
         """Whether the loop knows about a failed sync. If it is busy, it learns this late."""
+        self.ticks_of_sync: int | None = None
+        """For how many ticks of this process the log has been syncing. None between syncs."""
         self.groups: dict[GroupId, Group] = {}
         """The open groups. A closed one remains until the checkers have seen its last state."""
         with self.loop.running():
@@ -266,23 +273,22 @@ class LogDisk:
 
     def __init__(self, process: Process) -> None:
         self._process = process
-        self.is_syncing = False
         self._began = 0.0
 
     def begin(self) -> None:
-        self.is_syncing, self._began = True, self._process.time()
+        self._began = self._process.time()
         process = self._process
+        process.ticks_of_sync = 0
         process.in_thread(self, process.node.storage.log.sync, self._synced, self._failed)
 
     def close(self) -> None:
         pass
 
     def _synced(self, _: None) -> None:
-        self.is_syncing = False
+        self._process.ticks_of_sync = None
         self._process.node.driver._synced(self._process.time() - self._began)
 
     def _failed(self, error: Exception) -> None:
-        self.is_syncing = False
         self._process.knows_log_has_failed = True
         self._process.node.driver._end(error)
 

@@ -28,8 +28,6 @@ class SyncThread:
             synced: called in the event loop with the duration of the sync in seconds.
             failed: called in the event loop with the error of a sync.
         """
-        self.is_syncing = False
-        """Whether a sync is running. False as soon as it has ended, which is before the report."""
         self.last_seconds = 0.0
         """How long the last sync took."""
         self._sync = sync
@@ -39,7 +37,6 @@ class SyncThread:
 
     def begin(self) -> None:
         """Start a sync. Requires that the previous one has been reported."""
-        self.is_syncing = True
         self._thread.post(partial(self._run, asyncio.get_running_loop()))
 
     def sync_here(self) -> None:
@@ -57,6 +54,5 @@ class SyncThread:
             report = partial(self._synced, self.last_seconds)
         except BaseException as error:  # noqa: BLE001 - also a panic of RocksDB ends the driver
             report = partial(self._failed, error)
-        self.is_syncing = False
         with suppress(RuntimeError):  # the event loop was closed
             loop.call_soon_threadsafe(report)
