@@ -23,7 +23,7 @@ WEIGHTS: Final[dict[str, int]] = {
     "one way": 7,
     "ring": 3,
     "slow disk": 5,
-    "hanging disk": 4,
+    "hanging disk": 8,
     "sync error": 2,
     "write error": 2,
     "clock rate": 4,
