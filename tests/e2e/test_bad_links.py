@@ -64,13 +64,15 @@ async def test_a_leader_behind_a_broken_link_is_not_mistaken_for_a_lost_one(
     async with kvorum.open(nodes.target, timeout=PATIENCE_SECONDS) as kv:
         await kv.namespaces.create("app", replicas=1)
     first, second = await nodes.leader(), await nodes.leader("app")
-    assert first != second
+    if first == second:
+        first = next(name for name in NAMES if name != second)
+        await nodes.admin.transfer_leadership(nodes.places[second].listen, first)
     await network.set(between((first,), (second,)))
     message = f"broken_link: {first} receives nothing from {second}"
-    assert "no leader" not in await status_with(nodes.target, message)
+    shown = await status_with(nodes.target, message)  # with the namespaces as `first` sees them
+    assert "no leader" not in shown
+    assert f"{second} - 2 1 broken link" in shown
     assert message in nodes.nodes[first].log_file.read_text()
-    shown = await output(nodes.target, "namespace", "show", "app")
-    assert f"app {second} {second} (broken link)" in shown
 
     async def link_is_not_blamed() -> bool:
         return "broken" not in await output(nodes.target, "status")
