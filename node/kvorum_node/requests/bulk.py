@@ -12,6 +12,7 @@ Rules:
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 from kvorum import limits
@@ -25,6 +26,9 @@ MAX_RUNNING_WEIGHT: Final = 512
 """No further write starts at this weight, which is that of one chunk of `batch_put`."""
 MAX_WAITING_WEIGHT: Final = 32 * MAX_RUNNING_WEIGHT
 """Above this weight, the oldest writes start anyway. This limits their memory and their delay."""
+PAUSE_SHARE: Final = 0.5
+"""After its answer, a write counts as running for this share of its duration. The followers apply
+it in that time. Without the pause, each single call would arrive just after the next chunk."""
 RUNNING_SECONDS: Final = 0.05
 """After this time, a write no longer counts as running. It probably waits for a distant node or a
 lost majority, which must not hold up the other writes."""
@@ -110,8 +114,13 @@ class BulkQueue:
         self._waiting_weight -= weight
         if (write := submit()) is not None:
             self._running[write] = weight
-            write.add_done_callback(self._release)
-            write.get_loop().call_later(RUNNING_SECONDS, self._release, write)
+            loop = write.get_loop()
+            write.add_done_callback(partial(self._pause, loop.time()))
+            loop.call_later(RUNNING_SECONDS, self._release, write)
+
+    def _pause(self, began: float, write: Write) -> None:
+        loop = write.get_loop()
+        loop.call_later(PAUSE_SHARE * (loop.time() - began), self._release, write)
 
     def _release(self, write: Write) -> None:
         self._running.pop(write, None)

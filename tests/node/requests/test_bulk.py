@@ -57,6 +57,7 @@ async def leader(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Leader]:
     monkeypatch.setattr(bulk, "MAX_RUNNING_WEIGHT", WEIGHT)
     monkeypatch.setattr(bulk, "RUNNING_SECONDS", NEVER_SECONDS)
     monkeypatch.setattr(bulk, "RECENT_SECONDS", NEVER_SECONDS)
+    monkeypatch.setattr(bulk, "PAUSE_SHARE", 0)
     async with Leader() as leader:
         await leader.serve()
         yield leader
@@ -68,6 +69,16 @@ async def test_single_calls_overtake_waiting_chunks(leader: Leader, single: Call
     await leader.ask(single)
     await leader.ask(chunk(2), chunk(3), chunk(5, items=1), large_values, chunk(6, items=2))
     assert [await leader.commit() for _ in range(3)] == [[1, 2, 5, 6], [3], [4]]
+
+
+async def test_a_pause_follows_a_chunk(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(bulk, "PAUSE_SHARE", 1000 * NEVER_SECONDS)
+    await leader.ask(put(1, b"k"), chunk(2), chunk(3))
+    began = leader.now
+    await eventually(lambda: leader.now > began)
+    assert await leader.commit() == [1, 2]
+    await leader.ask(put(4, b"k"))
+    assert await leader.commit() == [4]
 
 
 async def test_a_load_that_runs_alone_does_not_wait(leader: Leader) -> None:
