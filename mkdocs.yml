@@ -102,6 +102,7 @@ nav:
       - operations/namespaces.md
       - operations/monitoring.md
       - operations/disk-space.md
+      - operations/latency.md
       - operations/clocks.md
       - operations/backup-and-restore.md
       - operations/replacing-a-node.md
