@@ -131,14 +131,19 @@ def test_a_helper_does_not_load_the_monitoring_agent_of_the_program(
         assert last_helper(tmp_path / "data") is not None
 
 
-@pytest.mark.parametrize("script", ["exec sleep 60", "sleep 60 &"], ids=["before_fork", "after"])
+@pytest.mark.parametrize(
+    ("script", "had_owner"), [("exec sleep 60", False), ("sleep 60 &", False), ("sleep 60", True)]
+)
 def test_a_program_kills_a_helper_that_hangs_and_becomes_the_owner(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, script: str
+    tmp_path, monkeypatch, caplog, script, had_owner
 ) -> None:
     (python := tmp_path / "python").write_text(f"#!/bin/sh\n{script}\n")
     python.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(python))
+    monkeypatch.setattr("kvorum_node.sharing.guest._RESTART_SECONDS", 5)
+    owner = kvorum.open_sync(tmp_path / "data" if had_owner else "memory:")
     with kvorum.open_sync(tmp_path / "data", helper=True, timeout=2) as kv:
+        owner.close()
         assert kv.add("n", timeout=DEADLINE_SECONDS) == 1
     assert "it has not started within 5 s" in caplog.text
 

@@ -45,6 +45,8 @@ _HELPER_SECONDS: Final = 5.0
 """How long the last guest waits for the end of the helper."""
 _MIN_START_SECONDS: Final = 5.0
 """The least time that a helper gets to start. A timeout for calls can be shorter than any start."""
+_RESTART_SECONDS: Final = 60.0
+"""The time for a helper that replaces an owner. Calls have their own timeouts meanwhile."""
 
 logger = logging.getLogger("kvorum.client")
 
@@ -139,7 +141,7 @@ class Guest:
         after_exit_handlers(_leave_at_exit)
         return True
 
-    async def try_to_own(self, start_seconds: float | None = None) -> EmbeddedNode | None:
+    async def try_to_own(self, start_seconds: float) -> EmbeddedNode | None:
         """Try to become the owner, and return the opened store.
 
         Returns None if another process is the owner, which may be a helper that this call has
@@ -169,7 +171,7 @@ class Guest:
             return None
         self.check_place()
         try:
-            return await self.try_to_own()
+            return await self.try_to_own(_RESTART_SECONDS)
         except OSError as error:
             raise unusable(self.directory, error) from error
 
@@ -257,7 +259,7 @@ class Guest:
             ):
                 yield LOOK_SECONDS
 
-    async def _start_helper(self, lock: descriptors.FileLock, seconds: float | None) -> None:
+    async def _start_helper(self, lock: descriptors.FileLock, seconds: float) -> None:
         """Start a helper. If that fails, the next `try_to_own` opens the store in this process."""
         check_usable(self.directory)  # This finds problems sooner than a helper would.
         try:

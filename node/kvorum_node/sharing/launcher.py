@@ -23,7 +23,7 @@ async def start_helper(
     directory: Path,
     lock: descriptors.FileLock,
     history_seconds: float,
-    timeout_seconds: float | None,
+    timeout_seconds: float,
 ) -> None:
     """Pass the lock to a new helper, and wait until it listens.
 
