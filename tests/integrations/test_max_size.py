@@ -79,10 +79,9 @@ def test_a_small_alias_does_not_shrink_the_namespace_of_a_large_one(tmp_path):
 
 
 def test_caches_of_cachelib_in_one_namespace_get_the_largest_size(tmp_path):
-    small = cachelib.KvorumCache(tmp_path, key_prefix="small", max_size="4MiB")
     for size in (64 * MIB, 128 * MIB):
-        cachelib.KvorumCache(tmp_path, key_prefix="large", max_size=size)
-        small.get("a")
+        cachelib.KvorumCache(tmp_path, max_size=size)
+        cachelib.KvorumCache(tmp_path, max_size="4MiB").get("a")
         assert shared_store(tmp_path).namespaces.get("cachelib-cache").quota == size
 
 

@@ -131,7 +131,7 @@ class CacheStore:
         if max_size is not None:
             shared = evicting_store.place_of(target, store_namespace, prefix)
             size = evicting_store.size_in_bytes(max_size)
-            self._sizes = evicting_store.declare(shared, key_prefix, size)
+            self._sizes = evicting_store.declare(shared, size)
         self._name = prefix
         self.target_store: Final = partial(
             shared_store, target, tls=tls, token=token, history=history, namespace=store_namespace
@@ -473,7 +473,7 @@ class CacheStore:
         store, used = self._store(), None if names is None else map(self._key, names)
         with guard_sync(store, self._timeout, self._prefix, used):
             if self._sizes is not None:
-                evicting_store.prepare(store, max(self._sizes.values()), self._timeout)
+                evicting_store.prepare(store, max(self._sizes), self._timeout)
             return work(store)
 
 

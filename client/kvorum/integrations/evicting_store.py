@@ -6,7 +6,6 @@ share a namespace get the largest of their sizes, so that a small cache does not
 """
 
 import os
-from collections.abc import Mapping
 from contextlib import suppress
 from weakref import WeakKeyDictionary
 
@@ -18,8 +17,7 @@ from kvorum.units import parse_size
 Place = tuple[object, str]
 """Is equal for caches that share a namespace."""
 
-_sizes: dict[Place, dict[str, int]] = {}
-"""By the alias of Django, or the `key_prefix` of cachelib."""
+_sizes: dict[Place, set[int]] = {}
 
 _stores: WeakKeyDictionary[SyncKV, dict[str, SyncKV]] = WeakKeyDictionary()
 """For each shared store, by the names of its caches."""
@@ -45,10 +43,10 @@ def place_of(target: str | os.PathLike[str], namespace: str | None, cache: str) 
     return identity_of(target, namespace), cache
 
 
-def declare(place: Place, name: str, size: int) -> Mapping[str, int]:
+def declare(place: Place, size: int) -> set[int]:
     """Note the size of a cache. The result has all sizes at the place, also later ones."""
-    sizes = _sizes.setdefault(place, {})
-    sizes[name] = size
+    sizes = _sizes.setdefault(place, set())
+    sizes.add(size)
     return sizes
 
 

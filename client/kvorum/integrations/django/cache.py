@@ -94,8 +94,8 @@ class KvorumCache(BaseCache):  # type: ignore[misc]  # Django has no types
         except TypeError as error:
             raise InvalidArgument(f"OPTIONS of the cache {arguments['target']}: {error}") from None
         if options.get("max_size"):
-            for alias, place, size in sized_caches():  # This process may never use the others.
-                evicting_store.declare(place, alias, size)
+            for _, place, size in sized_caches():  # This process may never use the others.
+                evicting_store.declare(place, size)
         self._target, self._params = target, params
         self._session_engine = conf.settings.SESSION_ENGINE if conf.settings.configured else ""
         self.ignores_errors = bool(options.get("ignore_errors"))
