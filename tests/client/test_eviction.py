@@ -50,6 +50,19 @@ async def test_a_guest_sees_that_the_oldest_record_is_evicted(tmp_path: Path) ->
             assert await keys_of(kv) == ["later", "new", "soon"]
 
 
+async def test_a_tag_that_new_entries_use_outlives_the_tags_of_old_entries() -> None:
+    async with kvorum.open("memory:") as root:
+        await root.namespaces.create("pages", quota=300 * KIB, evict=True)
+        kv = root.namespace("pages")
+        cache, generations = Cache(kv, "c", ttl=600), set()
+        for number in range(400):
+            await cache.set(str(number), "x" * KIB, tags=[f"item:{number}", "users"])
+            generations.add((await kv.get("cache:c:t:users")).revision)
+        assert await cache.get("350") is not None
+        assert await kv.get("cache:c:t:item%3A0") is None
+        assert len(generations) == 1
+
+
 @pytest.mark.parametrize("ttl", [None, 86400])
 async def test_a_counter_with_a_short_ttl_outlives_older_records(ttl: int | None) -> None:
     async with kvorum.open("memory:") as root:

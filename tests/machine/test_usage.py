@@ -99,6 +99,6 @@ def test_the_parts_of_a_large_group_take_turns(
 
 
 def test_markers_are_only_spared_up_to_their_share(machine: Machine) -> None:
-    for key in (b"a", b"b", b"c"):
-        run_one(machine, put(key, b"null", ttl_ms=500))
-    assert taken(machine, searched(machine, quota_bytes=6400)) == [b"b", b"c"]
+    for key, ttl_ms in ((b"a", 500), (b"b", 900), (b"c", 500)):
+        run_one(machine, put(key, b"null", ttl_ms=ttl_ms))
+    assert taken(machine, searched(machine, quota_bytes=6400)) == [b"a", b"c"]

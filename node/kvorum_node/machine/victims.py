@@ -6,7 +6,8 @@ newer, so the result stays valid until it is used up.
 
 *Markers*, which have a TTL and the value `null`, are spared up to a small share of the quota. They
 would free hardly anything, and `Cache` needs them for newer records: the marker of a tag is older
-than all entries that depend on it.
+than all entries that depend on it. Each of these entries renews its TTL, so the markers that expire
+last are spared.
 """
 
 from collections.abc import Iterator
@@ -60,6 +61,8 @@ class VictimSearch:
         # The result must cover the excess even with the smallest records, or the excess would grow.
         memory_bytes = max(quota_bytes // _MEMORY_SHARE + 2 * excess_bytes, _MIN_MEMORY_BYTES)
         self._free_bytes = min(memory_bytes, _MAX_MEMORY_BYTES)
+        self._spared: list[tuple[int, Victim]] = []
+        """Markers with their expiry times. The one that expires first is the first one."""
         self._marker_bytes = min(quota_bytes // _MARKER_SHARE, _MAX_MEMORY_BYTES)
 
     @property
@@ -74,10 +77,10 @@ class VictimSearch:
             if record.revision > self._max_revision:
                 continue
             if record.expire_time_ms and record.value == b"null":
-                self._marker_bytes -= size_of(key, data, record, tables)
-                if self._marker_bytes >= 0:
-                    continue
-            self._remember(key, record.revision)
+                size_bytes = size_of(key, data, record, tables)
+                self._spare(Victim(key, record.revision, size_bytes), record.expire_time_ms)
+            else:
+                self._remember(key, record.revision)
         self._rows_left -= len(rows)
         if len(rows) == STEP_ROWS:
             self.next_key, self.is_complete = rows[-1][0] + b"\0", self._rows_left <= 0
@@ -87,6 +90,7 @@ class VictimSearch:
             self.next_key, self.is_complete = b"", True
         if self.is_complete:
             self._found.sort()
+            self._spared.clear()
 
     def take(self, tables: Tables) -> Iterator[Victim | None]:
         """Use up the result, the oldest record first. None stands for one that has changed."""
@@ -97,6 +101,15 @@ class VictimSearch:
                 yield None
             else:
                 yield Victim(key, record.revision, size_of(key, data, record, tables))
+
+    def _spare(self, marker: Victim, expire_time_ms: int) -> None:
+        heappush(self._spared, (expire_time_ms, marker))
+        self._marker_bytes -= marker.size_bytes
+        while self._marker_bytes < 0:
+            _, first = heappop(self._spared)
+            self._marker_bytes += first.size_bytes
+            if first.revision <= self._max_revision:
+                self._remember(first.key, first.revision)
 
     def _remember(self, key: bytes, revision: int) -> None:
         heappush(self._found, (-revision, key))

@@ -20,6 +20,7 @@ KEY and TAG are escaped. Rules of this file:
   a tag has no record, it was not invalidated during the lifetime of any entry or lease.
 - In an evicting namespace, a missing record proves nothing. There, the records of its tags are
   created before a generation is captured, and an entry is invalid as soon as one of them is gone.
+  Each new entry renews the TTLs of these records, which protects them from eviction.
 - The store decides what has expired: a record that is absent.
 - With a near cache, a hit can consist of copies of different revisions. After every other call for
   a key, the copies of its records are forgotten, because they can be older than what the call saw.
@@ -390,6 +391,8 @@ class Records(Generic[T]):
         at_ms: int,
     ) -> Atomic:
         captured_at_ms = at_ms if any(generations.values()) else None
+        for tag in generations if self._evicts() else ():
+            writing.touch(self._tag(tag), self._max_ttl_seconds)
         if plan.stale_ms:
             writing.put(self._fresh(plan.key), None, ttl=to_seconds(plan.ttl_ms), type="json")
         return writing.put(
