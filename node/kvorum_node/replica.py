@@ -63,7 +63,7 @@ from kvorum_node.requests.space import Quota, SpaceMonitor, quota_exceeded
 from kvorum_node.stats import Stats
 from kvorum_node.storage.checkpoint import Throttle
 from kvorum_node.storage.data_directory import Storage
-from kvorum_node.storage.engine import Batch
+from kvorum_node.storage.engine import Batch, is_lasting_damage
 from kvorum_node.storage.raft_log import RaftLogStore
 from kvorum_node.storage.sharing_folder import guests_history_seconds
 from kvorum_node.watches import WatchHub
@@ -434,7 +434,7 @@ class Replica:
         """A read has met damaged data. Returns whether another node can answer it."""
         if not self.group.state.is_damaged:
             self.group.logger.error("has damaged data: %s", error)
-            self.group.state.mark_damaged()
+        self.group.state.mark_damaged(is_lasting=is_lasting_damage(error))
         return self._owner.on_damage(self)
 
     def _on_corrupt(self, why: StateCorrupt, corrupt: frozenset[NodeId]) -> None:

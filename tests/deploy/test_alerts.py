@@ -198,3 +198,21 @@ def test_only_the_namespace_with_problems_is_reported(tmp_path: Path) -> None:
     run_promtool(
         tmp_path, [{"interval": "1m", "input_series": series, "promql_expr_test": [firing]}]
     )
+
+
+@needs_promtool
+def test_only_a_lasting_problem_of_a_node_is_reported(tmp_path: Path) -> None:
+    tested = [rule for rule in rules() if rule["alert"] == "KvorumNodeProblem"]
+    (tmp_path / "rules.json").write_text(json.dumps({"groups": [{"name": "a", "rules": tested}]}))
+    series = [
+        {"series": f'kvorum_server_problems{{kind="{kind}", member="n1"}}', "values": values}
+        for kind, values in (("slow_disk", "1 1 1"), ("lagging", "_ _ 1"))
+    ]
+    firing = {
+        "expr": 'count by (kind, member) (ALERTS{alertstate="firing"})',
+        "eval_time": "2m",
+        "exp_samples": [{"labels": '{kind="slow_disk", member="n1"}', "value": 1}],
+    }
+    run_promtool(
+        tmp_path, [{"interval": "1m", "input_series": series, "promql_expr_test": [firing]}]
+    )

@@ -124,6 +124,11 @@ class Reports:
             return Sickness.DAMAGED
         return Sickness.SLOW if disk.is_slow else Sickness.NONE
 
+    def ignores_disks(self, member: NodeId) -> bool:
+        """Whether the member's node may have a version before 0.4.0, which knows no sickness."""
+        heard = self.heard.get(node_of(member))
+        return heard is None or not heard.report.HasField("disk")
+
     def sync_seconds(self, member: NodeId) -> float:
         """How long a sync takes on the member's node; infinite if that is unknown."""
         disk = self._disk_of(node_of(member))
@@ -262,6 +267,9 @@ class Reports:
         self._is_changed, self._reported_at = False, asyncio.get_running_loop().time()
         report = NodeReport(groups=[_report_of(one) for one in self._groups.values() if one.leads])
         report.MergeFrom(self._own)
+        if not report.HasField("disk"):  # Damage is known before the first check of the disk.
+            damaged = [one.id for one in self._groups.values() if one.state.is_damaged]
+            report.disk.CopyFrom(DiskReport(damaged_groups=damaged))
         report.room.CopyFrom(self._room())
         report.has_single_calls = self._bulk.has_single_calls(self._reported_at)
         report.rules_version = self.rules_version

@@ -40,12 +40,17 @@ class Handover:
             ):
                 continue
             ready = [
-                (self._reports.sickness(member, group.id), given[node_of(member)], member)
+                (
+                    self._reports.sickness(member, group.id),
+                    self._reports.ignores_disks(member),  # It would give the group back.
+                    given[node_of(member)],
+                    member,
+                )
                 for member in self.healthier_voters(group)
                 if has_caught_up(group, member)
             ]
             if ready:
-                _, _, successor = min(ready)
+                *_, successor = min(ready)
                 given[node_of(successor)] += 1
                 self._retry_at[attempt] = now + _RETRY_SECONDS
                 group.logger.info("hands over to %s, whose disk is healthier", node_name(successor))

@@ -1,7 +1,7 @@
 """Measures the disk once a second, and reports the result to the peers and as problems.
 
-A measurement is the mean duration of the syncs of the log since the last check. If there were none,
-the monitor syncs a temporary file instead, so that an idle node also notices a fault or a recovery.
+A measurement is the duration of a probe, which syncs a small temporary file. The syncs of the log
+depend on the load, so peers cannot compare them. They only count on a node without probes.
 
 A wait is counted in checks. A process that was suspended therefore does not blame its disk.
 """
@@ -26,6 +26,7 @@ from kvorum_node.stats import Histogram, timed
 from kvorumpb.v1.namespace_pb2 import DiskReport
 
 HANG_SECONDS: Final = 5.0
+"""A disk hangs after a wait of this length, and until a sync takes less."""
 
 
 class DiskMonitor:
@@ -56,6 +57,7 @@ class DiskMonitor:
         self._probe: asyncio.Future[float | None] | None = None
         self._waited_seconds = 0.0
         """For how long the driver or the probe has been waiting, while no sync has ended."""
+        self._hangs = False
 
     async def run(self) -> None:
         """Run until this task is cancelled."""
@@ -63,14 +65,17 @@ class DiskMonitor:
         while True:
             count, total, ticked_at = syncs.count, syncs.total, default.ticked_at
             await asyncio.sleep(REPORT_SECONDS)
-            if syncs.count > count:
-                self._add((syncs.total - total) / (syncs.count - count))
-                self._probe, self._waited_seconds = None, 0.0
-            elif default.ticked_at == ticked_at or (self._probe and not self._probe.done()):
+            logged = (syncs.total - total) / (syncs.count - count) if syncs.count > count else None
+            is_probing = self._probe is not None and not self._probe.done()
+            probed = None if is_probing else self._next_probe()
+            if (seconds := logged if self._directory is None else probed) is not None:
+                self._add(seconds)
+            if logged is None and (is_probing or default.ticked_at == ticked_at):
                 self._waited_seconds += REPORT_SECONDS
+                self._hangs |= self._waited_seconds >= HANG_SECONDS
             else:
                 self._waited_seconds = 0.0
-                self._next_probe()
+                self._hangs &= max(logged or 0.0, probed or 0.0) >= HANG_SECONDS
             self._react()
 
     def close(self) -> None:
@@ -82,12 +87,13 @@ class DiskMonitor:
         self._react()
         return not group.leads or bool(self._handover.healthier_voters(group))
 
-    def _next_probe(self) -> None:
-        if self._probe is not None and (seconds := self._probe.result()) is not None:
-            self._add(seconds)
+    def _next_probe(self) -> float | None:
+        """Start a probe, and return the duration of the one that has ended."""
+        seconds = None if self._probe is None else self._probe.result()
         if self._directory is not None:
             loop = asyncio.get_running_loop()
             self._probe = loop.run_in_executor(self._thread, _time_sync, self._directory)
+        return seconds
 
     def _add(self, seconds: float) -> None:
         peers = [
@@ -100,7 +106,7 @@ class DiskMonitor:
         disk = DiskReport(
             sync_seconds=max(seconds or 0.0, waited) if waited else seconds,
             is_slow=self._times.is_slow,
-            hangs=waited >= HANG_SECONDS,
+            hangs=self._hangs,
             damaged_groups=[one.id for one in self._groups.values() if one.state.is_damaged],
         )
         self._report_problems(disk)
@@ -113,8 +119,11 @@ class DiskMonitor:
             f"the disk of {name} has been much slower than that of another node: an fsync now takes"
             f" {disk.sync_seconds * 1000:.0f} ms"
         )
-        hung = f"the disk of {name} hangs: no fsync has ended for {self._waited_seconds:.0f} s"
-        damaged = f"{name} cannot read a part of its data, and must be replaced"
+        hung = f"the disk of {name} hangs: an fsync takes {HANG_SECONDS:g} s or longer"
+        damaged = (
+            f"{name} could not read a part of its data. Keep its data directory, which may have the"
+            " only copy, and see docs/operations/replacing-a-node.md#damaged-data"
+        )
         for kind, is_present, message in (
             ("slow_disk", disk.is_slow, slow),
             ("hung_disk", disk.hangs, hung),

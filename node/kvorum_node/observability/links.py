@@ -5,6 +5,8 @@
     broken_link   The reports of a peer reach other nodes, but not this one.
 
 Both are normal for a moment after a start or an election, so they must last for several checks.
+
+A follower with damaged data also sends its watches away, because they could stop it.
 """
 
 import asyncio
@@ -33,8 +35,8 @@ class LinkMonitor:
 
     async def run(self) -> None:
         while True:
-            await asyncio.sleep(CHECK_SECONDS)
             self.check()
+            await asyncio.sleep(CHECK_SECONDS)
 
     def check(self) -> None:
         self._check_lag()
@@ -44,19 +46,21 @@ class LinkMonitor:
         node, before = self._node, self._behind
         self._behind = Counter()
         message = (
-            f"{node} stays more than {self._behind_seconds:g} s behind its leader: its network, its"
-            " disk or its processor is too slow for the writes"
+            f"{node} stays more than {self._behind_seconds:g} s behind its leader: it is still"
+            " catching up after an absence, or its network, disk or processor cannot keep up"
         )
         is_lagging = False
         for group, replica in node.replicas.items():
             if node.router.serves(group) and self._is_behind(replica):
                 # Without a leader, all replicas grow old. That is not the fault of this node.
                 self._behind[group] = before[group] + replica.hears_leader()
-            if self._behind[group] < LAG_CHECKS:
-                replica.watches.refuse(None)
-            else:
+            if self._behind[group] >= LAG_CHECKS:
                 is_lagging = True
                 replica.watches.refuse(_redirect(replica, message))
+            elif replica.group.state.is_damaged and not replica.group.leads:
+                replica.watches.refuse(_redirect(replica, f"the data of {node} is damaged"))
+            else:
+                replica.watches.refuse(None)
         members = node.replica.group.raft.configuration
         is_new = node.id in members.joining or node.id not in members.members
         node.problems.set("lagging", {node.id: message} if is_lagging and not is_new else {})

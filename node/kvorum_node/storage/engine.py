@@ -39,6 +39,15 @@ def damage_error(message: str) -> StorageError:
     return StorageError(message, damaged="true")
 
 
+def unreadable_error(message: str) -> StorageError:
+    """The error for an I/O error of the disk. It counts as damage, but the data may be intact."""
+    return StorageError(message, damaged="maybe")
+
+
+def is_lasting_damage(error: KvorumError) -> bool:
+    return error.metadata.get("damaged") == "true"
+
+
 def is_damage(error: KvorumError) -> bool:
     return "damaged" in error.metadata
 

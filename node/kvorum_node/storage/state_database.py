@@ -107,11 +107,11 @@ class StateDatabase:
         self.is_damaged = mark is not None and mark.exists()
         """Whether a read has found damage in the current database, also before a restart."""
 
-    def mark_damaged(self) -> None:
-        """The mark need not be durable: if it is lost, the next read of the damage sets it."""
+    def mark_damaged(self, *, is_lasting: bool) -> None:
+        """Only lasting damage leaves a file. If that is lost, the next such read creates it."""
         self.is_damaged = True
         with suppress(OSError, StorageError):
-            if (mark := self.databases.damage_mark(self.id)) is not None:
+            if is_lasting and (mark := self.databases.damage_mark(self.id)) is not None:
                 mark.touch()
 
     @asynccontextmanager

@@ -71,6 +71,7 @@ async def test_watches_leave_a_lagging_node_even_if_the_client_reaches_no_other(
                 status = await admin.status(address)
                 assert (await anext(new)).revision == revision
         assert [(one.kind, one.node) for one in status.problems] == [("lagging", name)]
+        assert "catching up" in status.problems[0].message
         assert status.watches == 0
 
         async def has_recovered() -> bool:
@@ -90,3 +91,16 @@ async def test_a_node_without_a_leader_does_not_count_as_lagging() -> None:
         for _ in range(2 * links.LAG_CHECKS):
             monitor.check()
         assert list(group[1].node.problems) == []
+
+
+async def test_watches_leave_a_damaged_follower_but_not_a_damaged_leader() -> None:
+    async with NodeGroup(3) as group, ClusterAdmin([group[1].address]) as admin:
+        leader = await group.leader()
+        for member in group.members.values():
+            await eventually(member.node.replica.hears_leader)
+        for member in group.members.values():
+            member.node.replica.group.state.mark_damaged(is_lasting=False)
+            links.LinkMonitor(member.node, behind_seconds=60).check()
+        follower = next(one for one in group.members.values() if one is not leader)
+        async with kvorum.open(f"kvorum://{follower.address}") as kv, kv.watch("key"):
+            assert (await admin.status(leader.address)).watches == 1

@@ -6,7 +6,7 @@ import os
 from rocksdict import DbClosedError
 
 from kvorum.errors import DataDirectoryInUse, StorageError
-from kvorum_node.storage.engine import damage_error
+from kvorum_node.storage.engine import damage_error, unreadable_error
 from kvorum_node.storage.pinned_folder import PinnedFolder
 
 
@@ -22,6 +22,8 @@ def storage_error(what: str, error: Exception, folder: PinnedFolder | None = Non
     text = str(error) if folder is None else folder.readable(str(error))
     if "lock hold by current process" in text or "While lock file" in text:
         return DataDirectoryInUse(f"{what}: it is open already ({text})")
-    if text.startswith("Corruption") or text.endswith(os.strerror(errno.EIO)):
+    if text.endswith(os.strerror(errno.EIO)):
+        return unreadable_error(f"{what}: {text}")
+    if text.startswith("Corruption"):
         return damage_error(f"{what}: {text}")
     return StorageError(f"{what}: {text}")
