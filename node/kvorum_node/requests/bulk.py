@@ -26,10 +26,10 @@ MAX_RUNNING_WEIGHT: Final = 512
 """No further write starts at this weight, which is that of one chunk of `batch_put`."""
 MAX_WAITING_WEIGHT: Final = 32 * MAX_RUNNING_WEIGHT
 """Above this weight, the oldest writes start anyway. This limits their memory and their delay."""
-PAUSE_SHARE: Final = 0.5
-"""After its answer, a write counts as running for this share of its duration. The followers apply
-it in that time. Without the pause, each single call would arrive just after the next chunk."""
-RUNNING_SECONDS: Final = 0.05
+PAUSE_FACTOR: Final = 1.5
+"""After its answer, a write counts as running for this multiple of its duration. The followers
+apply it in that time. Without the pause, each single call would arrive just after a new chunk."""
+RUNNING_SECONDS: Final = 0.1
 """After this time, a write no longer counts as running. It probably waits for a distant node or a
 lost majority, which must not hold up the other writes."""
 RECENT_SECONDS: Final = 2.0
@@ -120,7 +120,7 @@ class BulkQueue:
 
     def _pause(self, began: float, write: Write) -> None:
         loop = write.get_loop()
-        loop.call_later(PAUSE_SHARE * (loop.time() - began), self._release, write)
+        loop.call_later(PAUSE_FACTOR * (loop.time() - began), self._release, write)
 
     def _release(self, write: Write) -> None:
         self._running.pop(write, None)

@@ -57,7 +57,7 @@ async def leader(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Leader]:
     monkeypatch.setattr(bulk, "MAX_RUNNING_WEIGHT", WEIGHT)
     monkeypatch.setattr(bulk, "RUNNING_SECONDS", NEVER_SECONDS)
     monkeypatch.setattr(bulk, "RECENT_SECONDS", NEVER_SECONDS)
-    monkeypatch.setattr(bulk, "PAUSE_SHARE", 0)
+    monkeypatch.setattr(bulk, "PAUSE_FACTOR", 0)
     async with Leader() as leader:
         await leader.serve()
         yield leader
@@ -72,7 +72,7 @@ async def test_single_calls_overtake_waiting_chunks(leader: Leader, single: Call
 
 
 async def test_a_pause_follows_a_chunk(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(bulk, "PAUSE_SHARE", 1000 * NEVER_SECONDS)
+    monkeypatch.setattr(bulk, "PAUSE_FACTOR", 1000 * NEVER_SECONDS)
     await leader.ask(put(1, b"k"), chunk(2), chunk(3))
     began = leader.now
     await eventually(lambda: leader.now > began)
