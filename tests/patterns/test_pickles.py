@@ -35,6 +35,7 @@ def test_the_value_classes_that_a_release_has_pickled_load_with_their_fields() -
         ("Codec", "errors"),
         ("GroupInfo", "evicted_records"),
         ("NamespaceInfo", "evict"),
+        ("NodeInfo", "broken_link"),
         ("NamedLine", "partition"),
         ("JobInfo", "revision"),
         ("JobInfo", "run_id"),

@@ -94,6 +94,10 @@ class NodeInfo:
     broken_link: bool = False
     """It is not `up` for the node that has answered, but other nodes hear from it."""
 
+    def __setstate__(self, state: list[Any]) -> None:
+        """Apply the default to pickles of versions without `broken_link`."""
+        NodeInfo.__init__(self, *state)
+
 
 @dataclass(frozen=True, slots=True)
 class WaitingMoves:
