@@ -18,9 +18,10 @@ from kvorum.admin import ClusterAdmin
 from kvorum.errors import FeatureUnavailable, InvalidArgument
 from kvorum.local_cluster.cluster import LocalCluster, NodeFailed
 from kvorum.local_cluster.rolling_restart import wait_until_ready
+from kvorum.patterns import RateLimiter
 from kvorum_node.machine import levels
 from tests.support.eventually import DEADLINE_SECONDS
-from tests.support.releases import BEFORE_FEATURE_LEVELS, PREVIOUS, python_of
+from tests.support.releases import BEFORE_EVICTION, BEFORE_FEATURE_LEVELS, PREVIOUS, python_of
 from tests.support.state_files import databases_in
 from tests.support.workload import Workload, assert_found, let_lead
 from tools.chaos.nodes import until
@@ -187,7 +188,7 @@ async def test_no_call_fails_during_an_upgrade_with_namespaces(
     empty_cluster: LocalCluster, tmp_path: Path
 ) -> None:
     cluster = empty_cluster
-    old_python = await start_old(cluster, PREVIOUS, tmp_path)
+    old_python = await start_old(cluster, BEFORE_EVICTION, tmp_path)
     async with kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv:
         await kv.namespaces.create("shop")
         await kv.namespaces.create("parts", partitions=3)
@@ -206,3 +207,24 @@ async def test_no_call_fails_during_an_upgrade_with_namespaces(
                 await create_cache()
             await update(cluster, last, leader=first)
             assert (await create_cache()).evict
+
+
+@pytest.mark.timeout(300)
+async def test_calls_and_rate_limits_outlast_an_upgrade_from_the_previous_release(
+    empty_cluster: LocalCluster, tmp_path: Path
+) -> None:
+    cluster = empty_cluster
+    old_python = await start_old(cluster, PREVIOUS, tmp_path)
+    async with kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv:
+        await kv.namespaces.create("cache", quota=1 << 30, evict=True)
+        daily = RateLimiter(kv, "api", limit=3, window=86400)
+        async with (
+            under_load(kv, cluster, old_python),
+            under_load(kv.namespace("cache"), cluster, old_python),
+        ):
+            first, second, last = await leader_first(cluster)
+            for name, leader in ((first, second), (second, first), (last, first)):
+                assert await daily.check("ann")
+                await update(cluster, name, leader=leader)
+        assert await RateLimiter(kv, "api", limit=3, window=0.001).check("ann")
+        assert not await daily.check("ann")

@@ -13,8 +13,11 @@ ROOT = Path(__file__).parents[2]
 BEFORE_FEATURE_LEVELS = "0fcd557"
 """A commit between 0.1.0 and 0.2.0 that has users, but neither feature levels nor namespaces."""
 
-PREVIOUS = "22dd3bc"
-"""The previous release, 0.2.0."""
+BEFORE_EVICTION = "22dd3bc"
+"""The release 0.2.0."""
+
+PREVIOUS = "5e93520"
+"""The previous release, 0.3.0."""
 
 
 def has_commit(commit: str) -> bool:
