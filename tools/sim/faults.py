@@ -11,6 +11,7 @@ from random import Random
 from typing import Final, Protocol
 
 from kvorum_node.group.group import Group
+from kvorum_node.machine import levels
 from kvorum_node.raft.types import NodeId, ProposalRefused
 from tools.sim.groups import Groups
 from tools.sim.host import Host
@@ -255,13 +256,20 @@ class Faults:
         """Let a leader send snapshots to followers that also get its entries.
 
         A leader does this if an acknowledgement arrives just after a snapshot has begun. The
-        entries can then overtake the snapshot. Chance alone would rarely do this.
+        entries can then overtake the snapshot. Chance alone would rarely do this. A node below the
+        feature level never gets a snapshot, because the leader refuses its replies.
         """
         if leaders := self._leaders():
             host = random.choice(leaders)
             assert host.process is not None
-            raft = random.choice(led_by(host)).raft
-            raft.snapshots_to.extend(sorted(raft.configuration.members - {raft.node}))
+            group = random.choice(led_by(host))
+            too_old = {
+                other.node
+                for other in self._hosts()
+                if (other.version.supported or levels.ACCESS) < group.feature_level
+            }
+            raft = group.raft
+            raft.snapshots_to.extend(sorted(raft.configuration.members - {raft.node} - too_old))
             host.process.node.driver.wake()
             host.process.poke()
 
