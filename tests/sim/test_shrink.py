@@ -25,7 +25,7 @@ def test_a_failing_run_is_made_smaller_and_fails_alike() -> None:
         smallest = shrink(failure, enough=lambda: False)
         again, begun = failure_of(smallest.plan)
 
-    assert smallest.rule == failure.rule == "one vote a term"
+    assert smallest.rule == failure.rule == "promises"
     assert smallest.plan.events < EVENTS
     assert len(smallest.plan.kinds) < len(KINDS)
     assert again is not None

@@ -94,8 +94,7 @@ async def test_a_quiet_leader_sends_heartbeats_during_the_sync_of_another_group(
         n1.submit(put(b"k"), group=busy)
         await eventually(lambda: disk.syncs_begun > begun)
         n1.sent.clear()
-        for _ in range(n1.raft.settings.heartbeat_ticks):
-            n1.driver._on_timer()
+        await n1.tick(n1.raft.settings.heartbeat_ticks)
         disk.release()
         assert n1.has_said(Heartbeat)
 

@@ -289,11 +289,10 @@ async def test_a_node_whose_disk_hangs_sends_no_progress(monkeypatch: pytest.Mon
     async with NodeGroup(3) as group:
         leader = await group.leader()
         assert leader.node.replica.watches.connected()
-        monkeypatch.setattr(leader.node.driver, "_begin", lambda: None)  # the turn never ends
+        monkeypatch.setattr(leader.node.driver, "_pauses", lambda _: True)
         await eventually(lambda: not leader.node.replica.watches.connected())
         assert leader.node.replica.group.raft.leader == leader.id
         monkeypatch.undo()
-        leader.node.driver._begin()
 
 
 async def test_a_follower_that_is_sent_a_snapshot_skips_nothing() -> None:
