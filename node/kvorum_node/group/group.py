@@ -73,6 +73,10 @@ from kvorumpb.v1.command_pb2 import CommandBatch, TransactionResult
 _APPLY_SLICES = 3
 """Entries get more time than other work, because a turn may also have to wait for the disk."""
 
+_MAX_TIME_REQUESTS = 20
+"""After this many requests for a newer log time, a follower leaves a read to the leader. It would
+otherwise ask without a pause for as long as the group cannot commit."""
+
 _READER_TICKS = 200
 """For this many ticks after a read, a follower expects further reads (raft/batching.py)."""
 
@@ -198,10 +202,12 @@ class Group:
             self.note_reader()
         return self._reads.add_on_follower(deadline)
 
-    def advance_time(self, *, deadline: float) -> Read:
+    def advance_time(self, *, deadline: float, attempt: int = 1) -> Read:
         """Continue a read that needs a newer log time. A follower may have to repeat this."""
         if self.leads and self._closed_because is None:
             return self._reads.add_for_time_entry(deadline)
+        if attempt > _MAX_TIME_REQUESTS:
+            raise self.not_leader()
         return self.read_on_any_node(deadline=deadline)
 
     def require_fresh(self, max_staleness_ms: int, *, is_probe: bool = False) -> None:

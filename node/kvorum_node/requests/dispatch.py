@@ -542,8 +542,12 @@ class Dispatcher:
             except NeedsLogTime:
                 pass
         message.answered_separately += 1
-        self._read([read], message, self._group.advance_time)
+        self._wait_for_time(read, message)
         return None
+
+    def _wait_for_time(self, read: PendingRead, message: _Message) -> None:
+        read.waits_for_time += 1
+        self._read([read], message, partial(self._group.advance_time, attempt=read.waits_for_time))
 
     def _stale_reply(self, read: PendingRead, message: _Message) -> Reply | None:
         try:
@@ -645,7 +649,7 @@ class Dispatcher:
                 self._require_wanted(read, message)
                 reply = _slice(steps, read)
         except NeedsLogTime:
-            self._read([read], message, self._group.advance_time)
+            self._wait_for_time(read, message)
             return
         except _StartAgain:
             self._read_by_consistency([read], message)

@@ -52,6 +52,8 @@ class PendingRead:
     request: GetRequest | ListRequest | TxnRequest
     consistency: Consistency.ValueType = LINEARIZABLE
     max_staleness_ms: int = 0
+    waits_for_time: int = 0
+    """How often it has needed a newer log time."""
     is_long: bool = False
     """Whether an earlier attempt has needed more than one slice."""
 

@@ -104,6 +104,15 @@ async def test_the_ttl_of_a_replaced_version_needs_no_second_request(follower: F
     assert (await reading)[0].get.record.revision == 1
 
 
+async def test_a_follower_stops_asking_if_log_time_does_not_advance(follower: Follower) -> None:
+    follower.hear(append(1, "0@0", [entry(1, commands.put(b"k", ttl_ms=10))]))
+    reading = await follower.get()
+    for _ in range(30):
+        await follower.reply(1, log_time_ms=2_000)
+    assert reading.done()
+    assert "is not the leader" in reading.result()[0].error.message
+
+
 async def test_the_expiry_of_another_key_needs_no_second_request(follower: Follower) -> None:
     both = entry(1, commands.put(b"k"), commands.put(b"other", ttl_ms=10))
     follower.hear(append(1, "0@0", [both]))
