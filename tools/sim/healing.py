@@ -10,11 +10,13 @@ from __future__ import annotations
 from collections import defaultdict
 from typing import TYPE_CHECKING
 
+from kvorum_node.observability.links import LinkMonitor
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId
 from tools.sim.clients import PATIENCE_TICKS
 from tools.sim.host import Host
 from tools.sim.namespaces.eviction import excess
 from tools.sim.namespaces.liveness import misplaced
+from tools.sim.scheduler import SECOND
 from tools.sim.workload import Workload
 
 if TYPE_CHECKING:
@@ -141,9 +143,15 @@ class Healing:
         wanted = [(w, one.oracle.revision) for one in self._workloads() for w in one.watchers]
         for watcher, _ in wanted:
             watcher.hurry()
+        # A node that hangs in a snapshot still hears its leader. The server notices such a lag.
+        hanging = [h.process for h in self._hosts.values() if h.disk_hangs and h.process]
+        lag_seconds = LIVELY_TICKS * self._simulation.tick_us / SECOND
+        monitors = [(process, LinkMonitor(process.node, lag_seconds)) for process in hanging]
         for _ in range(TOLD_TICKS):
             if all((watcher.heard.through or 0) >= revision for watcher, revision in wanted):
                 return
+            for process, monitor in monitors:
+                process.call(monitor.check)
             self._let_pass(1)
         self._fail("watch: somebody is not told of all changes")
 

@@ -1,8 +1,8 @@
 """A seed that finds each mutant. Most mutants are rare, so a search would take minutes for some.
 
 A change of the node or of the simulator can make a seed outdated. The tests then try a few other
-seeds. If these fail too, `python -m tools.sim.mutants NAME` searches for a new one. Two mutants need
-hundreds of seeds: any-follower-is-a-majority needs five nodes and an early split, and
+seeds. If these fail too, `python -m tools.sim.mutants NAME` searches for a new one. Two mutants
+need hundreds of seeds: any-follower-is-a-majority needs five nodes and an early split, and
 sync-covers-replaced-entries a leader whose disk hangs while it cannot send.
 """
 
