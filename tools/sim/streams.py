@@ -73,7 +73,8 @@ class Streams:
 
     @property
     def under_way(self) -> int:
-        return len(self._open)
+        """The number of open streams, except for those that wait for a hanging disk."""
+        return sum(not stream._host.disk_hangs for stream in self._open)
 
     def died(self, process: Process) -> None:
         """Break all connections of a process that has died."""
