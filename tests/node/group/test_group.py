@@ -460,6 +460,7 @@ async def test_a_read_waits_until_earlier_commits_are_applied() -> None:
                 applied_at["confirmed"] = n1.group.machine.applied
                 n1.hear(heartbeat_reply(1, read_round=1))
 
+        await n1.settle()  # the last entry was sent before it was on the disk of n1
         n1.driver._send = confirm_at_once
         n1.hear(accepted(1, n1.raft.log.last_index))
         read = n1.read()
