@@ -180,10 +180,7 @@ class CertificateDirectory:
             .add_extension(_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
             .add_extension(x509.SubjectAlternativeName(names), critical=False)
-            .add_extension(
-                x509.AuthorityKeyIdentifier.from_issuer_public_key(ca_key.public_key()),
-                critical=False,
-            )
+            .add_extension(_authority(ca, ca_key), critical=False)
             .sign(ca_key, hashes.SHA256())
         )
 
@@ -222,6 +219,17 @@ def _begin(name: str, key: ec.EllipticCurvePrivateKey, end: datetime) -> x509.Ce
         .not_valid_after(end)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
     )
+
+
+def _authority(
+    ca: x509.Certificate, key: ec.EllipticCurvePrivateKey
+) -> x509.AuthorityKeyIdentifier:
+    """Repeat the identifier in the CA, because programs such as Helm compute it differently."""
+    try:
+        identifier = ca.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    except x509.ExtensionNotFound:
+        return x509.AuthorityKeyIdentifier.from_issuer_public_key(key.public_key())
+    return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(identifier)
 
 
 def _subject(name: str) -> x509.Name:
