@@ -13,6 +13,9 @@
 # The options for kubectl: all arguments that are not for the script itself.
 kubectl_options=
 
+# Only a Helm release can have another name.
+stateful_set=kvorum
+
 say() {
     echo "${0##*/}: $*" >&2
 }
@@ -34,19 +37,19 @@ in_pod() {
     k exec "$pod" --container kvorum -- "$@"
 }
 
-# Run a command in any pod. The command finds the cluster by its Service.
+# Run a command in `chosen_pod`, or in any pod. The command finds the cluster by its Service.
 in_cluster() {
-    in_pod statefulset/kvorum "$@"
+    in_pod "${chosen_pod:-statefulset/$stateful_set}" "$@"
 }
 
 address_of() {
-    echo "kvorum-$1.kvorum-peers.$namespace.svc:7100"
+    echo "$stateful_set-$1.$stateful_set-peers.$namespace.svc:7100"
 }
 
 # Read the namespace and the number of nodes. Fails if there is no StatefulSet.
 look() {
-    found=$(k get statefulset kvorum --output 'jsonpath={.metadata.namespace} {.spec.replicas}') ||
-        fail "there is no StatefulSet kvorum in this namespace"
+    found=$(k get statefulset "$stateful_set" --output 'jsonpath={.metadata.namespace} {.spec.replicas}') ||
+        fail "there is no StatefulSet $stateful_set in this namespace"
     namespace=${found% *}
     current=${found#* }
 }
@@ -183,7 +186,7 @@ create_administrator() {
 # how_to_delete_volume ORDINAL: a member that was removed by force may have had the newest data.
 how_to_delete_volume() {
     echo "When all namespaces have a leader and you have checked their data, delete it:" \
-        "kubectl delete persistentvolumeclaim data-kvorum-$1"
+        "kubectl delete persistentvolumeclaim data-$stateful_set-$1"
 }
 
 remind() {

@@ -9,7 +9,16 @@ import pytest
 import yaml
 
 from tests.kubernetes.control_plane import ZONE, ControlPlane, control_plane, machines
-from tests.support.manifests import OVERLAYS, Object, find, program, read, render
+from tests.support.manifests import (
+    ALL_FEATURES,
+    OVERLAYS,
+    Object,
+    find,
+    program,
+    read,
+    render,
+    render_chart,
+)
 from tests.support.polling import wait_for
 
 pytestmark = pytest.mark.slow
@@ -39,6 +48,19 @@ def apply(plane: ControlPlane, objects: list[Object]) -> "subprocess.CompletedPr
 @pytest.mark.parametrize("overlay", OVERLAYS)
 def test_an_overlay_is_accepted(plane: ControlPlane, overlay: str) -> None:
     ran = apply(plane, [*render(overlay), *read("volume-shell.yaml")])
+    assert ran.returncode == 0, ran.stderr
+
+
+@pytest.mark.parametrize(
+    ("release", "values"),
+    [
+        ("kvorum", {}),
+        ("1." + "x" * 51, ALL_FEATURES),
+        ("x" * 33, {"tls": {"existingSecret": "1"}, "restore": {"claim": "1", "file": "1"}}),
+    ],
+)
+def test_the_chart_is_accepted(plane: ControlPlane, release: str, values: Object) -> None:
+    ran = apply(plane, render_chart(values, release))
     assert ran.returncode == 0, ran.stderr
 
 

@@ -1,5 +1,6 @@
 """The Kubernetes objects of deploy/kubernetes, and the programs of Kubernetes that tests need."""
 
+import json
 import os
 import re
 import shlex
@@ -17,7 +18,20 @@ Object: TypeAlias = dict[str, Any]
 
 KUBERNETES: Final = Path(__file__).parents[2] / "deploy/kubernetes"
 PAGE: Final = KUBERNETES.parents[1] / "docs/operations/kubernetes.md"
+CHART: Final = KUBERNETES.parent / "helm/kvorum"
 OVERLAYS: Final = tuple(sorted(path.name for path in (KUBERNETES / "overlays").iterdir()))
+
+ALL_FEATURES: Final[Object] = {
+    "users": {"shop": {"tokenSecrets": [{"name": "shop-token"}]}},
+    "backup": {"s3Path": "bucket/new"},
+    "restore": {"s3Path": "bucket/old", "file": "a.snapshot"},
+    "s3": {"existingSecret": "s3", "endpoint": "http://s3:9000", "serviceAccountName": "s3"},
+    "monitoring": {"enabled": True, "dashboard": True, "labels": {"release": "prometheus"}},
+    "oneNodePerMachine": True,
+    "tolerations": [{"operator": "Exists"}],
+    "podAnnotations": {"note": "a: b"},
+}
+"""Values with which the chart has its optional objects and containers."""
 
 NODE_USER: Final = 7100
 """The owner of the data, as defined by the image."""
@@ -43,6 +57,17 @@ def render(overlay: str | Path) -> list[Object]:
     """All objects of an overlay, which is given by its name or its absolute path."""
     command = [program("kubectl"), "kustomize", str(KUBERNETES / "overlays" / overlay)]
     return list(yaml.safe_load_all(subprocess.check_output(command)))
+
+
+def render_chart(values: Object, release: str = "kvorum") -> list[Object]:
+    """All objects of the Helm chart in the namespace kvorum. Raises ValueError if Helm refuses."""
+    command = [program("helm"), "template", release, str(CHART), "--namespace=kvorum", "--values=-"]
+    ran = subprocess.run(
+        command, input=json.dumps(values), capture_output=True, text=True, check=False
+    )
+    if ran.returncode != 0:
+        raise ValueError(ran.stderr)
+    return list(filter(None, yaml.safe_load_all(ran.stdout)))
 
 
 def read(name: str) -> list[Object]:
@@ -77,4 +102,4 @@ def documented(words: str) -> str:
 def documented_hosts(namespace: str) -> list[str]:
     """The host names in the documented certificate of the nodes."""
     [hosts] = re.findall(r"kvorum certs node kvorum (.*)", documented("kvorum certs node kvorum"))
-    return shlex.split(hosts.replace(".kvorum.svc", f".{namespace}.svc"))
+    return shlex.split(re.sub(r"\.kvorum(?!-)", f".{namespace}", hosts))

@@ -61,7 +61,7 @@ def started(
                 value = fields[path]
             case {"resourceFieldRef": {"resource": "limits.memory"}}:
                 value = str(quantity(container["resources"]["limits"]["memory"]))
-            case {"configMapKeyRef": {"name": name, "key": key, "optional": True}}:
+            case {"configMapKeyRef": {"name": name, "key": key}}:
                 value = find(objects, "ConfigMap", name)["data"].get(key)
             case {"secretKeyRef": {"name": name, "key": key, "optional": True}}:
                 value = (secrets or {}).get(name, {}).get(key)
@@ -107,4 +107,4 @@ def quantity(text: str) -> int:
 
 
 def _expand(text: str, variables: dict[str, str]) -> str:
-    return re.sub(r"\$\((\w+)\)", lambda match: variables[match[1]], text)
+    return re.sub(r"\$\$|\$\((\w+)\)", lambda match: variables[match[1]] if match[1] else "$", text)

@@ -48,12 +48,14 @@ metadata:
 spec:
   secretName: kvorum-certificates
   commonName: kvorum
-  # In a namespace that is not called kvorum, replace `kvorum.svc`.
+  # In a namespace that is not called kvorum, replace the last `.kvorum` of each name.
   dnsNames:
     - "*.kvorum-peers.kvorum.svc"
     - kvorum-peers.kvorum.svc
-    - kvorum.kvorum.svc
     - kvorum
+    - kvorum.kvorum
+    - kvorum.kvorum.svc
+    - kvorum.kvorum.svc.cluster.local
   uris:
     - urn:kvorum:node
   usages:

@@ -1,0 +1,65 @@
+"""Refuses an installation, upgrade or rollback that would harm the cluster: `PEERS REPLICAS`.
+
+It runs with the new image and the new settings, before Helm changes anything. Kubernetes replaces
+the pods from the last to the first, even if an earlier pod is down. So only the last member may be
+down, as it is after a failed upgrade. A cluster without a leader may need the change as a repair.
+"""
+
+# ruff: noqa: S603 - the arguments come from the chart
+
+import json
+import os
+import subprocess
+import sys
+import time
+
+WAIT_SECONDS = 90
+"""How long to wait for a member that may only be restarting."""
+
+
+def check_settings(peers: str) -> None:
+    # The certificates may not exist yet.
+    settings = {name: value for name, value in os.environ.items() if "KVORUM_TLS" not in name}
+    node = ["kvorum", "node", f"--join={peers}:7100", f"--advertise={peers}:7100"]
+    if subprocess.call([*node, "--check-config"], env=settings) != 0:
+        sys.exit("Nothing is changed: correct the value `settings`.")
+
+
+def read_members() -> dict[str, bool]:
+    """Return for the pod of each member whether it answers. Without a leader, there are none."""
+    command = ["kvorum", "member", "list", "--json"]
+    listing = json.loads(
+        subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout or "{}"
+    )
+    members = listing["members"] if listing.get("leader") else []
+    return {member["address"].partition(".")[0]: bool(member["role"]) for member in members}
+
+
+def ordinal(pod: str) -> int:
+    return int(pod.rpartition("-")[2])
+
+
+def check_members(replicas: int) -> None:
+    deadline = time.monotonic() + WAIT_SECONDS
+    while True:
+        answers = read_members()
+        pods = sorted(answers, key=ordinal)
+        if stopped := [pod for pod in pods if ordinal(pod) >= replicas]:
+            sys.exit(
+                f"Nothing is changed: replicas={replicas} would stop members: {', '.join(stopped)}."
+                f" First remove them with `deploy/kubernetes/scale-down.sh {replicas}`."
+            )
+        down = [pod for pod in pods[:-1] if not answers[pod]]
+        if not down:
+            return
+        if time.monotonic() >= deadline:
+            sys.exit(
+                f"Nothing is changed: no answer from {', '.join(down)}, so a restart of {pods[-1]}"
+                " could cost the majority. To accept this interruption, use --no-hooks."
+            )
+        time.sleep(5)
+
+
+if __name__ == "__main__":
+    check_settings(sys.argv[1])
+    check_members(int(sys.argv[2]))

@@ -1,0 +1,187 @@
+"""What the Helm chart renders, and that it agrees with the overlays of Kustomize."""
+
+import base64
+import json
+import re
+import subprocess
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvorum
+from kvorum_node.process.certificates import NodeCertificate
+from tests.support.manifests import (
+    ALL_FEATURES,
+    CHART,
+    Object,
+    find,
+    pod_specs,
+    program,
+    read,
+    render,
+    render_chart,
+)
+from tests.support.pods import node_settings, started
+from tests.support.sandbox import PATH
+
+pytestmark = pytest.mark.slow
+
+CERT_MANAGER: Object = {"tls": {"certManager": {"enabled": True}}}
+
+
+def node_pod(objects: list[Object]) -> Object:
+    return find(objects, "StatefulSet", "kvorum")["spec"]["template"]["spec"]
+
+
+def job_names(values: Object) -> set[str]:
+    return {item["metadata"]["name"] for item in render_chart(values) if item["kind"] == "Job"}
+
+
+def without(value: Any, *keys: str) -> Any:
+    """A copy without these keys at any depth, and without the label of the release."""
+    if isinstance(value, dict):
+        skipped = {*keys, "app.kubernetes.io/instance"}
+        return {key: without(inner, *keys) for key, inner in value.items() if key not in skipped}
+    return [without(inner, *keys) for inner in value] if isinstance(value, list) else value
+
+
+def test_helm_lint_finds_nothing() -> None:
+    subprocess.run([program("helm"), "lint", "--strict", CHART], check=True)
+    assert f"\nversion: {kvorum.__version__}\n" in (CHART / "Chart.yaml").read_text()
+
+
+def test_the_chart_agrees_with_the_overlay_prod() -> None:
+    like_prod = {"oneNodePerMachine": True, "resources": {"cpu": 1, "memory": "4Gi"}}
+    chart = render_chart(like_prod | CERT_MANAGER | {"monitoring": {"enabled": True}})
+    prod = render("prod-monitored") + read("components/cert-manager/certificates.yaml")
+    # The Jobs of the chart use the certificate of the nodes instead of a token.
+    for rule in find(prod, "NetworkPolicy", "kvorum")["spec"]["ingress"][:2]:
+        del rule["from"][-1]["podSelector"]["matchLabels"]["app.kubernetes.io/component"]
+    different = {
+        "StatefulSet": ("args", "env", "envFrom", "initContainers", "optional", "annotations"),
+        "CronJob": ("command", "env", "initContainers", "volumes", "volumeMounts", "kvorum-client"),
+        "PrometheusRule": ("expr", "kvorum_cluster"),
+    }
+    for item in prod:
+        kind, name = item["kind"], item["metadata"]["name"]
+        if kind != "ConfigMap" and name != "kvorum-etcd":
+            keys = different.get(kind, ())
+            assert without(find(chart, kind, name)["spec"], *keys) == without(item["spec"], *keys)
+
+    def settings(objects: list[Object]) -> Object:
+        [container] = node_pod(objects)["containers"]
+        config = node_settings(started(objects, container, pod="kvorum-0", namespace="kvorum"))
+        return config.model_dump(exclude={"bootstrap_nodes", "bootstrap_access_control"})
+
+    assert settings(chart) == settings(prod)
+
+
+@pytest.mark.parametrize(
+    ("values", "told"),
+    [
+        ({"replica": 5}, "replica"),
+        ({"replicas": 0}, "replicas"),
+        ({"replicas": None}, "replicas"),
+        ({"image": {"repository": "registry:5000/kvorum:1"}}, "repository"),
+        ({"storage": {"size": "20GB"}}, "size"),
+        ({"settings": {"tick_millis": 1}}, "tick_millis"),
+        ({"settings": {"data_dir": "/elsewhere"}}, "data_dir"),
+        ({"roles": {"web": {"namespaces": {"shop": {"writes": [""]}}}}}, "writes"),
+        ({"backup": {"s3Path": "s3://bucket"}}, "s3Path"),
+        ({"restore": {"claim": "backups"}}, "needs restore.file"),
+        ({"restore": {"file": "a"}}, "either restore.claim or restore.s3Path"),
+        ({"tls": CERT_MANAGER["tls"] | {"existingSecret": "own"}}, "only one of"),
+    ],
+)
+def test_a_mistake_in_the_values_is_named(values: Object, told: str) -> None:
+    with pytest.raises(ValueError, match=told):
+        render_chart(values)
+
+
+@pytest.mark.parametrize("tls", [CERT_MANAGER, {"tls": {"existingSecret": "own"}}])
+def test_the_output_is_the_same_each_time(tls: Object) -> None:
+    assert render_chart(ALL_FEATURES | tls) == render_chart(ALL_FEATURES | tls)
+
+
+def test_a_changed_job_has_another_name() -> None:
+    """Kubernetes would refuse the change, or would not run the Job again."""
+    assert not job_names(ALL_FEATURES) & job_names(ALL_FEATURES | {"image": {"tag": "next"}})
+    [new] = job_names({"namespaces": {"shop": {}}}) - job_names({})
+    assert new.startswith("kvorum-apply-")
+
+
+def test_more_nodes_and_users_restart_no_pod() -> None:
+    grown = render_chart({"replicas": 5, "users": ALL_FEATURES["users"]})
+    assert node_pod(grown) == node_pod(render_chart({}))
+    [container] = node_pod(grown)["containers"]
+    pods = [started(grown, container, pod=f"kvorum-{ordinal}").environment for ordinal in range(5)]
+    assert pods[0]["KVORUM_BOOTSTRAP_NODES"] == ",".join(pod["KVORUM_ADVERTISE"] for pod in pods)
+
+
+def test_numbers_and_text_arrive_unchanged() -> None:
+    text = "$(POD_NAME) $$ {{ . }} \"a\": 'ü' <&> #\\\n---\n"
+    declared = {
+        "namespaces": {"no": {"quota": 10**12}},
+        "roles": {"1": {"namespaces": {"no": {"write": [text, ""]}}}},
+    }
+    settings = {"zone": text, "log_max_bytes": 10**10, "quota_bytes": 0, "fsync": False}
+    objects = render_chart(declared | {"settings": settings, "image": {"tag": 20260101}})
+    [container] = node_pod(objects)["containers"]
+    variables = started(objects, container, pod="kvorum-0").environment
+    found = [variables[f"KVORUM_{name.upper()}"] for name in settings]
+    assert found == [text, "10000000000", "0", "false"]
+    assert container["image"] == "kvorum:20260101"
+    file = find(objects, "ConfigMap", "kvorum-apply")["data"]["cluster.json"]
+    assert json.loads(file, parse_float=str) == declared | {"owner": "helm", "users": {}}
+
+
+@pytest.mark.parametrize("releases", [("kvorum", "shop"), ("x" * 52 + "a", "x" * 52 + "b")])
+@pytest.mark.parametrize("tls", [{}, CERT_MANAGER])
+def test_two_releases_share_no_names_and_selectors(releases: tuple[str, str], tls: Object) -> None:
+    first, second = (render_chart(ALL_FEATURES | tls, release) for release in releases)
+    names = [(item["kind"], item["metadata"]["name"]) for item in first + second]
+    assert len(set(names)) == len(names)
+    selectors = re.findall(r'\{[^{}]*"app.kubernetes.io/name"[^{}]*\}', json.dumps(second))
+    assert {json.loads(text)["app.kubernetes.io/instance"] for text in selectors} == {releases[1]}
+
+
+def test_the_alerts_see_only_their_release() -> None:
+    alerts = find(render_chart(ALL_FEATURES, "a"), "PrometheusRule", "a-kvorum")
+    assert alerts["metadata"]["labels"]["release"] == "prometheus"
+    for group in alerts["spec"]["groups"]:
+        for rule in group["rules"]:
+            rest = re.sub(r'\w+\{namespace="kvorum",\w+="a-kvorum.*?\}', "", rule["expr"])
+            assert set(re.findall(r"\b(?:up|kube_|kvorum_)\w*", rest)) <= {"kvorum_namespace"}
+
+
+def test_a_client_namespace_gets_only_the_ca_and_is_admitted() -> None:
+    objects = render_chart({"clientNamespaces": ["shop"]})
+    [shared] = [item for item in objects if item["metadata"]["namespace"] == "shop"]
+    ca = find(objects, "Secret", "kvorum-chart-ca")["data"]["ca.crt"]
+    assert shared["data"] == {"ca.crt": base64.b64decode(ca).decode()}
+    assert find(objects, "NetworkPolicy", "kvorum")["spec"]["ingress"][0]["from"][-1] == {
+        "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "shop"}},
+        "podSelector": {"matchLabels": {"kvorum-client": "true"}},
+    }
+    for _, _, pod in pod_specs(objects):
+        assert "ca" not in [mount["name"] for mount in pod["containers"][0]["volumeMounts"]]
+
+
+def test_a_pod_gets_a_valid_certificate_from_the_ca_of_helm(tmp_path: Path) -> None:
+    objects, certs = render_chart({}), tmp_path / "certs"
+    certs.mkdir()
+    for name, data in find(objects, "Secret", "kvorum-chart-ca")["data"].items():
+        (tmp_path / name).write_bytes(base64.b64decode(data))
+    command = [
+        word.replace(" /ca/", f" {tmp_path}/").replace(" /certs", f" {certs}")
+        for word in node_pod(objects)["initContainers"][0]["command"]
+    ]
+    subprocess.run(command, env={"PATH": PATH}, check=True)
+    tls = kvorum.TLS(ca=certs / "ca.crt", cert=certs / "tls.crt", key=certs / "tls.key")
+    for host in (
+        "kvorum-7.kvorum-peers.kvorum.svc",
+        "kvorum.kvorum",
+        "kvorum.kvorum.svc.cluster.local",
+    ):
+        assert NodeCertificate(tls, f"{host}:7100").warning == ""
