@@ -95,6 +95,7 @@ nav:
       - operations/configuration.md
       - operations/process.md
       - operations/security.md
+      - operations/apply.md
       - operations/proxies.md
       - operations/upgrades.md
       - operations/members.md

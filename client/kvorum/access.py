@@ -67,11 +67,11 @@ class AccessAdmin(ClusterAdmin):
 
         Raises AccessChangeRefused if there is no administrator.
         """
-        await self._change(AccessChange(enabled=True))
+        await self.change(AccessChange(enabled=True))
 
     async def disable(self) -> None:
         """Disable access control: everybody who can connect may do everything."""
-        await self._change(AccessChange(enabled=False))
+        await self.change(AccessChange(enabled=False))
 
     async def put_role(
         self,
@@ -91,31 +91,29 @@ class AccessAdmin(ClusterAdmin):
                 None: they apply in `default`, and replace all permissions of the role.
         """
         other = "" if namespace is None or namespace == DEFAULT else check_name(namespace)
-        if other:
-            if administrator:
-                raise InvalidArgument(
-                    "an administrator has all permissions in all namespaces: to allow everything"
-                    f" in {namespace!r}, grant writing with an empty prefix"
-                )
-            await self._require_namespaces()
+        if other and administrator:
+            raise InvalidArgument(
+                "an administrator has all permissions in all namespaces: to allow everything"
+                f" in {namespace!r}, grant writing with an empty prefix"
+            )
         permissions = [
             Permission(prefix=_encode(prefix), level=level, namespace=other)
             for level, prefixes in ((Permission.READ, read), (Permission.WRITE, write))
             for prefix in prefixes
         ]
         role = AccessRole(name=name, administrator=administrator, permissions=permissions)
-        await self._change(AccessChange(put_role=role, only_namespace=namespace or ""))
+        await self.change(AccessChange(put_role=role, only_namespace=namespace or ""))
 
     async def remove_role(self, name: str) -> None:
-        await self._change(AccessChange(remove_role=name))
+        await self.change(AccessChange(remove_role=name))
 
     async def put_user(self, name: str, *, roles: Iterable[str] = ()) -> None:
         """Create a user, or replace the roles of a user."""
-        await self._change(AccessChange(put_user=AccessUser(name=name, roles=roles)))
+        await self.change(AccessChange(put_user=AccessUser(name=name, roles=roles)))
 
     async def remove_user(self, name: str) -> None:
         """Delete a user and all tokens of the user."""
-        await self._change(AccessChange(remove_user=name))
+        await self.change(AccessChange(remove_user=name))
 
     async def add_token(self, user: str, *, expires_at: datetime | None = None) -> str:
         """Create a token, and return it. The cluster stores only its hash."""
@@ -123,12 +121,27 @@ class AccessAdmin(ClusterAdmin):
             raise InvalidArgument("expires_at needs a time zone")
         expire_time_ms = 0 if expires_at is None else round(expires_at.timestamp() * 1000)
         token, stored = create_token(expire_time_ms)
-        await self._change(AccessChange(add_tokens=AccessUser(name=user, tokens=[stored])))
+        await self.change(AccessChange(add_tokens=AccessUser(name=user, tokens=[stored])))
         return token
 
     async def revoke_token(self, token_id: str) -> None:
         """Revoke a token. Its ID is between the first two underscores: `kvorum_ID_SECRET`."""
-        await self._change(AccessChange(revoke_token=token_id))
+        await self.change(AccessChange(revoke_token=token_id))
+
+    async def change(self, change: AccessChange) -> None:
+        """Make one change as access.proto describes it. The other methods are shortcuts."""
+        named = {permission.namespace for permission in change.put_role.permissions}
+        if {change.only_namespace, *named} - {"", DEFAULT}:
+            await self._require_namespaces()
+        await self._require_new_nodes()
+        response = await self._call_leader(
+            "ChangeAccess",
+            access_pb2.ChangeAccessRequest(change=change),
+            access_pb2.ChangeAccessResponse,
+            service="Access",
+            timeout=CHANGE_TIMEOUT_SECONDS,
+        )
+        await self._wait_until_applied(response.index)
 
     async def _require_new_nodes(self) -> None:
         """Raises AccessChangeRefused if a node of version 0.1 answers.
@@ -159,17 +172,6 @@ class AccessAdmin(ClusterAdmin):
                     f" {'; '.join(why) or 'try again'}. See docs/operations/upgrades.md"
                 )
             await asyncio.sleep(PAUSE_SECONDS)  # the leader of a new cluster is about to raise it
-
-    async def _change(self, change: AccessChange) -> None:
-        await self._require_new_nodes()
-        response = await self._call_leader(
-            "ChangeAccess",
-            access_pb2.ChangeAccessRequest(change=change),
-            access_pb2.ChangeAccessResponse,
-            service="Access",
-            timeout=CHANGE_TIMEOUT_SECONDS,
-        )
-        await self._wait_until_applied(response.index)
 
     async def _wait_until_applied(self, index: int) -> None:
         """Wait for all nodes that answer. The others catch up before they deny a call."""

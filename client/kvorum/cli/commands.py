@@ -42,6 +42,7 @@ _PANELS: Final = {
         "etcd": "nodes.etcd_gateway:etcd",
         "member": "nodes.member:app",
         "namespace": "nodes.namespace:app",
+        "apply": "nodes.apply:apply",
         "snapshot": "nodes.snapshot:app",
         "top": "nodes.top:top",
         "verify": "nodes.verify:verify",

@@ -7,6 +7,7 @@
     der.py          reads the key type and the validity of a certificate
     connection.py   the TLS settings and the token of one store
     tokens.py       the format of tokens
+    names.py        the names of users and roles
     diagnosis.py    finds out why a TLS connection fails
     certificates.py `kvorum certs`: certificates for nodes, clients and administrators
 

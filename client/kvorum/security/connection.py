@@ -168,4 +168,5 @@ def read_token(source: TokenSource) -> str:
 
 def _shown(path: os.PathLike[str]) -> str:
     """Return the path, unless it is a token that was passed as a path by mistake."""
-    return "the file with this name" if "kvorum_" in str(path) else str(path)
+    is_token = re.search(r"kvorum_|^[\w+=-]{32,}$", str(path))
+    return "the file with this name" if is_token else str(path)

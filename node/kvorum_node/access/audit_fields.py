@@ -8,7 +8,7 @@ from google.protobuf.timestamp_pb2 import Timestamp
 
 from kvorum._shared.namespaces import DEFAULT
 from kvorum._shared.operations import ON_LEASES, ON_REVISIONS
-from kvorum.security.tokens import without_secrets
+from kvorum.security.tokens import token_id, without_secrets
 from kvorum_node.validation import shown
 from kvorumpb.v1.access_pb2 import AccessRole, AccessToken, ChangeAccessRequest, Permission
 from kvorumpb.v1.command_pb2 import KeyRange, Transaction
@@ -39,6 +39,7 @@ def request_fields(request: Message) -> Fields:
     kind = change.WhichOneof("change") or "nothing"
     value = getattr(change, kind, "")
     # An administrator may give a complete token instead of its ID.
+    value = token_id(change.revoke_token.strip()) or value
     fields: Fields = {"details": without_secrets(f"{kind} {getattr(value, 'name', value)}")}
     match kind:
         case "put_role":

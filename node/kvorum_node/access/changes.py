@@ -7,6 +7,7 @@ from typing import Final, TypeVar
 from kvorum import limits
 from kvorum._shared import namespaces
 from kvorum.errors import AccessChangeRefused, InvalidArgument, LimitExceeded
+from kvorum.security.names import check_name
 from kvorumpb.v1.access_pb2 import (
     AccessChange,
     AccessRole,
@@ -16,7 +17,6 @@ from kvorumpb.v1.access_pb2 import (
     Permission,
 )
 
-_NAME: Final = re.compile(r"[A-Za-z0-9._@-]{1,64}")
 _TOKEN_ID: Final = re.compile(r"[0-9a-f]{12}")
 _HASH_BYTES: Final = 32
 
@@ -98,7 +98,7 @@ def _stored_name(namespace: str) -> str:
 
 
 def _put_role(rules: AccessRules, role: AccessRole) -> None:
-    _check_name(role.name, "role")
+    check_name(role.name, "role")
     _check_count(len(role.permissions), "MAX_ROLE_PERMISSIONS", limits.MAX_ROLE_PERMISSIONS)
     for permission in role.permissions:
         if permission.level not in (Permission.READ, Permission.WRITE):
@@ -119,7 +119,7 @@ def _remove_role(rules: AccessRules, name: str) -> None:
 
 
 def _put_user(rules: AccessRules, user: AccessUser) -> None:
-    _check_name(user.name, "user")
+    check_name(user.name, "user")
     if user.tokens:
         raise InvalidArgument("tokens are added by add_tokens")
     known = {role.name for role in rules.roles}
@@ -188,13 +188,6 @@ def _replace(items: "MutableSequence[T]", new: T, matches: Callable[[T], bool]) 
     kept = [item for item in items if not matches(item)]
     del items[:]
     items.extend([*kept, new])
-
-
-def _check_name(name: str, what: str) -> None:
-    if _NAME.fullmatch(name) is None:
-        raise InvalidArgument(
-            f"{name[:64]!r} is not a name for a {what}: use 1 to 64 letters, digits, and . _ - @"
-        )
 
 
 def _check_count(actual: int, limit: str, maximum: int) -> None:

@@ -6,7 +6,7 @@ from typing import Final, NamedTuple
 
 from kvorum._shared.namespaces import DEFAULT
 from kvorum.errors import Unauthenticated
-from kvorum.security.tokens import is_token, token_id
+from kvorum.security.tokens import token_hash, token_id
 from kvorum_node.access.permissions import EVERYTHING, NOTHING, Permissions
 from kvorumpb.v1.access_pb2 import AccessRole, AccessRules, AccessToken
 
@@ -56,8 +56,8 @@ class Rules:
             user.name: _user(user.name, [roles[role] for role in user.roles])
             for user in rules.users
         }
-        self._tokens: dict[str, tuple[str, AccessToken]] = {
-            token.id: (user.name, token) for user in rules.users for token in user.tokens
+        self._tokens: dict[bytes, tuple[str, AccessToken]] = {
+            token.hash: (user.name, token) for user in rules.users for token in user.tokens
         }
 
     def user_of_token(self, token: str, now_ms: int) -> User:
@@ -65,10 +65,11 @@ class Rules:
         found = token_id(token)
         if found is None:
             raise Unauthenticated(
-                "this is not a complete kvorum token: it has the form kvorum_ID_SECRET"
+                "this is not a complete kvorum token: it has the form kvorum_ID_SECRET, or at least"
+                " 32 characters if it was declared with `kvorum apply`"
             )
-        name, stored = self._tokens.get(found, ("", AccessToken()))
-        if not is_token(token, stored):
+        name, stored = self._tokens.get(token_hash(token), ("", None))
+        if stored is None:
             raise Unauthenticated(
                 f"the cluster does not know the token {found}: it was revoked, or is from another"
                 " cluster"

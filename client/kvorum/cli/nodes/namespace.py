@@ -30,13 +30,13 @@ app = typer.Typer(help="Manage namespaces: separate stores in one cluster.", no_
 _TIMEOUT: Final = limits.DEFAULT_TIMEOUT_SECONDS
 
 
-def _parse_history(text: str) -> float:
+def parse_history(text: str) -> float:
     if text == "forever":
         return math.inf
     return 0.0 if text == "default" else seconds(1)(text)
 
 
-def _parse_quota(text: str) -> int:
+def parse_quota(text: str) -> int:
     if text in ("none", "0"):
         return 0
     try:
@@ -63,7 +63,7 @@ ReplicasOption = Annotated[
 HistoryOption = Annotated[
     float | None,
     typer.Option(
-        parser=_parse_history,
+        parser=parse_history,
         metavar=METAVAR,
         help="How long old revisions remain readable: 10m, 1h30m, `forever` (until they are"
         " compacted), or `default` for the setting of the nodes.",
@@ -72,7 +72,7 @@ HistoryOption = Annotated[
 QuotaOption = Annotated[
     int | None,
     typer.Option(
-        parser=_parse_quota,
+        parser=parse_quota,
         metavar="SIZE",
         help="Refuse writes above this size: 2GiB, 500MB, or `none`.",
     ),

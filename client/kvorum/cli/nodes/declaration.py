@@ -1,0 +1,223 @@
+"""Reads the file of `kvorum apply`, and makes all checks that need no cluster.
+
+Rule of this module: an error names its place in the file. It shows neither a token nor the path of
+a token file, which could be a token by mistake.
+"""
+
+import json
+import tomllib
+from collections import Counter
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain
+from pathlib import Path
+from typing import Any, Final, TypeVar
+
+import typer
+
+from kvorum import limits
+from kvorum._calls.arguments import check_count, check_history
+from kvorum._shared import namespaces
+from kvorum.cli.common import text
+from kvorum.cli.common.paths import open_source
+from kvorum.cli.nodes.namespace import parse_history, parse_quota
+from kvorum.errors import InvalidArgument
+from kvorum.patterns.permissions import prefixes
+from kvorum.security.names import check_name
+from kvorum.security.tokens import imported_token, token_id
+from kvorumpb.v1.access_pb2 import AccessRole, AccessToken, Permission
+
+T = TypeVar("T")
+
+MANAGED_BY: Final = "managed-by"
+_AMOUNT: Final = (str, int, float)
+_TYPE_NAMES: Final[dict[object, str]] = {
+    dict: "a table",
+    list: "a list of texts",
+    str: "a text",
+    int: "an integer",
+    bool: "true or false",
+    _AMOUNT: "a number or a text",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Namespace:
+    """The arguments of `Namespaces.create`."""
+
+    replicas: int | None
+    """None for `default`, which is on all nodes."""
+    partitions: int
+    history: float | None
+    """None keeps the present setting, because a shorter history would delete revisions."""
+    quota: int
+    evict: bool
+
+
+@dataclass(frozen=True, slots=True)
+class User:
+    roles: list[str]
+    tokens: dict[str | None, AccessToken]
+    """By `token_id`, which differs from the stored ID for a token of `kvorum token add`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Owner:
+    """Marks the users and roles of a file, so that a later run can delete them.
+
+    The marks are part of the access rules. They therefore change atomically with their user or
+    role, are in backups, and can only be changed by an administrator.
+    """
+
+    name: str
+
+    @property
+    def role(self) -> str:
+        """The mark of a user, which is a role without permissions."""
+        return f"{MANAGED_BY}-{self.name}"
+
+    @property
+    def permission(self) -> Permission:
+        """The mark of a role, which is a permission in a namespace that does not exist."""
+        return Permission(namespace=MANAGED_BY, prefix=self.name.encode(), level=Permission.READ)
+
+
+@dataclass(frozen=True, slots=True)
+class Declaration:
+    """The content of a file. The roles and users include the marks of the owner."""
+
+    owner: Owner | None
+    namespaces: dict[str, Namespace]
+    roles: dict[str, AccessRole]
+    users: dict[str, User]
+
+
+def read(file: str) -> Declaration:
+    """Read the file and its token files. Raises InvalidArgument or OSError."""
+    with open_source(file) as source, _at(file):
+        content = text.decode(source.read())
+        is_toml = file.lower().endswith(".toml")
+        with _at("invalid TOML" if is_toml else "invalid JSON"):
+            parse = tomllib.loads if is_toml else partial(json.loads, object_pairs_hook=_unique)
+            document = parse(content)
+        table = _table(document, owner=str, namespaces=dict, roles=dict, users=dict)
+        owner = Owner(table["owner"]) if table.get("owner") else None
+        roles = _each(table, "roles", partial(_role, owner))
+        users = _each(table, "users", partial(_user, owner, Path(file).parent))
+        if owner and users:
+            with _at("owner"):
+                roles[owner.role] = _role(owner, owner.role, {})
+        holders: dict[str, str] = {}
+        for name, user in users.items():
+            for token in user.tokens.values():
+                if (other := holders.setdefault(token.id, name)) != name:
+                    raise InvalidArgument(f"the users {other} and {name} have the same token")
+        return Declaration(owner, _each(table, "namespaces", _namespace), roles, users)
+
+
+def _namespace(name: str, value: object) -> Namespace:
+    if namespaces.check_name(name) == MANAGED_BY:
+        raise InvalidArgument("this name is reserved")
+    if name == namespaces.DEFAULT:
+        table, replicas = _table(value, history=_AMOUNT, quota=_AMOUNT), None
+    else:
+        table = _table(
+            value, replicas=int, partitions=int, history=_AMOUNT, quota=_AMOUNT, evict=bool
+        )
+        replicas = table.get("replicas", limits.DEFAULT_REPLICAS)
+        if namespaces.check_limit("replicas", replicas, "MAX_REPLICAS") < 1:
+            raise InvalidArgument("a namespace needs at least one replica")
+    partitions = check_count("partitions", table.get("partitions", 0))
+    namespaces.check_limit("partitions", partitions, "MAX_PARTITIONS")
+    with _at("history"):
+        history = parse_history(str(table["history"])) if "history" in table else None
+        history = history and check_history(history)
+    with _at("quota"):
+        quota = check_count("quota", parse_quota(str(table.get("quota", 0))))
+    if table.get("evict") and not quota:
+        raise InvalidArgument("evict needs a quota, such as 1GiB")
+    return Namespace(replicas, partitions, history, quota, table.get("evict", False))
+
+
+def _role(owner: Owner | None, name: str, value: object) -> AccessRole:
+    check_name(name, "role")
+    table = _table(value, admin=bool, namespaces=dict)
+    permissions = [*chain(*_each(table, "namespaces", _permissions).values())]
+    if table.get("admin") and permissions:
+        raise InvalidArgument("admin allows everything everywhere: remove admin or namespaces")
+    permissions += [owner.permission] if owner else []
+    namespaces.check_limit("permissions", len(permissions), "MAX_ROLE_PERMISSIONS")
+    return AccessRole(name=name, administrator=table.get("admin", False), permissions=permissions)
+
+
+def _permissions(namespace: str, value: object) -> list[Permission]:
+    stored = "" if namespace == namespaces.DEFAULT else namespaces.check_name(namespace)
+    table = _table(value, read=list, write=list, patterns=list, read_patterns=list)
+    permissions = [
+        Permission(prefix=prefix.encode(), level=level, namespace=stored)
+        for level, keys, patterns in (
+            (Permission.READ, table.get("read", ()), table.get("read_patterns", ())),
+            (Permission.WRITE, table.get("write", ()), table.get("patterns", ())),
+        )
+        for prefix in sorted({*chain(keys, *map(prefixes, patterns))})
+    ]
+    for permission in permissions:
+        namespaces.check_limit("bytes of a prefix", len(permission.prefix), "MAX_KEY_BYTES")
+    return permissions
+
+
+def _user(owner: Owner | None, folder: Path, name: str, value: object) -> User:
+    check_name(name, "user")
+    table = _table(value, roles=list, token_files=list)
+    tokens = {}
+    for number, path in enumerate(table.get("token_files", ())):
+        with _at(f"token_files[{number}]"):
+            try:
+                token = text.decode((folder / path).read_bytes()).strip()
+            except (OSError, UnicodeDecodeError) as error:
+                reason = getattr(error, "strerror", None) or "it is not a text file"
+                raise InvalidArgument(f"cannot read the file: {reason}") from None
+            tokens[token_id(token)] = imported_token(token)
+    namespaces.check_limit("tokens", len(tokens), "MAX_USER_TOKENS")
+    return User(table.get("roles", []) + ([owner.role] if owner else []), tokens)
+
+
+def _table(value: object, **types: type | tuple[type, ...]) -> dict[str, Any]:
+    """Check the keys and types of a table. As in the values of Helm, null means absent."""
+    if not isinstance(value, dict | None):
+        raise InvalidArgument(f"expected a table with {', '.join(types)}")
+    table = value or {}
+    for key, item in table.items():
+        if (wanted := types.get(key)) is None:
+            raise InvalidArgument(f"unknown key {key!r}: use {', '.join(types)}")
+        fits = isinstance(item, wanted) and isinstance(item, bool) == (wanted is bool)
+        if fits and wanted is list:
+            fits = all(isinstance(element, str) for element in item)
+        if not fits and item is not None:
+            raise InvalidArgument(f"{key} must be {_TYPE_NAMES[wanted]}")
+    return {key: item for key, item in table.items() if item is not None}
+
+
+def _each(table: dict[str, Any], key: str, parse: Callable[[str, object], T]) -> dict[str, T]:
+    parsed = {}
+    for name, value in sorted(table.get(key, {}).items()):
+        with _at(f"{key}.{name if name.isprintable() else repr(name)}"):
+            parsed[name] = parse(name, value)
+    return parsed
+
+
+def _unique(pairs: list[tuple[str, object]]) -> dict[str, object]:
+    for key, count in Counter(key for key, _ in pairs).items():
+        if count > 1:
+            raise InvalidArgument(f"the key {key!r} is repeated")
+    return dict(pairs)
+
+
+@contextmanager
+def _at(place: str) -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, typer.BadParameter) as error:
+        raise InvalidArgument(f"{place}: {error}") from None

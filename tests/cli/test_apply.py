@@ -1,0 +1,232 @@
+"""`kvorum apply` against a node with access control, with the certificate of the node."""
+
+import asyncio
+import json
+import secrets
+import sys
+from collections.abc import AsyncIterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from kvorum.access import AccessAdmin
+from kvorum.errors import InvalidToken
+from kvorum.local_cluster.cluster import LocalCluster
+from kvorum.security.connection import read_token
+from tests.support.command_line import Ran, kvorum
+from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.secured import SecuredNode, secured_node
+from tests.support.sources import ROOT
+
+
+@dataclass
+class Operator:
+    node: SecuredNode
+    folder: Path
+
+    async def run(self, *arguments: str, token: str = "") -> Ran:
+        files = self.node.certificates.settings()
+        own = {"tls_ca": files["tls_ca"], "token": token} if token else files
+        own |= {"target": self.node.address, "peer_port": str(self.node.config.peer_port)}
+        env = {f"KVORUM_{name.upper()}": value for name, value in own.items()}
+        return await asyncio.to_thread(kvorum, *arguments, env=env)
+
+    async def apply(self, refusal: str = "", token: str = "", **content: Any) -> str:
+        """Also checks that a refused file, or a second run, changes nothing."""
+        path = self.folder / "file.json"
+        path.write_text(json.dumps(content))
+        before = await self.state()
+        ran = await self.run("apply", str(path), token=token)
+        assert ran.status == bool(refusal), ran.err
+        assert refusal in " ".join(ran.err.split())
+        if not refusal:
+            before = await self.state()
+            assert (await self.run("apply", str(path))).out == "the cluster matches the file\n"
+        assert await self.state() == before
+        return ran.out + ran.err
+
+    async def state(self) -> object:
+        """The index of the log would also count entries that the node appends by itself."""
+        async with AccessAdmin([self.node.address], security=self.node.security("node")) as admin:
+            found = (await admin.namespaces()).namespaces
+            return (await admin.rules()).version, [(one.id, one.settings) for one in found]
+
+    async def names(self, kind: str) -> set[str]:
+        return {one["name"] for one in json.loads((await self.run(kind, "list", "--json")).out)}
+
+    async def user_of(self, token: str) -> str:
+        return (await self.run("auth", "whoami", token=token)).out.partition(" ")[0]
+
+    def token(self, file: str, token: str = "") -> str:
+        token = token or secrets.token_hex(32)
+        (self.folder / file).write_text(f"\ufeff{token}\r\n", encoding="utf-8")
+        return token
+
+
+@pytest.fixture
+async def operator(tmp_path: Path) -> AsyncIterator[Operator]:
+    async with secured_node(tmp_path, audit_log=str(tmp_path / "audit")) as node:
+        yield Operator(node, tmp_path)
+
+
+async def test_the_documented_file_and_the_removal_of_its_parts(operator: Operator) -> None:
+    await operator.apply(owner="other", roles={"theirs": None}, users={"them": None})
+    users, roles = await operator.names("user"), await operator.names("role")
+    token = operator.token("shop.token")
+    page = (ROOT / "docs/operations/apply.md").read_text()
+    path = operator.folder / "file.toml"
+    path.write_text(page.split("```")[1].removeprefix("toml"), encoding="utf-16")
+    assert (await operator.run("apply", str(path))).status == 0
+    put = ("put", "k", "v", "--namespace=shop")
+    assert (await operator.run(*put, token=token)).status == 0
+    assert (await operator.run("flag", "list", token=token)).status == 0
+    assert (await operator.run("put", "k", "v", token=token)).status == 1
+    await operator.apply("only administrators may apply", token=token)
+
+    shop = {"shop": {"roles": ["web"], "token_files": ["shop.token"]}}
+    web = {"web": {"namespaces": {"shop": {"read": [""]}}}}
+    assert "removed role operator" in await operator.apply(owner="ops", roles=web, users=shop)
+    assert (await operator.run(*put, token=token)).status == 1
+    assert (await operator.run("flag", "list", token=token)).status == 1
+    await operator.apply("users.shop: declare the role 'web'", owner="ops", users=shop)
+
+    await operator.apply()
+    assert await operator.user_of(token) == "shop"
+    await operator.apply(owner="ops")
+    assert await operator.user_of(token) == ""
+    assert (await operator.names("user"), await operator.names("role")) == (users, roles)
+    assert (await operator.run("get", "k", "--namespace=shop")).out == '"v"'
+
+
+async def test_tokens_are_replaced_and_move_to_a_renamed_user(operator: Operator) -> None:
+    user = {"token_files": [str(number) for number in range(10)]}
+    old = [*map(operator.token, user["token_files"])]
+    printed = await operator.apply(owner="ops", users={"a": user})
+    new = operator.token("0")
+    printed += await operator.apply(owner="ops", users={"a": user})
+    assert [await operator.user_of(token) for token in (*old[:2], new)] == ["", "a", "a"]
+    await operator.apply("belongs to the user a", users={"b": user})
+    printed += await operator.apply(owner="ops", users={"b": user})
+    assert await operator.user_of(new) == "b"
+    await operator.run("token", "revoke", new)  # by mistake, instead of its ID
+    with pytest.raises(InvalidToken, match="the file with this name"):
+        read_token(Path(new))
+    audit = operator.folder / "audit"
+    await eventually(lambda: "FAILED_PRECONDITION" in audit.read_text())
+    printed += audit.read_text()
+    assert not any(token[:12] in printed for token in (*old, new))
+
+
+async def test_an_administrator_declares_and_replaces_its_own_token(operator: Operator) -> None:
+    old = operator.token("t", operator.node.tokens["administrator"])
+    user = {"roles": ["administrator"], "token_files": ["t"]}
+    await operator.apply("belongs to the user administrator", users={"other": user})
+    await operator.apply(token=old, users={"administrator": user})
+    same_id = operator.token("t", old[:-43] + secrets.token_urlsafe(32))
+    await operator.apply(token=old, users={"administrator": user})
+    assert [await operator.user_of(token) for token in (old, same_id)] == ["", "administrator"]
+
+
+async def test_options_of_namespaces(operator: Operator) -> None:
+    cache = {"partitions": 2, "evict": True, "quota": "1Gi", "history": 1.2345}
+    shop = {"replicas": 5, "history": "forever", "quota": 2**30}
+    printed = await operator.apply(
+        namespaces={"cache": cache, "shop": shop, "default": {"history": "1h"}}
+    )
+    assert "shop: 5 replicas, history forever, quota 1 GiB" in printed
+    printed = await operator.apply(namespaces={"shop": None, "default": {"history": "default"}})
+    assert "shop: 3 replicas, history forever, quota none" in printed
+    assert "history default" in printed
+    for refusal, change in (
+        ("partitions is 2, and cannot be changed", {"partitions": 3}),
+        ("evict is true, and cannot be changed", {"evict": False}),
+    ):
+        await operator.apply(
+            refusal, namespaces={"a": {}, "cache": cache | change}, users={"u": {}}
+        )
+    typo = {"web": {"namespaces": {"shpo": {"read": [""]}}}}
+    await operator.apply("roles.web: declare the namespace 'shpo'", roles=typo)
+
+
+@pytest.mark.slow
+async def test_a_cluster_that_is_still_forming(empty_cluster: LocalCluster, tmp_path: Path) -> None:
+    await empty_cluster.up(nodes=1, base_port=0)
+    path = tmp_path / "file.toml"
+    path.write_text("[namespaces.early]")
+    apply = ("apply", str(path), f"--target={empty_cluster.target}")
+    assert (await asyncio.to_thread(kvorum, *apply)).status == 0
+    path.write_text("[namespaces.late]")
+    refused = await asyncio.to_thread(kvorum, *apply, "--nodes=3", "--wait=0")
+    assert (refused.status, "only 1 of 3 voters" in refused.err) == (1, True)
+
+    empty_cluster.kill_all()
+    command = (sys.executable, "-m", "kvorum", *apply, "--nodes=3", "--wait=3m")
+    process = await asyncio.create_subprocess_exec(*command, stderr=asyncio.subprocess.PIPE)
+    try:
+        assert b"waiting: " in await process.stderr.readline()
+        await empty_cluster.up()
+        for _ in range(2):
+            await empty_cluster.add(lambda *_: None)
+        assert await process.wait() == 0
+    finally:
+        if process.returncode is None:
+            process.kill()
+        await process.communicate()
+
+    async def active(name: str) -> int:
+        async with AccessAdmin(node.address for node in empty_cluster.nodes) as admin:
+            [group] = (await admin.namespaces(name)).namespaces[0].groups
+        return sum(replica.state == replica.ACTIVE for replica in group.replicas)
+
+    assert await active("late") == 3
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        while await active("early") < 3:  # noqa: ASYNC110 - there is no event
+            await asyncio.sleep(0.2)
+
+
+TOKENS = {
+    "good": secrets.token_hex(16),
+    "short": secrets.token_hex(15),
+    "weak": "0123456789abcdef" * 4,
+    "cut": f"kvorum_{secrets.token_hex(20)}",
+    "lines": f"{secrets.token_hex(32)}\n{secrets.token_hex(8)}",
+}
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        ("", "invalid JSON"),
+        ("[]", "expected a table with owner, namespaces"),
+        ('{"user": null}', "unknown key 'user': use owner, namespaces, roles, users"),
+        ('{"users": {"a": {}, "a": {}}}', "the key 'a' is repeated"),
+        ('{"users": {"a b": {}}}', "is not a name for a user"),
+        ('{"namespaces": {"a": {"replicas": true}}}', "namespaces.a: replicas must be an integer"),
+        ('{"namespaces": {"a": {"replicas": 0}}}', "at least one replica"),
+        ('{"namespaces": {"a": {"quota": "2G"}}}', "quota: '2G' is ambiguous"),
+        ('{"namespaces": {"a": {"quota": 99999999999999999999}}}', "namespaces.a: quota"),
+        ('{"namespaces": {"a": {"history": 1e30}}}', "namespaces.a: history"),
+        ('{"namespaces": {"a": {"evict": true}}}', "evict needs a quota"),
+        ('{"namespaces": {"default": {"replicas": 3}}}', "unknown key 'replicas'"),
+        ('{"roles": {"r": {"admin": "false"}}}', "admin must be true or false"),
+        ('{"roles": {"r": {"namespaces": {"a": {"read": "x:"}}}}}', "must be a list of texts"),
+        ('{"roles": {"r": {"namespaces": {"a": {"patterns": ["qeue:x"]}}}}}', "qeue"),
+        ('{"roles": {"r": {"admin": true, "namespaces": {"a": {"read": [""]}}}}}', "remove admin"),
+        ('{"users": {"a": {"token_files": ["TOKEN"]}}}', "users.a: token_files[0]: cannot read"),
+        ('{"users": {"a": {"token_files": ["short"]}}}', "openssl rand -hex 32"),
+        ('{"users": {"a": {"token_files": ["weak"]}}}', "repetitive"),
+        ('{"users": {"a": {"token_files": ["cut"]}}}', "kvorum_ID_SECRET"),
+        ('{"users": {"a": {"token_files": ["lines"]}}}', "line breaks"),
+        ('{"users": {"a": {"token_files": ["good"]}, "b": {"token_files": ["good"]}}}', "same"),
+    ],
+)
+def test_a_mistake_is_found_without_a_cluster(tmp_path: Path, content: str, message: str) -> None:
+    for name, token in TOKENS.items():
+        (tmp_path / name).write_text(token)
+    (tmp_path / "file").write_text(content.replace("TOKEN", TOKENS["good"]))
+    ran = kvorum("apply", str(tmp_path / "file"), "--target=memory://")
+    assert ran.status == 1
+    assert message in " ".join(ran.err.split())
+    assert not any(token[:12] in ran.err for token in TOKENS.values())
