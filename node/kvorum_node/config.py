@@ -115,6 +115,24 @@ class NodeConfig(BaseModel):
 
     Some members of the running cluster are enough. Only the first start needs this setting."""
 
+    bootstrap_nodes: Annotated[tuple[str, ...], Metavar("host:port,...")] = ()
+    """With --join: create the cluster if all these nodes are empty.
+
+    These are the advertised addresses of all nodes. The first of them creates the cluster, and must
+    be the same on each node. An existing cluster is joined instead
+    (docs/operations/automatic-joining.md#create-the-cluster-automatically)."""
+
+    bootstrap_access_control: Switch = False
+    """With --bootstrap-nodes: begin with access control enabled.
+
+    This needs TLS. No token is created: the certificate of the nodes is the administrator. The
+    setting does not change an existing cluster."""
+
+    bootstrap_snapshot: File = ""
+    """With --bootstrap-nodes: begin with the data of this backup.
+
+    Only the first of these nodes reads the file, and only when it creates the cluster."""
+
     cluster_name: str = Field(default="kvorum", min_length=1)
     """Distinguishes clusters that begin with the same members.
 
@@ -325,6 +343,13 @@ class NodeConfig(BaseModel):
     def _are_addresses(cls, addresses: tuple[str, ...]) -> tuple[str, ...]:
         return tuple(map(check_address, addresses))
 
+    @field_validator("bootstrap_nodes")
+    @classmethod
+    def _are_different_nodes(cls, addresses: tuple[str, ...]) -> tuple[str, ...]:
+        if len(set(addresses)) != len(addresses):
+            raise ValueError("two nodes have the same address")
+        return tuple(map(check_member_address, addresses))
+
     @model_validator(mode="after")
     def _relations(self) -> Self:
         if self.cluster and self.join:
@@ -363,7 +388,22 @@ class NodeConfig(BaseModel):
             )
         MemoryBudget.of(self.memory_bytes)
         self._check_tls()
+        self._check_bootstrap()
         return self
+
+    def _check_bootstrap(self) -> None:
+        if self.bootstrap_nodes and (self.name or not self.join):
+            raise ValueError(
+                "bootstrap_nodes needs join, and no name: the nodes find their cluster at join, and"
+                " get their names from it"
+            )
+        if not self.bootstrap_nodes and (self.bootstrap_access_control or self.bootstrap_snapshot):
+            raise ValueError("bootstrap_access_control and bootstrap_snapshot need bootstrap_nodes")
+        if self.bootstrap_access_control and not self.is_tls_required:
+            raise ValueError(
+                "bootstrap_access_control needs TLS, because clients only send tokens over TLS: set"
+                " tls_cert, tls_key and tls_ca, and do not set tls to off or optional"
+            )
 
     def _check_tls(self) -> None:
         files = {"tls_cert": self.tls_cert, "tls_key": self.tls_key, "tls_ca": self.tls_ca}

@@ -90,7 +90,8 @@ def test_there_is_a_flag_for_every_setting(started: list[NodeConfig]) -> None:
         "log_format": "json",
     }
     # Test both settings that exclude each other.
-    assert {*values, "join"} == set(NodeConfig.model_fields)
+    without_cluster = {"join", "bootstrap_nodes", "bootstrap_access_control", "bootstrap_snapshot"}
+    assert {*values, *without_cluster} == set(NodeConfig.model_fields)
     flags = [
         part
         for name, value in values.items()

@@ -1,12 +1,8 @@
 """Tests nodes without a name, which join a running cluster automatically."""
 
-import asyncio
 import shutil
 import signal
-import subprocess
-import sys
 from collections.abc import AsyncIterator, Callable
-from dataclasses import dataclass
 from pathlib import Path
 
 import pytest
@@ -18,8 +14,8 @@ from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.local_cluster.processes import free_ports
 from kvorum_node.process.server import NOT_TO_BE_RESTARTED
 from kvorumpb.v1 import cluster_pb2
+from tests.support.nameless import Nameless
 from tests.support.workload import Workload, assert_kept, followers, until
-from tools.support import shell
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
@@ -28,57 +24,6 @@ from kvorum_node.bootstrap import auto_join
 auto_join.QUERY_SECONDS *= 30
 """
 """A node with an identity starts anyway if the nodes at `join` do not answer within a second."""
-
-
-@dataclass(eq=False)
-class Nameless:
-    """A node that gets only its own address and the addresses of a cluster."""
-
-    directory: Path
-    join: str
-    address: str
-    process: "subprocess.Popen[bytes] | None" = None
-
-    def start(self, *, before: str = "") -> None:
-        """Start the node. The code `before` runs first."""
-        assert self.process is None or self.process.returncode is not None
-        command = [
-            *(sys.executable, "-c", f"{before}\nfrom kvorum.cli import main\nmain()"),
-            *("node", "--data-dir", str(self.directory), "--join", self.join),
-            *("--listen", self.address),
-        ]
-        self.directory.parent.mkdir(exist_ok=True, parents=True)
-        with self.log_file.open("ab") as log:
-            self.process = subprocess.Popen(command, stdout=log, stderr=log)
-
-    async def end(self, number: signal.Signals = signal.SIGTERM) -> int:
-        assert self.process is not None
-        self.process.send_signal(number)
-        return await self.ended()
-
-    async def ended(self) -> int:
-        assert self.process is not None
-        return await asyncio.to_thread(self.process.wait, shell.END_SECONDS)
-
-    def kill(self) -> None:
-        if self.process is not None:
-            self.process.kill()
-            self.process.wait()
-
-    @property
-    def log_file(self) -> Path:
-        return self.directory.with_suffix(".log")
-
-    async def says(self, text: str) -> None:
-        """Wait until the log of the node contains the text."""
-
-        async def is_said() -> bool:
-            return text in self.log_file.read_text("utf-8")
-
-        try:
-            await until(is_said)
-        except TimeoutError:
-            raise AssertionError(self.log_file.read_text("utf-8")) from None
 
 
 Make = Callable[..., Nameless]

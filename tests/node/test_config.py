@@ -266,3 +266,20 @@ def test_addresses(address: str) -> None:
 def test_invalid_addresses(address: str) -> None:
     with pytest.raises(ValueError, match="is not an address"):
         check_address(address)
+
+
+@pytest.mark.parametrize(
+    ("changes", "told"),
+    [
+        ({"join": ()}, "bootstrap_nodes needs join, and no name"),
+        ({"name": "n1"}, "bootstrap_nodes needs join, and no name"),
+        ({"bootstrap_nodes": ["h1:1", "h1:1"]}, "two nodes have the same address"),
+        ({"bootstrap_nodes": ["3"]}, "'3' is not an address"),
+        ({"bootstrap_nodes": (), "bootstrap_snapshot": "f"}, "need bootstrap_nodes"),
+        ({"bootstrap_nodes": (), "bootstrap_access_control": True}, "need bootstrap_nodes"),
+        ({"bootstrap_access_control": True}, "bootstrap_access_control needs TLS"),
+    ],
+)
+def test_bootstrap_settings_that_cannot_work(changes: dict[str, Any], told: str) -> None:
+    nameless = {"name": "", "cluster": {}, "advertise": "h1:1", "join": ["h:1"]}
+    assert told in problem(**nameless | {"bootstrap_nodes": ["h1:1"]} | changes)

@@ -4,13 +4,13 @@ A node with a new directory waits, without a time limit, for one of these events
 
     there is a cluster at `join`     the cluster adds the node and gives it a name
     the directory has an identity    for example, an operator has run `kvorum init`
+    all expected nodes are empty     only with the setting `bootstrap_nodes`: see founding.py
 
 The pure function `decide` chooses the next step from the current answers of the members. It is
 called until the node has an identity. Rules:
 
-1. A node with an empty directory never creates a cluster. If several nodes start together and find
-   no cluster, all of them wait. Otherwise, nodes that cannot reach each other would create separate
-   clusters.
+1. A node never creates a cluster just because it finds none. Otherwise, nodes that cannot reach
+   each other would create separate clusters.
 2. A node takes its name only from the response to its own request to be added. The log assigns each
    name once, so no other process has the same name, even at the same address. If there already is a
    member with the address of this node, the node does not take over its name, because nobody can be
@@ -29,8 +29,7 @@ called until the node has an identity. Rules:
 
 import asyncio
 import logging
-import socket
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from dataclasses import dataclass
 from random import SystemRandom
 from typing import Final
@@ -38,6 +37,8 @@ from typing import Final
 from kvorum._shared.network.cluster_client import STATUS_TIMEOUT_SECONDS
 from kvorum._shared.network.survey import Status, Survey
 from kvorum.errors import DataDirectoryMismatch, KvorumError
+from kvorum_node.bootstrap.founding import Founding
+from kvorum_node.bootstrap.resolving import resolve
 from kvorum_node.config import NodeConfig, parse_name
 from kvorum_node.machine import levels
 from kvorum_node.peers.client import PeerClient
@@ -46,8 +47,7 @@ from kvorum_node.storage.directory_lock import is_open
 from kvorumpb.v1 import cluster_pb2
 
 QUERY_SECONDS: Final = 1.0
-"""The timeout for resolving a name. A node that has an identity also waits this long for the nodes
-at `join`. Then it starts without their answers."""
+"""How long a node with an identity waits for the nodes at `join`, before it starts anyway."""
 
 _FIRST_PAUSE_SECONDS: Final = 0.1
 _LONGEST_PAUSE_SECONDS: Final = 2.0
@@ -167,16 +167,18 @@ def _decide_with_identity(found: Identity, survey: Survey) -> UseIdentity | Refu
 
 
 async def identify(
-    config: NodeConfig, *, report: Callable[[str], None] = lambda why: None
+    config: NodeConfig, *, report: Callable[[str], None], founding: Founding | None
 ) -> Identity:
     """Return the identity of the node. This may wait without a time limit, and may be cancelled.
 
     Args:
         report: called with the reason for each wait.
+        founding: None without the setting `bootstrap_nodes`.
 
     Raises:
         DataDirectoryMismatch: the directory belongs to another cluster than the nodes at `join`.
         StorageError: the directory cannot be read.
+        Others: see Founding.step.
     """
     waiting = _Backoff(config, report)
     has_waited = False
@@ -185,7 +187,7 @@ async def identify(
         if (found is None or has_waited) and is_open(config.data_dir):
             step: Identity | str | None = f"another process is using {config.data_dir}"
         else:
-            step = await _run_step(config, found)
+            step = await _run_step(config, found, founding)
         if isinstance(step, Identity):
             return step
         if step is not None:
@@ -193,18 +195,23 @@ async def identify(
             await waiting.pause(step)
 
 
-async def _run_step(config: NodeConfig, found: Identity | None) -> Identity | str | None:
+async def _run_step(
+    config: NodeConfig, found: Identity | None, founding: Founding | None
+) -> Identity | str | None:
     """Query the cluster, decide, and act.
 
     Returns the identity of the node, the reason to wait, or None to continue immediately.
     """
     timeout = STATUS_TIMEOUT_SECONDS if found is None else QUERY_SECONDS
-    resolved = await _resolve(config.join)
+    resolved = await resolve(config.join)
     security = config.peer_security
     if security is not None:
         security.names = resolved
     async with PeerClient(resolved, security=security) as peers:
-        match decide(found, await peers.survey(timeout=timeout), config.address):
+        survey = await peers.survey(timeout=timeout)
+        if found is None and founding is not None and (step := await founding.step(survey)):
+            return step
+        match decide(found, survey, config.address):
             case UseIdentity(identity):
                 return identity
             case Refuse(why):
@@ -238,27 +245,6 @@ async def _execute(decision: Join | Replace, address: str, peers: PeerClient) ->
                 member,
             )
             return None
-
-
-async def _resolve(addresses: Iterable[str]) -> dict[str, str]:
-    """Resolve the addresses, because a single name can stand for all nodes of the cluster.
-
-    Returns each IP address and port with its host name. The nodes behind a name may belong to
-    different clusters. A client that connects to the name would not notice that.
-    """
-    loop = asyncio.get_running_loop()
-    resolved: dict[str, str] = {}
-    for address in addresses:
-        host, _, port = address.rpartition(":")
-        try:
-            async with asyncio.timeout(QUERY_SECONDS):
-                found = await loop.getaddrinfo(host.strip("[]"), port, type=socket.SOCK_STREAM)
-        except OSError:  # includes timeouts; the name may become known later
-            found = []
-        for family, *_, place in found:
-            ip = f"[{place[0]}]" if family == socket.AF_INET6 else place[0]
-            resolved.setdefault(f"{ip}:{port}", host)
-    return resolved
 
 
 class _Backoff:

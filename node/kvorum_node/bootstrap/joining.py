@@ -21,6 +21,7 @@ from kvorum._shared.network.cluster_client import PAUSE_SECONDS
 from kvorum._shared.network.survey import Status
 from kvorum.errors import KvorumError, NoLeader
 from kvorum_node.bootstrap import auto_join
+from kvorum_node.bootstrap.founding import Founding
 from kvorum_node.config import NodeConfig
 from kvorum_node.machine import levels
 from kvorum_node.peers.client import PeerClient
@@ -40,18 +41,22 @@ class CannotJoin(KvorumError):
 
 
 async def identify(
-    config: NodeConfig, *, report: Callable[[str], None] = lambda why: None
+    config: NodeConfig,
+    *,
+    report: Callable[[str], None] = lambda why: None,
+    founding: Founding | None = None,
 ) -> Identity:
     """Return the identity of the node: from its data directory, or, if that is new, from `config`.
 
     Args:
         report: called with the reason for each wait of a node without a name.
+        founding: None without the setting `bootstrap_nodes`.
 
     Raises:
         As first_identity and auto_join.identify.
     """
     if config.join and not config.name:
-        return await auto_join.identify(config, report=report)
+        return await auto_join.identify(config, report=report, founding=founding)
     found = stored_identity(config.data_dir)
     if found is None:
         return await first_identity(config)

@@ -27,12 +27,17 @@ retries is still applied once. Log time continues as well. The first leader move
 wall clock, so records that have expired since the snapshot are absent.
 """
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from kvorum._shared.snapshot_file import FILES, Section, SnapshotFile, format_of
 from kvorum.errors import InvalidArgument
-from kvorum_node.group.snapshots.adoption import SKIPPED_REVISIONS, begin_log, store_catalogue
+from kvorum_node.group.snapshots.adoption import (
+    SKIPPED_REVISIONS,
+    begin_log,
+    enable_access_control,
+    store_catalogue,
+)
 from kvorum_node.group.snapshots.check import (
     Report,
     check_written_files,
@@ -43,7 +48,7 @@ from kvorum_node.group.snapshots.check import (
 from kvorum_node.machine import Machine, SnapshotDamaged
 from kvorum_node.machine.snapshot import MAX_UNSYNCED_BYTES
 from kvorum_node.raft.configuration import Configuration
-from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, Index, NodeId, Position, Term
+from kvorum_node.raft.types import DEFAULT_GROUP, Entry, GroupId, Index, NodeId, Position, Term
 from kvorum_node.storage import layout
 from kvorum_node.storage.checkpoint import CheckpointWriter
 from kvorum_node.storage.data_directory import Identity, Storage, successor
@@ -51,6 +56,7 @@ from kvorum_node.storage.engine import Batch, Engine, Family
 from kvorum_node.storage.raft_log import RaftLogStore
 from kvorum_node.storage.state_database import DatabaseId, FileWriter
 from kvorumpb.v1.access_pb2 import AccessRules
+from kvorumpb.v1.cluster_pb2 import BackupHeader
 from kvorumpb.v1.namespace_pb2 import Catalogue
 
 __all__ = ["SKIPPED_REVISIONS", "Founded", "begin", "restore"]
@@ -72,22 +78,32 @@ class Founded:
     """The namespaces that the old cluster had, and that the file does not contain."""
 
 
-def begin(path: Path, *, node: NodeId, address: str) -> Founded:
+def begin(path: Path, *, node: NodeId, address: str, access_control: bool = False) -> Founded:
     """Create a new, empty cluster whose only member has this directory.
 
     Args:
         address: host:port at which others will reach the node.
+        access_control: whether the cluster begins with access control enabled.
 
     Raises:
         DataDirectoryInUse: another process has locked the directory.
         StorageError: the directory is not empty, or cannot be written.
     """
-    identity = Identity.single(node)
-    with Storage.create(path, identity) as storage:
+    founded = Founded(Identity.single(node), address)
+    with Storage.create(path, founded.identity) as storage:
         log, batch = RaftLogStore(storage.log, DEFAULT_GROUP), Batch()
-        log.bootstrap(batch, Configuration.of({node: address}))
+        if access_control:
+            # The rules are in no log entry. The log therefore begins after a first entry, so that
+            # other members receive the state as a snapshot.
+            Machine(storage.state, DEFAULT_GROUP).apply([Entry(Index(1), Term(1))])
+            rules = enable_access_control(storage.state)
+            storage.state.sync()
+            last = begin_log(batch, log, BackupHeader(index=1, term=1), node, address)
+            founded = replace(founded, last=last, rules=rules)
+        else:
+            log.bootstrap(batch, Configuration.of({node: address}))
         _write_log(storage, batch)
-    return Founded(identity, address)
+    return founded
 
 
 def restore(
@@ -98,6 +114,7 @@ def restore(
     address: str,
     written: Report,
     checked: Report,
+    access_control: bool = False,
 ) -> Founded:
     """Create a new cluster with the state in the file. Its only member has this directory.
 
@@ -106,6 +123,7 @@ def restore(
         written: called with the number of bytes of the file that were written.
         checked: called with the number of bytes that were read again and compared. In format 2,
             this is an estimate.
+        access_control: enable access control, even if it is disabled in the file.
 
     Raises:
         SnapshotFileDamaged: the file is incomplete or damaged.
@@ -137,10 +155,12 @@ def restore(
         old = Catalogue.FromString(machine.catalogue)
         if old.version:
             store_catalogue(storage.state, _catalogue_of(file, old, node))
-            storage.state.sync()
+        rules = AccessRules.FromString(machine.rules)
+        if access_control:
+            rules = enable_access_control(storage.state)
+        storage.state.sync()
         restored = {section.namespace.name for section in file.sections}
         missing = tuple(one.name for one in old.namespaces if one.name not in restored)
-        rules = AccessRules.FromString(machine.rules)
         return Founded(identity, address, last, machine.revision, rules, missing)
 
 

@@ -142,11 +142,11 @@ def read_file(path: Path) -> dict[str, Any]:
 
 
 def _parse(setting: str, given: str, origin: Origin) -> Any:
-    """Parse the text of a setting. `cluster` and `join` contain several values."""
+    """Parse the text of a setting. Some settings contain several values."""
     match setting:
         case "cluster":
             return _parse_cluster(given, origin)
-        case "join":
+        case "join" | "bootstrap_nodes":
             return [address.strip() for address in given.split(",")]
         case _:
             return given.rstrip("\r\n")  # files with variables can have Windows line breaks

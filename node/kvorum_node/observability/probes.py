@@ -63,6 +63,7 @@ class Probes:
         *,
         election_timeout_seconds: float = 1.0,
         stuck_seconds: float = STUCK_SECONDS,
+        expects_peers: bool = False,
     ) -> None:
         """Begin as a process that is starting. `name` is the name of the node if it is known."""
         self.is_ready = False
@@ -71,7 +72,7 @@ class Probes:
         self.behind_seconds: Final = max(
             MIN_BEHIND_SECONDS, BEHIND_ELECTION_TIMEOUTS * election_timeout_seconds
         )
-        self._readiness = Readiness(self.behind_seconds)
+        self._readiness = Readiness(self.behind_seconds, expects_peers=expects_peers)
         self._stuck_seconds = stuck_seconds
         self._loop = asyncio.get_running_loop()
         self._node: Node | None = None

@@ -8,6 +8,8 @@ Rules:
   next node as soon as this one is ready, and each group then needs this node for its majority.
 - A node that has just joined may replace one whose disk is lost. It is not ready until the replicas
   of removed nodes are rebuilt, because their groups could not spare another node.
+- If several nodes create their cluster themselves, it begins with one voter. They are not ready
+  until a second node has a copy, because one lost disk would lose acknowledged writes.
 - A group without a leader cannot catch up, and has no majority to lose. It delays readiness only
   for a few seconds, in which a leader may still be elected or contact this node.
 """
@@ -31,11 +33,14 @@ _NAMED_GROUPS: Final = 10
 class Readiness:
     """The readiness of one node since its start."""
 
-    def __init__(self, behind_seconds: float) -> None:
+    def __init__(self, behind_seconds: float, *, expects_peers: bool = False) -> None:
         """`behind_seconds` is the allowed age of a follower's data.
 
         It is also the time that the leader of a group gets to contact this node after its start.
+        `expects_peers` says that the setting `bootstrap_nodes` lists several nodes.
         """
+        self._awaits_copies = expects_peers
+        """Ends when the node is ready for the first time."""
         self._behind_seconds = behind_seconds
         self._caught_up: set[GroupId] = set()
         self._awaited: dict[GroupId, float] = {}
@@ -53,7 +58,11 @@ class Readiness:
             why.append(f"{node} is joining: it is not a voter yet")
         elif node.id not in configuration.members:
             why.append(f"{node} does not know yet that it is a member")
+        elif self._awaits_copies and _awaits_second_voter(node):
+            why.append("the cluster has only one voter, and waits for the other bootstrap_nodes")
         self._is_new |= bool(why)
+        if self._is_new and self._awaits_copies and (single := _with_one_copy(node)):
+            why.append(f"only one node has a copy of {_names(node, single)}")
         late = self._catching_up(node)
         if all(self._why_behind(node, replica) for replica in node.replicas.values()):
             why += self._why_behind(node, node.replica)
@@ -63,6 +72,7 @@ class Readiness:
         if self._is_new and (damaged := self._rebuilding(node)):
             why.append(f"the replicas of a removed node are not rebuilt in {_names(node, damaged)}")
         self._is_new &= bool(why)
+        self._awaits_copies &= bool(why)
         return why
 
     def _catching_up(self, node: Node) -> list[GroupId]:
@@ -120,6 +130,24 @@ class Readiness:
         if lag > MAX_LAG_ENTRIES:
             why.append(f"{node} has not applied {lag:,} committed entries yet")
         return why
+
+
+def _awaits_second_voter(node: Node) -> bool:
+    """False for a cluster that an operator has reduced to one node."""
+    configuration = node.replica.group.raft.committed_configuration
+    is_growing = bool(configuration.joining) or configuration.last_id == 1
+    return len(configuration.voters) == 1 and is_growing
+
+
+def _with_one_copy(node: Node) -> list[GroupId]:
+    """The groups that should have several replicas, and whose only replica can be copied now."""
+    members = node.replica.group.raft.configuration.members - node.missing_members.keys()
+    return [
+        group
+        for group, placed in node.catalogue.current.groups.items()
+        if len(placed.entry.active) == 1 < placed.namespace.settings.replicas
+        and node_of(placed.members[0]) in members
+    ]
 
 
 def _names(node: Node, groups: list[GroupId]) -> str:

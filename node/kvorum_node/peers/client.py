@@ -1,10 +1,11 @@
-"""The calls of a node to other nodes outside of Raft: to join a cluster, and to verify it."""
+"""The calls of a node to other nodes outside of Raft: to create, join and verify a cluster."""
 
 from collections.abc import Iterable
 
-from kvorum._shared.network.cluster_client import ClusterClient
+from kvorum._shared.network.cluster_client import STATUS_TIMEOUT_SECONDS, ClusterClient
 from kvorum.security.connection import Security
 from kvorum_node.peers.security import PeerSecurity
+from kvorumpb.v1.raft_pb2 import ConfirmEmptyRequest, ConfirmEmptyResponse
 
 
 class PeerClient(ClusterClient):
@@ -15,3 +16,14 @@ class PeerClient(ClusterClient):
 
     def __init__(self, addresses: Iterable[str] = (), *, security: PeerSecurity | None) -> None:
         super().__init__(addresses, security=security or Security())
+
+    async def confirm_empty(self, address: str) -> ConfirmEmptyResponse:
+        """Raises KvorumError unless an empty node at the address waits for a new cluster."""
+        return await self._call(
+            address,
+            "ConfirmEmpty",
+            ConfirmEmptyRequest(),
+            ConfirmEmptyResponse,
+            timeout=STATUS_TIMEOUT_SECONDS,
+            service="Bootstrap",
+        )

@@ -42,6 +42,7 @@ from kvorum.errors import (
 from kvorum.security.connection import Security
 from kvorum.security.diagnosis import find_reason
 from kvorum_node.access.audit import Audit
+from kvorum_node.bootstrap.founding import Founding
 from kvorum_node.bootstrap.joining import CannotJoin, identify
 from kvorum_node.catalogue.nodes import PlacementSettings
 from kvorum_node.config import NodeConfig
@@ -54,6 +55,7 @@ from kvorum_node.observability.probes import Probes
 from kvorum_node.observability.security_status import SecurityStatus
 from kvorum_node.process import logs
 from kvorum_node.process.certificates import NotYetValid
+from kvorum_node.process.empty_port import EmptyPort
 from kvorum_node.process.ports import Ports, address_in_use
 from kvorum_node.process.termination import (
     DRAIN_SECONDS,
@@ -141,7 +143,11 @@ async def serve(config: NodeConfig) -> None:
         RemovedFromCluster: the cluster has removed the node.
     """
     name = config.name or "the node"
-    probes = Probes(name, election_timeout_seconds=config.election_timeout_ms / 1000)
+    probes = Probes(
+        name,
+        election_timeout_seconds=config.election_timeout_ms / 1000,
+        expects_peers=len(config.bootstrap_nodes) > 1,
+    )
     with Termination(name, on_stop=probes.ending) as termination:
         port = _open_admin_port(config, probes)
         checking = asyncio.create_task(probes.run(), name="probes")
@@ -189,7 +195,12 @@ async def _serve(config: NodeConfig, probes: Probes, termination: Termination) -
 
 async def _find_identity(config: NodeConfig, probes: Probes) -> Identity:
     probes.starting("it is determining its name and its cluster")
-    return await identify(config, report=probes.starting)
+    port = EmptyPort(config)
+    founding = Founding(config, port, probes.starting) if config.bootstrap_nodes else None
+    try:
+        return await identify(config, report=probes.starting, founding=founding)
+    finally:
+        await port.close()
 
 
 def _open_node(config: NodeConfig, identity: Identity) -> tuple[Node, Audit]:

@@ -223,9 +223,7 @@ class DataDirectory:
             raise AssertionError(f"{self.path} is in use")
         try:
             folder = self.lock.reach(self.path)
-            for engine in (_LOG, _STATE, _STATES):
-                if (folder / engine).exists():
-                    shutil.rmtree(folder / engine)
+            _delete_engines(folder)
             (folder / self._pending).unlink(missing_ok=True)
         except (OSError, StorageError):
             return  # the mark still prevents nodes from using the rest
@@ -468,6 +466,37 @@ def check_usable(path: Path) -> None:
         _refuse_corrupt(path)
     except OSError as error:
         raise unusable(path, error) from error
+
+
+def discard_unfinished(path: Path) -> None:
+    """Delete the files of an interrupted creation, with which no node has ever run.
+
+    Raises:
+        DataDirectoryInUse, StorageError: see DataDirectory.open.
+    """
+    try:
+        make_directory(path)
+        with ExitStack() as held:
+            lock = DirectoryLock(path)
+            held.callback(lock.release)
+            folder = lock.reach(path)
+            if (folder / _IDENTITY).exists():
+                return
+            marks = (_UNFINISHED, _NEW_IDENTITY)
+            if any((folder / mark).exists() for mark in marks):
+                _delete_engines(folder)
+                sync_directory(folder)  # without a mark, the rest would look like foreign files
+            for mark in marks:
+                (folder / f"{mark}.tmp").unlink(missing_ok=True)
+                (folder / mark).unlink(missing_ok=True)
+    except OSError as error:
+        raise unusable(path, error) from error
+
+
+def _delete_engines(folder: Path) -> None:
+    for name in (_LOG, _STATE, _STATES):
+        if (folder / name).exists():
+            shutil.rmtree(folder / name)
 
 
 def unusable(path: Path, error: OSError) -> StorageError:

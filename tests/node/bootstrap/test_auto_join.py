@@ -18,7 +18,7 @@ from kvorum.errors import (
     NoNodeReachable,
     OutcomeUnknown,
 )
-from kvorum_node.bootstrap import auto_join
+from kvorum_node.bootstrap import auto_join, resolving
 from kvorum_node.bootstrap.auto_join import (
     Decision,
     Join,
@@ -387,8 +387,8 @@ async def test_all_nodes_behind_a_name_are_asked(monkeypatch: pytest.MonkeyPatch
         return [(families[host], 0, 0, "", place) for place in places[host]]
 
     monkeypatch.setattr(loop, "getaddrinfo", getaddrinfo)
-    monkeypatch.setattr(auto_join, "QUERY_SECONDS", 0.01)
-    resolved = await auto_join._resolve(["v4:7100", "unknown:7100", "silent:7100", "v6:7", "v4:7"])
+    monkeypatch.setattr(resolving, "RESOLVE_SECONDS", 0.01)
+    resolved = await resolving.resolve(["v4:7100", "unknown:7100", "silent:7100", "v6:7", "v4:7"])
     assert list(resolved) == [
         *("10.0.0.1:7100", "10.0.0.2:7100", "[fd00::1]:7", "10.0.0.1:7", "10.0.0.2:7"),
     ]

@@ -84,11 +84,12 @@ REQUESTS: dict[str, Any] = {
 
 
 def methods() -> dict[str, MethodDescriptor]:
-    """All methods of the protocol, by their paths."""
+    """All methods of the protocol, by their paths. A node with data does not offer Bootstrap."""
     return {
         f"{service.full_name}/{method.name}": method
         for file in FILES
         for service in file.DESCRIPTOR.services_by_name.values()
+        if service.name != "Bootstrap"
         for method in service.methods
     }
 
@@ -230,5 +231,5 @@ def test_the_pool_has_no_other_service() -> None:
         service
         for name in files
         for service in pool.FindFileByName(f"kvorumpb/v1/{name}.proto").services_by_name
-    }
+    } - {"Bootstrap"}
     assert served == {path.split("/")[0].rsplit(".", 1)[1] for path in TABLE if "kvorumpb" in path}

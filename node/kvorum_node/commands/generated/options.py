@@ -14,6 +14,17 @@ OPTIONS: Final[tuple[tuple[str, str | None, str], ...]] = (
     ("advertise", "host:port", "The address under which others reach the node."),
     ("cluster", "members", "The members of a new cluster: n1=host:port,n2=..."),
     ("join", "host:port,...", "Join the cluster of these nodes, after `kvorum member add`."),
+    (
+        "bootstrap_nodes",
+        "host:port,...",
+        "With --join: create the cluster if all these nodes are empty.",
+    ),
+    (
+        "bootstrap_access_control",
+        "on/off",
+        "With --bootstrap-nodes: begin with access control enabled.",
+    ),
+    ("bootstrap_snapshot", "file", "With --bootstrap-nodes: begin with the data of this backup."),
     ("cluster_name", None, "Distinguishes clusters that begin with the same members."),
     ("host", "name", "The machine on which the node runs. Default: its host name."),
     ("zone", "name", "The zone of the node, such as a rack or a data center."),

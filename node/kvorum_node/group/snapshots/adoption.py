@@ -8,6 +8,7 @@ from kvorum_node.raft.types import HardState, Index, NodeId, Position, Term
 from kvorum_node.storage import layout
 from kvorum_node.storage.engine import Batch, Engine, Family
 from kvorum_node.storage.raft_log import RaftLogStore
+from kvorumpb.v1.access_pb2 import AccessRules
 from kvorumpb.v1.cluster_pb2 import BackupHeader
 from kvorumpb.v1.namespace_pb2 import Catalogue
 
@@ -34,6 +35,17 @@ def store_catalogue(engine: Engine, catalogue: Catalogue) -> None:
     key, batch = layout.meta_key(current_space(engine), layout.META_CATALOGUE), Batch()
     batch.put(Family.META, key, catalogue.SerializeToString())
     engine.write(batch)
+
+
+def enable_access_control(engine: Engine) -> AccessRules:
+    """Enable access control in a state that no node uses yet, and return its new rules."""
+    key, batch = layout.meta_key(current_space(engine), layout.META_ACCESS), Batch()
+    rules = AccessRules.FromString(engine.get(Family.META, key) or b"")
+    rules.version += 1
+    rules.enabled = True
+    batch.put(Family.META, key, rules.SerializeToString())
+    engine.write(batch)
+    return rules
 
 
 def has_had_leases(engine: Engine) -> bool:
