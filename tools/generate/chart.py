@@ -133,9 +133,11 @@ def render_alerts() -> str:
 
 def main(arguments: list[str]) -> int:
     script = (COMPONENTS / "backup/backup.sh").read_text("utf-8")
+    dashboard = json.loads((COMPONENTS / "monitoring/dashboard.json").read_text("utf-8"))
     files = {
         CHART / "values.schema.json": render_schema(),
         CHART / "generated/alerts.yaml": render_alerts(),
+        CHART / "generated/dashboard.json": json.dumps({"__comment": NOTICE} | dashboard) + "\n",
         CHART / "generated/backup.sh": script.replace("\n", f"\n# {NOTICE}\n", 1),
     }
     if arguments == ["--check"]:
