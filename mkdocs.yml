@@ -92,6 +92,7 @@ nav:
       - operations/machines.md
       - operations/container.md
       - operations/kubernetes.md
+      - operations/kustomize.md
       - operations/configuration.md
       - operations/process.md
       - operations/security.md

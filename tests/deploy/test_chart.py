@@ -8,12 +8,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import yaml
 
 import kvorum
 from kvorum_node.process.certificates import NodeCertificate
 from tests.support.manifests import (
     ALL_FEATURES,
     CHART,
+    CHART_PAGE,
     Object,
     find,
     pod_specs,
@@ -49,6 +51,13 @@ def without(value: Any, *keys: str) -> Any:
 def test_helm_lint_finds_nothing() -> None:
     subprocess.run([program("helm"), "lint", "--strict", CHART], check=True)
     assert f"\nversion: {kvorum.__version__}\n" in (CHART / "Chart.yaml").read_text()
+
+
+def test_the_documented_values_are_valid() -> None:
+    examples = re.findall(r"^```yaml\n(.*?)^```", CHART_PAGE.read_text(), re.M | re.S)
+    objects = render_chart(yaml.safe_load("".join(examples)))
+    dashboard = find(objects, "ConfigMap", "kvorum-dashboard")["data"]["kvorum.json"]
+    assert json.loads(dashboard)["panels"]
 
 
 def test_the_chart_agrees_with_the_overlay_prod() -> None:

@@ -17,7 +17,8 @@ Object: TypeAlias = dict[str, Any]
 """A Kubernetes object, as read from YAML."""
 
 KUBERNETES: Final = Path(__file__).parents[2] / "deploy/kubernetes"
-PAGE: Final = KUBERNETES.parents[1] / "docs/operations/kubernetes.md"
+PAGE: Final = KUBERNETES.parents[1] / "docs/operations/kustomize.md"
+CHART_PAGE: Final = PAGE.with_name("kubernetes.md")
 CHART: Final = KUBERNETES.parent / "helm/kvorum"
 OVERLAYS: Final = tuple(sorted(path.name for path in (KUBERNETES / "overlays").iterdir()))
 
@@ -94,8 +95,9 @@ def pod_specs(objects: list[Object]) -> Iterator[tuple[str, Object, Object]]:
 
 
 def documented(words: str) -> str:
-    """The first indented block of commands in docs/operations/kubernetes.md with these words."""
-    blocks: list[str] = re.findall(r"(?<=\n\n)(?: {4}.*\n)+", PAGE.read_text("utf-8"))
+    """The first indented block of commands with these words in PAGE, or else in CHART_PAGE."""
+    text = PAGE.read_text("utf-8") + CHART_PAGE.read_text("utf-8")
+    blocks: list[str] = re.findall(r"(?<=\n\n)(?: {4}.*\n)+", text)
     return next(block for block in blocks if words in block)
 
 
