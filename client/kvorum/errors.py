@@ -39,7 +39,7 @@
     │   └── NoNodeReachable
     ├── QuotaExceeded           the store or a disk is full; reads and deletes still work
     ├── ClientForgotten         the cluster does not know the client; not applied this time
-    ├── ResultForgotten         an earlier attempt was applied, but its result is lost
+    ├── ResultForgotten         an earlier attempt has run, but its result is lost
     ├── CertificateInvalid      a certificate or key file cannot be used
     ├── Unauthenticated         there is no valid token or certificate; not applied
     ├── PermissionDenied        the user does not have the permission; not applied
@@ -417,7 +417,9 @@ class ClientForgotten(KvorumError):
 
 
 class ResultForgotten(KvorumError):
-    """An earlier attempt of the write was applied, but the store has not kept its result.
+    """An earlier attempt of the write has run, but the store has not kept its result.
+
+    The write was applied, unless one of its checks or operations has failed.
 
     The store keeps results up to `limits.MAX_REMEMBERED_RESULT_BYTES`, and up to
     `limits.MAX_CLIENT_RESULT_BYTES` for each client.

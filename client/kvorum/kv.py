@@ -66,8 +66,8 @@ class KV(Reader):
     - `OutcomeUnknown` if a write may or may not have been applied: the cluster has forgotten this
       client before it answered, because there are too many clients, or an embedded store has
       failed.
-    - `ResultForgotten` if a write was applied, but its answer was lost and its result was too large
-      to be stored (`limits.MAX_REMEMBERED_RESULT_BYTES`).
+    - `ResultForgotten` if a write has run, but its answer was lost and its result was too large to
+      be stored (`limits.MAX_REMEMBERED_RESULT_BYTES`). That result can have been a failure.
     - `Closed` if the store was closed.
 
     `type` says how values are encoded: "json", "text", "bytes", "msgpack", a pydantic or msgspec

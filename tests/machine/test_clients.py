@@ -213,6 +213,7 @@ class TestForgotten:
         for sequence in (1, 2):  # The client gave up write 1 before it arrived.
             result = apply_one(machine, write(ALICE, sequence))
             assert result.error.reason == OperationError.RESULT_FORGOTTEN
+            assert "unknown whether an earlier one was" in result.error.message
         assert counter(machine) == 2
 
     def test_an_acknowledgement_in_the_same_entry(self, machine: Machine) -> None:
@@ -228,7 +229,7 @@ class TestForgotten:
         assert apply_one(machine, write(ALICE, 4)).error.reason == OperationError.RESULT_FORGOTTEN
 
     @pytest.mark.parametrize("beyond", [0, 1])
-    def test_a_large_result_is_remembered_as_applied(
+    def test_a_large_result_is_remembered_as_run(
         self, machine: Machine, beyond: int, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         apply(machine, write(ALICE, 1, put(b"a", bytes(100))))
@@ -241,6 +242,7 @@ class TestForgotten:
         assert first.ByteSize() == size
         if beyond:
             assert again.error.reason == OperationError.RESULT_FORGOTTEN
+            assert "whether it has succeeded" in again.error.message  # a failure can be large too
         else:
             assert again == first
         assert counter(machine) == 2

@@ -13,8 +13,8 @@ client that sent one of them:
     CLIENT row = acknowledged u64 | (sequence u64 | length u32 | TransactionResult)*
 
 `acknowledged` is the highest sequence number up to which the client has acknowledged all results.
-The results are those of the client's writes in the entry. A length of 0 means that the write was
-applied, but its result was not stored. Rows never change. A row is deleted when all its results are
+The results are those of the client's writes in the entry. A length of 0 means that the write has
+run, but its result was not stored. Rows never change. A row is deleted when all its results are
 acknowledged, except for the newest row of a client, which shows that the client is known and when
 it was last active. The contents of the memory therefore only depend on the rows, and not on how the
 entries were split into calls. After a restart or a snapshot, they are loaded from the rows.
@@ -24,7 +24,7 @@ The memory is limited:
 - A client can have limits.MAX_CLIENT_WINDOW unacknowledged writes. This is checked before a write
   is proposed.
 - A result is not stored if it is larger than limits.MAX_REMEMBERED_RESULT_BYTES, or if the client
-  would have more than limits.MAX_CLIENT_RESULT_BYTES. Only the fact that the write was applied is
+  would have more than limits.MAX_CLIENT_RESULT_BYTES. Only the fact that the write has run is
   stored.
 - Above limits.MAX_CLIENTS clients or limits.MAX_CLIENTS_BYTES in total, the client that has been
   idle longest is forgotten. That is the client whose newest row is the oldest. Retries and repeated
@@ -52,15 +52,21 @@ _encode: Final = TransactionResult.SerializeToString  # Looking up a method of a
 _ACKNOWLEDGED: Final = struct.Struct(">Q")
 _WRITE: Final = struct.Struct(">QI")
 
+# These errors are never stored, so their messages may differ between versions.
 _CLIENT_FORGOTTEN: Final = OperationError(
     reason=OperationError.CLIENT_FORGOTTEN,
     message="the store does not know this client, or has forgotten it to make room for others. The"
     " write was not applied now: register again, and check whether earlier writes were applied",
 )
+_ALREADY_ACKNOWLEDGED: Final = OperationError(
+    reason=OperationError.RESULT_FORGOTTEN,
+    message="this attempt was not applied, and it is unknown whether an earlier one was: another"
+    " write has acknowledged its number. Keep `acknowledged` below every unanswered write",
+)
 _RESULT_FORGOTTEN: Final = OperationError(
     reason=OperationError.RESULT_FORGOTTEN,
-    message="the write was applied before, but its result is not stored any more: the client has"
-    " acknowledged it, or it was too large",
+    message="an earlier attempt of the write has run, but its result was too large to be stored:"
+    " read the data to learn whether it has succeeded",
 )
 
 
@@ -139,7 +145,7 @@ class Clients:
         if window is None:
             return _CLIENT_FORGOTTEN
         if sequence <= window.acknowledged:
-            return _RESULT_FORGOTTEN
+            return _ALREADY_ACKNOWLEDGED
         result = window.results.get(sequence)
         if result is None:
             result = window.fresh.get(sequence)
