@@ -6,7 +6,8 @@
 
 Both are normal for a moment after a start or an election, so they must last for several checks.
 
-A follower with damaged data also sends its watches away, because they could stop it.
+A follower with damaged data also sends its watches away, because they could stop it. In both cases,
+only the watches of clients that accept redirects leave (watch.proto).
 """
 
 import asyncio

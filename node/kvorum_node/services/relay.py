@@ -25,7 +25,7 @@ import grpc.aio
 
 from kvorum import limits
 from kvorum._shared.network.channels import Channels
-from kvorum._shared.network.relaying import MEMBER
+from kvorum._shared.network.relaying import ACCEPTS_REDIRECTS, MEMBER
 from kvorum._shared.network.stream_errors import original_error
 from kvorum._shared.status import DETAILS_KEY, describe, to_status
 from kvorum.errors import Overloaded, Unavailable
@@ -34,6 +34,7 @@ from kvorum_node.raft.types import node_name
 from kvorum_node.requests.admission import RETRY_DELAY_MS, ByteBudget
 from kvorum_node.services.authentication import METHODS, Level, forwarding_metadata
 from kvorum_node.services.errors import abort
+from kvorum_node.services.watch import accepts_redirects
 
 _SMALL_MESSAGE_BYTES: Final = 2 * limits.MAX_BATCH_BYTES
 """A message up to this size needs no reservation. Sessions send larger calls in parts."""
@@ -89,8 +90,11 @@ class Relay:
     async def _relay_stream(self, method: str, requests: object, context: Context) -> None:
         del requests  # this iterator would keep the last message in memory
         channel = await self._channel(context)
+        metadata = forwarding_metadata(self._node, context)
+        if accepts_redirects(context):
+            metadata += (ACCEPTS_REDIRECTS,)
         upstream: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(method)(
-            timeout=context.time_remaining(), metadata=forwarding_metadata(self._node, context)
+            timeout=context.time_remaining(), metadata=metadata
         )
         sender = asyncio.create_task(self._copy_requests(context, upstream), name="kvorum relay")
         try:

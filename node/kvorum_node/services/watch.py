@@ -17,6 +17,7 @@ import grpc
 import grpc.aio
 
 from kvorum._shared import namespaces
+from kvorum._shared.network.relaying import ACCEPTS_REDIRECTS
 from kvorum._shared.partitions import partition_of_watch
 from kvorum._shared.status import to_status
 from kvorum.errors import KvorumError, PermissionDenied, Unavailable
@@ -39,6 +40,11 @@ Context = grpc.aio.ServicerContext[Any, Any]
 Requests = AsyncIterator[watch_pb2.WatchRequest]
 
 logger = logging.getLogger("kvorum.node")
+
+
+def accepts_redirects(context: Context) -> bool:
+    """Return whether the client can continue its watches on another node."""
+    return any(pair == ACCEPTS_REDIRECTS for pair in context.invocation_metadata() or ())
 
 
 class WatchService:
@@ -107,6 +113,7 @@ class _Rpc:
         )
         access = _Access(caller, node.replica.authorizer, self._audit)
         part = node.replicas[group].watches.open_stream(access.authorize, access.report)
+        part.accepts_redirects = accepts_redirects(self._context)
         self._parts[group] = part
         return part, access
 

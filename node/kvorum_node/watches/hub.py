@@ -209,7 +209,7 @@ class WatchHub:
         """
         if not self.connected():
             raise _no_leader()
-        if self._refusal is not None:
+        if self._refusal is not None and stream.accepts_redirects:
             raise self._refusal.with_traceback(None)
         if len(self._watches) >= self._max_watches:
             raise Overloaded(
@@ -317,10 +317,11 @@ class WatchHub:
         self.end_streams(self._closed)
 
     def refuse(self, error: KvorumError | None) -> None:
-        """End all watches with the error, and refuse new ones until this is called with None."""
+        """End and refuse the watches that accept redirects, until this is called with None."""
         self._refusal = error
         if error is not None:
-            self.sending.run(self._end_all(self._watches, error))
+            leaving = [watch for watch in self._watches if watch.owner.accepts_redirects]
+            self.sending.run(self._end_all(leaving, error))
 
     def end_streams(self, error: KvorumError) -> None:
         """End all watches with the error, and close their streams."""
@@ -401,7 +402,7 @@ class WatchHub:
     def _end_all(self, watches: Collection[Watch], error: KvorumError) -> Steps[None]:
         status = to_status(error)
         for watch in tuple(watches):
-            if watch in watches:  # It may have ended during a pause.
+            if watch in self._watches:  # It may have ended during a pause.
                 watch.owner.end(watch, status)
             yield
 

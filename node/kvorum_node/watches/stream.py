@@ -35,6 +35,7 @@ class WatchStream:
     """Created by `WatchHub.open_stream`. Either side can end it with `close`."""
 
     def __init__(self, hub: "WatchHub", authorize: Authorize | None, report: Report | None) -> None:
+        self.accepts_redirects = True
         self._hub = hub
         self._authorize = authorize
         self._report = report or (lambda _begin, _error: None)

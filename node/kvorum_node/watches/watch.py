@@ -33,6 +33,9 @@ class State(Enum):
 class Owner(Protocol):
     """The stream to which the watch belongs."""
 
+    accepts_redirects: bool
+    """False if the client may know only this node. Late changes are then better than none."""
+
     def mark_ready(self, watch: "Watch") -> None:
         """Called when the watch has changes to send."""
 

@@ -15,11 +15,13 @@ from kvorum_node.observability import links, probes
 from kvorum_node.peers.transport import Transport
 from kvorum_node.raft.messages import AppendEntries, Message
 from kvorum_node.raft.types import GroupId, node_name
+from kvorumpb.v1.watch_pb2 import WatchRequest
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node_group import NodeGroup
 from tests.support.served import serving
 from tests.support.workload import until
 from tools.support.port_forwards import unreachable
+from tools.support.wire_client import WireClient
 
 pytestmark = pytest.mark.slow
 
@@ -81,6 +83,28 @@ async def test_watches_leave_a_lagging_node_even_if_the_client_reaches_no_other(
         await until(has_recovered)
         async with kv.watch("key"):
             assert (await admin.status(address)).watches == 1
+
+
+async def test_watches_stay_if_their_client_has_not_asked_for_redirects() -> None:
+    """Such a client may begin its watch again on the same node, or not expect NOT_LEADER."""
+    async with NodeGroup(3) as group:
+        leader = await group.leader()
+        follower = next(one for one in group.members.values() if one is not leader)
+        await eventually(follower.node.replica.hears_leader)
+        async with WireClient(follower.address) as client:
+            stream = client.watch()
+            for number in (1, 2):  # before and after the node begins to refuse watches
+                begin = {"watch_id": number, "progress_interval_ms": 3_600_000}
+                await stream.write(WatchRequest(begin=begin))
+                assert (await stream.read()).updates[0].HasField("begun")
+                follower.node.replica.watches.refuse(kvorum.errors.NoLeader("it lags"))
+            async with kvorum.open(f"kvorum://{leader.address}") as kv:
+                await kv.put("key", 1)
+            updates = list((await stream.read()).updates)
+            if len(updates) == 1:
+                updates += (await stream.read()).updates
+            assert [update.WhichOneof("update") for update in updates] == ["changes"] * 2
+            stream.cancel()
 
 
 async def test_a_node_without_a_leader_does_not_count_as_lagging() -> None:

@@ -16,6 +16,9 @@ from kvorum.security.diagnosis import find_tls_problem
 MEMBER: Final = "kvorum-member"
 """Metadata key: the name of the member that has to answer the RPC."""
 
+ACCEPTS_REDIRECTS: Final = ("kvorum-redirect", "true")
+"""Metadata of a watch stream: a lagging or damaged follower may send the watches to the leader."""
+
 HEAD_START_SECONDS: Final = 0.1
 """How long the client waits for a member before it also tries a relay. A firewall that drops
 packets causes no error, only this delay."""

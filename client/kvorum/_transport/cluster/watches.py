@@ -31,7 +31,7 @@ import grpc.aio
 from kvorum import limits
 from kvorum._shared.backoff import asked_delay
 from kvorum._shared.namespaces import stream_metadata
-from kvorum._shared.network.relaying import addressed_to
+from kvorum._shared.network.relaying import ACCEPTS_REDIRECTS, addressed_to
 from kvorum._shared.status import from_rpc_error
 from kvorum._transport.assembly import Assembly
 from kvorum._transport.backend import Feed
@@ -337,11 +337,12 @@ class ClusterFeed(Feed):
         request = BeginWatch()
         request.CopyFrom(self._request)
         request.after_revision = position
+        metadata = (ACCEPTS_REDIRECTS, *addressed_to(member), *stream_metadata(self._watches.group))
         stream = self._watches.channels.to(address).stream_stream(
             _METHOD,
             request_serializer=WatchRequest.SerializeToString,
             response_deserializer=WatchResponse.FromString,
-        )(metadata=addressed_to(member) + stream_metadata(self._watches.group))
+        )(metadata=metadata)
         assembly, patience, has_heard = Assembly(), BEGIN_SECONDS, False
         try:
             async with asyncio.timeout(BEGIN_SECONDS):
