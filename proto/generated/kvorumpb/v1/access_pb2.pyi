@@ -181,7 +181,7 @@ class AccessChange(_message.Message):
     """Enables or disables access control."""
     only_namespace: _builtins.str
     """With put_role: replace only the permissions in this namespace, such as "shop" or "default",
-    and keep those in other namespaces. Empty: replace all of them.
+    and keep those in other namespaces. Warning: if it is empty, all of them are replaced.
     """
     @_builtins.property
     def put_role(self) -> Global___AccessRole:
@@ -309,7 +309,9 @@ class Permission(_message.Message):
     LEVEL_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     prefix: _builtins.bytes
-    """Applies to the records, rate limits and indexes whose keys or names begin with these bytes."""
+    """Applies to the records, rate limits and indexes whose keys or names begin with these bytes.
+    Warning: an empty prefix applies to all of them.
+    """
     level: Global___Permission.Level.ValueType
     namespace: _builtins.str
     """The name of the namespace in which it applies, with all partitions. Empty is "default". The

@@ -414,6 +414,10 @@ Global___Transaction: _TypeAlias = Transaction  # noqa: Y015
 class KeyRange(_message.Message):
     """Keys from start (included) to end (excluded), in the order of their bytes. If start is empty,
     the range begins with the first key. If end is empty, it includes the last key.
+
+    Warning: a missing or empty range means ALL keys, and `start` alone is not a prefix. For a prefix,
+    set `end` to the prefix with its last byte increased by 1: from "user:" to "user;". Remove
+    trailing bytes 0xFF first.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -655,7 +659,9 @@ class PutOperation(_message.Message):
     value: _builtins.bytes
     """Up to 25 MiB. The node does not interpret it, except for AddOperation."""
     ttl_ms: _builtins.int
-    """The record expires after this time, in milliseconds. 0: it does not expire."""
+    """The record expires after this time, in milliseconds. Warning: with 0, it never expires, even if
+    the replaced record had an expiry. See `keep_ttl`.
+    """
     metadata: _builtins.bytes
     """Data that is stored and returned with the value. Up to 4 KiB."""
     return_previous: _builtins.bool
@@ -674,7 +680,9 @@ class PutOperation(_message.Message):
     """Keep the lease, or fail with KEY_NOT_FOUND. `lease` must be 0. Feature level 6."""
     @_builtins.property
     def index_entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___IndexEntry]:
-        """The places of the record in secondary indexes. Up to 64."""
+        """The places of the record in secondary indexes. Up to 64. Warning: the record loses the entries
+        that are not repeated here, so that other records can take its unique values.
+        """
 
     def __init__(
         self,
@@ -776,7 +784,7 @@ class AddOperation(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     amount: _builtins.int
-    """Can be negative."""
+    """Can be negative. Warning: the default adds 0, not 1."""
     min: _builtins.int
     """The bounds of the sum. If it would leave them, the operation fails with OUT_OF_BOUNDS, or
     with `saturate` adds only as much as they allow. A value outside the bounds can still move
@@ -827,7 +835,7 @@ class ListOperation(_message.Message):
     COUNT_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     limit: _builtins.int
-    """The maximum number of records. 0 is 1,000."""
+    """The maximum number of records. Warning: 0 is 1,000, so check ListResult.more."""
     reverse: _builtins.bool
     """Begin with the last record."""
     keys_only: _builtins.bool
@@ -841,7 +849,9 @@ class ListOperation(_message.Message):
     the newest state. Errors: COMPACTED, FUTURE_REVISION. Needs feature level 6.
     """
     @_builtins.property
-    def range(self) -> Global___KeyRange: ...
+    def range(self) -> Global___KeyRange:
+        """All keys if it is not set."""
+
     def __init__(
         self,
         *,
@@ -877,7 +887,11 @@ class DeleteRangeOperation(_message.Message):
     return_previous: _builtins.bool
     """Return the deleted records in DeleteRangeResult. Feature level 6."""
     @_builtins.property
-    def range(self) -> Global___KeyRange: ...
+    def range(self) -> Global___KeyRange:
+        """Warning: without a range, ALL records of the namespace are deleted. Without `end`, all records
+        from `start` on are deleted. KeyRange explains how to select a prefix.
+        """
+
     def __init__(
         self,
         *,
@@ -903,7 +917,7 @@ class TouchOperation(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     ttl_ms: _builtins.int
-    """The record expires after this time, in milliseconds. 0: it no longer expires."""
+    """The record expires after this time, in milliseconds. Warning: with 0, it no longer expires."""
     def __init__(
         self,
         *,
@@ -1044,7 +1058,9 @@ class RateLimit(_message.Message):
     """How much can be taken in `window_ms`."""
     window_ms: _builtins.int
     cost: _builtins.int
-    """How much to take. 0 takes nothing and returns the state of the limit."""
+    """How much to take, usually 1. Warning: the default 0 is ALWAYS allowed. It takes nothing, and
+    returns the state of the limit.
+    """
     burst: _builtins.int
     """Only for GCRA: how much can be taken at once, at most `limit`. 0 is the same as `limit`."""
     reset: _builtins.bool
@@ -1618,7 +1634,9 @@ class RateLimitResult(_message.Message):
     ALLOWED_FIELD_NUMBER: _builtins.int
     STATES_FIELD_NUMBER: _builtins.int
     allowed: _builtins.bool
-    """True if every limit had room. Only then was anything taken."""
+    """True if every limit had room. Only then was anything taken. Warning: the transaction succeeds
+    and runs its other operations also if this is false.
+    """
     @_builtins.property
     def states(self) -> _containers.RepeatedCompositeFieldContainer[Global___RateLimitState]:
         """The state of each limit, in the order of the request."""
@@ -1711,7 +1729,10 @@ class OperationError(_message.Message):
         that had been sent before is unknown.
         """
         RESULT_FORGOTTEN: OperationError._Reason.ValueType  # 8
-        """The write was applied when it was sent before, and its result is not stored any more."""
+        """This attempt was not applied, and no result of an earlier one is stored. Either that result
+        was too large, or the client has acknowledged the number. The write may have been applied,
+        have failed, or never have run.
+        """
         ENTRY_TOO_LARGE: OperationError._Reason.ValueType  # 9
         """Earlier transactions in the same log entry have replaced or deleted so much that this one
         has to be sent again. Clients get OVERLOADED.
@@ -1753,7 +1774,10 @@ class OperationError(_message.Message):
     that had been sent before is unknown.
     """
     RESULT_FORGOTTEN: OperationError.Reason.ValueType  # 8
-    """The write was applied when it was sent before, and its result is not stored any more."""
+    """This attempt was not applied, and no result of an earlier one is stored. Either that result
+    was too large, or the client has acknowledged the number. The write may have been applied,
+    have failed, or never have run.
+    """
     ENTRY_TOO_LARGE: OperationError.Reason.ValueType  # 9
     """Earlier transactions in the same log entry have replaced or deleted so much that this one
     has to be sent again. Clients get OVERLOADED.

@@ -65,16 +65,20 @@ entry `truncated` names the entries that were cut, separated by commas.
   FEATURE_UNAVAILABLE  FAILED_PRECONDITION   level; the cluster has a lower feature level
   COMPACTED            OUT_OF_RANGE          revision, oldest_revision (that can be read)
   FUTURE_REVISION      OUT_OF_RANGE          revision, newest_revision
-  CLIENT_FORGOTTEN     FAILED_PRECONDITION   not applied now; unknown if it was sent before
-  RESULT_FORGOTTEN     FAILED_PRECONDITION   applied before, but the result is not stored
+  CLIENT_FORGOTTEN     FAILED_PRECONDITION   not applied now; an earlier attempt may have been
+  RESULT_FORGOTTEN     FAILED_PRECONDITION   not applied now; an earlier attempt may have been
   QUOTA_EXCEEDED       RESOURCE_EXHAUSTED    node, limit; not applied: the store or a disk is full
   TOO_STALE            UNAVAILABLE           for a stale read: ask another node
   NOT_LEADER           UNAVAILABLE           leader, address; not applied
   NO_LEADER            UNAVAILABLE           not applied
   SHUTTING_DOWN        UNAVAILABLE           not applied: ask another node
+  UNAVAILABLE          UNAVAILABLE           not applied, such as without a connection to the leader
   OVERLOADED           RESOURCE_EXHAUSTED    not applied
   TIMEOUT              DEADLINE_EXCEEDED     a write may or may not be applied
   OUTCOME_UNKNOWN      ABORTED               a write may or may not be applied
+
+"Not applied" refers only to the attempt that got the error. An error without these details,
+such as UNAVAILABLE or CANCELLED, comes from gRPC or a proxy: a write may have been applied.
 """
 
 from collections import abc as _abc
@@ -142,6 +146,9 @@ class Origin(_message.Message):
     If a write gets no answer, the client sends it again with the same number. If the first
     attempt was applied, the node returns its result and does not apply the write again.
 
+    Warning: a write without an origin can be applied twice if it is retried after a broken
+    connection, also by the retry policy of gRPC.
+
     If RegisterClient gets no answer, register a new ID. A delayed copy of the first request
     could otherwise register the ID a second time after the cluster has forgotten its results.
     """
@@ -156,8 +163,11 @@ class Origin(_message.Message):
     sequence: _builtins.int
     """The number of this write. At most 65,536 above `acknowledged`."""
     acknowledged: _builtins.int
-    """The client has received the results of all writes up to this number. The cluster forgets
-    these results.
+    """All writes up to this number are answered or given up. The cluster forgets their results, and
+    refuses these numbers with RESULT_FORGOTTEN, whether they were applied or not.
+
+    Warning: `sequence - 1` loses concurrent writes, which arrive in any order. Send the lowest
+    number that still waits for its answer, minus 1.
     """
     def __init__(
         self,
@@ -231,7 +241,7 @@ class GetRequest(_message.Message):
     consistency: Global___Consistency.ValueType
     max_staleness_ms: _builtins.int
     """With STALE: how far the node may be behind the leader, in milliseconds. If it is further
-    behind, the error is TOO_STALE. 0 is no limit.
+    behind, the error is TOO_STALE. Warning: 0 is no limit.
     """
     include_deleted: _builtins.bool
     """If the key is absent, return the record that it had last, as long as the history has it. To
@@ -356,6 +366,8 @@ class ListRequest(_message.Message):
     page_size: _builtins.int
     """The maximum number of records in the page, up to 10,000. 0 is 1,000. A page also ends
     before it is larger than 4 MiB, unless it has a single record.
+
+    Warning: only an empty next_page_token shows that the list is complete.
     """
     page_token: _builtins.str
     """The next_page_token of the previous page. Empty for the first page. Repeat the selection,
@@ -562,7 +574,10 @@ Global___Touches: _TypeAlias = Touches  # noqa: Y015
 
 @_typing.final
 class PutRequest(_message.Message):
-    """The fields have the same meaning as in PutOperation."""
+    """The fields have the same meaning as in PutOperation.
+
+    Warning: a put removes the expiry, metadata and index entries that it does not repeat.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -717,8 +732,8 @@ class TxnResponse(_message.Message):
     """The log time of a transaction that only reads. Not set by older versions."""
     @_builtins.property
     def result(self) -> _command_pb2.TransactionResult:
-        """If a check does not hold, the call succeeds, and the result says so. If an operation
-        fails, the call fails with an error.
+        """Warning: if a check does not hold, the call succeeds, and only `result.succeeded` says so. If an
+        operation fails, the call fails with an error.
         """
 
     def __init__(

@@ -10,7 +10,10 @@ errors.
 Every node serves watches from its own state, which can be behind that of the leader. A node
 that has lost its leader reports nothing, not even `Progress`, and does not begin a watch: the
 error is NO_LEADER. After 15 s, it ends the watches whose progress interval is above 5 s with
-the same error. A node that stays far behind its leader ends and refuses watches with NOT_LEADER.
+the same error.
+
+If a stream has the metadata `kvorum-redirect: true`, a follower that stays far behind or has
+damaged data ends and refuses its watches with NOT_LEADER. Begin them again on another node.
 
 To continue a watch after a lost connection, or after no message has arrived for several
 progress intervals, begin it again on any node. Set `after_revision` to the last revision that
@@ -101,6 +104,8 @@ class BeginWatch(_message.Message):
     revision of the node, which WatchBegun contains. A node that has not reached the revision waits
     a short time for it, and then ends the watch with FUTURE_REVISION: begin it again, on this or
     another node.
+
+    Warning: a watch that is begun again without this field misses changes.
     """
     previous: _builtins.bool
     """Add the record as it was before the change."""

@@ -1,0 +1,7 @@
+# For `buf generate`: see docs/other-languages.md.
+version: v2
+plugins:
+  - local: protoc-gen-go
+    out: .
+  - local: protoc-gen-go-grpc
+    out: .
