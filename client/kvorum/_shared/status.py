@@ -149,6 +149,7 @@ def _foreign(code: int, message: str, *, write: bool) -> KvorumError:
         return DeadlineExceeded(message, maybe_applied=write)
     if write:
         return OutcomeUnknown(message)
-    if code in (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED):
+    # A server that stops ends the calls that it has not accepted yet as CANCELLED.
+    if code in (Code.UNAVAILABLE, Code.RESOURCE_EXHAUSTED, Code.CANCELLED):
         return Unavailable(message)
     return KvorumError(message)

@@ -26,6 +26,7 @@ from kvorum_node.observability.probes import Probes
 from kvorum_node.process.certificates import NodeCertificate
 from kvorum_node.process.exposure import security_status
 from kvorum_node.process.shared_port import SharedPort
+from kvorum_node.process.termination import GRACE_SECONDS
 from kvorum_node.services import access, cluster, health, kv, peers, watch
 from kvorum_node.services.arrival import Arrivals
 from kvorum_node.services.authentication import Authenticator
@@ -59,6 +60,7 @@ class Ports:
     def __init__(self, config: NodeConfig, node: Node, audit: Audit, probes: Probes) -> None:
         """`stop` closes `audit`. Raises CertificateInvalid if a certificate file cannot be used."""
         self._config = config
+        self._router = node.router
         tls = config.node_tls
         self.certificate: Final = None if tls is None else NodeCertificate(tls, config.address)
         self.security_status: Final = security_status(node, config, self.certificate)
@@ -122,6 +124,9 @@ class Ports:
             await server.start()
 
     async def stop(self) -> None:
+        """Close the ports. After an orderly handover, answer the running unary calls first."""
+        if self._router.is_draining:
+            await self._kv.running.finish(GRACE_SECONDS)
         servers = (*self._servers, *self._peers)
         await asyncio.gather(*(server.stop(_ABORT_SECONDS) for server in servers))
         for claim in self._claims:

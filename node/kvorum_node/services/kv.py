@@ -7,6 +7,7 @@ Rules:
 - Only the node that the client has called forwards, so there are no loops.
 - For `default`, it forwards once. For another namespace, it repeats a call that was *not applied*:
   its knowledge of the leader is only a hint, and replicas move while all nodes are healthy.
+- A write that was handed to a connection may have been applied, unless the leader denies it.
 - A name is resolved once. The next node may already know a later namespace with the same name.
 """
 
@@ -26,7 +27,7 @@ from kvorum import limits
 from kvorum._shared import namespaces
 from kvorum._shared.merged_list import MergedList
 from kvorum._shared.namespaces import OF_THE_CATALOGUE
-from kvorum._shared.network.channels import Channels
+from kvorum._shared.network.channels import Channels, is_connected
 from kvorum._shared.partitions import partition_of_call
 from kvorum._shared.status import from_rpc_error, from_status, to_status
 from kvorum.errors import (
@@ -35,6 +36,7 @@ from kvorum.errors import (
     NamespaceNotFound,
     NoLeader,
     NotLeader,
+    OutcomeUnknown,
     ShuttingDown,
     Unavailable,
 )
@@ -51,6 +53,7 @@ from kvorum_node.services.authentication import (
 )
 from kvorum_node.services.errors import abort
 from kvorum_node.services.routing import group_of_stream
+from kvorum_node.services.running_calls import RunningCalls
 from kvorum_node.services.session import ServerSession
 from kvorum_node.unknown_fields import is_all_known
 from kvorumpb.v1 import kv_pb2
@@ -101,6 +104,7 @@ class KvService:
             partial(node.router.dispatch, DEFAULT_GROUP), node.replica.authorizer
         )
         self._channels = Channels(node.security)
+        self.running: Final = RunningCalls()
 
     def handler(self) -> grpc.GenericRpcHandler:
         """Unary methods take and return bytes, so that forwarded calls are not encoded again."""
@@ -122,7 +126,7 @@ class KvService:
         async def serve(data: bytes, context: Context) -> bytes:
             try:
                 with self._reserve_for_request(len(data)):
-                    outcome = await self._execute(method, data, context)
+                    outcome = await self._execute_until_shutdown(method, data, context)
             except KvorumError as refusal:
                 outcome = to_status(refusal, retry_delay_ms=RETRY_DELAY_MS)
             if isinstance(outcome, bytes):
@@ -133,6 +137,23 @@ class KvService:
             await abort(context, outcome)
 
         return serve
+
+    async def _execute_until_shutdown(
+        self, method: _Unary, data: bytes, context: Context
+    ) -> bytes | Status:
+        """Like `_execute`, but give up before the ports close."""
+        if self._node.router.is_draining and _was_forwarded(context):
+            self.running.is_called_by_peers = True
+        timeout = asyncio.timeout(None)
+        self.running.timeouts.add(timeout)
+        try:
+            async with timeout:
+                return await self._execute(method, data, context)
+        except TimeoutError:
+            kind = OutcomeUnknown if _writes(method, data) else ShuttingDown
+            return to_status(kind(f"{self._node} stops before it knows the outcome of the call"))
+        finally:
+            self.running.timeouts.remove(timeout)
 
     async def _execute(self, method: _Unary, data: bytes, context: Context) -> bytes | Status:
         """Return the response of a unary call, or its error. Raises KvorumError."""
@@ -272,8 +293,12 @@ class KvService:
         self, method: _Unary, data: bytes, address: str, context: Context
     ) -> bytes | Status:
         """Forward the call to the leader, and return its response or its error."""
+        channel = self._channels.to(address)
+        # The status of a failed call does not say whether gRPC has sent the request.
+        if not await is_connected(channel):
+            return to_status(Unavailable(f"{self._node} cannot connect to the node at {address}"))
         stub: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
-        stub = self._channels.to(address).unary_unary(f"/{SERVICE}/{method.name}")
+        stub = channel.unary_unary(f"/{SERVICE}/{method.name}")
         try:
             return await stub(
                 data,
@@ -283,7 +308,7 @@ class KvService:
         except grpc.aio.AioRpcError as error:
             # gRPC reports a broken connection as UNAVAILABLE. An UNAVAILABLE from this node would
             # tell the client that the write was not applied, so the error is converted.
-            return to_status(from_rpc_error(error, write=method.writes))
+            return to_status(from_rpc_error(error, write=_writes(method, data)))
 
     async def _session(self, messages: AsyncIterator[bytes], context: Context) -> None:
         group = await group_of_stream(self._node, "KV/Session", context)
@@ -341,6 +366,11 @@ def _parse(method: _Unary, data: bytes, timeout_ms: int) -> tuple[Call, bool]:
     if not known:
         request.ParseFromString(data)
     return call, known
+
+
+def _writes(method: _Unary, data: bytes) -> bool:
+    """Return whether a request can change anything. Many transactions only read."""
+    return method.writes and not only_reads(_parse(method, data, 0)[0], method.field)
 
 
 def _pin(method: _Unary, data: bytes, group: GroupId) -> bytes:

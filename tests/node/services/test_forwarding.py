@@ -1,6 +1,7 @@
 """A unary call that arrives at a follower is forwarded to the leader once, and gets its answer."""
 
 import asyncio
+import signal
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -50,7 +51,7 @@ class ScriptedLeader:
                 request_deserializer=getattr(kv_pb2, f"{name}Request").FromString,
                 response_serializer=getattr(kv_pb2, f"{name}Response").SerializeToString,
             )
-            for name in ("Get", "Put", "RegisterClient")
+            for name in ("Get", "Put", "Txn", "RegisterClient")
         }
         self._server.add_generic_rpc_handlers(
             (grpc.method_handlers_generic_handler("kvorumpb.v1.KV", methods),)
@@ -110,7 +111,7 @@ async def a_follower(tmp_path: Path) -> AsyncIterator[tuple[WireClient, Scripted
     )
     leader = ScriptedLeader(ports[1])
     await leader.start()
-    task = asyncio.create_task(serve(config))
+    task = asyncio.create_task(serve(config), name="follower")
     async with WireClient(config.listen) as client:
         await client.health()
         stream = await be_followed(client)
@@ -210,9 +211,46 @@ async def test_the_outcome_of_a_write_is_unknown_if_the_leader_disconnects(
     assert details(error)[0].reason == "OUTCOME_UNKNOWN"
 
 
-async def test_a_read_can_be_retried_if_the_leader_disconnects(follower: Follower) -> None:
+async def test_a_write_that_could_not_be_sent_can_be_retried(follower: Follower) -> None:
     client, leader = follower
-    asking = asyncio.create_task(client.kv(kv_pb2.GetRequest(key=b"k")))
+    await leader.stop()
+    error = await failure(client.kv(kv_pb2.PutRequest(key=b"k")))
+    assert error.code() is grpc.StatusCode.UNAVAILABLE
+    assert details(error)[1] is not None
+
+
+async def test_only_a_read_can_be_retried_if_the_leader_cancels_it(follower: Follower) -> None:
+    client, leader = follower
+    leader.script = lambda _, context: context.abort(grpc.StatusCode.CANCELLED)
+    read = await failure(client.kv(kv_pb2.GetRequest(key=b"k")))
+    write = await failure(client.kv(kv_pb2.PutRequest(key=b"k")))
+    assert (read.code(), write.code()) == (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.ABORTED)
+
+
+async def test_a_node_that_stops_does_not_invite_the_retry_of_a_sent_write(
+    follower: Follower,
+) -> None:
+    client, leader = follower
+    [node] = [task for task in asyncio.all_tasks() if task.get_name() == "follower"]
+    asking = asyncio.create_task(client.kv(kv_pb2.PutRequest(key=b"k"), seconds=DEADLINE_SECONDS))
+    await leader.asked.wait()
+    signal.raise_signal(signal.SIGTERM)
+    await node
+    assert (await failure(asking)).code() is grpc.StatusCode.ABORTED
+
+
+@pytest.mark.parametrize(
+    "read",
+    [
+        kv_pb2.GetRequest(key=b"k"),
+        kv_pb2.TxnRequest(transaction={"operations": [{"get": {"key": b"k"}}]}),
+    ],
+)
+async def test_a_read_can_be_retried_if_the_leader_disconnects(
+    follower: Follower, read: Message
+) -> None:
+    client, leader = follower
+    asking = asyncio.create_task(client.kv(read))
     await leader.asked.wait()
     await leader.stop()
     error = await failure(asking)

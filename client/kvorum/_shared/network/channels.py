@@ -1,11 +1,14 @@
 """Creates gRPC channels to nodes. Only this module knows gRPC's channel options.
 
 connect           creates a channel; `connect_blocking` one for a blocking stream
+is_connected      waits for the connection of a channel
 Channels          keeps one channel for each address, and replaces it if it fails for long
 """
 
+import asyncio
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Final, TypeVar
 
 import grpc.aio
@@ -107,6 +110,17 @@ def _connect(
         channel = secure(target, credentials, options=[*options, *override])
     forks.add_channel(channel)
     return channel
+
+
+async def is_connected(channel: grpc.aio.Channel) -> bool:
+    """Connect if necessary. Returns False if the latest attempt to connect has failed or hangs."""
+    undecided = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)
+    if (state := channel.get_state()) in undecided:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(FAILING_SECONDS):
+                while (state := channel.get_state(try_to_connect=True)) in undecided:
+                    await channel.wait_for_state_change(state)
+    return state is grpc.ChannelConnectivity.READY
 
 
 class Channels:

@@ -1,0 +1,34 @@
+"""The unary calls that a node has to answer before it closes its ports.
+
+A gRPC server that stops ends its running calls as UNAVAILABLE. A retry policy repeats them, so a
+write would be applied twice. The server ends the calls that it has not accepted yet as CANCELLED. A
+peer that has forwarded such a write cannot know that it was not applied.
+"""
+
+import asyncio
+from typing import Final
+
+_QUIET_SECONDS: Final = 0.1
+"""After this time without a forwarded call, the peers are assumed to know the new leaders."""
+
+
+class RunningCalls:
+    def __init__(self) -> None:
+        self.timeouts: Final = set[asyncio.Timeout]()
+        """One for each call. It has no deadline until the node shuts down."""
+        self.is_called_by_peers = False
+        """Set for each forwarded call that arrives during the shutdown."""
+
+    async def finish(self, seconds: float) -> None:
+        """Wait until the calls have ended, and peers forward no more. New calls must be refused.
+
+        After `seconds`, the remaining calls get a TimeoutError.
+        """
+        now = asyncio.get_running_loop().time
+        deadline, accepted = now() + seconds, set(self.timeouts)
+        for timeout in accepted:
+            timeout.reschedule(deadline)
+        self.is_called_by_peers = True
+        while accepted & self.timeouts or (self.is_called_by_peers and now() < deadline):
+            self.is_called_by_peers = False
+            await asyncio.sleep(_QUIET_SECONDS)
