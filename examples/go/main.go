@@ -9,6 +9,8 @@ import (
 	"math/rand/v2"
 	"os"
 	"strings"
+	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/genproto/googleapis/rpc/errdetails"
@@ -17,9 +19,12 @@ import (
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/keepalive"
+	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/resolver/manual"
 	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/reflect/protoreflect"
 
 	pb "example.com/shop/kvorumpb/v1"
 )
@@ -32,12 +37,13 @@ func connect(nodes []string) *grpc.ClientConn {
 	}
 	names := manual.NewBuilderWithScheme("kvorum")
 	names.InitialState(state)
+	writes := &origins{lock: make(chan struct{}, 1), windows: map[string]*window{}}
 	return must(grpc.NewClient("kvorum:///", append(security(),
 		grpc.WithResolvers(names),
 		grpc.WithDefaultServiceConfig(`{"loadBalancingConfig": [{"round_robin": {}}]}`),
 		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second}),
 		grpc.WithDefaultCallOptions(grpc.WaitForReady(true), grpc.MaxCallRecvMsgSize(40<<20)),
-		grpc.WithUnaryInterceptor(retry))...))
+		grpc.WithChainUnaryInterceptor(writes.number, retry))...))
 }
 
 // security returns the options for TLS and a token if KVORUM_TLS_CA is set.
@@ -62,6 +68,89 @@ func (t token) GetRequestMetadata(context.Context, ...string) (map[string]string
 
 func (token) RequireTransportSecurity() bool { return true }
 
+// window numbers the writes of one registered client ID.
+type window struct {
+	sync.Mutex
+	id, last, acknowledged uint64
+	ended                  map[uint64]bool // the numbers above acknowledged
+	forgotten              atomic.Bool     // the cluster no longer knows the ID
+}
+
+func (w *window) begin() *pb.Origin {
+	w.Lock()
+	defer w.Unlock()
+	w.last++
+	return &pb.Origin{ClientId: w.id, Sequence: w.last, Acknowledged: w.acknowledged}
+}
+
+// end acknowledges a write as soon as all earlier ones have ended too. Concurrent writes arrive in
+// any order, and the cluster refuses a number that is already acknowledged.
+func (w *window) end(sequence uint64) {
+	w.Lock()
+	defer w.Unlock()
+	w.ended[sequence] = true
+	for w.ended[w.acknowledged+1] {
+		w.acknowledged++
+		delete(w.ended, w.acknowledged)
+	}
+}
+
+// origins has a window for each namespace.
+type origins struct {
+	lock    chan struct{} // unlike a mutex, it lets a caller give up at its deadline
+	windows map[string]*window
+}
+
+// window registers a client ID if the namespace has no valid one.
+func (o *origins) window(ctx context.Context, kv pb.KVClient, namespace string) (*window, error) {
+	select {
+	case o.lock <- struct{}{}:
+		defer func() { <-o.lock }()
+	case <-ctx.Done():
+		return nil, status.FromContextError(ctx.Err()).Err()
+	}
+	if w := o.windows[namespace]; w == nil || w.forgotten.Load() {
+		registration := &pb.RegisterClientRequest{Namespace: namespace} // retry draws the ID
+		if _, err := kv.RegisterClient(ctx, registration); err != nil {
+			return nil, err
+		}
+		o.windows[namespace] = &window{id: registration.ClientId, ended: map[uint64]bool{}}
+	}
+	return o.windows[namespace], nil
+}
+
+// number gives each write an origin, so that it is applied once, however often it is sent.
+func (o *origins) number(ctx context.Context, method string, request, reply any, conn *grpc.ClientConn,
+	invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+	write, ok := request.(interface {
+		proto.Message
+		GetNamespace() string
+		GetOrigin() *pb.Origin
+	})
+	if !ok {
+		return invoke(ctx, method, request, reply, conn, options...)
+	}
+	w, err := o.window(ctx, pb.NewKVClient(conn), write.GetNamespace())
+	if err != nil {
+		return err
+	}
+	origin := w.begin()
+	defer w.end(origin.Sequence)
+	numbered := proto.Clone(write).ProtoReflect() // other goroutines may send the same request
+	numbered.Set(numbered.Descriptor().Fields().ByName("origin"), protoreflect.ValueOf(origin.ProtoReflect()))
+	err = invoke(ctx, method, numbered.Interface(), reply, conn, options...)
+	if info, _ := details(err); info.GetReason() == "CLIENT_FORGOTTEN" {
+		w.forgotten.Store(true) // this write is not repeated: an earlier attempt may have been applied
+	}
+	return err
+}
+
+// isLost reports whether the connection or the leader was lost, or the node has stopped.
+func isLost(err error) bool {
+	code := status.Code(err)
+	return code == codes.Unavailable || code == codes.Aborted || code == codes.Canceled
+}
+
 // retry sends a call again until it is answered or its deadline has passed.
 func retry(ctx context.Context, method string, request, reply any, conn *grpc.ClientConn,
 	invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
@@ -72,15 +161,16 @@ func retry(ctx context.Context, method string, request, reply any, conn *grpc.Cl
 		err := invoke(ctx, method, request, reply, conn, options...)
 		_, delay := details(err)
 		if delay == 0 {
-			if code := status.Code(err); code != codes.Unavailable && code != codes.Aborted {
+			if !isLost(err) {
 				return err
 			}
-			delay = 100 * time.Millisecond // the connection or the leader was lost
+			delay = 100 * time.Millisecond
 		}
 		select {
 		case <-time.After(delay):
 		case <-ctx.Done():
-			return err
+			// err may say "not applied", which need not be true for earlier attempts.
+			return status.FromContextError(fmt.Errorf("%w after: %v", ctx.Err(), err)).Err()
 		}
 	}
 }
@@ -102,7 +192,8 @@ func details(err error) (info *errdetails.ErrorInfo, delay time.Duration) {
 func watch(client pb.WatchClient, prefix string, revision int64) error {
 	for ; ; time.Sleep(100 * time.Millisecond) {
 		ctx, cancel := context.WithCancel(context.Background())
-		stream, err := client.Watch(ctx)
+		// A node that lags may end the watch, because the next stream goes to another node.
+		stream, err := client.Watch(metadata.AppendToOutgoingContext(ctx, "kvorum-redirect", "true"))
 		if err != nil {
 			cancel()
 			continue
@@ -150,30 +241,21 @@ func main() {
 	conn := connect(strings.Split(os.Args[1], ","))
 	defer conn.Close()
 	kv := pb.NewKVClient(conn)
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
 
-	// A write with an origin is applied once, however often it is sent.
-	registration := &pb.RegisterClientRequest{}
-	must(kv.RegisterClient(ctx, registration))
-	sequence := uint64(0)
-	origin := func() *pb.Origin {
-		sequence++
-		return &pb.Origin{ClientId: registration.ClientId, Sequence: sequence, Acknowledged: sequence - 1}
-	}
-
 	mail := []*pb.IndexEntry{{Index: "mail", Value: []byte("ann@example.org"), Unique: true}}
-	ann := &pb.PutRequest{Key: []byte("user:1"), Value: []byte(`"ann"`), IndexEntries: mail, Origin: origin()}
+	ann := &pb.PutRequest{Key: []byte("user:1"), Value: []byte(`"ann"`), IndexEntries: mail}
 	put := must(kv.Put(ctx, ann))
 	got := must(kv.Get(ctx, &pb.GetRequest{Key: []byte("user:1")}))
 	fmt.Printf("%s\n", got.Record.Value)
 
-	_, err := kv.Put(ctx, &pb.PutRequest{Key: []byte("user:2"), IndexEntries: mail, Origin: origin()})
+	_, err := kv.Put(ctx, &pb.PutRequest{Key: []byte("user:2"), IndexEntries: mail})
 	info, _ := details(err)
 	fmt.Println(info.GetReason(), info.GetMetadata()["owner"])
 
 	// Write both records, but only if user:1 has not changed since it was put.
-	txn := must(kv.Txn(ctx, &pb.TxnRequest{Origin: origin(), Transaction: &pb.Transaction{
+	txn := must(kv.Txn(ctx, &pb.TxnRequest{Transaction: &pb.Transaction{
 		Checks: []*pb.Check{{Key: []byte("user:1"), Condition: &pb.Check_Revision{Revision: put.Revision}}},
 		Operations: []*pb.Operation{
 			{Operation: &pb.Operation_Put{Put: &pb.PutOperation{Key: []byte("user:1"), Value: []byte(`"anna"`)}}},
@@ -181,6 +263,16 @@ func main() {
 		},
 	}}))
 	fmt.Println("succeeded:", txn.Result.Succeeded)
+
+	visit := &pb.TxnRequest{Transaction: &pb.Transaction{Operations: []*pb.Operation{
+		{Operation: &pb.Operation_Add{Add: &pb.AddOperation{Key: []byte("visits"), Amount: 1}}},
+	}}}
+	var visitors sync.WaitGroup
+	for range 100 {
+		visitors.Go(func() { must(kv.Txn(ctx, visit)) })
+	}
+	visitors.Wait()
+	fmt.Printf("visits: %s\n", must(kv.Get(ctx, &pb.GetRequest{Key: []byte("visits")})).Record.Value)
 
 	list := &pb.ListRequest{Selection: &pb.ListRequest_Prefix{Prefix: []byte("user:")}, PageSize: 1}
 	for more := true; more; more = list.PageToken != "" {

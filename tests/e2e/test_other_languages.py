@@ -1,6 +1,6 @@
-"""Runs the clients in examples/go and examples/javascript with the commands of their READMEs.
+"""Runs the client in examples/go with the commands of its README, and generates its code.
 
-The tests download modules from the package registries of the languages.
+The tests download the modules of Go, and buf from npm.
 """
 
 import asyncio
@@ -16,6 +16,8 @@ from pathlib import Path
 
 import pytest
 from google.protobuf import json_format
+from google.protobuf.descriptor_pb2 import FileDescriptorProto, FileDescriptorSet
+from google.rpc import error_details_pb2, status_pb2
 
 import kvorum
 from kvorum.local_cluster.cluster import LocalCluster
@@ -28,6 +30,8 @@ from tools.support.wire_client import WireClient
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(900)]
 
 ROOT = Path(__file__).parents[2]
+README = (ROOT / "examples/go/README.md").read_text()
+PAGE = "docs/other-languages.md"
 BUILD_SECONDS = 600
 
 
@@ -41,18 +45,21 @@ def prepare(directory: Path, readme: str) -> str:
     commands = re.findall(r"^ {4}(.*)$", readme, re.M)
     begin = next(number for number, line in enumerate(commands) if line.startswith("KVORUM="))
     *setup, run = commands[begin:]
-    script = "\n".join(["set -e", f"KVORUM={ROOT}", *setup[1:]])
+    shell("\n".join(setup[1:]), directory)
+    return str(run)
+
+
+def shell(script: str, directory: Path) -> None:
     done = subprocess.run(
-        ["bash", "-c", script],
+        ["bash", "-ec", script],
         cwd=directory,
-        env=environment(),
+        env=environment() | {"KVORUM": str(ROOT)},
         capture_output=True,
         text=True,
         timeout=BUILD_SECONDS,
         check=False,
     )
     assert done.returncode == 0, done.stderr
-    return str(run)
 
 
 @asynccontextmanager
@@ -80,20 +87,43 @@ async def lines(
         return [(await output.readline()).decode().rstrip("\n") for _ in range(count)]
 
 
-@pytest.mark.parametrize(("language", "tool"), [("go", "go"), ("javascript", "npm")])
+@pytest.mark.skipif(not (shutil.which("go") and shutil.which("npm")), reason="needs go and npm")
+def test_the_commands_of_the_manual_generate_a_client(tmp_path: Path) -> None:
+    prepare(tmp_path, README)
+    shell("npm install --prefix . --no-audit --ignore-scripts @bufbuild/buf@1.76.0", tmp_path)
+    setup = """
+        PATH=$PWD/bin:$PWD/node_modules/.bin:$PATH
+        protoc() { python -m grpc_tools.protoc "$@"; }
+        rm -r kvorumpb
+        buf build $KVORUM/proto
+    """
+    with_buf, with_protoc = commands_below("Generate a client", PAGE).splitlines()
+    for command in (with_buf, with_protoc):
+        shell(f"{setup}{command}\ngo build -o program .", tmp_path)
+
+
+def test_the_declared_imports_agree_with_the_originals(tmp_path: Path) -> None:
+    imports = "-I $KVORUM/proto/imports $KVORUM/proto/imports/google/rpc/*.proto"
+    shell(f"python -m grpc_tools.protoc -o files {imports}", tmp_path)
+    files = FileDescriptorSet.FromString((tmp_path / "files").read_bytes()).file
+    for file, module in zip(files, (error_details_pb2, status_pb2), strict=True):
+        original = FileDescriptorProto.FromString(module.DESCRIPTOR.serialized_pb)
+        assert file.options.go_package == original.options.go_package
+        for message in file.message_type:
+            assert re.sub(r" *json_name.*\n", "", str(message)) in map(str, original.message_type)
+
+
+@pytest.mark.skipif(not shutil.which("go"), reason="needs go")
 async def test_a_client_prints_what_its_readme_says_through_failures(
-    language: str, tool: str, tmp_path: Path, empty_cluster: LocalCluster
+    tmp_path: Path, empty_cluster: LocalCluster
 ) -> None:
-    if shutil.which(tool) is None:
-        pytest.skip(f"needs {tool}")
-    readme = (ROOT / "examples" / language / "README.md").read_text()
-    run = prepare(tmp_path, readme)
+    run = prepare(tmp_path, README)
     await empty_cluster.up(nodes=3, base_port=0)
     addresses = ",".join(node.address for node in empty_cluster.nodes)
     command = re.sub(r"127\.0\.0\.1:\S+", addresses, run)
     assert command != run
     empty_cluster.kill(await empty_cluster.leader())  # at first, there is no leader
-    [printed] = re.findall(r"^```text\n(.*?)^```", readme, re.M | re.S)
+    [printed] = re.findall(r"^```text\n(.*?)^```", README, re.M | re.S)
     promised = printed.splitlines()
     async with running(command, tmp_path) as output:
         # The first `go run` compiles gRPC.
