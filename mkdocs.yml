@@ -85,6 +85,7 @@ nav:
       - partitions.md
       - testing.md
       - other-languages.md
+      - patterns/protocol.md
       - etcd.md
   - Run a cluster:
       - operations/index.md

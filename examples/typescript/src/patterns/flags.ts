@@ -1,0 +1,60 @@
+// Feature flags. Python or `kvorum flag` writes them, and each program evaluates them itself.
+import type { Kvorum } from "../client.js";
+import { checkName, fromJson, sha256, utf8 } from "../encoding.js";
+
+type Scalar = string | number | boolean | null;
+
+export interface Flag {
+  enabled: boolean;
+  percentage: number;
+  salt: string;
+  users: string[];
+  where: Record<string, Scalar[]>;
+  variants: Record<string, unknown>;
+  weights: Record<string, number>;
+  description: string;
+}
+
+const FIELDS =
+  "description: String, enabled: Boolean, percentage: Number, salt: String, users: Array, " +
+  "variants: Object, weights: Object, where: Object";
+
+/** Returns undefined for an unknown flag. Keep the result for some seconds to save round trips. */
+export async function readFlag(kv: Kvorum, name: string, set = "flag"): Promise<Flag | undefined> {
+  kv.checkPattern(set);
+  const record = await kv.get(utf8(`${set}:${checkName(name)}`));
+  if (!record) return undefined;
+  try {
+    const flag = fromJson<Flag>(record.value);
+    // An unknown field could be a rule of a newer version.
+    const typeOf = (value: unknown) => Object.prototype.toString.call(value).slice(8, -1);
+    const fields = Object.entries(flag).map(([field, value]) => `${field}: ${typeOf(value)}`);
+    if (fields.sort().join(", ") !== FIELDS) throw new Error(`it needs exactly ${FIELDS}`);
+    return flag;
+  } catch (cause) {
+    throw new Error(`${record.key} is not a feature flag`, { cause });
+  }
+}
+
+/** Decides for a user, who is unknown if the ID is empty. Pass a numeric ID as decimal text. */
+export function evaluate(flag: Flag, user = "", attributes: Record<string, Scalar> = {}) {
+  const hash = user ? sha256(`${flag.salt}\0${user}`) : undefined;
+  const bucket = hash && Number(hash.readBigUInt64BE(0) % 1_000_000n);
+  const rules = Object.entries(flag.where);
+  const enabled =
+    flag.enabled &&
+    (flag.users.includes(user) ||
+      (rules.length > 0 && rules.every(([name, values]) => values.includes(attributes[name]))) ||
+      (bucket === undefined ? flag.percentage === 100 : bucket < flag.percentage * 10_000));
+  const point = hash ? Number(hash.readBigUInt64BE(8)) / 2 ** 64 : 0;
+  const variant = enabled ? variantAt(flag, point) : undefined;
+  return { enabled, bucket, variant, value: variant && flag.variants[variant] };
+}
+
+function variantAt({ variants, weights }: Flag, point: number): string | undefined {
+  const weight = (name: string) => (Object.keys(weights).length ? weights[name] : 1);
+  // The default order is that of UTF-16, which differs for characters such as emoji.
+  const names = Object.keys(variants).sort((a, b) => utf8(a).compare(utf8(b)));
+  let left = point * names.reduce((sum, name) => sum + weight(name), 0);
+  return names.find((name) => (left -= weight(name)) < 0) ?? names.findLast(weight);
+}

@@ -1,0 +1,108 @@
+// Login sessions. Only `create` writes the life record, so no late request can restore a session.
+import { randomBytes } from "node:crypto";
+import { crc32 } from "node:zlib";
+import type { Kvorum } from "../client.js";
+import { escapePart, fromJson, positive, prefixRange, sha256, toJson, utf8 } from "../encoding.js";
+
+type Data = Record<string, unknown>;
+type Life = { user: string | null; idle_ms: number; ends: boolean };
+
+const MAX_DATA_BYTES = 256 * 1024;
+
+export function tokenOf(random: Buffer): string {
+  const checksum = Buffer.alloc(4);
+  checksum.writeUInt32BE(crc32(random));
+  return Buffer.concat([random, checksum]).toString("base64url");
+}
+
+export function keysOf(name: string, token: string) {
+  const id = token.slice(0, 16);
+  const parts = [`life:${sha256(token).toString("hex")}`, "data", "end", "refreshed"];
+  const [life, data, end, refreshed] = parts.map((part) => utf8(`${name}:${id}:${part}`));
+  return { id, life, data, end, refreshed, range: prefixRange(`${name}:${id}:`) };
+}
+
+function putMark(key: Buffer, ms: number) {
+  return { put: { key, value: toJson(true), ttlMs: positive(Math.ceil(ms)) } };
+}
+
+function encode(data: Data): Buffer {
+  const value = toJson(data);
+  if (value.length > MAX_DATA_BYTES) throw new RangeError("a session has at most 256 KiB of data");
+  return value;
+}
+
+export class SessionStore {
+  constructor(
+    private readonly kv: Kvorum,
+    private readonly options: { ttlMs: number; lifetimeMs?: number },
+    private readonly name = "session",
+  ) {
+    kv.checkPattern(name);
+  }
+
+  /** Returns the token, which only the browser of the user may get. */
+  async create(user: string | null, data: Data = {}): Promise<string> {
+    const token = tokenOf(randomBytes(44));
+    const keys = keysOf(this.name, token);
+    const { ttlMs: idleMs, lifetimeMs } = this.options;
+    const life: Life = { user, idle_ms: idleMs, ends: lifetimeMs !== undefined };
+    const index = `${this.name}.user`;
+    const indexEntries =
+      user === null ? [] : [{ index, value: utf8(`${escapePart(user)}:${keys.id}`) }];
+    await this.kv.txn({
+      operations: [
+        { put: { key: keys.life, value: toJson(life), ttlMs: positive(idleMs), indexEntries } },
+        { put: { key: keys.data, value: encode(data), ttlMs: positive(idleMs) } },
+        putMark(keys.refreshed, idleMs / 10),
+        ...(lifetimeMs === undefined ? [] : [putMark(keys.end, lifetimeMs)]),
+      ],
+    });
+    return token;
+  }
+
+  /** Returns the session and restarts its idle time. Returns undefined if there is no session. */
+  async refresh(token: string) {
+    const found = await this.read(token);
+    if (!found) return undefined;
+    const { keys, life, data, checks } = found;
+    if (found.isDue) {
+      const ttlMs = positive(life.idle_ms);
+      const touches = [keys.life, keys.data].map((key) => ({ touch: { key, ttlMs } }));
+      const operations = [...touches, putMark(keys.refreshed, life.idle_ms / 10)];
+      if (!(await this.kv.txn({ checks, operations })).succeeded) return undefined;
+    }
+    return { id: keys.id, user: life.user, data: fromJson<Data>(data.value) };
+  }
+
+  /** Sets the fields that `change` returns. Returns false if there is no session. */
+  async update(token: string, change: (data: Data) => Data): Promise<boolean> {
+    for (let found; (found = await this.read(token));) {
+      const { key, value, revision } = found.data;
+      const data = fromJson<Data>(value);
+      const put = { key, value: encode({ ...data, ...change(data) }), keepTtl: true };
+      const checks = [...found.checks, { key, revision }];
+      if ((await this.kv.txn({ checks, operations: [{ put }] })).succeeded) return true;
+    }
+    return false;
+  }
+
+  async destroy(token: string): Promise<boolean> {
+    const { life, range } = keysOf(this.name, token);
+    const checks = [{ key: life, exists: true }];
+    return (await this.kv.txn({ checks, operations: [{ deleteRange: { range } }] })).succeeded;
+  }
+
+  private async read(token: string) {
+    if (!/^[\w-]{64}$/.test(token)) return undefined;
+    const keys = keysOf(this.name, token);
+    const { records } = await this.kv.list({ range: keys.range });
+    const find = (key: Buffer) => records.find((record) => record.key.equals(key));
+    const [stored, data] = [find(keys.life), find(keys.data)];
+    const life = stored && fromJson<Life>(stored.value);
+    if (!life || !data || (life.ends && !find(keys.end))) return undefined;
+    const needed = life.ends ? [keys.life, keys.end] : [keys.life];
+    const checks = needed.map((key) => ({ key, exists: true }));
+    return { keys, life, data, checks, isDue: !find(keys.refreshed) };
+  }
+}

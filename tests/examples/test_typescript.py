@@ -1,0 +1,342 @@
+"""examples/typescript and Python's patterns work on the same data. The build downloads from npm."""
+
+import asyncio
+import os
+import re
+import subprocess
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvorum
+from kvorum import KV, UniqueViolation
+from kvorum.access import AccessAdmin
+from kvorum.local_cluster.cluster import LocalCluster
+from kvorum.local_cluster.local_tls import certificates_of, create_certificates, tls_of
+from kvorum.patterns import (
+    Cache,
+    Collection,
+    Counter,
+    Expiring,
+    FeatureFlags,
+    Index,
+    Paginator,
+    RateLimiter,
+    SessionStore,
+    Unique,
+    batch_put,
+)
+from kvorum.security.certificates import CertificateDirectory, Kind
+from kvorum.security.connection import Security
+from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.secured import Certificates, SecuredNode, create_users, secured_node
+from tests.support.sources import ROOT
+from tests.support.typescript import README, Thrown, TypeScript, build, connected
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+@pytest.fixture(scope="module")
+def example(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    directory = tmp_path_factory.mktemp("typescript")
+    build(directory)
+    return directory
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[SecuredNode]:
+    async with secured_node(tmp_path) as node:
+        yield node
+
+
+@asynccontextmanager
+async def both(
+    example: Path, node: SecuredNode, **settings: Any
+) -> AsyncIterator[tuple[KV, TypeScript]]:
+    """Both clients, in a new namespace with these settings."""
+    tls, token = node.certificates.tls(), node.tokens["administrator"]
+    async with kvorum.open(node.address, tls=tls, token=token, timeout=DEADLINE_SECONDS) as kv:
+        await kv.namespaces.create("shop", **settings)
+        async with connected(
+            example, addresses=[node.address], tls={"ca": tls.ca}, token=token, namespace="shop"
+        ) as ts:
+            yield kv.namespace("shop"), ts
+
+
+# Each scenario gets a new `text`. The names have hash tags, so that they work with partitions.
+
+TEXT = "東京:100%😀"
+CACHE = "new Cache(kv, '{pages}', {ttlMs: 900_000})"
+SESSIONS = "new SessionStore(kv, {ttlMs: 900_000, lifetimeMs: 1_800_000}, '{session}')"
+USERS = """(await Collection.open(kv, '{user}', {
+    email: {fields: ['email'], unique: true, values: (user) => [user.email]},
+    place: {fields: ['email', 'floor'], unique: false, values: (u) => [[u.email, u.floor]]},
+}))"""
+
+
+async def counters(kv: KV, ts: TypeScript, text: str) -> None:
+    ours, theirs = Counter(kv, "views", of=text), "new Counter(kv, 'views', {of: text})"
+    start = await ours.add(2**60)
+    sums = await asyncio.gather(
+        *(ts(f"{theirs}.add()", text=text) for _ in range(20)), *(ours.add() for _ in range(20))
+    )
+    assert sorted(int(one) - start for one in sums) == list(range(1, 41))
+    assert await ours.get() == int(await ts(f"{theirs}.get()", text=text)) == start + 40
+
+
+async def rate_limits(kv: KV, ts: TypeScript, text: str) -> None:
+    ours = RateLimiter(kv, "api", limit=15, window=3600)
+    theirs = "new RateLimiter(kv, 'api', {limit: 15, windowMs: 3_600_000})"
+    decisions = await asyncio.gather(
+        *(ts(f"(await {theirs}.check(text)).allowed", text=text) for _ in range(10)),
+        *(ours.check(text) for _ in range(10)),
+    )
+    assert sum(map(bool, decisions)) == 15
+
+
+async def unique_values(kv: KV, ts: TypeScript, text: str) -> None:
+    indexes = {"email": Unique("email"), "place": Index(("email", "floor"))}
+    users, user = Collection(kv, "{user}", indexes=indexes), {"email": text, "floor": -12}
+    put = f"{USERS}.put(id, user, 0n).catch((error) => error.reason)"
+    results = await asyncio.gather(
+        users.create(f"py{text}", user), ts(put, id=f"ts{text}", user=user), return_exceptions=True
+    )
+    assert (type(results[0]), results[1]) in [(int, "UNIQUE_VIOLATION"), (UniqueViolation, True)]
+    [owner] = await users.find("place", (text, -12))
+    [found] = (await ts(f"{USERS}.find('place', [text, -12])", text=text))["entries"]
+    assert (found["id"], found["value"]) == (owner.key, user)
+
+    await ts(f"{USERS}.delete(id)", id=owner.key)
+    assert await ts(put, id=text, user=user) is True
+    assert await ts(put, id=text, user=user) is False
+    assert await ts(f"(await {USERS}.get(text)).value", text=text) == user
+    with pytest.raises(UniqueViolation):
+        await users.create("late", user)
+
+
+async def sessions(kv: KV, ts: TypeScript, text: str) -> None:
+    ours = SessionStore(kv, ttl=900, lifetime=1800, name="{session}")
+    first, _ = await ours.create(text, data={"n": 0})
+    second = await ts(f"{SESSIONS}.create(text, {{n: 0}})", text=text)
+    for token in (first, second):
+        await asyncio.gather(
+            ts(f"{SESSIONS}.update(token, (data) => ({{n: data.n + 1}}))", token=token),
+            ours.update(token, lambda data: {"n": data["n"] + 1}),
+        )
+        seen = await ts(f"{SESSIONS}.refresh(token)", token=token)
+        assert seen == {"id": token[:16], "user": text, "data": {"n": 2}}
+    assert await ts(f"{SESSIONS}.destroy(token)", token=first)
+    assert await ours.get(first) is None
+    assert await ours.destroy_all(text) == 1
+    assert await ts(f"{SESSIONS}.refresh(token)", token=second) is None
+
+
+async def cursors(kv: KV, ts: TypeScript, text: str) -> None:
+    prefix = f"{{rows}}{text}:"
+    rows = {prefix + name: name for name in ("a", "\uff5e", "😀")}  # UTF-16 has another order.
+    await ts("batchPut(kv, rows)", rows=rows)
+    ours = Paginator(kv, prefix, page_size=1)
+    first = await ours.page()
+    second = await ts("page(kv, prefix, {cursor, size: 1})", prefix=prefix, cursor=first.cursor)
+    [third] = await ours.page(second["cursor"])
+    assert [first.entries[0].key, second["entries"][0]["key"], third.key] == list(rows)
+    await ts("batchDelete(kv, [key])", key=third.key)
+    assert await ts("batchGet(kv, keys)", keys=list(rows)) == ["a", "\uff5e", None]
+
+
+async def invalidations(kv: KV, ts: TypeScript, text: str) -> None:
+    ours = Cache(kv, "{pages}", ttl=900)
+    await ours.set(text, "py", tags=[text])
+    assert await ts(f"{CACHE}.get(text)", text=text) == "py"
+    await ts(f"{CACHE}.invalidate(text)", text=text)
+    assert await ours.get(text) is None
+    assert await ts(f"{CACHE}.getOrCompute(text, [text, 'new'], () => 'ts')", text=text) == "ts"
+    assert await ours.get(text) == "ts"
+    await ours.invalidate(text)
+    assert await ts(f"{CACHE}.get(text)", text=text) is None
+
+
+async def expiring_values(kv: KV, ts: TypeScript, text: str) -> None:
+    ours, theirs = Expiring(kv, "code", ttl=9000), "new Expiring(kv, 'code', {ttlMs: 900_000})"
+    await ts(f"{theirs}.put(text, 1)", text=text)
+    assert 0 < (await ours.ttl(text) or 0) <= 900
+    await ours.put(text, 2)
+    assert await ts(f"await {theirs}.touch(text) && {theirs}.get(text)", text=text) == 2
+    assert 0 < (await ours.ttl(text) or 0) <= 900
+
+
+async def flags(kv: KV, ts: TypeScript, text: str) -> None:
+    users = [f"{text}{number}" if number % 2 else str(number) for number in range(2000)]
+    weights = {"😀": 1, "\uff5e": 2.5, "a": 3}
+    async with FeatureFlags(kv, "{flag}") as ours:
+        await ours.set("new", percentage=33.3, salt=text, variants=weights, weights=weights)
+        values = [ours.explain("new", {"user_id": user}).value for user in users]
+    theirs = await ts(
+        "readFlag(kv, 'new', '{flag}').then((flag) => users.map((u) => evaluate(flag, u).value))",
+        users=users,
+    )
+    assert theirs == values
+    assert set(theirs) == {None, *weights.values()}
+
+
+WITH_EVICTION = (counters, rate_limits, cursors, invalidations, expiring_values)
+SCENARIOS = (*WITH_EVICTION, unique_values, sessions, flags)
+
+
+@pytest.mark.cluster
+async def test_both_languages_share_the_patterns_while_the_leader_is_killed(
+    example: Path, empty_cluster: LocalCluster
+) -> None:
+    cluster = empty_cluster
+    await cluster.up(nodes=3, base_port=0, flags=create_certificates(cluster.directory))
+    addresses = [node.address for node in cluster.nodes]
+    async with AccessAdmin(addresses, security=Security(tls_of(cluster.directory))) as admin:
+        token = (await create_users(admin))["writer"]
+        await admin.put_role("writer", write=[""])
+        await admin.enable()
+    # A local cluster requires a certificate. This one has no permissions, so the token counts.
+    CertificateDirectory(certificates_of(cluster.directory)).issue("stranger", Kind.CLIENT)
+    tls = Certificates(certificates_of(cluster.directory)).tls("stranger")
+    files = {"ca": tls.ca, "cert": tls.cert, "key": tls.key}
+    rounds, is_done = dict.fromkeys(SCENARIOS, 0), False
+
+    async def repeat(scenario: Any) -> None:
+        while not is_done:
+            await scenario(kv, ts, f"{TEXT}{rounds[scenario]}")
+            rounds[scenario] += 1
+
+    async def add() -> int:
+        """Keep writes in flight at every moment, so that the crash loses some answers."""
+        added = 0
+        while not is_done:
+            await ts("new Counter(kv, 'total').add()")
+            added += 1
+        return added
+
+    async def complete_rounds(number: int) -> None:
+        before = dict(rounds)
+        while any(rounds[one] < before[one] + number for one in rounds):  # noqa: ASYNC110 - no event
+            await asyncio.sleep(0.05)
+
+    async with (
+        kvorum.open(cluster.target, tls=tls, token=token, timeout=DEADLINE_SECONDS) as kv,
+        connected(example, addresses=addresses, tls=files, token=token) as ts,
+    ):
+        async with asyncio.TaskGroup() as tasks:
+            adders = [tasks.create_task(add()) for _ in range(20)]
+            for scenario in SCENARIOS:
+                tasks.create_task(repeat(scenario))
+            await complete_rounds(1)
+            cluster.kill(await cluster.leader())
+            await complete_rounds(2)
+            is_done = True
+        assert await Counter(kv, "total").get() == sum(adder.result() for adder in adders)
+
+
+async def test_with_partitions(example: Path, node: SecuredNode) -> None:
+    async with both(example, node, partitions=4) as (kv, ts):
+        for scenario in SCENARIOS:
+            await scenario(kv, ts, TEXT)
+        for code in (
+            *(re.sub(r"'\{(\w+)\}'", r"'\1'", code) for code in (CACHE, SESSIONS, USERS)),
+            "readFlag(kv, 'new')",
+            "kv.deletePrefix('user:')",
+            "batchGet(kv, ['user:1', 'user:2'])",
+        ):
+            with pytest.raises(Thrown, match="hash tag"):
+                await ts(code)
+
+
+async def test_with_eviction(example: Path, node: SecuredNode) -> None:
+    async with both(example, node, quota=2**28, evict=True) as (kv, ts):
+        for scenario in WITH_EVICTION:
+            await scenario(kv, ts, TEXT)
+        assert await kv.delete_range("cache:{pages}:t:") == 2  # like an eviction
+        assert await ts(f"{CACHE}.get(text)", text=TEXT) is None
+        for code in (SESSIONS, USERS, "readFlag(kv, 'new')"):
+            with pytest.raises(Thrown, match="evicts records"):
+                await ts(code)
+
+
+async def test_what_has_ended_is_not_returned(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        cache = Cache(kv, "{pages}", ttl=900)
+        await ts(f"{CACHE}.getOrCompute('a', ['t'], () => {CACHE}.invalidate('t').then(() => 1))")
+        assert [entry.key for entry in await kv.list("cache:")] == ["cache:{pages}:t:t"]
+        await cache.get_or_compute("a", lambda: asyncio.sleep(0, 1), stale_while_revalidate=900)
+        assert await ts(f"{CACHE}.get('a')") == 1
+        await kv.delete("cache:{pages}:f:a")
+        assert await ts(f"{CACHE}.get('a')") is None
+
+        token = await ts(f"{SESSIONS}.create(null)")
+        prefix, refresh = f"{{session}}:{token[:16]}:", f"{SESSIONS}.refresh(token)"
+        data, end, life, refreshed = [entry.key for entry in await kv.list(prefix)]
+        await kv.atomic().delete(refreshed).touch(life, 100).touch(data, 100).commit()
+        assert await ts(refresh, token=token)
+        assert min([await kv.ttl(key) or 0 for key in (life, data)]) > 100
+        assert not await ts(f"{SESSIONS}.destroy(token)", token=token[:16] + "A" * 48)
+        assert await kv.delete(end)
+        assert await ts(refresh, token=token) is None
+
+
+async def test_mistakes_are_refused(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        await Collection(kv, "old", indexes={"email": Unique("email")}).put("1", {})
+        await batch_put(kv, {"{user}:1": {}, "flag:wrong": {"enabled": True}})
+        for code, message in {
+            "kv.deletePrefix('')": "all keys",
+            "kv.txn({operations: [{deleteRange: {}}]})": "all keys",
+            "new Expiring(kv, 'code', {ttlMs: 0})": "positive",
+            "new Counter(kv, 'a:b')": "colon",
+            "new Counter(kv, 'a').add(2n ** 63n)": "too large",
+            "new Counter(kv, 'a').add(-1n, {min: 0n})": "OUT_OF_BOUNDS, mayBeApplied: false",
+            "Collection.open(kv, 'old', {})": 'needs the index "email"',
+            f"{USERS}.find('email', 'ann')": "reindex",
+            "readFlag(kv, 'wrong')": "flag:wrong is not a feature flag",
+        }.items():
+            with pytest.raises(Thrown, match=message):
+                await ts(code)
+
+
+async def test_deleting_a_prefix_keeps_its_neighbors(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        await batch_put(kv, dict.fromkeys(["a", "a;", "a:😀", *(f"a:{n}" for n in range(1000))]))
+        assert await ts("kv.deletePrefix('a:')") == 1001
+        assert [entry.key for entry in await kv.list()] == ["a", "a;"]
+
+
+async def test_a_forgotten_client_registers_again(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (_, ts), node.store("administrator") as kv:
+        add = "Promise.all([1, 2, 3].map(() => new Counter(kv, 'a').add()))"
+        await ts(add)
+        await kv.namespaces.drop("shop")
+        await kv.namespaces.create("shop")
+        assert sorted(await ts(add)) == ["1", "2", "3"]
+
+
+def test_the_vectors(example: Path) -> None:
+    command = ["node", "dist/tests/encodings.js", str(ROOT / "docs/patterns/vectors.json")]
+    subprocess.run(command, cwd=example, check=True)
+
+
+async def test_the_program_prints_what_the_readme_says(example: Path, node: SecuredNode) -> None:
+    [(command, printed)] = re.findall(
+        r"^    (node \S+) \S+\s+```text\n(.*?)```", README, re.M | re.S
+    )
+    variables = {
+        "KVORUM_TLS_CA": str(node.certificates.tls().ca),
+        "KVORUM_TLS_SERVER_NAME": "kvorum",
+        "KVORUM_TOKEN": node.tokens["administrator"] + "\n",
+    }
+    output = await asyncio.to_thread(
+        subprocess.check_output,
+        [*command.split(), node.address],
+        cwd=example,
+        env=os.environ | variables,
+        text=True,
+        timeout=DEADLINE_SECONDS,
+    )
+    assert output == printed

@@ -1,0 +1,18 @@
+// The build fails if the compiler accepts one of these calls. They never run.
+import type { Kvorum } from "../client.js";
+
+declare const kv: Kvorum;
+declare const key: Buffer;
+
+// @ts-expect-error: without a range, this would delete all keys.
+kv.txn({ operations: [{ deleteRange: { prefix: key, limit: 10 } }] });
+
+const put = { key, ttl_ms: 1000n };
+// @ts-expect-error: the record would never expire.
+kv.txn({ operations: [{ put }] });
+// @ts-expect-error: as above.
+kv.txn({ operations: [{ get: { key } }, ...[put].map((put) => ({ put }))] });
+
+const list = { start: key, pageSize: 10 };
+// @ts-expect-error: this would list all keys.
+kv.list(list);

@@ -1,0 +1,22 @@
+// Evaluates an expression for each line of its input, so that a test in Python can use the example.
+import { readdirSync, readFileSync } from "node:fs";
+import { createInterface } from "node:readline";
+import { Kvorum } from "../client.js";
+
+const options = JSON.parse(process.argv[2]);
+for (const name in options.tls) options.tls[name] = readFileSync(options.tls[name]);
+const kv = await Kvorum.connect({ serverName: options.tls && "localhost", ...options });
+Object.assign(globalThis, { kv });
+for (const file of readdirSync(new URL("../patterns", import.meta.url))) {
+  Object.assign(globalThis, await import(`../patterns/${file}`));
+}
+
+for await (const line of createInterface({ input: process.stdin })) {
+  const [id, code, variables] = JSON.parse(line);
+  const answer = (value: unknown, error?: string) =>
+    console.log(JSON.stringify([id, value, error], (_, v) => (typeof v === "bigint" ? `${v}` : v)));
+  eval(`async ({ ${Object.keys(variables)} }) => (${code})`)(variables).then(answer, (error: any) =>
+    answer(null, `${error.reason}, mayBeApplied: ${error.mayBeApplied}, ${error.stack}`),
+  );
+}
+kv.close();

@@ -1,0 +1,88 @@
+"""Builds examples/typescript, and evaluates expressions with it in a process of Node.js.
+
+Without Node.js, tests are skipped. If REQUIRE_NODE is set, as in continuous integration, they fail.
+"""
+
+import asyncio
+import json
+import os
+import re
+import shutil
+import subprocess
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.sources import ROOT
+
+README = (ROOT / "examples/typescript/README.md").read_text("utf-8")
+
+
+def build(directory: Path) -> None:
+    """Run the commands of the README. They also compile the files in tests/examples/typescript."""
+    if not (shutil.which("node") and shutil.which("npm")):
+        (pytest.fail if os.environ.get("REQUIRE_NODE") else pytest.skip)("needs Node.js and npm")
+    shutil.copytree(ROOT / "tests/examples/typescript", directory / "src/tests")
+    [script] = re.findall(r"^    KVORUM=.*\n((?:    .*\n)+)", README, re.M)
+    variables = os.environ | {"KVORUM": str(ROOT)}
+    subprocess.run(["bash", "-ec", script], cwd=directory, env=variables, timeout=600, check=True)
+
+
+class Thrown(Exception):
+    """An expression has thrown an error."""
+
+
+class TypeScript:
+    """Evaluates expressions concurrently. They see `kv`, the patterns and the given variables.
+
+    A bigint is returned as text, and undefined as None.
+    """
+
+    def __init__(self, requests: asyncio.StreamWriter, answers: asyncio.StreamReader) -> None:
+        self._requests, self._answers = requests, answers
+        self._ids = count()
+        self._received: dict[int, tuple[Any, str | None]] = {}
+        self._reading: asyncio.Task[None] | None = None
+
+    async def __call__(self, code: str, **variables: Any) -> Any:
+        number = next(self._ids)
+        self._requests.write(json.dumps([number, code, variables]).encode() + b"\n")
+        while number not in self._received:
+            if self._reading is None or self._reading.done():
+                self._reading = asyncio.create_task(self._read())
+            await self._reading
+        value, error = self._received.pop(number)
+        if error:
+            raise Thrown(error)
+        return value
+
+    async def _read(self) -> None:
+        line = await self._answers.readline()
+        assert line, "Node.js has ended"
+        number, value, error = json.loads(line)
+        self._received[number] = value, error
+
+
+@asynccontextmanager
+async def connected(directory: Path, **options: Any) -> AsyncIterator[TypeScript]:
+    """`options` are those of `Kvorum.connect`, with paths instead of the contents of files."""
+    argument = json.dumps({"timeoutMs": DEADLINE_SECONDS * 1000, **options}, default=str)
+    process = await asyncio.create_subprocess_exec(
+        *("node", directory / "dist/tests/peer.js", argument),
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        limit=2**20,
+    )
+    assert process.stdin is not None
+    assert process.stdout is not None
+    try:
+        yield TypeScript(process.stdin, process.stdout)
+    finally:
+        if process.returncode is None:
+            process.kill()
+        await process.wait()
