@@ -173,3 +173,10 @@ def test_a_shell_completes_the_names_of_flags() -> None:
         "COMP_CWORD": "3",
     }
     assert kvorum(env=line).out.split() == ["checkout"]
+
+
+def test_a_value_that_json_cannot_show_hides_no_other_flag(store: OpenStore) -> None:
+    record = Flag("odd", salt="s", variants={"a": 123}).encode().replace(b"123", b"1e999")
+    store.run(lambda kv: kv.put("flag:odd", record, type="bytes"))
+    listed = json.loads(flag("list --json").out)["flags"]
+    assert {one["name"]: "error" in one for one in listed} == {"checkout": False, "odd": True}

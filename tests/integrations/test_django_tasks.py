@@ -377,6 +377,7 @@ def test_the_newest_running_deployment_decides_about_the_schedules() -> None:
         return {job.key: job.schedule.removesuffix(" (America/Chicago)") for job in jobs}
 
     old, new = {"kept": "1 1 1 1 *", "removed": "2 2 2 2 *"}, {"kept": "3 3 3 3 *"}
+    get_store().put("tasks::worker:of-another-program", {"rank": None})
     old_worker, new_worker = start(**old), start(**new)
     assert after_updates(old_worker) == old
     assert after_updates(new_worker, old_worker, start(**old)) == new

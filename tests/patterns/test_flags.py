@@ -242,8 +242,7 @@ async def test_an_invalid_record_is_an_error_and_does_not_affect_other_flags(kv:
                 flags.is_enabled(name)
             assert raised.value.key == f"flag:{name}"
             assert flags.is_enabled(name, default=True)
-        with pytest.raises(DecodeError):
-            await flags.list()
+        assert [flag.name for flag in await flags.list()] == ["better", "good"]
         with pytest.raises(DecodeError):
             await flags.get("bad")
         await flags.wait_for(await flags.set("bad", percentage=100))

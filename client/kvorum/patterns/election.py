@@ -19,7 +19,7 @@ from kvorum.errors import Compacted, DeadlineExceeded, OutcomeUnknown, QuotaExce
 from kvorum.kv import KV
 from kvorum.patterns.shared.arguments import check_atomic
 from kvorum.patterns.shared.leases import AtomicT
-from kvorum.patterns.shared.wait_queue import LEADS, LockPartition, Ticket, read_callers
+from kvorum.patterns.shared.wait_queue import LEADS, LockPartition, Ticket, owner_of, read_callers
 from kvorum.toolkit import check_one_partition
 
 _logger: Final = logging.getLogger("kvorum.patterns")
@@ -132,7 +132,7 @@ class Election:
         """
         candidates = await read_callers(self._kv, self._prefix, timeout)
         leads = candidates and candidates[0].metadata == LEADS
-        return candidates[0].value["owner"] if leads else None
+        return owner_of(candidates[0]) if leads else None
 
     async def observe(self) -> AsyncIterator[str | None]:
         """Yield the leader, and again whenever it changes. None: there is no leader.

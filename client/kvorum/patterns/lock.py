@@ -18,7 +18,7 @@ from kvorum.errors import InvalidArgument, LockLost, LockTimeout
 from kvorum.kv import KV
 from kvorum.patterns.shared.arguments import check_atomic, check_type
 from kvorum.patterns.shared.leases import AtomicT
-from kvorum.patterns.shared.wait_queue import LockPartition, Ticket, read_callers
+from kvorum.patterns.shared.wait_queue import LockPartition, Ticket, owner_of, read_callers
 from kvorum.toolkit import check_store, current_caller, evicts, needs_its_keys
 
 LineKind = Literal["lock", "semaphore", "election"]
@@ -172,7 +172,7 @@ class Semaphore:
         """Read who holds it and who waits for it."""
         home = await LockPartition.of(self._kv, self._prefix, self._name, timeout)
         callers = tuple(
-            Caller(entry.value["owner"], entry.updated_at, entry.expires_at)
+            Caller(owner_of(entry), entry.updated_at, entry.expires_at)
             for entry in await read_callers(home.kv, self._prefix, timeout)
         )
         return Line(holders=callers[: self._permits], waiting=callers[self._permits :])

@@ -21,8 +21,10 @@ Rules of this file:
 - The data record lives as long as the life record: each refresh gives it the full idle time, and
   no write shortens that. Data without a life record is not a session, and expires.
 - One list reads all records of a session, at one revision and in one round trip.
+- A session with an invalid record counts as ended, so its user can log in again. The key is logged.
 """
 
+import logging
 import re
 import secrets
 from base64 import urlsafe_b64decode, urlsafe_b64encode
@@ -36,7 +38,7 @@ from zlib import crc32
 from kvorum import keys, limits
 from kvorum.atomic import Atomic
 from kvorum.codecs import JSON
-from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds
+from kvorum.durations import Duration, to_milliseconds, to_seconds, ttl_to_milliseconds
 from kvorum.entry import Entry, IndexEntry, Page, instant
 from kvorum.errors import InvalidArgument, InvalidToken, LimitExceeded
 from kvorum.kv import KV
@@ -48,6 +50,8 @@ from kvorum.toolkit import (
     check_strong_consistency,
 )
 from kvorum.transaction import Transaction
+
+_logger: Final = logging.getLogger("kvorum.patterns")
 
 MAX_SESSION_BYTES: Final = 256 * limits.KIB
 """The maximum size of the data of a session, as JSON."""
@@ -279,7 +283,7 @@ class SessionStore:
         async def change(txn: Transaction) -> Session | None:
             # The list does not include `refreshed`, so that a refresh causes no conflict.
             start, end = self._prefix(parsed.id), self._refreshed(parsed.id)
-            found = self._find(parsed, await txn.list(start=start, end=end, type="json"))
+            found = self._find(parsed, await txn.list(start=start, end=end, type="bytes"))
             if found is None:
                 return None
             encoded = changed(found.session.data)
@@ -302,7 +306,7 @@ class SessionStore:
         new = _Token.new(urlsafe_b64decode(old.id))
         created_ms = (found.session.created_at - instant(0)) // timedelta(milliseconds=1)
         atomic = self._if_it_exists(old, found).delete(self._life(old))
-        self._put_life(atomic, new, {**found.life.value, "created_ms": created_ms})
+        self._put_life(atomic, new, {**found.life, "created_ms": created_ms})
         atomic.touch(self._data(new.id), found.idle)
         self._retire(atomic, old)
         result = await atomic.otherwise().commit(timeout=timeout)
@@ -332,7 +336,7 @@ class SessionStore:
         because this would replace the newer one.
         """
         key = self._retired(_Token.parse(token))
-        return await self._kv.get(key, type="json", timeout=timeout) is not None
+        return await self._kv.get(key, type="bytes", timeout=timeout) is not None
 
     async def destroy_one(self, user: str, id: str, *, timeout: float | None = None) -> bool:
         """End the session with this `id` if it belongs to the user. Return whether it existed.
@@ -365,24 +369,25 @@ class SessionStore:
         in the meantime. Sessions that are created during the call may stay. `timeout` applies to
         each round trip.
         """
-        destroyed = 0
+        destroyed, cursor = 0, None
         while True:
             page = await self._kv.list(
                 index=self._index,
                 prefix=self._index_value(user, ""),
                 limit=MAX_SESSION_PAGE,
+                cursor=cursor,
                 keys_only=True,
                 timeout=timeout,
             )
-            if not page.entries:
-                return destroyed
-            atomic = self._kv.atomic()
-            for entry in page:
-                atomic.delete_range(self._prefix(_id_in(entry.key)))
-            removed: tuple[int, ...] = (await atomic.commit(timeout=timeout)).results
-            destroyed += sum(count > 0 for count in removed)
+            if lives := self._lives_in(page):
+                atomic = self._kv.atomic()
+                for life in lives:
+                    atomic.delete_range(self._prefix(_id_in(life.key)))
+                removed: tuple[int, ...] = (await atomic.commit(timeout=timeout)).results
+                destroyed += sum(count > 0 for count in removed)
             if page.complete:
                 return destroyed
+            cursor = page.cursor
 
     async def of_user(
         self,
@@ -411,18 +416,18 @@ class SessionStore:
             prefix=self._index_value(user, ""),
             limit=limit,
             cursor=cursor,
-            type="json",
+            type="bytes",
             timeout=timeout,
         )
-        if not page.entries:
+        if not (lives := self._lives_in(page)):
             return SessionPage((), page.cursor, page.complete)
         atomic = self._kv.atomic()
-        for name in (_id_in(life.key) for life in page):
-            atomic.get(self._data(name), type="json").get(self._end(name), type="json")
+        for name in (_id_in(life.key) for life in lives):
+            atomic.get(self._data(name), type="bytes").get(self._end(name), type="bytes")
         read = (await atomic.commit(timeout=timeout)).results
         found = (
             _found(life, data, end)
-            for life, data, end in zip(page, read[::2], read[1::2], strict=True)
+            for life, data, end in zip(lives, read[::2], read[1::2], strict=True)
         )
         return SessionPage(
             tuple(stored.session for stored in found if stored is not None),
@@ -440,7 +445,7 @@ class SessionStore:
         consistency: StrongConsistency = "linearizable",
     ) -> "_Found | None":
         page = await self._kv.list(
-            self._prefix(token.id), type="json", consistency=consistency, timeout=timeout
+            self._prefix(token.id), type="bytes", consistency=consistency, timeout=timeout
         )
         return self._find(token, page)
 
@@ -462,13 +467,23 @@ class SessionStore:
             .check(self._life(token), exists=True)
             .check(key, value=expected, type="bytes")
             .put(key, changed(JSON.decode(expected)), keep_ttl=True, type="bytes")
-            .get(self._life(token), type="json")
-            .get(key, type="json")
-            .get(self._end(token.id), type="json")
+            .get(self._life(token), type="bytes")
+            .get(key, type="bytes")
+            .get(self._end(token.id), type="bytes")
             .otherwise()
             .commit(timeout=timeout)
         )
         return _found(*result.results[1:]) if result.succeeded else None
+
+    def _lives_in(self, page: Page[Any]) -> list[Entry[Any]]:
+        """The entries of a page of the index, without keys that belong to no session."""
+        lives = []
+        for entry in page:
+            if entry.key.startswith(f"{self._name}:") and entry.key.count(":") > 1:
+                lives.append(entry)
+            else:
+                _log_invalid(entry.key)
+        return lives
 
     def _find(self, token: "_Token", page: Page[Any]) -> "_Found | None":
         """The session with this token, from the records with its id."""
@@ -566,45 +581,61 @@ class _Found(NamedTuple):
     """A session that exists, and its records."""
 
     session: Session
-    life: Entry[Any]
+    life: Mapping[str, Any]
+    """The value of the life record."""
     data_revision: int
-    end: Entry[Any] | None
+    end: Entry[bytes] | None
     is_due: bool
     """Whether `refresh` has to write."""
 
     @property
     def idle(self) -> float:
         """The idle time of the session in seconds."""
-        return to_seconds(self.life.value["idle_ms"])
+        return to_seconds(self.life["idle_ms"])
 
     def expires_at(self, refreshed_at: datetime) -> datetime:
-        idle_at = refreshed_at + timedelta(milliseconds=self.life.value["idle_ms"])
+        idle_at = refreshed_at + timedelta(milliseconds=self.life["idle_ms"])
         return _earlier(idle_at, self.end)
 
 
 def _found(
-    life: Entry[Any] | None,
-    data: Entry[Any] | None,
-    end: Entry[Any] | None,
+    life: Entry[bytes] | None,
+    data: Entry[bytes] | None,
+    end: Entry[bytes] | None,
     *,
     is_due: bool = False,
 ) -> _Found | None:
-    """The session that these records form. None if it has ended."""
-    if life is None or data is None or (end is None and life.value["ends"]):
+    """The session that these records form. None if it has ended, or if a record is invalid."""
+    if life is None or data is None:
         return None
-    created_ms: int | None = life.value.get("created_ms")
-    session = Session(
-        id=_id_in(life.key),
-        user=life.value["user"],
-        data=data.value,
-        # If the token was never rotated, the life record is as old as the session.
-        created_at=life.updated_at if created_ms is None else instant(created_ms),
-        expires_at=_earlier(life.expires_at, end),
-    )
-    return _Found(session, life, data.revision, end, is_due)
+    checked = data
+    try:
+        fields = {**JSON.decode(data.value)}
+        checked = life
+        facts = JSON.decode(life.value)
+        if end is None and facts["ends"]:
+            return None
+        to_milliseconds("idle_ms", to_seconds(facts["idle_ms"]))
+        created_ms: int | None = facts.get("created_ms")
+        session = Session(
+            id=_id_in(life.key),
+            user=facts["user"],
+            data=fields,
+            # If the token was never rotated, the life record is as old as the session.
+            created_at=life.updated_at if created_ms is None else instant(created_ms),
+            expires_at=_earlier(life.expires_at, end),
+        )
+    except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
+        _log_invalid(checked.key)
+        return None
+    return _Found(session, facts, data.revision, end, is_due)
 
 
-def _earlier(idle_at: datetime | None, end: Entry[Any] | None) -> datetime:
+def _log_invalid(key: str) -> None:
+    _logger.warning("%r is ignored: its key, value, TTL or index is not that of a session", key)
+
+
+def _earlier(idle_at: datetime | None, end: Entry[bytes] | None) -> datetime:
     """The earlier of the two expiry times. A life record always has one."""
     times = [idle_at, None if end is None else end.expires_at]
     return min(time for time in times if time is not None)

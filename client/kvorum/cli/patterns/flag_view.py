@@ -10,6 +10,7 @@ from kvorum.cli.common import console
 from kvorum.cli.patterns.flag_store import Listed
 from kvorum.cli.patterns.json_view import print_json
 from kvorum.errors import DecodeError
+from kvorum.json_lines import json_text
 from kvorum.patterns import Context, Flag
 from kvorum.patterns.flags import text
 
@@ -103,7 +104,12 @@ def _details(flag: Flag) -> Table:
 def _describe(name: str, flag: Flag | DecodeError) -> dict[str, Any]:
     if isinstance(flag, DecodeError):
         return {"name": name, "error": str(flag)}
-    return {**asdict(flag), "users": sorted(flag.users)}
+    try:
+        described = {**asdict(flag), "users": sorted(flag.users)}
+        json_text.dumps(described)
+    except (ValueError, RecursionError) as error:  # Another program can have written NaN.
+        return {"name": name, "error": f"the flag cannot be shown as JSON: {error}"}
+    return described
 
 
 def _switch(flag: Flag) -> str:

@@ -28,6 +28,7 @@ KEY and TAG are escaped. Rules of this file:
 
 import asyncio
 import json
+import logging
 from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
@@ -53,6 +54,8 @@ from kvorum.patterns.near_cache import NearCache, NearCacheOptions
 from kvorum.toolkit import StrongConsistency, enter_event_loop, known_evicts
 
 T = TypeVar("T")
+
+_logger: Final = logging.getLogger("kvorum.patterns")
 
 _SHORT_CHARACTERS: Final = 100
 """The length of a tag that always fits into the metadata, and of a key in an error message."""
@@ -107,6 +110,8 @@ class Lookup(Generic[T]):
     """The entry is valid, and its `ttl` is not over."""
     lease_seconds: float | None
     """How long another caller may compute the value at most. None if there is no lease."""
+    lease_revision: int
+    """0 if there is no record. A record without a TTL is no lease, and `acquire` replaces it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,6 +134,7 @@ class _Metadata(NamedTuple):
     captured_at_ms: int | None = None
     """The log time of the capture. Absent if no tag had a record, or if there was no room for it,
     and in entries of older versions."""
+    is_damaged: bool = False
 
     def is_current(self, tag: str, record: Entry[Any], entry: Entry[Any]) -> bool:
         """Whether the entry is valid with this record of one of its tags."""
@@ -152,8 +158,14 @@ class _Metadata(NamedTuple):
 
     @classmethod
     def of(cls, entry: Entry[Any] | None) -> "_Metadata":
-        written = {} if entry is None or not entry.metadata else json.loads(entry.metadata)
-        return cls(written.get("tags", {}), written.get("stale", False), written.get("at"))
+        if entry is None or not entry.metadata:
+            return cls({}, turns_stale=False)
+        with suppress(ValueError, TypeError, AttributeError, OverflowError, RecursionError):
+            written = json.loads(entry.metadata)
+            tags, at = {**written.get("tags", {})}, written.get("at")
+            return cls(tags, written.get("stale", False), None if at is None else int(at))
+        _logger.warning("%r counts as missing, because its metadata is invalid", entry.key)
+        return cls({}, turns_stale=False, is_damaged=True)
 
 
 class Records(Generic[T]):
@@ -197,9 +209,9 @@ class Records(Generic[T]):
         known = dict.fromkeys((*map(self._tag, tags), *self._remembered.get(key, ())))
         while True:
             reading = self._kv.atomic().get(self._entry(key), type="bytes")
-            reading.get(self._lease(key), type="json")
+            reading.get(self._lease(key), type="bytes")
             for other in known:
-                reading.get(other, type="json")
+                reading.get(other, type="bytes")
             result = await reading.commit(consistency=self._consistency, timeout=timeout)
             stored, lease, *others = result.results
             metadata = _Metadata.of(stored)
@@ -219,6 +231,7 @@ class Records(Generic[T]):
             is_valid=is_valid,
             is_fresh=is_valid and self._is_fresh(key, metadata, found),
             lease_seconds=_length_seconds(lease),
+            lease_revision=_generation(lease),
         )
 
     def peek(self, near: NearCache, key: str, codec: Codec[Any] | None = None) -> Entry[T] | None:
@@ -254,7 +267,7 @@ class Records(Generic[T]):
         """Acquire the lease. Raise `Conflict` if another caller has it, or if the entry has
         changed."""
         taking = self._kv.atomic().check(self._entry(plan.key), revision=seen.entry_revision)
-        taking.check(self._lease(plan.key), exists=False)
+        taking.check(self._lease(plan.key), revision=seen.lease_revision)
         taking.put(self._lease(plan.key), None, ttl=self._lease_seconds, type="json")
         result = await self._read_tags(taking, plan.tags).commit(timeout=timeout)
         generations = _generations(plan.tags, result.results[1:])
@@ -336,7 +349,7 @@ class Records(Generic[T]):
 
     def _is_valid(self, entry: Entry[Any], metadata: _Metadata, found: _Found) -> bool:
         records = ((tag, found[self._tag(tag)]) for tag in metadata.captured)
-        return all(
+        return not metadata.is_damaged and all(
             not self._evicts() if record is None else metadata.is_current(tag, record, entry)
             for tag, record in records
         )
@@ -379,7 +392,7 @@ class Records(Generic[T]):
 
     def _read_tags(self, reading: Atomic, tags: Iterable[str]) -> Atomic:
         for tag in tags:
-            reading.get(self._tag(tag), type="json")
+            reading.get(self._tag(tag), type="bytes")
         return reading
 
     def _put_entry(
@@ -502,6 +515,9 @@ def _time_ms(result: AtomicResult) -> int:
 
 
 def _length_seconds(lease: Entry[Any] | None) -> float | None:
-    if lease is None or lease.expires_at is None:
+    if lease is None:
+        return None
+    if lease.expires_at is None:
+        _logger.warning("%r is ignored, because it has no TTL", lease.key)
         return None
     return (lease.expires_at - lease.updated_at).total_seconds()

@@ -18,7 +18,7 @@ from kvorum.errors import (
 )
 from kvorum.kv import KV
 from kvorum.patterns.flags import rules
-from kvorum.patterns.flags.local_copy import LocalCopy
+from kvorum.patterns.flags.local_copy import LocalCopy, log_invalid
 from kvorum.patterns.flags.records import FlagSet, Records
 from kvorum.patterns.flags.rules import Context, Decision, Flag, Reason, Scalar, UserId
 from kvorum.patterns.shared.arguments import check_function, check_type
@@ -337,13 +337,10 @@ class FeatureFlags:
         return None if entry is None else self._records.decode(entry)
 
     async def list(self, *, timeout: float | None = None) -> tuple[Flag, ...]:
-        """Read all flags from the store, ordered by name. Raise `DecodeError` if one of them is
-        invalid."""
-        flags = await self.read_all(timeout=timeout)
-        for flag in flags.values():
-            if isinstance(flag, DecodeError):
-                raise flag
-        return tuple(cast("Mapping[str, Flag]", flags).values())
+        """Read all flags from the store, ordered by name. Invalid ones are logged and left out."""
+        flags = (await self.read_all(timeout=timeout)).values()
+        log_invalid(flags)
+        return tuple(flag for flag in flags if isinstance(flag, Flag))
 
     async def read_all(self, *, timeout: float | None = None) -> Mapping[str, Flag | DecodeError]:
         """Like `list`, by name. An invalid flag is represented by its `DecodeError`."""

@@ -11,17 +11,20 @@ Rules of this file:
 import asyncio
 import logging
 import math
+from collections.abc import Iterable
 from typing import Final
 
 from kvorum.errors import (
     Closed,
     Compacted,
     DeadlineExceeded,
+    DecodeError,
     InvalidArgument,
     KvorumError,
     StorageError,
 )
 from kvorum.patterns.flags.records import FlagSet, Records
+from kvorum.patterns.flags.rules import Flag
 from kvorum.toolkit import ProcessStamp
 from kvorum.watching import Changes, Watch
 
@@ -29,6 +32,13 @@ log = logging.getLogger(__package__)
 
 _PAUSE_SECONDS: Final = 0.5
 """The time between two attempts to load the flags."""
+
+
+def log_invalid(flags: Iterable[Flag | DecodeError]) -> None:
+    """A program that evaluates flags with defaults would not notice an invalid one otherwise."""
+    for flag in flags:
+        if isinstance(flag, DecodeError):
+            log.warning("%s", flag)
 
 
 class LocalCopy:
@@ -135,6 +145,7 @@ class LocalCopy:
             except Compacted:  # the revision has left the history before all pages were read
                 await asyncio.sleep(_PAUSE_SECONDS)
                 continue
+            log_invalid(state.flags.values())
             await self._replace(state, sent_at)
             return watch
 
@@ -194,6 +205,7 @@ class LocalCopy:
                 flags.pop(name, None)
             else:
                 flags[name] = self._records.decode_any(change.entry)
+                log_invalid([flags[name]])
         return FlagSet(flags, changes.revision)
 
     async def _replace(self, state: FlagSet, received_at: float) -> None:

@@ -16,9 +16,10 @@ from typing import Final, Generic, Literal, TypeVar
 from kvorum import keys
 from kvorum.atomic import Atomic
 from kvorum.codecs import Codec, decode_value
-from kvorum.errors import KvorumError
+from kvorum.errors import InvalidArgument, KvorumError
 from kvorum.kv import KV
 from kvorum.patterns.queue.failures import AttemptFailed, Failure, escape_controls, escape_traceback
+from kvorum.patterns.queue.layout import damaged
 from kvorum.patterns.queue.running_job import running
 from kvorum.patterns.queue.taken_job import TakenJob
 from kvorum.toolkit import current_caller, keep_open
@@ -70,11 +71,14 @@ class Attempt(Generic[T]):
 
     @property
     def value(self) -> T:
-        return decode_value(self._taken.job.value, self._codec, self.id)
+        return decode_value(self._taken.job.value, self._codec, self._taken.record_key)
 
     @property
     def due_at(self) -> datetime:
-        return keys.parse_time(self._taken.job.due)
+        try:
+            return keys.parse_time(self._taken.job.due)
+        except InvalidArgument as error:
+            raise damaged(self._taken.record_key, str(error)) from None
 
     @contextmanager
     def finishing(self, atomic: Atomic) -> Iterator[None]:

@@ -75,7 +75,7 @@ class Consumer(Generic[T]):
 
     def _limits(self, taken: TakenJob) -> tuple[int, float]:
         def value() -> T:
-            return decode_value(taken.job.value, self._codec, taken.job.place.job)
+            return decode_value(taken.job.value, self._codec, taken.record_key)
 
         most, backoff = self._max_attempts, self._backoff
         return (

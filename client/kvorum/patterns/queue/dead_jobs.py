@@ -7,15 +7,15 @@ at once.
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime
-from typing import Any, Final
+from typing import Final
 
 from kvorum import keys, limits
 from kvorum.atomic import Atomic
 from kvorum.entry import Entry
-from kvorum.errors import LimitExceeded, RangeTooLarge, UniqueViolation
+from kvorum.errors import DecodeError, LimitExceeded, RangeTooLarge, UniqueViolation
 from kvorum.kv import KV
-from kvorum.patterns.queue.layout import QueueKeys
-from kvorum.patterns.queue.listing import read_jobs
+from kvorum.patterns.queue.layout import QueueKeys, skipping_damage
+from kvorum.patterns.queue.listing import read_jobs, text_in
 from kvorum.patterns.queue.records import JobRecord, distinct, write_job
 from kvorum.patterns.queue.reports import RetriedJobs
 from kvorum.patterns.shared.arguments import check_function
@@ -27,12 +27,14 @@ _BATCH_JOBS: Final = limits.MAX_TRANSACTION_OPERATIONS // 4
 """A retry needs a check and three writes."""
 
 
-def revive(atomic: Atomic, queue_keys: QueueKeys, entry: Entry[bytes], mark: Entry[Any]) -> Atomic:
+def revive(
+    atomic: Atomic, queue_keys: QueueKeys, entry: Entry[bytes], mark: Entry[bytes]
+) -> Atomic:
     """Let a dead job wait again, with its key, if it is still dead. `mark` is its dead record."""
     job, time = JobRecord.read(entry), keys.time(distinct(datetime.now(UTC)))
     place = replace(job.place, area="ready", time=time, attempts=0)
     atomic.check(mark.key, revision=mark.revision).delete(mark.key)
-    write_job(atomic, queue_keys, replace(job, place=place, key=mark.value))
+    write_job(atomic, queue_keys, replace(job, place=place, key=text_in(mark)))
     return atomic
 
 
@@ -41,7 +43,7 @@ async def retry_all(
 ) -> RetriedJobs:
     refused = 0
 
-    async def retry(jobs: Sequence[tuple[Entry[bytes], Entry[Any]]]) -> int:
+    async def retry(jobs: Sequence[tuple[Entry[bytes], Entry[bytes]]]) -> int:
         """Retry the jobs together. If this fails, retry each half."""
         nonlocal refused
         try:
@@ -52,6 +54,10 @@ async def retry_all(
                 return len(jobs)
         except UniqueViolation:
             refused += len(jobs) == 1
+        except DecodeError:
+            if len(jobs) == 1:
+                with skipping_damage():
+                    raise
         except LimitExceeded:
             if len(jobs) == 1:
                 raise
@@ -74,7 +80,7 @@ async def retry_all(
 async def delete_all(
     kv: KV, queue_keys: QueueKeys, until: int | None, on_progress: OnJobs | None
 ) -> int:
-    async def delete(marks: Sequence[Entry[Any]]) -> int:
+    async def delete(marks: Sequence[Entry[bytes]]) -> int:
         """Delete the jobs together, without reading them. If this fails, delete each half."""
         deleting = kv.atomic()
         for mark in marks:
@@ -96,7 +102,7 @@ async def delete_all(
 
 async def _batches(
     kv: KV, queue_keys: QueueKeys, until: int | None, on_progress: OnJobs | None
-) -> AsyncIterator[Sequence[Entry[Any]]]:
+) -> AsyncIterator[Sequence[Entry[bytes]]]:
     """Iterate over the records that mark jobs as dead, and were written up to a revision."""
     if until is not None:
         check_count("until", until)
@@ -104,7 +110,7 @@ async def _batches(
         check_function("on_progress", on_progress)
     cursor, visited = None, 0
     while True:
-        page = await kv.list(queue_keys.dead, limit=_BATCH_JOBS, cursor=cursor, type="json")
+        page = await kv.list(queue_keys.dead, limit=_BATCH_JOBS, cursor=cursor, type="bytes")
         if marks := [mark for mark in page if until is None or mark.revision <= until]:
             yield marks
             visited += len(marks)

@@ -24,10 +24,13 @@ Rules of this file:
   to ready places if more of them are due than it reads.
 """
 
+import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Final, Literal, Self
+from typing import Final, Literal, Self, get_args
 
-from kvorum import keys
+from kvorum import keys, limits
 from kvorum.atomic import Atomic
 from kvorum.entry import Page
 from kvorum.errors import DecodeError
@@ -35,21 +38,35 @@ from kvorum.kv import KV
 from kvorum.watching import Changes
 
 Area = Literal["ready", "later", "running"]
+_AREAS: Final = get_args(Area)
+
+_logger: Final = logging.getLogger("kvorum.patterns")
 
 _WINDOW: Final = 100
 """How many ready places and delayed places a worker reads."""
 _RUNNING_PAGE: Final = 1_000
+_MAX_PLACE_BYTES: Final = limits.MAX_METADATA_BYTES // 8
+"""A place must fit into the metadata of its job, even if JSON escapes all its characters."""
 
 DAMAGE: Final = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
 """What decoding can raise for a key or a record that was not written by a queue."""
 
 
-def damaged(key: str) -> DecodeError:
+def damaged(key: str, reason: str = "restore the record, or delete it") -> DecodeError:
     return DecodeError(
-        f"{key!r} is damaged, or was not written by a queue: restore the record, or delete it",
+        f"{key!r} is damaged, or was not written by a queue: {reason}",
         key=key,
         type="record of a queue",
     )
+
+
+@contextmanager
+def skipping_damage() -> Iterator[None]:
+    """Log a damaged record, so that a loop can continue with the other jobs."""
+    try:
+        yield
+    except DecodeError as error:
+        _logger.warning("a job is left out: %s", error)
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,10 +84,17 @@ class JobPlace:
 
     @classmethod
     def parse(cls, text: str) -> Self:
+        """Raises ValueError unless a worker can find and move this place."""
         area, first, second, attempts, job = text.split(":")
         if area == "ready":
-            return cls("ready", first, second, int(attempts), job)
-        return cls("later" if area == "later" else "running", second, first, int(attempts), job)
+            place = cls("ready", first, second, int(attempts), job)
+        else:
+            place = cls(
+                "later" if area == "later" else "running", second, first, int(attempts), job
+            )
+        if str(place) != text or place.attempts < 0 or len(text.encode()) > _MAX_PLACE_BYTES:
+            raise ValueError(text)
+        return place
 
     @classmethod
     def of_key(cls, key: str, prefix: str) -> Self:
@@ -78,7 +102,8 @@ class JobPlace:
         try:
             return cls.parse(key.removeprefix(prefix))
         except ValueError:
-            raise damaged(key) from None
+            reason = "the key must end like ready:PRIORITY:TIME:ATTEMPTS:ID"
+            raise damaged(key, reason) from None
 
     def __str__(self) -> str:
         order = (self.urgency, self.time) if self.area == "ready" else (self.time, self.urgency)
@@ -203,7 +228,10 @@ class QueueKeys:
             record, _, text = change.key.removeprefix(self.prefix).partition(":")
             if record not in ("place", "hold"):
                 continue
-            if (record == "place") == (change.kind == "put"):
+            if text.partition(":")[0] not in _AREAS:  # No worker reads this key.
+                if change.kind == "put":
+                    _logger.warning("%s", damaged(change.key))
+            elif (record == "place") == (change.kind == "put"):
                 free[text] = JobPlace.of_key(change.key, f"{self.prefix}{record}:")
             else:
                 taken.append(text)

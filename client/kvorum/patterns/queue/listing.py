@@ -22,8 +22,8 @@ from kvorum.codecs import Codec, encode_key
 from kvorum.entry import Entry
 from kvorum.errors import DecodeError, InvalidArgument, InvalidCursor, ResultTooLarge
 from kvorum.kv import KV
-from kvorum.patterns.queue.layout import DAMAGE, Area, JobPlace, QueueKeys, damaged
-from kvorum.patterns.queue.records import JobRecord
+from kvorum.patterns.queue.layout import DAMAGE, Area, JobPlace, QueueKeys, damaged, skipping_damage
+from kvorum.patterns.queue.records import JobRecord, check_key
 from kvorum.patterns.queue.reports import JobInfo, JobPage, JobState
 from kvorum.patterns.shared.arguments import check_text
 from kvorum.toolkit import check_limit, check_store
@@ -151,17 +151,18 @@ class Listing(Generic[T]):
         """Find the scheduled jobs among the jobs with a key, and show their replacements."""
         found = []
         async for entry in self._kv.scan(index=self._keys.index, type="bytes"):
-            job = JobRecord.read(entry)
-            if job.schedule is None:
-                continue
-            # This read comes first, because the replacement can be applied at any time.
-            new = await self._kv.get(self._keys.replacements + job.place.job, type="bytes")
-            if (info := await self.job(job.place.job, None)) is None:
-                continue
-            if new is None:
-                found.append(info)
-            elif (schedule := JobRecord.read(new).schedule) is not None:
-                found.append(replace(info, schedule=str(schedule), data=new.value))
+            with skipping_damage():
+                job = JobRecord.read(entry)
+                if job.schedule is None:
+                    continue
+                # This read comes first, because the replacement can be applied at any time.
+                new = await self._kv.get(self._keys.replacements + job.place.job, type="bytes")
+                if (info := await self.job(job.place.job, None)) is None:
+                    continue
+                if new is None:
+                    found.append(info)
+                elif (schedule := JobRecord.read(new).schedule) is not None:
+                    found.append(replace(info, schedule=str(schedule), data=new.value))
         return found
 
     async def page(self, state: JobState, limit: int, cursor: str | None) -> JobPage[T]:
@@ -280,8 +281,8 @@ class Listing(Generic[T]):
         place = found.place or job.place
         hold = found.mark if found.state == "running" else None
         dead = found.mark if found.state == "dead" else None
-        key = None if dead is None else _text_in(dead)
-        worker = None if hold is None else _text_in(hold, "owner")
+        key = None if dead is None else text_in(dead)
+        worker = None if hold is None else text_in(hold, "owner")
         try:
             return JobInfo(
                 id=found.job,
@@ -289,10 +290,10 @@ class Listing(Generic[T]):
                 revision=entry.revision,
                 state=found.state,
                 attempts=place.attempts,
-                errors=tuple(map(str, job.errors)),
-                traceback=_text(job.traceback),
+                errors=job.errors,
+                traceback=job.traceback,
                 priority=-keys.parse_integer(place.urgency),
-                key=_text(job.key) if dead is None else key,
+                key=job.key if dead is None else key,
                 schedule=None if job.schedule is None else str(job.schedule),
                 due_at=keys.parse_time(place.time),
                 worker=worker,
@@ -325,19 +326,14 @@ async def read_jobs(kv: KV, queue_keys: QueueKeys, ids: Sequence[str]) -> list[E
     return records
 
 
-def _text_in(mark: Entry[bytes], field: str | None = None) -> str | None:
+def text_in(mark: Entry[bytes], field: str | None = None) -> str | None:
     """Return the key in the record that marks a dead job, or a field of a hold."""
     try:
         value = json.loads(mark.value)
-        return _text(value if field is None else value[field])
+        text = value if field is None else value[field]
+        return None if text is None else check_key(text)
     except DAMAGE:
         raise damaged(mark.key) from None
-
-
-def _text(value: object) -> str | None:
-    if value is None or isinstance(value, str):
-        return value
-    raise TypeError
 
 
 def _contains(job: JobInfo[Any], text: str) -> bool:
@@ -355,6 +351,6 @@ def _parse_cursor(cursor: str | None, *areas: Area) -> JobPlace | None:
     if cursor is None:
         return None
     with suppress(ValueError):
-        if (place := JobPlace.parse(cursor)).area in areas and str(place) == cursor:
+        if (place := JobPlace.parse(cursor)).area in areas:
             return place
     raise InvalidCursor("the cursor was altered, or belongs to the jobs in another state")

@@ -19,8 +19,15 @@ from kvorum.kv import KV
 from kvorum.patterns.queue.consumer import Consumer
 from kvorum.patterns.queue.dead_jobs import OnJobs, delete_all, retry_all, revive
 from kvorum.patterns.queue.job import Job, Outcome, job_of
-from kvorum.patterns.queue.layout import Area, JobPlace, QueueKeys, damaged, urgency
-from kvorum.patterns.queue.listing import Listing
+from kvorum.patterns.queue.layout import (
+    Area,
+    JobPlace,
+    QueueKeys,
+    damaged,
+    skipping_damage,
+    urgency,
+)
+from kvorum.patterns.queue.listing import Listing, text_in
 from kvorum.patterns.queue.records import (
     JobRecord,
     check_key,
@@ -371,7 +378,8 @@ class Queue(Generic[T]):
             job = self._keys.jobs + dead.key.removeprefix(self._keys.dead)
             entry = await self._kv.get(job, type="bytes")
             if entry is not None:
-                yield DeadJob(JobRecord.read(entry), self._codec)
+                with skipping_damage():
+                    yield DeadJob(JobRecord.read(entry), self._codec)
 
     async def retry(
         self, id: str, *, revision: int | None = None, timeout: float | None = None
@@ -382,7 +390,7 @@ class Queue(Generic[T]):
         `UniqueViolation`, and the job stays dead. `revision` works as in `delete`.
         """
         job, dead = self._keys.jobs + check_text("the ID of a job", id), self._keys.dead + id
-        reading = self._kv.atomic().get(job, type="bytes").get(dead, type="json")
+        reading = self._kv.atomic().get(job, type="bytes").get(dead, type="bytes")
         entry, mark = (await reading.commit(timeout=timeout)).results
         if entry is None or mark is None:
             return False
@@ -392,7 +400,7 @@ class Queue(Generic[T]):
             return (await retrying.otherwise().commit(timeout=timeout)).succeeded
         except UniqueViolation as error:
             raise key_in_use(
-                self._keys, mark.value, error.owner, f"the job {id} stays dead"
+                self._keys, str(text_in(mark)), error.owner, f"the job {id} stays dead"
             ) from None
 
     async def retry_dead(

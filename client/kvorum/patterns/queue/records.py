@@ -57,22 +57,25 @@ class JobRecord:
     @classmethod
     def read(cls, entry: Entry[bytes]) -> Self:
         """Raises `DecodeError` if the record is damaged."""
+        name = "place"
         try:
-            return cls._decode(entry)
+            notes: dict[str, Any] = json.loads(entry.metadata)
+            place = JobPlace.parse(notes["place"])
+            for name, value in notes.items():
+                _check_note(name, value)
+            schedule: Schedule | None = None
+            if "cron" in notes:
+                name = "timezone"
+                schedule = Cron(notes["cron"], notes["timezone"])
+            elif "every_ms" in notes:
+                schedule = Every(notes["every_ms"] * _MILLISECOND)
         except DAMAGE:
-            raise damaged(entry.key) from None
-
-    @classmethod
-    def _decode(cls, entry: Entry[bytes]) -> Self:
-        notes: dict[str, Any] = json.loads(entry.metadata)
-        schedule: Schedule | None = None
-        if "cron" in notes:
-            schedule = Cron(notes["cron"], notes["timezone"])
-        elif "every_ms" in notes:
-            schedule = Every(notes["every_ms"] * _MILLISECOND)
+            raise damaged(entry.key, f"its metadata must be JSON with a valid {name!r}") from None
+        if not entry.key.endswith(f":{place.job}"):
+            raise damaged(entry.key, "the place in its metadata has another ID")
         return cls(
             entry.value,
-            JobPlace.parse(notes["place"]),
+            place,
             notes.get("key"),
             schedule,
             tuple(notes.get("errors", ())),
@@ -120,6 +123,21 @@ class JobRecord:
             # The traceback is worth more than the earlier errors, and less than the last one.
             if len(notes["errors"]) > 1 or notes.pop("traceback", None) is None:
                 notes["errors"] = notes["errors"][1:]
+
+
+def _check_note(name: str, value: Any) -> None:
+    """Raise one of `DAMAGE` unless a worker can use this field, and can write it again."""
+    match name:
+        case "cron" | "timezone":
+            str.encode(value)
+        case "key" | "traceback" | "first_due" if value is not None:
+            str.encode(value)
+        case "errors":
+            "".join(value).encode()
+        case "every_ms" if not 1 <= value <= limits.MAX_TTL_MS:
+            raise ValueError(name)
+        case _:
+            pass
 
 
 def check_key(key: object) -> str:
@@ -278,7 +296,7 @@ async def locate(
         reading.get(f"{queue_keys.places}{place}", type="bytes")
     running = f"running:{written.time}:{written.urgency}:"
     for records in (queue_keys.places, queue_keys.holds):
-        reading.list(records + running, limit=limits.MAX_RANGE_RECORDS // 2, type="json")
+        reading.list(records + running, limit=limits.MAX_RANGE_RECORDS // 2, type="bytes")
     result = await reading.commit(timeout=timeout)
     replacement, unmoved, ready, places, holds = result.results
     # Earlier versions write null to a running place.

@@ -19,7 +19,8 @@ from kvorum.atomic import Atomic
 from kvorum.entry import Entry
 from kvorum.errors import Conflict, InvalidArgument, UniqueViolation
 from kvorum.kv import KV
-from kvorum.patterns.queue.layout import JobPlace, QueueKeys, urgency
+from kvorum.patterns.queue.damage import bury_record
+from kvorum.patterns.queue.layout import DAMAGE, JobPlace, QueueKeys, damaged, urgency
 from kvorum.patterns.queue.records import (
     JobRecord,
     Located,
@@ -79,18 +80,24 @@ class ScheduledJobs:
     async def apply_replacement(self, job: str) -> None:
         """Do nothing if the job has none, if it is running, or if another process is faster."""
         key = self._keys.replacements + job
-        page = await self._kv.list(key, limit=1, keys_only=True, timeout=self._timeout)
-        if not page.entries or page.at is None:
+        page = await self._kv.list(key, limit=1, type="bytes", timeout=self._timeout)
+        if not page.entries or page.entries[0].key != key or page.at is None:
             return
         entry = await self._kv.get(self._keys.jobs + job, type="bytes", timeout=self._timeout)
         if entry is None:  # A version without replacements has deleted the job.
             await self._kv.delete(key, timeout=self._timeout)
             return
-        with suppress(Conflict, InvalidArgument):  # This machine may lack the time zone.
+        try:
             found = await self._locate(entry, page.at)
             if found.place is not None and found.replacement is not None:
                 new = JobRecord.read(found.replacement)
                 await self._change(found, new.value, new.schedule, found.replacement.updated_at)
+        except (Conflict, InvalidArgument):  # This machine may lack the time zone.
+            return
+        except (*DAMAGE, UniqueViolation) as cause:
+            [wrong], error = page.entries, damaged(key, f"it cannot be applied: {cause}")
+            burying = self._kv.atomic().check(key, revision=wrong.revision).delete(key)
+            await bury_record(burying, self._keys, wrong, new_id(), error)
 
     async def _locate(self, entry: Entry[bytes], now: datetime) -> Located:
         """`locate` knows only the time of the last write. In an idle store, it can be hours old."""

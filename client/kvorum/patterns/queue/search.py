@@ -17,8 +17,9 @@ from datetime import datetime
 from random import SystemRandom
 from typing import Final
 
-from kvorum.errors import Compacted, KvorumError
+from kvorum.errors import Compacted, DecodeError, KvorumError
 from kvorum.kv import KV
+from kvorum.patterns.queue.damage import bury_place
 from kvorum.patterns.queue.layout import JobPlace, QueueKeys, Window
 from kvorum.patterns.queue.scheduled_jobs import ScheduledJobs
 from kvorum.patterns.queue.slots import Slots
@@ -128,7 +129,7 @@ class Search:
 
     async def is_empty(self) -> bool:
         """Whether no job can be taken now."""
-        return not (await self._keys.read_free(self._kv)).free
+        return not (await self._read_free()).free
 
     async def _next(self, slots: Slots) -> tuple[JobPlace, int]:
         """Wait for a slot and a place that is probably free.
@@ -200,15 +201,22 @@ class Search:
     async def _read_in_order(self) -> Window:
         """Read the places. If many delayed jobs are due, first order them by priority."""
         began = self.loop.time()
-        window = await self._keys.read_free(self._kv)
+        window = await self._read_free()
         self._latency = self.loop.time() - began
         failures = 0
         for _ in range(_MAX_MOVES):
             if not window.backlog or failures == _MAX_FAILED_MOVES:
                 break
             failures += not await self._keys.make_ready(self._kv, window.backlog)
-            window = await self._keys.read_free(self._kv)
+            window = await self._read_free()
         return window
+
+    async def _read_free(self) -> Window:
+        while True:
+            try:
+                return await self._keys.read_free(self._kv)
+            except DecodeError as error:
+                await bury_place(self._kv, self._keys, error)
 
     async def _watch_places(self, changes: AsyncIterator[Changes[None]]) -> None:
         """Wait until there are jobs, and a moment longer if there are rivals."""
@@ -231,7 +239,7 @@ class Search:
                 if not self._free:
                     self._stop_watching()
                 return
-            except Compacted:  # The worker was slow.
+            except (Compacted, DecodeError):  # The worker was slow, or has to bury a place.
                 self._stop_watching()
                 return
             except KvorumError:

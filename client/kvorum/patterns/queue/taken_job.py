@@ -17,6 +17,7 @@ from kvorum.atomic import Atomic
 from kvorum.entry import Entry
 from kvorum.errors import (
     DeadlineExceeded,
+    DecodeError,
     InvalidArgument,
     KvorumError,
     OutcomeUnknown,
@@ -26,9 +27,10 @@ from kvorum.errors import (
 )
 from kvorum.kv import KV
 from kvorum.model import AtomicResult
+from kvorum.patterns.queue.damage import bury_record
 from kvorum.patterns.queue.failures import Failure
 from kvorum.patterns.queue.job_lease import JobLease
-from kvorum.patterns.queue.layout import JobPlace, QueueKeys
+from kvorum.patterns.queue.layout import DAMAGE, JobPlace, QueueKeys, damaged
 from kvorum.patterns.queue.records import JobRecord, hold_ttl, write_job
 from kvorum.patterns.queue.scheduled_jobs import ScheduledJobs
 from kvorum.patterns.shared.leases import AtomicT
@@ -63,6 +65,7 @@ class TakenJob:
         at: datetime,
     ) -> None:
         self.job: Final = job
+        self.record_key: Final = queue_keys.jobs + place.job
         self.lease: Final = lease
         self.began: Final = at
         """When the job was taken, by the store's clock."""
@@ -98,31 +101,41 @@ class TakenJob:
             entry: Entry[bytes] | None = result.results[0]
             if entry is None or not entry.metadata:  # There is no copy of the job.
                 entry = await kv.get(queue_keys.jobs + place.job, type="bytes")
-            job, replacement = None if entry is None else JobRecord.read(entry), None
+            job, replacement = await _read_job(kv, queue_keys, place, lease, entry), None
             if job is not None and job.schedule is not None:
                 replacement = await kv.get(queue_keys.replacements + place.job, type="bytes")
         except (asyncio.CancelledError, KvorumError):  # Nobody knows whether it was taken.
             await _release(kv, queue_keys, place, lease)
             raise
-        if job is None:  # The job was deleted.
-            await lease.leave(kv.atomic()).otherwise().commit()
+        if job is None or entry is None:
             return None
         if not lease.seconds_left:  # The store has answered too late.
             await _release(kv, queue_keys, place, lease)
             return None
         taken = cls(kv, queue_keys, place, lease=lease, job=job, at=result.at)
         try:
-            taken._next_run(result.at)
-            if replacement is not None and (schedule := JobRecord.read(replacement).schedule):
-                schedule.next_run(result.at)
+            return taken if await taken._can_begin(replacement) else None
+        except (*DAMAGE, UniqueViolation) as cause:
+            error = damaged(entry.key, f"its next run cannot be planned: {cause}")
+            await bury_record(lease.leave(kv.atomic()), queue_keys, entry, place.job, error)
+            return None
+
+    async def _can_begin(self, replacement: Entry[bytes] | None) -> bool:
+        """Put a scheduled job back if it has a replacement, or if its next run is unknown."""
+        try:
+            self._next_run(self.began)
+            with suppress(DecodeError):  # `tidy_up` buries such a replacement.
+                if replacement is not None and (schedule := JobRecord.read(replacement).schedule):
+                    schedule.next_run(self.began)
         except InvalidArgument as error:  # This machine lacks the time zone.
-            _logger.error("the scheduled job %r cannot run here: %s", job.key, error)
-            await taken._put_back(replace(job, errors=(str(error),), traceback=None), _POSTPONEMENT)
-            return None
+            message = "the scheduled job %r cannot run here: %s (see %r)"
+            _logger.error(message, self.job.key, error, self.record_key)
+            job = replace(self.job, errors=(str(error),), traceback=None)
+            await self._put_back(job, _POSTPONEMENT)
+            return False
         if replacement is not None:
-            await taken._put_back(job, timedelta())
-            return None
-        return taken
+            await self._put_back(self.job, timedelta())
+        return replacement is None
 
     @property
     def attempt(self) -> int:
@@ -202,7 +215,7 @@ class TakenJob:
         # A run that becomes due during another one is left out, unless a failure is the reason.
         due = self._next_run(self.began if has_failed or self.attempt > 1 else self._now())
         if due is None:
-            atomic.delete(self._keys.jobs + self._place.job)
+            atomic.delete(self.record_key)
         else:
             job = replace(self.job, errors=(), traceback=None, first_due=None)
             self._delay(atomic, job, due, 0)
@@ -226,7 +239,7 @@ class TakenJob:
 
     def _delay(self, atomic: AtomicT, job: JobRecord, due: datetime, attempts: int) -> None:
         """Let the job wait for this time, unless it was deleted."""
-        atomic.check(self._keys.jobs + self._place.job, exists=True)
+        atomic.check(self.record_key, exists=True)
         later = replace(self._place, area="later", time=keys.time(due), attempts=attempts)
         self._planned = later, self._now()
         write_job(atomic, self._keys, replace(job, place=later), delay=due - self._now())
@@ -262,6 +275,24 @@ class TakenJob:
             await asyncio.wait([committing], timeout=_RELEASE_SECONDS)
             committing.cancel()
             raise
+
+
+async def _read_job(
+    kv: KV, queue_keys: QueueKeys, place: JobPlace, lease: JobLease, entry: Entry[bytes] | None
+) -> JobRecord | None:
+    """Decode the job that was taken. If it is deleted or damaged, end the lease and return None."""
+    if entry is None:
+        if place.area != "running":  # `Queue.delete` leaves only a running place behind.
+            _logger.warning("%r is dropped, because it has no job", f"{queue_keys.places}{place}")
+        await lease.leave(kv.atomic()).otherwise().commit()
+        return None
+    try:
+        return JobRecord.read(entry)
+    except DecodeError as error:
+        # If the entry is a copy, it must not replace the value of the job.
+        record = await kv.get(queue_keys.jobs + place.job, type="bytes") or entry
+        await bury_record(lease.leave(kv.atomic()), queue_keys, record, place.job, error)
+        return None
 
 
 async def _release(kv: KV, queue_keys: QueueKeys, place: JobPlace, lease: JobLease) -> None:

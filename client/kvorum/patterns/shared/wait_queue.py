@@ -21,11 +21,13 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
+from kvorum.codecs import JSON, decode_value
 from kvorum.durations import to_seconds
 from kvorum.entry import Entry, Page
 from kvorum.errors import (
     Compacted,
     DeadlineExceeded,
+    DecodeError,
     InvalidArgument,
     KvorumError,
     LimitExceeded,
@@ -231,4 +233,12 @@ def in_order(callers: Page[Any]) -> list[Entry[Any]]:
 
 async def read_callers(kv: KV, prefix: str, timeout: float | None) -> list[Entry[Any]]:
     """The records of all callers in the order in which they are served."""
-    return in_order(await kv.list(prefix, limit=2 * MAX_CALLERS, type="json", timeout=timeout))
+    return in_order(await kv.list(prefix, limit=2 * MAX_CALLERS, type="bytes", timeout=timeout))
+
+
+def owner_of(caller: Entry[bytes]) -> str:
+    """Return the owner in the record of a caller, or its key if another program has named none."""
+    with suppress(DecodeError, LookupError, TypeError):
+        owner: str = decode_value(caller.value, JSON, caller.key)["owner"]
+        return owner
+    return caller.key

@@ -230,9 +230,7 @@ class FeatureFlags:
         return self._kv.run(lambda _: self._inner.get(name, timeout=timeout))
 
     def list(self, *, timeout: float | None = None) -> tuple[Flag, ...]:
-        """Read all flags from the store, ordered by name. Raise `DecodeError` if one of them is
-        invalid.
-        """
+        """Read all flags from the store, ordered by name. Invalid ones are logged and left out."""
         threads.follow_fork(self._kv, self._inner)
         return self._kv.run(lambda _: self._inner.list(timeout=timeout))
 

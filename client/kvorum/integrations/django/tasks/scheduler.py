@@ -44,6 +44,7 @@ from kvorum.integrations.django.tasks.schedules import PeriodicTask
 from kvorum.integrations.django.tasks.worker import enqueue_run
 from kvorum.kv import KV
 from kvorum.patterns import Queue
+from kvorum.patterns.queue.layout import DAMAGE
 from kvorum.patterns.shared.stopping import unless_stopped
 from kvorum.patterns.sync import BlockingJob
 
@@ -116,10 +117,13 @@ class Scheduler:
 
     async def update(self, kv: KV) -> None:
         """Renew the record of this worker. If its deployment decides, correct the schedules."""
-        others = [
-            _Deployment(entry.value["rank"], entry.value["digest"])
-            async for entry in kv.scan(self._workers, type="json")
-        ]
+        others = []
+        async for entry in kv.scan(self._workers, type="bytes"):
+            try:
+                record = json.loads(entry.value)
+                others.append(_Deployment(int(record["rank"]), str(record["digest"])))
+            except DAMAGE:
+                _logger.warning("%r is ignored, because it does not describe a worker", entry.key)
         own = self._deployment = self._deployment or self._join(others)
         await kv.put(self._key, asdict(own), ttl=self._lease_seconds, type="json")
         if all(other <= own for other in others):
