@@ -8,8 +8,10 @@ peer that has forwarded such a write cannot know that it was not applied.
 import asyncio
 from typing import Final
 
-_QUIET_SECONDS: Final = 0.1
-"""After this time without a forwarded call, the peers are assumed to know the new leaders."""
+_PAUSE_SECONDS: Final = 0.005
+_QUIET_PAUSES: Final = 20
+"""After so many pauses without a forwarded call, the peers are assumed to know the new leaders. On
+a busy machine, one long pause could pass without the event loop accepting a waiting call."""
 
 
 class RunningCalls:
@@ -31,4 +33,5 @@ class RunningCalls:
         self.is_called_by_peers = True
         while accepted & self.timeouts or (self.is_called_by_peers and now() < deadline):
             self.is_called_by_peers = False
-            await asyncio.sleep(_QUIET_SECONDS)
+            for _ in range(_QUIET_PAUSES):
+                await asyncio.sleep(_PAUSE_SECONDS)
