@@ -89,7 +89,8 @@ class Watch(Generic[T]):
     The watch raises:
 
     - `Compacted` if the next changes are no longer in the history, because the caller was too slow
-      or `since` is too old. Read the current data, and start a new watch at its revision.
+      or `since` is too old, or the cluster was restored or created again. Read the current data,
+      and start a new watch at its revision.
     - `FutureRevision` if the store has not reached `since`.
     - `DecodeError` if the value of a change is not of the `type`. The watch then continues with the
       next change.

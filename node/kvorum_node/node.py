@@ -34,6 +34,7 @@ from kvorum_node.group.members import data_directory_lost, removed_from_cluster
 from kvorum_node.group.timing import Timing
 from kvorum_node.health.monitor import DiskMonitor
 from kvorum_node.listeners import Listeners
+from kvorum_node.peers.inbound import Inbound
 from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.peers.transport import Transport
 from kvorum_node.problems import Problems
@@ -93,7 +94,7 @@ class Node:
         """
         self.storage = storage
         self.id, self.cluster_id = storage.identity.node_id, storage.identity.cluster_id
-        self.stats, self.problems = Stats(), Problems()
+        self.stats, self.problems, self.inbound = Stats(), Problems(), Inbound()
         self.security = security
         self.is_secured = security is not None and not security.is_optional
         """Whether all connections use TLS, so that callers can send tokens."""
@@ -180,7 +181,7 @@ class Node:
             audit,
             refusal=self._hosting.refusal,
         )
-        self.announcer = Announcer(self.router, self.catalogue, self.routes, self.cluster_id)
+        self.announcer = Announcer(self.router, self.catalogue, self.routes, self.storage)
         self.routes.add(self.router.end_stray_watches)
         self.gate.changes.add(self.routes.notify)
         self.catalogue.changes.add(self.routes.notify)
@@ -454,6 +455,10 @@ class Node:
     def connect_to(self, peer: NodeId, address: str) -> None:
         """Open connections to a peer that was admitted, at the address that it has sent."""
         self._transport.connect_to(peer, address)
+
+    async def probe(self, member: NodeId, address: str) -> str | None:
+        """See `Transport.probe`."""
+        return await self._transport.probe(member, address)
 
     def _notice(self) -> PeerNotice:
         group = self.replica.group

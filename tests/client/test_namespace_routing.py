@@ -13,7 +13,7 @@ import pytest
 import kvorum
 from kvorum import KV, Closed, FeatureUnavailable, InvalidArgument, NamespaceInfo, NamespaceNotFound
 from kvorum._transport import resolver
-from kvorum._transport.cluster import backend, blocking_sessions, known_node
+from kvorum._transport.cluster import backend, blocking_sessions
 from kvorum._transport.cluster.backend import ClusterBackend
 from kvorum.admin import ClusterAdmin
 from kvorum.errors import KvorumError
@@ -250,7 +250,7 @@ async def test_a_drop_ends_calls_that_wait_for_a_leader(cluster: NodeGroup) -> N
 async def test_outdated_redirects_do_not_hide_the_leader(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(known_node, "RENEW_SECONDS", 0.1)
+    monkeypatch.setattr(backend, "RENEW_SECONDS", 0.1)
     n1, n2, _ = nodes
     for node in nodes:
         node._leadership.group, node._leadership.can_relay = 2, True

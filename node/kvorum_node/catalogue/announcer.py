@@ -7,6 +7,7 @@ message for each group that has sessions, and calls only the sessions of the gro
 import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from zlib import crc32
 
 from kvorum.errors import NamespaceNotFound
 from kvorum_node.access.authorizer import Caller
@@ -15,6 +16,7 @@ from kvorum_node.catalogue.router import Router
 from kvorum_node.catalogue.store import CatalogueStore
 from kvorum_node.listeners import Listeners
 from kvorum_node.raft.types import GroupId, NodeId, node_name
+from kvorum_node.storage.data_directory import Storage
 from kvorumpb.v1.kv_pb2 import Leadership
 
 
@@ -30,12 +32,12 @@ class _Audience:
 
 class Announcer:
     def __init__(
-        self, router: Router, catalogue: CatalogueStore, routes: Listeners, cluster_id: str
+        self, router: Router, catalogue: CatalogueStore, routes: Listeners, storage: Storage
     ) -> None:
         """`routes` reports each change of a leader, the nodes, the catalogue or the rules."""
         self._router = router
         self._catalogue = catalogue
-        self._cluster_id = cluster_id
+        self._storage = storage
         self._audiences: dict[GroupId, _Audience] = {}
         self._is_due = False
         routes.add(self._check_soon)
@@ -67,6 +69,18 @@ class Announcer:
             return leadership
         return self._describe(group, 0, self._catalogue.group.raft.node)
 
+    def directories(self) -> dict[str, int]:
+        """The field `Leadership.directories`.
+
+        It is empty before the first term, because the node may be a member with a lost disk.
+        """
+        own, members = self._storage.identity, self._catalogue.group.addresses
+        if len(members) > 1 and not self._catalogue.group.raft.term:
+            return {}
+        known = {node: self._storage.known_peers.directory_of(node) for node in members}
+        known[own.node_id] = own.directory_id
+        return {node_name(node): crc32(known[node].encode()) for node in known if known[node]}
+
     def _check_soon(self) -> None:
         if self._audiences and not self._is_due:
             self._is_due = True
@@ -97,7 +111,8 @@ class Announcer:
             term=term,
             group=group,
             members=addresses.values(),
-            cluster_id=self._cluster_id,
+            cluster_id=self._storage.identity.cluster_id,
+            directories=self.directories(),
             can_relay=True,
         )
         if leader is not None and leader in addresses:

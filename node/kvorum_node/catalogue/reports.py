@@ -103,6 +103,14 @@ class Reports:
         now = asyncio.get_running_loop().time()
         return node == self._node or (heard is not None and now - heard.at < DOWN_SECONDS)
 
+    def is_heard_by_a_peer(self, node: NodeId) -> bool:
+        """Whether a peer gets the reports of the node. Versions before 0.4.0 do not tell."""
+        return any(
+            self.is_up(peer) and not self.ignores_disks(peer) and node not in heard.report.unheard
+            for peer, heard in self.heard.items()
+            if peer != self._node
+        )
+
     def is_stopping(self, node: NodeId) -> bool:
         """Whether the last report of the node has announced its shutdown."""
         return node in self.heard and self.heard[node].report.stopping

@@ -70,6 +70,8 @@ class Members:
         self._machine = machine
         self._not_leader = not_leader
         self._changes: list[_Change] = []
+        self.sole_address = ""
+        """Replaces the stored address while this node is the only one (process/copies.py)."""
 
     @property
     def configuration(self) -> Configuration:
@@ -81,6 +83,8 @@ class Members:
         """The address (host:port) of each member."""
         configuration = self._raft.configuration
         if self._nodes is None:
+            if self.sole_address and len(configuration.addresses) == 1:
+                return dict.fromkeys(configuration.addresses, self.sole_address)
             return configuration.addresses
         known = self._nodes.addresses
         return {

@@ -6,6 +6,8 @@ Rules:
   otherwise take all its nodes, and thus other namespaces, out of a load balancer.
 - After its start, a node is not ready until its replicas have caught up. A rolling update stops the
   next node as soon as this one is ready, and each group then needs this node for its majority.
+- After its start, a node is not ready until it is connected to all running voters in both
+  directions. A follower may still have its old IP address, and the two could not elect a leader.
 - A node that has just joined may replace one whose disk is lost. It is not ready until the replicas
   of removed nodes are rebuilt, because their groups could not spare another node.
 - If several nodes create their cluster themselves, it begins with one voter. They are not ready
@@ -15,6 +17,7 @@ Rules:
 """
 
 import asyncio
+import math
 from typing import Final
 
 from kvorum.errors import KvorumError
@@ -26,6 +29,10 @@ from kvorum_node.replica import Replica
 
 MAX_LAG_ENTRIES: Final = 1_000
 """A replica is current with at most this many committed entries that it has not applied yet."""
+
+CONNECT_SECONDS: Final = 60.0
+"""How long missing connections delay readiness. This is twice the usual time in a DNS cache. A link
+that stays broken must not block a rollout."""
 
 _NAMED_GROUPS: Final = 10
 
@@ -45,6 +52,8 @@ class Readiness:
         self._caught_up: set[GroupId] = set()
         self._awaited: dict[GroupId, float] = {}
         """The groups that have not caught up, and since when each one is without a known leader."""
+        self._connect_until = math.inf
+        """When missing connections stop to count. 0 once the node has been ready."""
         self._is_new = False
         """The node has joined since its start, and has not been ready yet."""
         self._damaged: dict[GroupId, float] = {}
@@ -71,9 +80,20 @@ class Readiness:
             why.append(f"{node} has not caught up since its start in {_names(node, late)}")
         if self._is_new and (damaged := self._rebuilding(node)):
             why.append(f"the replicas of a removed node are not rebuilt in {_names(node, damaged)}")
+        why = why or self._why_unconnected(node)
         self._is_new &= bool(why)
         self._awaits_copies &= bool(why)
         return why
+
+    def _why_unconnected(self, node: Node) -> list[str]:
+        """Call this only if the node is ready otherwise."""
+        now = asyncio.get_running_loop().time()
+        self._connect_until = min(self._connect_until, now + CONNECT_SECONDS)
+        if now < self._connect_until and (peers := _unconnected_voters(node)):
+            names = ", ".join(map(node_name, peers))
+            return [f"{node} is not connected to {names} in both directions yet"]
+        self._connect_until = 0.0
+        return []
 
     def _catching_up(self, node: Node) -> list[GroupId]:
         """The groups that have not caught up since the start, and that may have a leader."""
@@ -148,6 +168,16 @@ def _with_one_copy(node: Node) -> list[GroupId]:
         if len(placed.entry.active) == 1 < placed.namespace.settings.replicas
         and node_of(placed.members[0]) in members
     ]
+
+
+def _unconnected_voters(node: Node) -> list[NodeId]:
+    """The voters that are known to run, but lack a connection from or to this node."""
+    unconnected = []
+    for peer in sorted(node.replica.group.raft.configuration.all_voters - {node.id}):
+        ways = peer not in node.missing_members, node.inbound.is_connected(peer)
+        if not all(ways) and (any(ways) or node.reports.is_heard_by_a_peer(peer)):
+            unconnected.append(peer)
+    return unconnected
 
 
 def _names(node: Node, groups: list[GroupId]) -> str:

@@ -53,7 +53,12 @@ SNAPSHOT_FAILURES = {
     grpc.StatusCode.RESOURCE_EXHAUSTED: CannotStore,
 }
 """The status with which the recipient of a snapshot reports each kind of failure."""
+NO_DIRECTORY = "has sent no ID of its data directory"
+"""With these words, all versions refuse a probe that has reached the right member."""
+KNOWN_ADDRESS = "kvorum-known-address"
+"""Metadata key of that refusal: the address of the caller according to the member."""
 
+_PROBE_SECONDS = 1.0
 _MAX_LANE_MESSAGES = 1024
 _NOTICE_SECONDS = 0.02
 """The minimum time between two notices to a peer. Reads cause heartbeats much more often than the
@@ -215,6 +220,25 @@ class Transport:
                 raise kind(error.details() or error.code().name) from error
             finally:
                 call.cancel()
+
+    async def probe(self, member: NodeId, address: str) -> str | None:
+        """Find out whether the member runs at the address. May be called before `start`.
+
+        A probe is a hello without a directory, which a member refuses before it has any effect.
+        Returns None if the member does not answer. Otherwise, returns the address by which it knows
+        this node, which is empty for versions before 0.4.0.
+        """
+        hello = self._hello(member)
+        hello.ClearField("directory_id")
+        async with await self._connect(self._reached_at(address), for_uploads=False) as channel:
+            rpc: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(STREAM_METHOD)
+            try:
+                message = raft_pb2.PeerMessage(hello=hello).SerializeToString()
+                await rpc(message, timeout=_PROBE_SECONDS)
+            except grpc.aio.AioRpcError as error:
+                if NO_DIRECTORY in (error.details() or ""):
+                    return str(dict(tuple(error.trailing_metadata() or ())).get(KNOWN_ADDRESS, ""))
+        return None
 
     def start(self) -> None:
         self._running = True

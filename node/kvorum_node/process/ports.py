@@ -71,6 +71,7 @@ class Ports:
             self._audit,
             requires_node_certificates=config.is_tls_required,
             relayed=self._relayed,
+            inbound=node.inbound,
         )
         self._kv = kv.KvService(node)
         self._relay = Relay(node)

@@ -2,7 +2,7 @@
 
 Start: the admin port opens first. The node then determines its identity, from the data directory
 or, at the first start, from the settings. It opens the data directory, which can take long.
-Finally, it binds its ports and takes part in the cluster.
+Finally, it binds its ports and takes part in the cluster, unless it is a copy (copies.py).
 
 SIGTERM: a node that does not serve yet exits immediately. Otherwise, it reports that it is not
 ready, transfers its leadership, finishes pending calls, flushes its state and closes. A second
@@ -55,6 +55,7 @@ from kvorum_node.observability.probes import Probes
 from kvorum_node.observability.security_status import SecurityStatus
 from kvorum_node.process import logs
 from kvorum_node.process.certificates import NotYetValid
+from kvorum_node.process.copies import CopyGuard
 from kvorum_node.process.empty_port import EmptyPort
 from kvorum_node.process.ports import Ports, address_in_use
 from kvorum_node.process.termination import (
@@ -136,7 +137,7 @@ async def serve(config: NodeConfig) -> None:
 
     Raises:
         StorageError: the data directory cannot be used, or the disk failed.
-        DataDirectoryMismatch: the data directory belongs to another node or to an embedded store.
+        DataDirectoryMismatch: the data directory is a copy, of another node, or an embedded store.
         StateCorrupt: the state of this node differs from that of the majority, now or earlier.
         AddressInUse: a port cannot be bound.
         CannotJoin: the data directory is new, and the node cannot join a cluster with it.
@@ -163,7 +164,7 @@ async def serve(config: NodeConfig) -> None:
 
 
 async def _serve(config: NodeConfig, probes: Probes, termination: Termination) -> None:
-    """Like `serve`, but raise StopRequested if the process stops before the node is open."""
+    """Like `serve`, but raise StopRequested if the process stops before the node serves."""
     identity = await termination.cancel_on_stop(_find_identity(config, probes))
     probes.starting(f"it is opening {config.data_dir}")
     opening = _InThread(lambda: _open_node(config, identity), _close_node)
@@ -178,7 +179,10 @@ async def _serve(config: NodeConfig, probes: Probes, termination: Termination) -
         raise
     ports = Ports(config, node, audit, probes)
     try:
+        guard = CopyGuard(node, config)
+        await termination.cancel_on_stop(guard.check())
         await ports.start()
+        await termination.cancel_on_stop(guard.wait(probes.starting))
         node.start()
         probes.serving(node, ports.security_status)
         _log_start(config, node)
@@ -237,7 +241,6 @@ def _open_node(config: NodeConfig, identity: Identity) -> tuple[Node, Audit]:
             ),
         )
         _refuse_embedded(node, config)
-        _warn_of_another_address(node, config)
         on_error.pop_all()
     return node, audit
 
@@ -313,23 +316,6 @@ def _refuse_embedded(node: Node, config: NodeConfig) -> None:
         raise DataDirectoryMismatch(
             f"{config.data_dir} is a store that was embedded in a program. To serve it as a"
             f" cluster, first run `{command} --advertise {address}`. This keeps all data"
-        )
-
-
-def _warn_of_another_address(node: Node, config: NodeConfig) -> None:
-    """Warn if `advertise` is not the address by which the other members know this node.
-
-    New settings do not change the address of an existing member.
-    """
-    known = node.replica.group.raft.configuration.addresses.get(node.id)
-    if known is not None and config.address not in (known, ""):
-        logger.warning(
-            "the settings of %s contain the address %s, but the other members use %s. If only this"
-            " node has moved, replace it with a new member. If all members have moved, stop them"
-            " and run `kvorum member set-address`: docs/operations/members.md",
-            node,
-            config.address,
-            known,
         )
 
 

@@ -15,12 +15,14 @@ import grpc.aio
 
 from kvorum._shared import namespaces
 from kvorum._shared.status import to_status
-from kvorum.errors import KvorumError, PermissionDenied, Unauthenticated
+from kvorum.errors import KvorumError, PermissionDenied, Unauthenticated, Unavailable
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.audit_fields import request_fields
 from kvorum_node.access.authorizer import Authorizer, Caller, Credentials, Origin
 from kvorum_node.access.rules import Certificate, User
 from kvorum_node.node import Node
+from kvorum_node.peers.inbound import Inbound
+from kvorum_node.raft.types import node_name
 from kvorum_node.services.errors import abort
 
 Context = grpc.aio.ServicerContext[Any, Any]
@@ -30,6 +32,10 @@ FORWARDED: Final = "kvorum-forwarded"
 
 A forwarded call has the credentials of its original caller, not those of the node. The leader
 checks them again."""
+
+RECIPIENT: Final = "kvorum-recipient"
+"""Metadata key of a forwarded call: `NAME@CLUSTER` of the member that it is meant for. After an
+outdated DNS answer, the call can arrive at another node, which refuses it (relay.py)."""
 
 _CERTIFICATE: Final = "kvorum-certificate-bin"
 """Metadata key of a forwarded call: name and URIs of the original caller's certificate."""
@@ -111,13 +117,18 @@ def namespace_of(context: Context) -> str:
     return ""
 
 
-def forwarding_metadata(node: Node, context: Context) -> tuple[tuple[str, str | bytes], ...]:
-    """Return the metadata with which the node forwards the current RPC to a member.
+def forwarding_metadata(
+    node: Node, context: Context, address: str
+) -> tuple[tuple[str, str | bytes], ...]:
+    """Return the metadata with which the node forwards the current RPC to `address`.
 
     The metadata contains the namespace, the address of the caller, and its credentials if TLS
     protects them.
     """
     metadata: list[tuple[str, str | bytes]] = [(FORWARDED, str(node))]
+    for member, known in node.replica.group.addresses.items():
+        if known == address:
+            metadata.append((RECIPIENT, f"{node_name(member)}@{node.cluster_id}"))
     if namespace := namespace_of(context):
         metadata.append((namespaces.METADATA, namespace))
     caller = _caller.get()
@@ -148,9 +159,11 @@ class Authenticator:
         *,
         requires_node_certificates: bool,
         relayed: Mapping[str, str],
+        inbound: Inbound,
     ) -> None:
         """`relayed` has the real addresses of connections that pass through a `SharedPort`."""
         self._relayed = relayed
+        self._inbound = inbound
         self._authorizer = authorizer
         self._audit = audit
         self._requires_node_certificates = requires_node_certificates
@@ -170,6 +183,8 @@ class Authenticator:
                 self._audit.reject(method, caller, refusal)
                 await abort(context, to_status(refusal))
             return
+        if self._inbound.refusal and level is not Level.ANYONE:
+            await abort(context, to_status(Unavailable(self._inbound.refusal)))
         if level is Level.ANYONE or self._authorizer.is_open:
             return
         try:

@@ -303,9 +303,11 @@ class KvService:
             return await stub(
                 data,
                 timeout=_remaining_ms(context) / 1000,
-                metadata=forwarding_metadata(self._node, context),
+                metadata=forwarding_metadata(self._node, context, address),
             )
         except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.UNAVAILABLE:
+                self._channels.doubt(address)
             # gRPC reports a broken connection as UNAVAILABLE. An UNAVAILABLE from this node would
             # tell the client that the write was not applied, so the error is converted.
             return to_status(from_rpc_error(error, write=_writes(method, data)))

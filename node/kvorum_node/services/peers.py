@@ -28,7 +28,7 @@ from kvorum_node.group.members import removed_from_cluster
 from kvorum_node.group.snapshots.stream import Chunk, SnapshotFailed
 from kvorum_node.node import Node
 from kvorum_node.peers import wire
-from kvorum_node.peers.transport import SNAPSHOT_FAILURES
+from kvorum_node.peers.transport import KNOWN_ADDRESS, NO_DIRECTORY, SNAPSHOT_FAILURES
 from kvorum_node.raft.types import GroupId, NodeId, node_name, node_of
 from kvorum_node.services.errors import abort
 from kvorumpb.v1 import raft_pb2
@@ -85,6 +85,7 @@ class RaftService:
         unsubscribe = self._node.replica.listen(check_if_removed)
         receiving = asyncio.create_task(self._receive_all(sender, first, messages))
         waiting = asyncio.create_task(removed.wait())
+        self._node.inbound.streams[sender] += 1
         try:
             await asyncio.wait((receiving, waiting), return_when=asyncio.FIRST_COMPLETED)
             if removed.is_set():
@@ -95,6 +96,7 @@ class RaftService:
         except FeatureUnavailable as error:
             await abort(context, to_status(error))
         finally:
+            self._node.inbound.streams[sender] -= 1
             unsubscribe()
             receiving.cancel()
             waiting.cancel()
@@ -162,10 +164,9 @@ class RaftService:
         elif hello.recipient != self._node.id:
             expected = node_name(NodeId(hello.recipient))
             refusal = f"this node is {self._node}, but the caller expects {expected}"
-        elif not hello.directory_id:
-            refusal = f"{node_name(NodeId(hello.sender))} has sent no ID of its data directory"
         if refusal is not None:
             await context.abort(grpc.StatusCode.FAILED_PRECONDITION, refusal)
+        await self._answer_probe(hello, context)
         sender, level = NodeId(hello.sender), self._node.replica.feature_level
         try:
             self._node.admit(sender, hello.directory_id, knows_this_as=hello.recipient_directory_id)
@@ -175,6 +176,22 @@ class RaftService:
             level.admit(sender)
         except KvorumError as error:
             await abort(context, to_status(error))
+
+    async def _answer_probe(self, hello: raft_pb2.PeerHello, context: Context) -> None:
+        """End the call if it is only a probe, or if this node may be a copy (process/copies.py)."""
+        sender, inbound = NodeId(hello.sender), self._node.inbound
+        known = self._node.replica.group.addresses.get(sender, "")
+        # A caller with other addresses may be a further copy, for which `set-address` was run.
+        if known in ("", hello.address):
+            inbound.was_reached.set()
+        if inbound.refusal:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, inbound.refusal)
+        if not hello.directory_id:
+            await context.abort(
+                grpc.StatusCode.FAILED_PRECONDITION,
+                f"{node_name(sender)} {NO_DIRECTORY}",
+                trailing_metadata=((KNOWN_ADDRESS, known),),
+            )
 
     async def _abort_unreadable(
         self, sender: NodeId, problem: wire.NotUnderstood, context: Context

@@ -10,6 +10,7 @@ Rules:
 - Only methods for clients are relayed. This node presents its own certificate to the member, so a
   relayed method for nodes would give every client the rights of a node.
 - An RPC is relayed once, because the member does not get the metadata that names it.
+- An RPC that a node has sent to the wrong node is refused. The sender then connects again.
 - Errors are passed on unchanged. A broken connection to the member looks like a broken connection
   of the client: the outcome of a write is unknown.
 """
@@ -32,7 +33,7 @@ from kvorum.errors import Overloaded, Unavailable
 from kvorum_node.node import Node
 from kvorum_node.raft.types import node_name
 from kvorum_node.requests.admission import RETRY_DELAY_MS, ByteBudget
-from kvorum_node.services.authentication import METHODS, Level, forwarding_metadata
+from kvorum_node.services.authentication import METHODS, RECIPIENT, Level, forwarding_metadata
 from kvorum_node.services.errors import abort
 from kvorum_node.services.watch import accepts_redirects
 
@@ -51,11 +52,13 @@ class Relay:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._name = str(node)
+        self._recipient = f"{node}@{node.cluster_id}"
         self._channels = Channels(node.security)
 
     def is_for_another_member(self, call: grpc.HandlerCallDetails) -> bool:
-        """Return whether this node has to relay the RPC."""
-        if _member(call.invocation_metadata) in ("", self._name):
+        """Return whether this node has to relay the RPC, or to refuse it."""
+        metadata = call.invocation_metadata
+        if _member(metadata) in ("", self._name) and not self._is_misdirected(metadata):
             return False
         return METHODS.get(call.method) not in (Level.NODE, Level.ANYONE)
 
@@ -71,7 +74,8 @@ class Relay:
         await self._channels.close()
 
     async def _relay_request(self, method: str, request: bytes, context: Context) -> None:
-        channel = await self._channel(context)
+        address = await self._address(context)
+        channel = self._channels.to(address)
         try:
             if method in _RETURN_RECORDS:
                 self._node.admission.replies.reserve(1).release()
@@ -80,17 +84,18 @@ class Relay:
                 upstream = rpc(
                     request,
                     timeout=context.time_remaining(),
-                    metadata=forwarding_metadata(self._node, context),
+                    metadata=forwarding_metadata(self._node, context, address),
                 )
                 del request  # the exception that ends an RPC would keep it in memory
-                await self._copy_responses(upstream, context)
+                await self._copy_responses(upstream, address, context)
         except Overloaded as error:
             await abort(context, to_status(error, retry_delay_ms=RETRY_DELAY_MS))
 
     async def _relay_stream(self, method: str, requests: object, context: Context) -> None:
         del requests  # this iterator would keep the last message in memory
-        channel = await self._channel(context)
-        metadata = forwarding_metadata(self._node, context)
+        address = await self._address(context)
+        channel = self._channels.to(address)
+        metadata = forwarding_metadata(self._node, context, address)
         if accepts_redirects(context):
             metadata += (ACCEPTS_REDIRECTS,)
         upstream: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(method)(
@@ -98,17 +103,23 @@ class Relay:
         )
         sender = asyncio.create_task(self._copy_requests(context, upstream), name="kvorum relay")
         try:
-            await self._copy_responses(upstream, context)
+            await self._copy_responses(upstream, address, context)
         finally:
             sender.cancel()
             await asyncio.wait([sender])
 
-    async def _channel(self, context: Context) -> grpc.aio.Channel:
-        """Return the channel to the member that the RPC names, or end the RPC."""
+    def _is_misdirected(self, metadata: Iterable[tuple[str, str | bytes]] | None) -> bool:
+        return any(key == RECIPIENT and value != self._recipient for key, value in metadata or ())
+
+    async def _address(self, context: Context) -> str:
+        """Return the address of the member that the RPC names, or end the RPC."""
+        if self._is_misdirected(context.invocation_metadata()):
+            text = f"the address of a member leads to another node, {self._recipient}"
+            await abort(context, to_status(Unavailable(text)))
         member = _member(context.invocation_metadata())
         for node, address in self._node.replica.group.raft.configuration.addresses.items():
             if node_name(node) == member:
-                return self._channels.to(address)
+                return address
         # The member may be so new that this node does not have the log entry yet.
         await abort(context, to_status(Unavailable(f"{self._name} knows no member {member!r}")))
 
@@ -126,6 +137,7 @@ class Relay:
     async def _copy_responses(
         self,
         upstream: "grpc.aio.UnaryStreamCall[Any, bytes] | grpc.aio.StreamStreamCall[Any, bytes]",
+        address: str,
         context: Context,
     ) -> None:
         has_writer = isinstance(upstream, grpc.aio.StreamStreamCall)
@@ -136,6 +148,8 @@ class Relay:
                         await context.write(response)
                     del response
         except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.UNAVAILABLE:
+                self._channels.doubt(address)
             await self._pass_on(error, context)
         except grpc.aio.InternalError:
             pass  # grpc.aio raises InternalError if the client has closed the stream

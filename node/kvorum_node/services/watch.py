@@ -176,6 +176,7 @@ class _Rpc:
                 self._has_written = True
                 response.cluster_id = self._node.cluster_id
                 response.group = self._group
+                response.directories.update(self._node.announcer.directories())
             await self._context.write(response)
 
 

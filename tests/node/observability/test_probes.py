@@ -11,7 +11,7 @@ import pytest
 
 from kvorum_node.group.timing import Timing
 from kvorum_node.node import Node
-from kvorum_node.observability import metrics
+from kvorum_node.observability import metrics, readiness
 from kvorum_node.observability import probes as module
 from kvorum_node.observability.probes import (
     CHECK_SECONDS,
@@ -289,3 +289,28 @@ async def test_metrics_are_created_on_the_event_loop(
     refused.wait(30)
     await asking
     assert rendered[2:] == []  # the late metrics are not created any more
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("end", ["it connects", "it stops", "the time is over"])
+async def test_a_restarted_node_waits_for_a_follower_that_cannot_reach_it(
+    monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    monkeypatch.setattr(readiness, "CONNECT_SECONDS", 10 * DEADLINE_SECONDS)
+    async with NodeGroup(3) as group:
+        moved, other = await group.followers()
+        addresses = other.node.replica.group.addresses
+        await moved.stop()
+        other.node._transport.set_members({**addresses, moved.id: other.address})
+        await moved.start(None)
+        ready = Readiness(5.0)
+        await eventually(lambda: not moved.node.missing_members)
+        why = f"{moved.node} is not connected to {other.node} in both directions yet"
+        await eventually(lambda: ready.why_not(moved.node) == [why])
+        if end == "it connects":
+            other.node._transport.set_members(addresses)
+        elif end == "it stops":
+            await other.stop()
+        else:
+            monkeypatch.setattr(readiness, "CONNECT_SECONDS", 0.0)
+        await eventually(lambda: not ready.why_not(moved.node))

@@ -24,7 +24,8 @@ from kvorum_node.services.authentication import FORWARDED
 from kvorum_node.services.errors import abort
 from kvorumpb.v1 import cluster_pb2, kv_pb2, raft_pb2
 from tests.support.eventually import DEADLINE_SECONDS
-from tests.support.served import failure
+from tests.support.links import Link
+from tests.support.served import config_at, failure, serving, until_serving
 from tools.support.wire_client import WireClient, details
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -321,3 +322,32 @@ async def test_unread_relayed_replies_are_limited_and_do_not_block_writes(
     error = await failure(get(b"", metadata=addressed_to("n2")).read())
     assert details(error)[0].reason == "OVERLOADED"
     unread.cancel()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("member", ["", "n2"], ids=["forwarded", "relayed"])
+async def test_a_write_is_not_applied_by_another_node_at_the_leaders_address(
+    follower: Follower, tmp_path_factory: pytest.TempPathFactory, member: str
+) -> None:
+    """The link is like a host name: a new target only affects new connections."""
+    client, leader = follower
+    foreign, moved = free_ports(2)
+    await leader.stop()
+    name = Link(int(leader.address.rpartition(":")[2]), foreign)
+    leader.address, leader.script = f"127.0.0.1:{moved}", fails_with(LimitExceeded("the leader"))
+    await leader.start()
+    put = client.channel.unary_unary("/kvorumpb.v1.KV/Put", kv_pb2.PutRequest.SerializeToString)
+
+    async def until_refused(text: str) -> None:
+        async with asyncio.timeout(DEADLINE_SECONDS):
+            while True:
+                call = put(kv_pb2.PutRequest(key=b"k"), metadata=addressed_to(member))
+                if text in ((await failure(call)).details() or ""):
+                    return
+                await asyncio.sleep(0.05)
+
+    async with name, serving(config_at(tmp_path_factory.mktemp("foreign"), foreign)) as (other, _):
+        await until_serving(other)
+        await until_refused("leads to another node")
+        name.target_port = moved
+        await until_refused("the leader")

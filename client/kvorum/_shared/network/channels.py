@@ -23,6 +23,9 @@ C = TypeVar("C")
 FAILING_SECONDS: Final = 3.0
 """The timeout for an attempt to connect. A channel that fails for longer than this is replaced."""
 
+RENEW_SECONDS: Final = 1.0
+"""How often a connection that may lead to the wrong node is replaced."""
+
 QUEUED_PING_TIMEOUT_MS: Final = 60_000
 """For a ping that can wait behind data. Flow control allows about 5 MiB, or 42 s at 1 Mbit/s."""
 
@@ -141,6 +144,7 @@ class Channels:
         self._version: object = None if security is None else security.version
         self._channels: dict[str, grpc.aio.Channel] = {}
         self._failing_since: dict[str, float] = {}
+        self._created_at: dict[str, float] = {}
 
     def to(self, address: str) -> grpc.aio.Channel:
         """Return the channel to host:port for a call that begins now. Do not store the channel.
@@ -153,13 +157,24 @@ class Channels:
         channel = self._channels.get(address)
         if channel is None or self._fails_for_long(address, channel):
             channel = connect(address, self._security, for_uploads=self._for_uploads)
-            self._channels[address] = channel
+            self._channels[address], self._created_at[address] = channel, time.monotonic()
             self._failing_since.pop(address, None)
         return channel
 
     def forget(self, address: str) -> None:
         """Let the next call use a new connection. Calls that have begun keep the old one."""
         self._channels.pop(address, None)
+
+    def doubt(self, address: str) -> None:
+        """The connection may lead to the wrong node. Forget it, unless it is new.
+
+        An outdated DNS answer can lead to a pod that has taken over the IP address of another one.
+        gRPC never resolves the name again while this connection works.
+        """
+        channel = self._channels.get(address)
+        is_ready = channel is not None and channel.get_state() is grpc.ChannelConnectivity.READY
+        if is_ready and time.monotonic() >= self._created_at[address] + RENEW_SECONDS:
+            self.forget(address)
 
     async def close(self) -> None:
         """Close all channels. Unfinished calls are cancelled."""

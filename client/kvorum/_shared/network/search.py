@@ -29,6 +29,9 @@ async def survey_nodes(
     """Ask the nodes at the addresses, and the members that they name, for their status."""
     survey = await _Search(ask, security, cluster.routes).run(addresses)
     members = {member.address for status in survey.answers.values() for member in status.members}
+    if survey.leader is None or len(survey.answers) < len(members):
+        for address in members:  # The connection to a missing member may lead to another node.
+            channels.doubt(address)
     for address, outcome in survey.outcomes.items():
         if isinstance(outcome, KvorumError):
             cluster.routes.pop(address, None)

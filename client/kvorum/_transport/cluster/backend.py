@@ -44,6 +44,7 @@ from kvorum._platform import forks
 from kvorum._shared.backoff import jitter
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum._shared.namespaces import DEFAULT_GROUP, OF_THE_CATALOGUE
+from kvorum._shared.network.channels import RENEW_SECONDS
 from kvorum._shared.network.relaying import HEAD_START_SECONDS
 from kvorum._shared.status import from_rpc_error, from_status
 from kvorum._transport.backend import Backend, Feed, RootBackend, Wait
@@ -68,6 +69,7 @@ from kvorum.errors import (
     Closed,
     DeadlineExceeded,
     KvorumError,
+    NamespaceNotFound,
     NoLeader,
     NotLeader,
     OutcomeUnknown,
@@ -111,6 +113,11 @@ class ClusterBackend(RootBackend):
         self._nodes = KnownNodes(connections.cluster, connections.security, self._reconcile)
         self._channels = connections.calls
         self._view = LeaderView()
+        self._review_at: float | None = None
+        """When `_review` is due. None while there is a stream to the leader."""
+        self._denied_term = -1
+        """The last term in which `_review` has found no leader at the address of the leader."""
+        self._generation = connections.identity.generation
         self._leader: SessionStream | None = None
         self._logged: KnownNode | None = None
         """The way to the leader that was logged last."""
@@ -142,6 +149,9 @@ class ClusterBackend(RootBackend):
             self._reconcile()
 
     async def group(self, info: GroupInfo, *, is_partition: bool) -> Backend:
+        known = self._connections.groups.get(info.id)
+        if known is not None and known.is_outdated:
+            await known.close()
         if self._closed:
             raise Closed("the store is closed")
         if info.id not in self._connections.groups:
@@ -152,6 +162,11 @@ class ClusterBackend(RootBackend):
                     backend._observe(0, replica.node, replica.address)  # noqa: SLF001 - of this class
         return self._connections.groups[info.id]
 
+    @property
+    def is_outdated(self) -> bool:
+        """True if the cluster was created again. Another namespace may have the group ID now."""
+        return self._group != DEFAULT_GROUP and self._generation != self._identity.generation
+
     def _create_group(self, info: GroupInfo) -> "ClusterBackend":
         return ClusterBackend((), of=(self._connections, info))
 
@@ -159,7 +174,7 @@ class ClusterBackend(RootBackend):
         self, call: Call, *, timeout_seconds: float, attempt: Attempt | None = None
     ) -> Reply:
         if self._closed:
-            raise Closed("the store is closed")
+            raise _namespace_lost() if self.is_outdated else Closed("the store is closed")
         pending = PendingCall(call, timeout_seconds, self._loop)
         if attempt is not None:
             pending.follow(attempt)
@@ -193,6 +208,8 @@ class ClusterBackend(RootBackend):
             raise Closed("the store was closed", maybe_applied=True) from None
 
     def watch(self, begin: BeginWatch, *, timeout_seconds: float) -> Feed:
+        if self.is_outdated:
+            raise _namespace_lost()
         feed, self._uses_data = self._watches.open(begin, timeout_seconds), True
         if self._is_resting:  # Watches learn of new nodes through the stream for calls.
             self._wake()
@@ -248,7 +265,15 @@ class ClusterBackend(RootBackend):
 
     def on_leadership(self, session: SessionStream, leadership: Leadership) -> None:
         """A node has reported the leader. Raises Unavailable if it belongs to another cluster."""
-        self._identity.check(session.address, leadership.cluster_id)
+        self._identity.check(session.address, leadership.cluster_id, leadership.directories)
+        if self._generation != self._identity.generation:
+            self._watches.end_outdated()
+            if self.is_outdated:
+                for pending in self._deadlines.calls:
+                    pending.reject(_namespace_lost())
+                self._rest()
+                return
+            self._generation, self._view = self._identity.generation, LeaderView()
         self._nodes.note_answer(session, leadership)
         if is_direct := session.address == leadership.address:  # else members may be out of reach
             self.read_route.advise(leadership.read_from)
@@ -320,6 +345,10 @@ class ClusterBackend(RootBackend):
 
     def _on_refusal(self, session: SessionStream, error: KvorumError) -> None:
         """A node has answered that it is not the leader, and perhaps named the leader."""
+        address = error.metadata.get("address", "")
+        if address == session.address and not session.member:
+            self._leave_wrong_node(session)
+            return
         self._nodes.of(session).refused_until = self._loop.time() + PACE_SECONDS
         if session.member:
             self._retire(session)  # a load balancer may have chosen a node that cannot relay
@@ -330,9 +359,16 @@ class ClusterBackend(RootBackend):
             self._view.disclaim()
             # Another leader must have a later term.
             term += 1
-        address = error.metadata.get("address", "")
         if address and address != session.address:
             self._observe(term, error.metadata.get("leader", ""), address)
+
+    def _leave_wrong_node(self, session: SessionStream) -> None:
+        """The address of the leader has led to another node. Use a relay, and connect again."""
+        node = self._nodes.of(session)
+        if node.session is session:
+            node.failed, node.retry_at = True, self._loop.time() + RENEW_SECONDS
+            self._retire(session)
+            self._channels.forget(session.address)
 
     def _note_leader(self, session: SessionStream) -> None:
         """A node has answered a call. A node that cannot relay does this only as the leader."""
@@ -397,7 +433,10 @@ class ClusterBackend(RootBackend):
                 self._wake()
             return
         now = self._loop.time()
+        if self._review_at is not None and now >= self._review_at:
+            self._review()
         self._leader = self._find_leader(now)
+        self._review_at = None if self._leader else self._review_at or now + RENEW_SECONDS
         if self._leader is None:
             self._open_sessions(now)
             self._move_stale_reads()
@@ -415,6 +454,21 @@ class ClusterBackend(RootBackend):
             self._retire_others(self._leader, now)
         for pending in tuple(self._waiting.values()):
             self._leader.submit(pending)
+
+    def _review(self) -> None:
+        """No leader was found for a while. Believe only what the nodes say now.
+
+        The known term can be too high, after outdated redirects or in a cluster that was restored.
+        The client would then ignore the leader forever.
+        """
+        self._review_at, view = None, self._nodes.present_view()
+        if view.address:
+            self._connections.cluster.add_member(view.address)
+            self._view, session = view, self._nodes.direct[view.address].session
+            if session and session.is_open and session.leadership.address != view.address:
+                if self._denied_term == view.term:  # At first, its message may only be late.
+                    self._leave_wrong_node(session)
+                self._denied_term = view.term
 
     def _log_way(self, way: KnownNode) -> None:
         before, self._logged = self._logged, way
@@ -456,12 +510,6 @@ class ClusterBackend(RootBackend):
                 self._retire(session)
                 if self._nodes.is_entrance(self._nodes.of(session)):
                     self._channels.forget(session.address)  # also if other groups use it
-        if self._group != DEFAULT_GROUP and not self._view.address:
-            # Outdated redirects by nodes without a replica may have led to a term that does not
-            # exist yet. The client would then ignore the leader, so it asks the nodes again.
-            for session in self._nodes.old_sessions(now):
-                self._view = LeaderView()
-                self._retire(session)
         idle = [node for node in self._nodes.direct.values() if node.session is None]
         for node in idle:
             if now < node.retry_at:
@@ -558,6 +606,8 @@ class ClusterBackend(RootBackend):
         elif not (node.failed or node.member):
             logger.warning("cannot reach %s%s", node.address, because(cause))
         node.note_failure(cause, was_open=session.is_open)
+        if not (session.is_open or node.member):
+            self._channels.doubt(node.address)
         for pending in (*session.in_flight.values(), *session.unexecuted_calls()):
             pending.breaks += 1
 
@@ -602,3 +652,7 @@ class ClusterBackend(RootBackend):
         error = pending.cluster_deadline_error(nodes, str(self._view), because(cause), heard_at)
         logger.debug("gave up a %s: %s", pending.call.WhichOneof("request"), error)
         pending.fail(error, cause)
+
+
+def _namespace_lost() -> NamespaceNotFound:
+    return NamespaceNotFound("the cluster was created again, without this namespace")

@@ -199,7 +199,8 @@ class _Session:
         """When the last call began."""
         self.deadline = math.inf
         self._stream: BlockingStream | None = stream
-        self._address, self._cluster_id, self._group = way.address, way.cluster_id, way.group
+        self._address, self._group = way.address, way.group
+        self._cluster_id = way.leadership.cluster_id
         self._route = route
         self._to_leader = to_leader
         self._window: Window | None = None

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from kvorum._shared.backoff import jitter
-from kvorum._shared.network.channels import FAILING_SECONDS
+from kvorum._shared.network.channels import FAILING_SECONDS, RENEW_SECONDS
 from kvorum._shared.network.cluster_view import ClusterView, Endpoint
 from kvorum._shared.network.relaying import HEAD_START_SECONDS, accepts_tls
 from kvorum._transport.cluster.leadership import LeaderView
@@ -26,8 +26,6 @@ FOREIGN_SECONDS: Final = 5.0
 RELAY_RETRY_SECONDS: Final = 0.5
 """How often the client retries a relay. When a leader has died, all clients try relays to it, and
 the followers need their time for the election."""
-RENEW_SECONDS: Final = 1.0
-"""How often the client connects to an entrance again while no leader answers."""
 HANGING_SECONDS: Final = FAILING_SECONDS + 0.5
 """The timeout for the first message through an entrance. The timeout of gRPC does not apply if a
 proxy has accepted the connection."""
@@ -186,10 +184,14 @@ class KnownNodes:
             elif age > HANGING_SECONDS:
                 yield session
 
-    def old_sessions(self, now: float) -> list[SessionStream]:
-        """Return the open streams that are idle, and older than RENEW_SECONDS."""
-        old = (node.session for node in self if now > node.asked_at + RENEW_SECONDS)
-        return [session for session in old if session and session.is_open and session.is_idle]
+    def present_view(self) -> LeaderView:
+        """Return the leader according to the last message on each open stream."""
+        view = LeaderView()
+        for node in self:
+            if node.session is not None and node.session.is_open:
+                last = node.session.leadership
+                view.observe(last.term, last.leader, last.address)
+        return view
 
     def is_entrance(self, node: KnownNode) -> bool:
         """Return whether the node has answered at an address that no member has."""

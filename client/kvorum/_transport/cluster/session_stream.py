@@ -100,7 +100,8 @@ class SessionStream:
         self.in_flight: Final[dict[int, PendingCall]] = {}
         self.is_open = False
         """True after the first message of the node. Calls are not sent before."""
-        self.cluster_id = ""
+        self.leadership = Leadership()
+        """The last message of the node about the leader."""
         self.knows_namespaces = False
         self._owner = owner
         self._ids = ids
@@ -232,7 +233,8 @@ class SessionStream:
         if response.HasField("leadership") or not self.is_open:
             check_group(self.address, self.group, response.leadership.group)
             self.knows_namespaces = bool(response.leadership.group)
-            self.is_open, self.cluster_id = True, response.leadership.cluster_id
+            self.is_open, self.leadership = True, Leadership()
+            self.leadership.CopyFrom(response.leadership)  # a reference would keep the replies
             self._owner.on_leadership(self, response.leadership)
         replies: Sequence[Reply] = response.replies
         if response.HasField("part") and (reply := self._arriving.take(response.part)) is not None:

@@ -15,6 +15,7 @@ Rules:
   write that was acknowledged before, even if its own node lags behind.
 - A node without a replica of the group names the leader. The watch goes there next, through a relay
   if the address of the leader is out of reach.
+- A watch ends with `Compacted` if its cluster was created again, because revisions begin anew.
 """
 
 import asyncio
@@ -40,6 +41,7 @@ from kvorum._transport.cluster.session_stream import check_group
 from kvorum._transport.pending import check_loop
 from kvorum.errors import (
     Closed,
+    Compacted,
     FeatureUnavailable,
     FutureRevision,
     KvorumError,
@@ -127,6 +129,11 @@ class ClusterWatches:
         reply = await self._call(call, timeout_seconds=timeout_seconds)
         return reply.get.revision
 
+    def end_outdated(self) -> None:
+        """End the watches of an earlier generation now, so that no near cache relies on them."""
+        for feed in tuple(self._feeds):
+            feed.end_if_outdated()
+
     async def disconnect(self) -> None:
         """End all streams. The watches continue when `may_connect` is set again."""
         for feed in tuple(self._feeds):
@@ -197,6 +204,7 @@ class ClusterFeed(Feed):
         self._is_confirmed = False
         """True if a node has confirmed that the store has reached `_position`."""
         self._begun: int | None = None
+        self._generation = watches.identity.generation
         self._requests = _ProgressRequests(begin.watch_id)
         self._tried: set[str] = set()
         self._attempts = 0
@@ -257,6 +265,22 @@ class ClusterFeed(Feed):
             task.cancel()
             await asyncio.wait([task])
 
+    def end_if_outdated(self) -> None:
+        if (error := self._outdated()) is not None and self._task is not None:
+            self._fail(error)
+            self._task.cancel()
+
+    def _outdated(self) -> Compacted | None:
+        """Return an error if the revision of the watch belongs to an earlier cluster."""
+        if self._position is None or self._generation == self._watches.identity.generation:
+            return None
+        return Compacted(
+            "the cluster was created again, without the history of this watch: read the current"
+            " data, and start a new watch",
+            revision=self._position,
+            oldest_revision=0,
+        )
+
     async def restart(self) -> None:
         """End the stream, and continue with another one."""
         if (task := self._task) is not None:
@@ -297,7 +321,7 @@ class ClusterFeed(Feed):
                 self._position = await self._watches.newest_revision(
                     self._request, self._timeout_seconds
                 )
-                self._is_confirmed = True
+                self._is_confirmed, self._generation = True, self._watches.identity.generation
             watches = self._watches
             while True:
                 while not watches.may_connect.is_set():
@@ -311,6 +335,8 @@ class ClusterFeed(Feed):
                     self._last_failure = await self._follow(*route, self._position)
                 logger.debug("a watch leaves the node %s (%s)", address, self._last_failure)
                 self._tried.add(address)
+                if self._attempts >= len(watches.cluster.endpoints):
+                    watches.channels.doubt(address)
                 await self._pause()
         except KvorumError as error:
             self._fail(error)
@@ -353,9 +379,8 @@ class ClusterFeed(Feed):
                     response = await stream.read()
                 if not isinstance(response, WatchResponse):
                     return Unavailable(f"{address} ended the stream")
-                self._watches.identity.check(address, response.cluster_id)
                 if not has_heard:
-                    check_group(address, self._watches.group, response.group)
+                    self._check_origin(address, response)
                 self._receive(response, assembly, stream.write)
                 del response  # an idle watch must not keep its last message
                 has_heard = True
@@ -382,6 +407,13 @@ class ClusterFeed(Feed):
             self._requests.disconnect()
             stream.cancel()
             del stream  # a stored exception refers to this frame (_platform/forks.py)
+
+    def _check_origin(self, address: str, first: WatchResponse) -> None:
+        """Raise an error unless a stream comes from the cluster and the group of the watch."""
+        self._watches.identity.check(address, first.cluster_id, first.directories)
+        check_group(address, self._watches.group, first.group)
+        if (error := self._outdated()) is not None:
+            raise error
 
     def _receive(
         self,

@@ -1017,6 +1017,26 @@ class Leadership(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class DirectoriesEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     TERM_FIELD_NUMBER: _builtins.int
     LEADER_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
@@ -1025,6 +1045,7 @@ class Leadership(_message.Message):
     CAN_RELAY_FIELD_NUMBER: _builtins.int
     READ_FROM_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
+    DIRECTORIES_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Increases with every election. Of two different answers, the one with the higher term is
     newer.
@@ -1054,6 +1075,13 @@ class Leadership(_message.Message):
         even after all nodes that it was configured with have been replaced.
         """
 
+    @_builtins.property
+    def directories(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
+        """Checksums of the IDs of the members' data directories, by name, as far as the node knows them.
+        If all checksums that a client knows have changed, the cluster was created again with the same
+        ID. Its terms, revisions and group IDs then begin anew.
+        """
+
     def __init__(
         self,
         *,
@@ -1065,10 +1093,11 @@ class Leadership(_message.Message):
         can_relay: _builtins.bool = ...,
         read_from: _builtins.str = ...,
         group: _builtins.int = ...,
+        directories: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "can_relay", b"can_relay", "cluster_id", b"cluster_id", "group", b"group", "leader", b"leader", "members", b"members", "read_from", b"read_from", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "can_relay", b"can_relay", "cluster_id", b"cluster_id", "directories", b"directories", "group", b"group", "leader", b"leader", "members", b"members", "read_from", b"read_from", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
