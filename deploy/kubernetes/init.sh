@@ -9,8 +9,8 @@ kubectl_options=$*
 
 look
 refuse_unless_all_is_new
-# Its output explains how to start a node, but the node of the pod is running.
-in_pod kvorum-0 kvorum init >/dev/null
+# Without --json, it explains how to start a node, but the node of the pod is running.
+in_pod kvorum-0 kvorum init --json >/dev/null
 say "kvorum-0 is the first member of the new cluster"
 create_administrator
 wait_for_all

@@ -11,8 +11,12 @@ kubectl_options=$*
 
 look
 refuse_unless_all_is_new
-printed=$(k exec --stdin kvorum-0 --container kvorum -- kvorum snapshot restore - <"$file") || exit 1
+warnings=$(mktemp)
+trap 'rm -f "$warnings"' EXIT
+printed=$(k exec --stdin kvorum-0 --container kvorum -- kvorum snapshot restore - <"$file" 2>"$warnings") ||
+    fail "$(cat "$warnings")"
 # The other lines explain how to start a node, but the node of the pod is running.
 printf '%s\n' "$printed" | head -n 1
+sed '/^The cluster uses TLS/,/security\.md/d' "$warnings" >&2
 create_administrator
 wait_for_all

@@ -29,25 +29,31 @@ wait_for_available_pods() {
     done
 }
 
+# Fail if the nodes cannot be restarted one at a time with the TLS mode `new`.
+refuse_unless_nodes_can_restart() {
+    settings=$(in_cluster env) || fail "nothing is changed"
+    running=$(tls_mode "$settings")
+    case $running-$new in
+    off-required | required-off)
+        fail "nothing is changed: TLS is $running, but $overlay has $new. First update to KVORUM_TLS=optional: docs/operations/security.md"
+        ;;
+    esac
+    down=$(silent) || fail "no leader answers: an update would not help, and nothing is changed"
+    [ -z "$down" ] || [ "$down" = "$(address_of $((current - 1)))" ] ||
+        fail "nothing is changed: an update would restart kvorum-$((current - 1)), but other nodes do not answer: $down"
+}
+
 look
 wanted=$(k apply --kustomize "$overlay" --dry-run=server \
     --output 'jsonpath={.items[?(@.kind=="StatefulSet")].spec.replicas}') || fail "nothing is changed"
 [ "$wanted" = "$current" ] ||
     fail "there are $current nodes, but $overlay has $wanted: use scale-up.sh or scale-down.sh, or set replicas: $current in the overlay"
-settings=$(in_cluster env) || fail "nothing is changed"
 rendered=$(k kustomize "$overlay") || fail "nothing is changed"
-running=$(tls_mode "$settings")
 new=$(tls_mode "$rendered")
-case $running-$new in
-off-required | required-off)
-    fail "nothing is changed: TLS is $running, but $overlay has $new. First update to KVORUM_TLS=optional: docs/operations/security.md"
-    ;;
-esac
 [ "$new" = off ] || k get secret kvorum-certificates --output name >/dev/null ||
-    fail "nothing is changed: there is no Secret kvorum-certificates. docs/operations/kubernetes.md explains how to create it"
-down=$(silent) || fail "no leader answers: an update would not help, and nothing is changed"
-[ -z "$down" ] || [ "$down" = "$(address_of $((current - 1)))" ] ||
-    fail "nothing is changed: an update would restart kvorum-$((current - 1)), but other nodes do not answer: $down"
+    fail "nothing is changed: there is no Secret kvorum-certificates. docs/operations/kustomize.md explains how to create it"
+# A single node that does not answer has no majority to lose, and the update may repair it.
+if [ "$current" -ne 1 ] || members >/dev/null 2>&1; then refuse_unless_nodes_can_restart; fi
 wait_for_available_pods
 k apply --kustomize "$overlay"
 # Kubernetes 1.35.0 to 1.35.3 does not replace an unavailable pod itself.
