@@ -4,8 +4,10 @@ These tests are in one file, because each file starts its own control plane and 
 """
 
 import base64
+import json
 import os
 import re
+import shlex
 import shutil
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
@@ -17,7 +19,7 @@ from kvorum_node.process.server import NOT_TO_BE_RESTARTED
 from kvorum_node.raft.types import NodeId
 from tests.kubernetes.cluster import PROD, Cluster
 from tests.support import alerts
-from tests.support.manifests import documented, read
+from tests.support.manifests import documented, documented_hosts, read
 from tests.support.metrics import exposed_names
 from tests.support.page_commands import commands_below
 from tests.support.polling import wait_for
@@ -30,7 +32,7 @@ PODS = int(os.environ.get("KUBERNETES_PODS", "5"))
 GET = "import sys, urllib.request as http; print(http.urlopen(sys.argv[1]).read().decode())"
 
 
-# Single nodes. They are first, because the shared cluster would run idle meanwhile.
+# Separate clusters. They are first, because the shared cluster would run idle meanwhile.
 
 
 def test_the_overlay_dev_needs_no_script(in_namespace: Callable[[str], Cluster]) -> None:
@@ -38,7 +40,44 @@ def test_the_overlay_dev_needs_no_script(in_namespace: Callable[[str], Cluster])
     dev.plane.must(commands_below("On Kubernetes", "README.md"))
     assert dev.kubectl("exec kvorum-0 -- kvorum get greeting").strip() == '"hello"'
     assert dev.voters() == {0: "n1"}
+
+    overlay = "deploy/kubernetes/overlays/dev"
+    dev.plane.must(f"cp -r {overlay} {overlay}-bad; sed -i s/=text/=never/ {overlay}-bad/kust*")
+    dev.kubectl(f"apply --kustomize {overlay}-bad")
+    assert dev.until_crashing(0) == 2
+    dev.script(f"update.sh {overlay}")
+    assert dev.kubectl("exec kvorum-0 -- kvorum get greeting").strip() == '"hello"'
     dev.kubectl("delete statefulset kvorum")
+
+
+def test_the_component_automatic_start_needs_no_script(
+    in_namespace: Callable[[str], Cluster],
+) -> None:
+    auto = in_namespace("auto")
+    overlay = auto.plane.directory / "deploy/kubernetes/overlays/auto"
+    overlay.mkdir()
+    (overlay / "kustomization.yaml").write_text(
+        "resources: [../prod]\ncomponents: [../../components/automatic-start]\n"
+    )
+    auto.plane.must("kubectl create namespace auto")
+    auto.plane.must("kvorum certs ca --dir auto")
+    auto.plane.must(f"kvorum certs node tls {shlex.join(documented_hosts('auto'))} --dir auto")
+    files = "auto/ca.crt,auto/tls.crt,auto/tls.key"
+    auto.kubectl(f"create secret generic kvorum-certificates --from-file {files}")
+    auto.kubectl(f"apply --kustomize {overlay}")
+    auto.until_complete()
+    stranger = "exec kvorum-1 -- env -u KVORUM_TLS_CERT -u KVORUM_TLS_KEY kvorum get a"
+    assert "requires a token" in auto.plane.run(f"kubectl --namespace auto {stranger}").stderr
+
+    auto.kubectl("create job --from cronjob/kvorum-backup now")
+    auto.kubectl("wait --for=condition=Complete --timeout=120s job/now")
+    assert list(auto.volume("kvorum-backups").glob("*.snapshot"))
+    # Nothing enforces the network policy here.
+    rule = json.loads(auto.kubectl("get networkpolicy kvorum --output json"))["spec"]["ingress"][-1]
+    labels = auto.get("pods?labelSelector=job-name=now")["items"][0]["metadata"]["labels"]
+    assert rule["from"][0]["podSelector"]["matchLabels"].items() <= labels.items()
+    assert rule["ports"] == [{"port": "peer", "protocol": "TCP"}]
+    auto.kubectl("delete statefulset kvorum")
 
 
 def test_init_needs_all_pods_and_no_old_volume(in_namespace: Callable[[str], Cluster]) -> None:
@@ -74,6 +113,7 @@ def test_init_reports_each_voter_and_hides_the_token(first_start: tuple[Cluster,
     cluster, said = first_start
     assert [said.count(f"kvorum-{ordinal} is n") for ordinal in range(3)] == [1, 1, 1]
     assert "kvorum node" not in said  # the instructions of `kvorum init`
+    assert "values above" not in said
     assert "error" not in said  # errors are expected until there is a leader
     token = base64.b64decode(cluster.get("secrets/kvorum-admin")["data"]["token"]).decode()
     assert token.startswith("kvorum_")
@@ -257,7 +297,10 @@ def test_a_backup_is_restored_as_documented(
     *preparation, restore = documented("deploy/kubernetes/restore.sh").splitlines()
     restored.plane.must("\n".join(preparation))
     assert "is incomplete" in restored.refusal("restore.sh cut.snapshot")
-    assert "kvorum node" not in restored.plane.must(restore)
+    said = restored.plane.must(restore)
+    assert "kvorum node" not in said
+    assert "values above" not in said
+    assert "revoked later are valid again" in said
     assert sorted(restored.voters()) == [0, 1, 2]
     assert restored.kubectl("exec kvorum-2 -- kvorum get saved").strip() == "42"
     restored.kubectl("delete statefulset kvorum")
