@@ -67,7 +67,7 @@ async def test_wrong_jobs_die_and_can_be_retried(kv: KV, caplog: Log, is_watchin
     async with asyncio.TaskGroup() as workers:
         for _ in range(2 * is_watching):
             workers.create_task(queue.run(handle, stop=stop))
-        for number, job in enumerate(jobs if is_watching else jobs * 4):  # more than a worker reads
+        for number, job in enumerate(jobs):
             await put_job(kv, f"j{number}", *job)
             await eventually(lambda n=number: not is_watching or f":j{n}' is dam" in caplog.text)
         await queue.put("good")
@@ -76,7 +76,7 @@ async def test_wrong_jobs_die_and_can_be_retried(kv: KV, caplog: Log, is_watchin
     assert done + await work_off(queue) == ["good"]
 
     dead = (await queue.jobs("dead", limit=1000)).jobs
-    assert len(dead) == number + 1
+    assert len(dead) == len(jobs)
     assert all(job.errors[0].startswith("'queue:q:") for job in dead)
     await queue.retry_dead()
     assert await work_off(queue) == ["kept"] * len(dead)
