@@ -5,6 +5,7 @@ package main
 import (
 	"context"
 	"fmt"
+	"io"
 	"log"
 	"math/rand/v2"
 	"os"
@@ -188,45 +189,61 @@ func details(err error) (info *errdetails.ErrorInfo, delay time.Duration) {
 	return info, delay
 }
 
-// watch prints all changes after a revision. When a stream ends, the next one continues there.
+// watch prints all changes after a revision. When a stream is lost, the next one continues there.
+// After an error with the reason COMPACTED, changes were missed: list the records again.
 func watch(client pb.WatchClient, prefix string, revision int64) error {
 	for ; ; time.Sleep(100 * time.Millisecond) {
-		ctx, cancel := context.WithCancel(context.Background())
-		// A node that lags may end the watch, because the next stream goes to another node.
-		stream, err := client.Watch(metadata.AppendToOutgoingContext(ctx, "kvorum-redirect", "true"))
-		if err != nil {
-			cancel()
-			continue
+		err := follow(client, prefix, &revision)
+		if _, delay := details(err); delay == 0 && err != io.EOF && !isLost(err) {
+			return err
 		}
-		stream.Send(&pb.WatchRequest{Request: &pb.WatchRequest_Begin{Begin: &pb.BeginWatch{
-			Selection:     &pb.BeginWatch_Prefix{Prefix: []byte(prefix)},
-			AfterRevision: &revision,
-		}}})
-		var changes []*pb.Change
-		for response, err := stream.Recv(); err == nil; response, err = stream.Recv() {
-			for _, update := range response.Updates {
-				switch update := update.Update.(type) {
-				case *pb.WatchUpdate_Changes:
-					changes = append(changes, update.Changes.Changes...)
-					if update.Changes.Partial {
-						continue // the same revision has more changes
-					}
-					for _, change := range changes {
-						fmt.Printf("%s %s %s\n", change.Kind, change.Key, change.GetRecord().GetValue())
-					}
-					revision, changes = update.Changes.Revision, nil
-				case *pb.WatchUpdate_Progress:
-					revision = update.Progress.Revision
-				case *pb.WatchUpdate_Ended:
-					err := status.ErrorProto(update.Ended)
-					cancel() // the stream stays open for other watches
-					if info, _ := details(err); info.GetReason() == "COMPACTED" {
-						return err // changes were missed: list the records again
+	}
+}
+
+// follow prints the changes of one stream, and advances the revision. It returns why it has ended.
+func follow(client pb.WatchClient, prefix string, revision *int64) error {
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
+	// A node that lags may end the watch, because the next stream goes to another node.
+	stream, err := client.Watch(metadata.AppendToOutgoingContext(ctx, "kvorum-redirect", "true"))
+	if err != nil {
+		return err
+	}
+	// If this fails, Recv returns the cause.
+	stream.Send(&pb.WatchRequest{Request: &pb.WatchRequest_Begin{Begin: &pb.BeginWatch{
+		Selection:     &pb.BeginWatch_Prefix{Prefix: []byte(prefix)},
+		AfterRevision: proto.Int64(*revision),
+	}}})
+	var changes []*pb.Change
+	for {
+		response, err := stream.Recv()
+		if err != nil {
+			return err
+		}
+		for _, update := range response.Updates {
+			switch update := update.Update.(type) {
+			case *pb.WatchUpdate_Changes:
+				for _, change := range update.Changes.Changes {
+					if change.Continued { // the next part of a large value
+						record := changes[len(changes)-1].Record
+						record.Value = append(record.Value, change.Record.Value...)
+					} else {
+						changes = append(changes, change)
 					}
 				}
+				if update.Changes.Partial {
+					continue // the same revision has more changes
+				}
+				for _, change := range changes {
+					fmt.Printf("%s %s %s\n", change.Kind, change.Key, change.GetRecord().GetValue())
+				}
+				*revision, changes = update.Changes.Revision, nil
+			case *pb.WatchUpdate_Progress:
+				*revision = update.Progress.Revision
+			case *pb.WatchUpdate_Ended:
+				return status.ErrorProto(update.Ended)
 			}
 		}
-		cancel()
 	}
 }
 

@@ -70,6 +70,7 @@ async def running(command: str, directory: Path) -> AsyncIterator[asyncio.Stream
         cwd=directory,
         env=environment(),
         stdout=asyncio.subprocess.PIPE,
+        limit=4 << 20,
         start_new_session=True,
     )
     assert process.stdout is not None
@@ -131,9 +132,13 @@ async def test_a_client_prints_what_its_readme_says_through_failures(
         await empty_cluster.up()
         for node in empty_cluster.nodes:  # the watch loses its node, whichever it is
             await empty_cluster.restart(node.name)
+        in_two_parts = "x" * (3 << 20)
         async with kvorum.open(empty_cluster.target, timeout=DEADLINE_SECONDS) as kv:
             await kv.put("user:3", "carol")
-        assert await lines(output, 1) == ['PUT user:3 "carol"']
+            await kv.put("user:4", in_two_parts)
+        small, large = await lines(output, 2)
+        assert small == 'PUT user:3 "carol"'
+        assert len(large) == len(f'PUT user:4 "{in_two_parts}"')
 
     async with secured_node(tmp_path / "secured") as node:
         shutil.copy(node.certificates.directory / "ca.crt", tmp_path)
