@@ -58,6 +58,7 @@ async def work_off(queue: Queue[Any]) -> list[Any]:
 async def test_wrong_jobs_die_and_can_be_retried(kv: KV, caplog: Log, is_watching: bool) -> None:
     jobs = [(place, encoded(place=place)) for place in WRONG_PLACES]
     jobs += [(PLACE, encoded(**{"place": PLACE} | notes)) for notes in WRONG_NOTES]
+    jobs += [("ready:ID", encoded(place=PLACE))]
     jobs += [(PLACE, metadata) for metadata in (*NO_OBJECTS, b"{}")]
     queue, stop, done = Queue(kv, "q"), asyncio.Event(), []
 
@@ -86,6 +87,8 @@ async def test_wrong_jobs_die_and_can_be_retried(kv: KV, caplog: Log, is_watchin
 async def test_other_wrong_records_of_a_queue(kv: KV, caplog: Log) -> None:
     queue = Queue(kv, "q")
     good, nightly = await queue.put("good"), await queue.schedule("n", 1, every=10**9)
+    [place] = await kv.list("queue:q:place:ready:")
+    await kv.put(place.key, None, metadata=b"{}")
     stray = [f"place:ready:{good}", f"next:{nightly}", f"place:{PLACE}", "job:x", "dead:x"]
     for key in stray:
         await kv.put(f"queue:q:{key}", b"", type="bytes")
@@ -102,7 +105,7 @@ async def test_other_wrong_records_of_a_queue(kv: KV, caplog: Log) -> None:
 
     assert await work_off(queue) == ["good"]
     assert [job.id for job in await queue.schedules()] == [nightly]
-    assert len([job async for job in queue.dead()]) == (await queue.retry_dead()).retried == 5
+    assert len([job async for job in queue.dead()]) == (await queue.retry_dead()).retried == 4
     assert await queue.delete_dead() == 1
     for key in (*stray[:4], "job:value", "job:time", "job:zone", "job:cron", "job:key"):
         assert f"'queue:q:{key}'" in caplog.text

@@ -6,10 +6,9 @@ value, is counted and listed, and can be retried or deleted.
 """
 
 import logging
-from contextlib import suppress
 from typing import Final
 
-from kvorum import keys
+from kvorum import keys, limits
 from kvorum.atomic import Atomic
 from kvorum.entry import Entry
 from kvorum.errors import DecodeError
@@ -42,14 +41,26 @@ async def bury_place(kv: KV, queue_keys: QueueKeys, error: DecodeError) -> None:
     burying = kv.atomic().check(entry.key, revision=entry.revision)
     burying.delete(entry.key).delete(queue_keys.holds + place)
     record = await kv.get(queue_keys.jobs + place.rpartition(":")[2], type="bytes")
-    if record is not None and not _is_valid(record):  # A valid one belongs to another place.
-        burying.check(record.key, revision=record.revision).delete(record.key)
-        entry = record
-    await bury_record(burying, queue_keys, entry, new_id(), error)  # The ID may be what is wrong.
+    if record is not None:
+        burying.check(record.key, revision=record.revision)
+        if await _is_elsewhere(kv, queue_keys, record):
+            if (await burying.otherwise().commit()).succeeded:
+                _logger.error("a second place of a job is deleted, because %s", error)
+            return
+        burying.delete(record.key)
+    await bury_record(burying, queue_keys, record or entry, new_id(), error)  # The ID may be wrong.
 
 
-def _is_valid(record: Entry[bytes]) -> bool:
-    with suppress(DecodeError):
-        JobRecord.read(record)
-        return True
-    return False
+async def _is_elsewhere(kv: KV, queue_keys: QueueKeys, record: Entry[bytes]) -> bool:
+    """Whether the job is valid, and is dead or has a correct place."""
+    try:
+        place = JobRecord.read(record).place
+    except DecodeError:
+        return False
+    reading = kv.atomic().get(queue_keys.dead + place.job, type="bytes")
+    for waiting in (place, place.ready):
+        reading.get(f"{queue_keys.places}{waiting}", type="bytes")
+    prefix = f"{queue_keys.places}running:{place.time}:{place.urgency}:"
+    reading.list(prefix, limit=limits.MAX_RANGE_RECORDS // 2, keys_only=True)
+    *others, running = (await reading.commit()).results
+    return any(others) or any(one.key.endswith(f":{place.job}") for one in running)

@@ -289,8 +289,11 @@ async def _read_job(
     try:
         return JobRecord.read(entry)
     except DecodeError as error:
-        # If the entry is a copy, it must not replace the value of the job.
         record = await kv.get(queue_keys.jobs + place.job, type="bytes") or entry
+        with suppress(DecodeError):  # Only the copy in the place may be wrong.
+            job = JobRecord.read(record)
+            _logger.warning("the copy of a job is ignored, because %s", error)
+            return job
         await bury_record(lease.leave(kv.atomic()), queue_keys, record, place.job, error)
         return None
 
