@@ -125,7 +125,7 @@ class AccessAdmin(ClusterAdmin):
         return token
 
     async def revoke_token(self, token_id: str) -> None:
-        """Revoke a token. Its ID is between the first two underscores: `kvorum_ID_SECRET`."""
+        """Revoke a token. `rules` has all IDs, and `add_token` returns `kvorum_ID_SECRET`."""
         await self.change(AccessChange(revoke_token=token_id))
 
     async def change(self, change: AccessChange) -> None:

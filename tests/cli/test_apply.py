@@ -129,6 +129,21 @@ async def test_an_administrator_declares_and_replaces_its_own_token(operator: Op
     assert [await operator.user_of(token) for token in (old, same_id)] == ["", "administrator"]
 
 
+async def test_a_waiting_run_ends_access_and_follows_the_file(operator: Operator) -> None:
+    await operator.apply(owner="ops", users={"gone": {}})
+    path = operator.folder / "waiting.json"
+    path.write_text('{"owner": "ops", "namespaces": {"shop": {}}}')
+    waiting = asyncio.create_task(operator.run("apply", str(path), "--nodes=2"))
+    async with AccessAdmin(
+        [operator.node.address], security=operator.node.security("node")
+    ) as admin:
+        while "gone" in [user.name for user in (await admin.rules()).users]:
+            assert not waiting.done()
+            await asyncio.sleep(0.1)
+    (operator.folder / "file.json").replace(path)
+    assert "set user gone" in (await waiting).out
+
+
 async def test_options_of_namespaces(operator: Operator) -> None:
     cache = {"partitions": 2, "evict": True, "quota": "1Gi", "history": 1.2345}
     shop = {"replicas": 5, "history": "forever", "quota": 2**30}

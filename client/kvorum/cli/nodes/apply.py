@@ -1,6 +1,7 @@
 """`kvorum apply`: gives a cluster the namespaces, roles and users that a file declares."""
 
 import asyncio
+from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -36,7 +37,11 @@ def apply(
     """
     from kvorum.cli.nodes import declaration, reconciliation  # noqa: PLC0415 - imports grpc
 
-    declared = declaration.read(file)
+    first = declaration.read(file)
+
+    def read() -> declaration.Declaration:
+        return declaration.read(file) if Path(file).is_file() else first  # A pipe is empty now.
+
     cluster = with_path(choose_target(target), "")
-    asyncio.run(reconciliation.reconcile(cluster, declared, wait=wait, nodes=nodes))
+    asyncio.run(reconciliation.reconcile(cluster, read, wait=wait, nodes=nodes))
     print("the cluster matches the file")

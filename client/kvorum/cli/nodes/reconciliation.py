@@ -7,7 +7,7 @@ end the access of the caller.
 
 import asyncio
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import asdict
 from typing import Final, NamedTuple
 
@@ -28,10 +28,13 @@ class _Step(NamedTuple):
     change: AccessChange
 
 
-async def reconcile(target: str, declared: Declaration, *, wait: float, nodes: int) -> None:
+async def reconcile(
+    target: str, read: Callable[[], Declaration], *, wait: float, nodes: int
+) -> None:
     """Make and print the changes. After `wait` seconds, no further attempt begins."""
     deadline, shown = time.monotonic() + wait, ""
     while True:
+        declared = read()  # After a long wait, an old version would undo a newer run.
         try:
             async with AccessAdmin(cluster_addresses(target)) as admin:
                 return await _attempt(admin, target, declared, nodes)
@@ -67,10 +70,12 @@ async def _attempt(admin: AccessAdmin, target: str, declared: Declaration, nodes
         if name not in existing or _differs(wanted, existing[name])
     }
     early, late = _revocations(declared, rules)
-    if changed.keys() - existing.keys():
-        await _require_voters(admin, overview, nodes)
+    late = [*_removals(declared, rules), *late]
 
     await _send(admin, [*early, *_grants(declared, rules)])
+    if changed.keys() - existing.keys() and (running := await _voters(admin, overview)) < nodes:
+        await _send(admin, late)  # The end of an access must not wait for a node.
+        raise errors.Unavailable(f"only {running} of {nodes} voters are running")
     for name, wanted in changed.items():
         async with kvorum.open(target) as kv:
             if name in existing:
@@ -80,7 +85,7 @@ async def _attempt(admin: AccessAdmin, target: str, declared: Declaration, nodes
             else:
                 result = await kv.namespaces.create(name, **asdict(wanted))
         print(f"set namespace {name}: {namespace_view.settings_text(result, overview)}", flush=True)
-    await _send(admin, [*_removals(declared, rules), *late])
+    await _send(admin, late)
     if declared.users and not rules.enabled:
         console.hint("access control is disabled: `kvorum auth enable`")
 
@@ -91,12 +96,10 @@ async def _send(admin: AccessAdmin, steps: Iterable[_Step]) -> None:
         print(step.description, flush=True)
 
 
-async def _require_voters(admin: AccessAdmin, overview: Overview, wanted: int) -> None:
+async def _voters(admin: AccessAdmin, overview: Overview) -> int:
     members = (await admin.status(await admin.find_leader())).members
     voters = {member.name for member in members if member.kind == member.VOTER}
-    running = sum(node.up and node.name in voters for node in overview.nodes)
-    if running < wanted:
-        raise errors.Unavailable(f"only {running} of {wanted} voters are running")
+    return sum(node.up and node.name in voters for node in overview.nodes)
 
 
 def _check_references(declared: Declaration, rules: AccessRules, existing: Iterable[str]) -> None:
