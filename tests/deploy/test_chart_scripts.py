@@ -16,17 +16,18 @@ from kvorum.security.certificates import CertificateDirectory, Kind
 @pytest.mark.parametrize(
     ("members", "down", "replicas", "told"),
     [
-        (0, None, 1, ""),
-        (3, None, 5, ""),
-        (11, 10, 11, ""),
-        (3, 0, 3, "no answer from a-0, so a restart of a-2"),
-        (5, 4, 3, "replicas=3 would stop members: a-3, a-4"),
+        (0, [], 1, ""),
+        (3, [], 5, ""),
+        (11, [9, 10], 11, ""),
+        (3, [0, 1], 3, ""),
+        (3, [0], 3, "a-0 cannot vote, so a restart of a-2"),
+        (5, [4], 3, "replicas=3 would stop members: a-3, a-4"),
     ],
 )
 def test_a_change_must_keep_the_members_and_the_majority(
-    monkeypatch: pytest.MonkeyPatch, members: int, down: int | None, replicas: int, told: str
+    monkeypatch: pytest.MonkeyPatch, members: int, down: list[int], replicas: int, told: str
 ) -> None:
-    answers = {f"a-{ordinal}": ordinal != down for ordinal in range(members)}
+    answers = {f"a-{ordinal}": ordinal not in down for ordinal in range(members)}
     monkeypatch.setattr(check, "read_members", lambda: answers)
     monkeypatch.setattr(check, "WAIT_SECONDS", 0)
     with pytest.raises(SystemExit, match=told) if told else nullcontext():

@@ -1,8 +1,8 @@
 """Refuses an installation, upgrade or rollback that would harm the cluster: `PEERS REPLICAS`.
 
 It runs with the new image and the new settings, before Helm changes anything. Kubernetes replaces
-the pods from the last to the first, even if an earlier pod is down. So only the last member may be
-down, as it is after a failed upgrade. A cluster without a leader may need the change as a repair.
+the pods from the last to the first, even if an earlier pod is down. So only the last members may
+be down, as after a failed upgrade. A cluster without a majority may need the change as a repair.
 """
 
 # ruff: noqa: S603 - the arguments come from the chart
@@ -26,13 +26,15 @@ def check_settings(peers: str) -> None:
 
 
 def read_members() -> dict[str, bool]:
-    """Return for the pod of each member whether it answers. Without a leader, there are none."""
+    """Return for the pod of each member whether it is a voter that answers."""
     command = ["kvorum", "member", "list", "--json"]
     listing = json.loads(
         subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout or "{}"
     )
-    members = listing["members"] if listing.get("leader") else []
-    return {member["address"].partition(".")[0]: bool(member["role"]) for member in members}
+    return {
+        member["address"].partition(".")[0]: bool(member["role"]) and member["kind"] == "voter"
+        for member in listing.get("members", ())
+    }
 
 
 def ordinal(pod: str) -> int:
@@ -47,14 +49,15 @@ def check_members(replicas: int) -> None:
         if stopped := [pod for pod in pods if ordinal(pod) >= replicas]:
             sys.exit(
                 f"Nothing is changed: replicas={replicas} would stop members: {', '.join(stopped)}."
-                f" First remove them with `deploy/kubernetes/scale-down.sh {replicas}`."
+                f" First run `deploy/kubernetes/scale-down.sh {replicas} --release NAME`."
             )
-        down = [pod for pod in pods[:-1] if not answers[pod]]
-        if not down:
+        working = [pod for pod in pods if answers[pod]]
+        if working == pods[: len(working)] or 2 * len(working) <= len(pods):
             return
         if time.monotonic() >= deadline:
+            down = ", ".join(pod for pod in pods if not answers[pod])
             sys.exit(
-                f"Nothing is changed: no answer from {', '.join(down)}, so a restart of {pods[-1]}"
+                f"Nothing is changed: {down} cannot vote, so a restart of {working[-1]}"
                 " could cost the majority. To accept this interruption, use --no-hooks."
             )
         time.sleep(5)
