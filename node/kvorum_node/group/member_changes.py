@@ -48,6 +48,11 @@ class MemberChanges:
             node: its id, which must never have been used before; None for the next free one.
             learner: do not promote it.
         """
+        if self._group.members.sole_address:
+            raise MembershipChangeRefused(
+                "this node does not reach itself at its stored address, which a new member would"
+                " use: set advertise to that address, or run `kvorum member set-address`"
+            )
         added = NodeId(0)
 
         def plan(configuration: Configuration) -> list[Change]:

@@ -9,7 +9,8 @@ from unittest.mock import patch
 import pytest
 
 import kvorum
-from kvorum.errors import DataDirectoryMismatch
+from kvorum.admin import ClusterAdmin
+from kvorum.errors import DataDirectoryMismatch, MembershipChangeRefused
 from kvorum.local_cluster.processes import free_ports
 from kvorum_node.bootstrap.addresses import set_addresses
 from kvorum_node.config import NodeConfig
@@ -82,6 +83,9 @@ async def test_the_copy_of_a_single_node_keeps_its_clients(tmp_path: Path) -> No
             await original.put("price", 2)
             await kv.put("price", 999)
             assert (await original.get("price")).value == 2
+        async with ClusterAdmin([copy.listen]) as admin:
+            with pytest.raises(MembershipChangeRefused, match="set-address"):
+                await admin.join(n1.listen)
 
 
 @pytest.mark.parametrize("reaches", ["itself", "its peer"])

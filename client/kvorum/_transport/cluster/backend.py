@@ -173,7 +173,7 @@ class ClusterBackend(RootBackend):
     async def call(
         self, call: Call, *, timeout_seconds: float, attempt: Attempt | None = None
     ) -> Reply:
-        if self._closed:
+        if self._closed or self.is_outdated:
             raise _namespace_lost() if self.is_outdated else Closed("the store is closed")
         pending = PendingCall(call, timeout_seconds, self._loop)
         if attempt is not None:

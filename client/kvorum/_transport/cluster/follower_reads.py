@@ -11,14 +11,14 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any, Final
 
-from kvorum._shared.namespaces import OF_THE_CATALOGUE
+from kvorum._shared.namespaces import DEFAULT_GROUP, OF_THE_CATALOGUE
 from kvorum._shared.status import from_status
 from kvorum._transport.cluster.connections import Connections
 from kvorum._transport.cluster.known_node import PATIENCE_SECONDS
 from kvorum._transport.cluster.read_route import ReadRoute
 from kvorum._transport.cluster.session_stream import SessionStream
 from kvorum._transport.pending import PendingCall, is_weak
-from kvorum.errors import KvorumError, Unauthenticated
+from kvorum.errors import KvorumError, Unauthenticated, Unavailable
 from kvorumpb.v1.kv_pb2 import Leadership, Reply
 
 IDLE_SECONDS: Final = 10.0
@@ -41,6 +41,7 @@ class FollowerReads:
         self.route: Final = ReadRoute()
         self._channels = connections.reads
         self._identity = connections.identity
+        self._generation = connections.identity.generation
         self._group = group
         self._ids = ids
         self._give_back = give_back
@@ -81,7 +82,9 @@ class FollowerReads:
 
     def on_leadership(self, session: SessionStream, leadership: Leadership) -> None:
         """Raises Unavailable if the node belongs to another cluster."""
-        self._identity.check(session.address, leadership.cluster_id)
+        self._identity.check(session.address, leadership.cluster_id, leadership.directories)
+        if self._group != DEFAULT_GROUP and self._generation != self._identity.generation:
+            raise Unavailable("the cluster was created again, with other namespaces")
 
     def on_reply(self, session: SessionStream, pending: PendingCall, reply: Reply) -> None:
         if not reply.HasField("error"):
