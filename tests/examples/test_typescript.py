@@ -6,9 +6,11 @@ import re
 import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
+import grpc.aio
 import pytest
 
 import kvorum
@@ -35,6 +37,7 @@ from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.secured import Certificates, SecuredNode, create_users, secured_node
 from tests.support.sources import ROOT
 from tests.support.typescript import README, Thrown, TypeScript, build, connected
+from tools.support.wire_client import WireClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -209,7 +212,7 @@ async def test_both_languages_share_the_patterns_while_the_leader_is_killed(
             rounds[scenario] += 1
 
     async def add() -> int:
-        """Keep writes in flight at every moment, so that the crash loses some answers."""
+        """Keep writes in flight at every moment, so that the crash interrupts some."""
         added = 0
         while not is_done:
             await ts("new Counter(kv, 'total').add()")
@@ -315,6 +318,37 @@ async def test_a_forgotten_client_registers_again(example: Path, node: SecuredNo
         await kv.namespaces.drop("shop")
         await kv.namespaces.create("shop")
         assert sorted(await ts(add)) == ["1", "2", "3"]
+
+
+async def test_a_write_whose_answer_is_lost_counts_once(example: Path, node: SecuredNode) -> None:
+    """A crash hits this moment only by chance, so a proxy replaces the first answers by errors."""
+    errors = [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.ABORTED]
+
+    async def forward(method: str, request: bytes, context: Any) -> Any:
+        call: Any = wire.channel.unary_unary(f"/kvorumpb.v1.KV/{method}")
+        answer = await call(request)
+        if method == "Txn" and errors:
+            context.set_code(errors.pop())
+        return answer
+
+    methods: dict[str, Any] = {
+        method: grpc.unary_unary_rpc_method_handler(partial(forward, method))
+        for method in ("GetNamespaces", "RegisterClient", "Txn")
+    }
+    proxy = grpc.aio.server(
+        handlers=[grpc.method_handlers_generic_handler("kvorumpb.v1.KV", methods)]
+    )
+    address = f"127.0.0.1:{proxy.add_insecure_port('127.0.0.1:0')}"
+    await proxy.start()
+    try:
+        async with (
+            WireClient(node.address, node.security("writer")) as wire,
+            connected(example, addresses=[address]) as ts,
+        ):
+            added = await ts("kv.txn({operations: [{add: {key: Buffer.from('a:'), amount: 1n}}]})")
+    finally:
+        await proxy.stop(None)
+    assert (added["results"][0]["add"]["value"], errors) == ("1", [])
 
 
 def test_the_vectors(example: Path) -> None:

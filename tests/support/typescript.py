@@ -1,6 +1,6 @@
 """Builds examples/typescript, and evaluates expressions with it in a process of Node.js.
 
-Without Node.js, tests are skipped. If REQUIRE_NODE is set, as in continuous integration, they fail.
+Without Node.js, the tests fail. If they were skipped, nobody would notice a broken example.
 """
 
 import asyncio
@@ -15,8 +15,6 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.sources import ROOT
 
@@ -25,8 +23,7 @@ README = (ROOT / "examples/typescript/README.md").read_text("utf-8")
 
 def build(directory: Path) -> None:
     """Run the commands of the README. They also compile the files in tests/examples/typescript."""
-    if not (shutil.which("node") and shutil.which("npm")):
-        (pytest.fail if os.environ.get("REQUIRE_NODE") else pytest.skip)("needs Node.js and npm")
+    assert shutil.which("npm"), "these tests need Node.js 20.15 or newer, and npm"
     shutil.copytree(ROOT / "tests/examples/typescript", directory / "src/tests")
     [script] = re.findall(r"^    KVORUM=.*\n((?:    .*\n)+)", README, re.M)
     variables = os.environ | {"KVORUM": str(ROOT)}
