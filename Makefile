@@ -11,7 +11,7 @@ SOURCES := client node tests tools deploy examples
 TYPED := client node deploy examples tests/typing
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-all test-container test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter docs lock clean
+.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter docs lock clean
 
 help:  ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -70,8 +70,18 @@ test-slow: $(call with,test-all)  ## Run the tests that are marked as slow
 test-all: $(call with,test-all)  ## Run all tests
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS)
 
-test-container: $(call with,test)  ## Build the image and run the production pods with podman (root on Debian)
-	$(BIN)/python -m pytest tests/container
+test-container: $(call with,test)  ## Build the image and run it with podman (root on Debian)
+	$(BIN)/python -m pytest tests/container/test_image.py
+
+$(VENV)/kubernetes/bin: tests/kubernetes/programs.txt | $(BIN)/python
+	micromamba create --quiet --yes --prefix $(abspath $(@D)) --channel conda-forge --file $<
+
+test-kubelet: PROGRAMS = $(or $(KUBERNETES_PROGRAMS),$(VENV)/kubernetes/bin)
+test-kubelet: $(call with,test)  ## Also run the Helm chart under a real kubelet; with QUICK=1 only an installation and an upgrade
+	@tests/container/machine.sh check
+	@$(MAKE) --silent $(PROGRAMS)
+	KUBERNETES_PROGRAMS=$(abspath $(PROGRAMS)) $(BIN)/python -m pytest tests/container --exitfirst --verbose --durations=12 \
+		$(if $(QUICK),-m 'not slow')
 
 # Programs of etcd, which are newer than those of Debian and conda-forge.
 $(BIN)/etcd-%: tools/support/go.py | $(call with,test-all)
@@ -151,12 +161,14 @@ check: setup  ## Check format, lint rules, types, architecture, generated code a
 	$(BIN)/python tools/generate/proto.py --check
 	$(BIN)/python tools/generate/sync.py --check
 	$(BIN)/python tools/generate/settings.py --check
+	$(BIN)/python tools/generate/chart.py --check
 	$(BIN)/python tools/generate/cli_reference.py --check
 	$(BIN)/python tools/generate/metrics_reference.py --check
 	$(BIN)/zensical build --strict >/dev/null
 
 docs: setup  ## Generate the reference pages, and build the documentation in .site
 	$(BIN)/python tools/generate/settings.py
+	$(BIN)/python tools/generate/chart.py
 	$(BIN)/python tools/generate/cli_reference.py
 	$(BIN)/python tools/generate/metrics_reference.py
 	$(BIN)/zensical build --strict

@@ -3,17 +3,12 @@
 The containers, images and networks of the machine are neither visible to it nor changed by it.
 """
 
-import json
 import os
 import resource
 import shutil
 import subprocess
-import time
-from collections.abc import Callable
 from pathlib import Path
 from typing import Final
-
-from tests.support.manifests import Object
 
 PACKAGES: Final = ("podman", "runc", "netavark", "catatonit", "iptables", "mmdebstrap")
 """Debian packages. apt-get does not select all of them without recommended packages."""
@@ -21,25 +16,22 @@ PACKAGES: Final = ("podman", "runc", "netavark", "catatonit", "iptables", "mmdeb
 COMMAND_SECONDS: Final = 1200
 """The longest command is the build of the image, which downloads packages."""
 
-DEADLINE_SECONDS: Final = 300
-INTERVAL_SECONDS: Final = 0.2
 
-
-def install_packages() -> None:
-    """Install the packages that are missing.
+def install_packages(*packages: str) -> None:
+    """Install the Debian packages that are missing.
 
     Raises:
         RuntimeError: this user or this machine cannot install or run them.
     """
-    needed = f"the container tests need the Debian packages {', '.join(PACKAGES)}"
+    needed = f"the container tests need the Debian packages {', '.join(packages)}"
     if os.geteuid() != 0:
         raise RuntimeError(f"{needed}, and must run as root")
     if shutil.which("apt-get") is None or shutil.which("dpkg") is None:
         raise RuntimeError(f"{needed}, but this machine has no apt-get")
-    if subprocess.run(["dpkg", "--status", *PACKAGES], capture_output=True, check=False).returncode:
+    if subprocess.run(["dpkg", "--status", *packages], capture_output=True, check=False).returncode:
         environment = os.environ | {"DEBIAN_FRONTEND": "noninteractive"}
         run("apt-get", "update", env=environment)
-        run("apt-get", "install", "--yes", "--no-install-recommends", *PACKAGES, env=environment)
+        run("apt-get", "install", "--yes", "--no-install-recommends", *packages, env=environment)
 
 
 def run(*command: str | Path, env: dict[str, str] | None = None) -> str:
@@ -61,14 +53,6 @@ def run(*command: str | Path, env: dict[str, str] | None = None) -> str:
         output = (ran.stdout + ran.stderr)[-4000:]
         raise RuntimeError(f"{' '.join(map(str, command))}: status {ran.returncode}\n{output}")
     return ran.stdout
-
-
-def wait_for(condition: Callable[[], bool], what: str) -> None:
-    """Poll until the condition is true, and fail after DEADLINE_SECONDS."""
-    deadline = time.monotonic() + DEADLINE_SECONDS
-    while not condition():
-        assert time.monotonic() < deadline, f"{what}: not within {DEADLINE_SECONDS} s"
-        time.sleep(INTERVAL_SECONDS)
 
 
 class Podman:
@@ -112,18 +96,9 @@ class Podman:
             return False
         return True
 
-    def exit_status(self, container: str) -> int:
-        """The exit status of a container that has stopped."""
-        [container_state] = json.loads(self("inspect", "--type", "container", container))
-        state: Object = container_state["State"]
-        assert state["Status"] == "exited", state
-        return int(state["ExitCode"])
-
     def remove_all(self) -> None:
-        """Remove containers, volumes, networks, images and all files."""
-        self("pod", "rm", "--all", "--force", "--time", "1")
+        """Remove containers, volumes, images and all files."""
         self("rm", "--all", "--force", "--time", "1")
         self("volume", "prune", "--force")
-        self("network", "prune", "--force")
         self("rmi", "--all", "--force")
         shutil.rmtree(self._directory)

@@ -22,6 +22,11 @@ from tests.support.sandbox import PATH
 CONTROLLERS: Final = (
     "statefulset,deployment,replicaset,job,endpointslice,garbagecollector,pvc-protection"
 )
+WITHOUT_KUBELET: Final = (
+    "--disable-admission-plugins=ServiceAccount,TaintNodesByCondition",
+    # `kubectl exec` then reaches kubelet.py as a WebSocket, and not in the protocol SPDY.
+    "--feature-gates=TranslateStreamCloseWebsocketRequests=false",
+)
 ZONE: Final = "topology.kubernetes.io/zone"
 
 
@@ -79,9 +84,6 @@ class ControlPlane:
             *(f"--cert-dir={self.directory}", f"--token-auth-file={self.directory}/tokens"),
             *("--authorization-mode=RBAC", "--service-account-issuer=https://localhost"),
             *(f"--service-account-key-file={key}", f"--service-account-signing-key-file={key}"),
-            "--disable-admission-plugins=ServiceAccount,TaintNodesByCondition",
-            # `kubectl exec` then reaches kubelet.py as a WebSocket, and not in the protocol SPDY.
-            "--feature-gates=TranslateStreamCloseWebsocketRequests=false",
             *options,
         )
         wait_for(lambda: self.run("kubectl get --raw /readyz").returncode == 0)
@@ -95,11 +97,16 @@ class ControlPlane:
         )
         return url
 
-    def start_controllers(self) -> None:
+    def start_controllers(self, *options: str) -> None:
         self.start(
             *("controllers", program("kube-controller-manager"), f"--kubeconfig={self.config}"),
             *(f"--controllers={CONTROLLERS}", "--leader-elect=false", "--secure-port=0"),
+            *options,
         )
+
+    def start_scheduler(self) -> None:
+        options = (f"--kubeconfig={self.config}", "--leader-elect=false", "--secure-port=0")
+        self.start("scheduler", program("kube-scheduler"), *options)
 
     def get(self, path: str) -> Object:
         """Read from the API. Tests poll with this, because each kubectl takes 0.1 s of CPU time."""
@@ -150,5 +157,5 @@ def control_plane(
     """A control plane whose API server is ready. It has no controllers yet."""
     with ExitStack() as stack:
         plane = ControlPlane(directory, prefix, stack)
-        plane.start_api_server(*options)
+        plane.start_api_server(*WITHOUT_KUBELET, *options)
         yield plane

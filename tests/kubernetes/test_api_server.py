@@ -14,7 +14,6 @@ from tests.support.manifests import (
     OVERLAYS,
     Object,
     find,
-    program,
     read,
     render,
     render_chart,
@@ -88,8 +87,7 @@ def test_nine_pods_get_their_own_machines_and_learn_their_zones(plane: ControlPl
     ]
     room = {"allocatable": {"cpu": "8", "memory": "32Gi", "pods": "10"}}
     plane.must("kubectl create -n kvorum -f -", yaml.safe_dump_all([*machines(room), *pods]))
-    options = (f"--kubeconfig={plane.config}", "--leader-elect=false", "--secure-port=0")
-    plane.start("scheduler", program("kube-scheduler"), *options)
+    plane.start_scheduler()
 
     def decided() -> list[Object]:
         found = json.loads(plane.must("kubectl get pods -n kvorum --output json"))["items"]

@@ -29,7 +29,6 @@ pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 UPDATE = f"update.sh {PROD}"
 PODS = int(os.environ.get("KUBERNETES_PODS", "5"))
 """The size to which the cluster grows: up to nine."""
-GET = "import sys, urllib.request as http; print(http.urlopen(sys.argv[1]).read().decode())"
 
 
 # Separate clusters. They are first, because the shared cluster would run idle meanwhile.
@@ -120,20 +119,14 @@ def test_init_reports_each_voter_and_hides_the_token(first_start: tuple[Cluster,
     assert token not in said
 
 
-def test_probes_and_prometheus_get_answers(cluster: Cluster) -> None:
+def test_prometheus_gets_the_metrics_of_the_alerts(cluster: Cluster) -> None:
     pod = cluster.pods()[0]
     [container] = pod["spec"]["containers"]
     ports = {port["name"]: port["containerPort"] for port in container["ports"]}
-
-    def get(request: dict[str, str]) -> str:
-        url = f"http://{pod['status']['podIP']}:{ports[request['port']]}{request['path']}"
-        return cluster.plane.must(f"python -c '{GET}' {url}")
-
-    for probe in ("startupProbe", "livenessProbe"):
-        assert get(container[probe]["httpGet"])
     monitor, _ = read("components/monitoring/service-monitor.yaml")  # of nodes, and of gateways
     [endpoint] = monitor["spec"]["endpoints"]
-    assert alerts.metrics() - exposed_names(get(endpoint)) == set()
+    url = f"http://{pod['status']['podIP']}:{ports[endpoint['port']]}{endpoint['path']}"
+    assert alerts.metrics() - exposed_names(cluster.plane.must(f"curl -s {url}")) == set()
 
 
 def test_the_gateways_for_etcd_start_as_documented(cluster: Cluster) -> None:

@@ -1,0 +1,50 @@
+"""Runs ledger.py in the Kubernetes namespace `shop`, in the pod that the chart's notes print."""
+
+import re
+from pathlib import Path
+from typing import Final
+
+import yaml
+
+from tests.container.images import IMAGE
+from tests.kubernetes.control_plane import ControlPlane
+from tests.support.polling import wait_for
+
+LEDGER: Final = Path(__file__).with_name("ledger.py")
+
+
+class Application:
+    def __init__(self, plane: ControlPlane, notes: str) -> None:
+        self._plane = plane
+        [block] = re.findall(r"^ {4}metadata:\n(?: {4}.*\n)+", notes, re.M)
+        pod = {"apiVersion": "v1", "kind": "Pod", **yaml.safe_load(block)}
+        pod["metadata"]["name"] = "ledger"
+        pod["spec"]["restartPolicy"] = "Never"
+        pod["spec"]["containers"][0] |= {
+            "image": IMAGE,
+            "command": ["python", "-c", LEDGER.read_text()],
+            "resources": {"requests": {"cpu": "100m"}},
+        }
+        plane.must("kubectl create -n shop -f -", yaml.safe_dump(pod))
+        wait_for(lambda: self._phase() != "Pending")
+        wait_for(self.acknowledged)
+
+    def _phase(self) -> str:
+        return str(self._plane.get("/api/v1/namespaces/shop/pods/ledger")["status"]["phase"])
+
+    def acknowledged(self) -> int:
+        """The number of the last acknowledged entry. Fails if a call has ever failed."""
+        log = self._plane.must("kubectl logs -n shop ledger --tail 100")
+        assert self._phase() == "Running", log
+        return max(map(int, re.findall(r"^(\d+) \S+ s$", log, re.M)), default=0)
+
+    def assert_stored(self, entries: int, variables: str = "") -> None:
+        """Read the first entries in the pod. The variables can select another cluster."""
+        command = f"kubectl exec -n shop ledger --stdin -- env {variables} python - {entries}"
+        self._plane.must(command, LEDGER.read_text())
+
+    def assert_unharmed(self) -> None:
+        """The application still writes, and no acknowledged entry is missing."""
+        before = self.acknowledged()
+        wait_for(lambda: self.acknowledged() > before)
+        self.assert_stored(self.acknowledged())

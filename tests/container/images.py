@@ -1,0 +1,60 @@
+"""Builds the images of the tests from packages, so that no image registry is needed."""
+
+import shutil
+from pathlib import Path
+from typing import Final
+
+import kvorum
+from tests.container.podman import Podman, run
+from tests.support.image import DOCKERFILE, pairs
+from tests.support.manifests import program
+from tests.support.sandbox import ROOT
+
+IMAGE: Final = f"localhost/kvorum:{kvorum.__version__}"
+BASE: Final = f"docker.io/library/{pairs('ARG')['PYTHON']}"
+PACKAGES: Final = ("python-is-python3", "python3-pip")
+PATH: Final = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
+
+
+def build_image(podman: Podman, directory: Path) -> None:
+    """Build the Dockerfile. A Debian system takes the place of its base image."""
+    suite = BASE.rpartition("-")[2]  # python:3.13-slim-trixie
+    archive = directory / "base.tar"
+    options = ("--variant=minbase", f"--include={','.join(PACKAGES)}")
+    run("mmdebstrap", *options, suite, archive, _mirror())  # It is faster than debootstrap.
+    podman("import", "--change", f"ENV PATH={PATH}", archive, BASE)
+    # The build downloads packages as this machine does. Its settings do not get into the image.
+    settings = [path for path in ("/etc/pip.conf", "/etc/ssl/certs") if Path(path).exists()]
+    podman(
+        *("build", "--format", "docker", "--file", DOCKERFILE, "--tag", IMAGE),
+        *("--network", "host", "--isolation", "chroot", "--layers=false"),
+        *(f"--volume={path}:{path}:ro" for path in settings),
+        ROOT,
+    )
+
+
+def save_images(podman: Podman, directory: Path) -> Path:
+    """Write an archive with kvorum, rclone, and the image that holds the namespaces of a pod."""
+    shutil.copy("/usr/bin/catatonit", directory)
+    shutil.copy(program("rclone"), directory)
+    others = {
+        "localhost/pause:test": 'FROM scratch\nCOPY catatonit /\nENTRYPOINT ["/catatonit", "-P"]',
+        "localhost/rclone:test": f'FROM {BASE}\nCOPY rclone /usr/local/bin/\nENTRYPOINT ["rclone"]',
+    }
+    for name, instructions in others.items():
+        (directory / "Dockerfile").write_text(instructions)
+        podman("build", "--layers=false", "--tag", name, directory)
+    archive = directory / "images.tar"
+    podman("save", "--multi-image-archive", "--output", archive, IMAGE, *others)
+    return archive
+
+
+def _mirror() -> str:
+    """The Debian mirror that this machine is configured to use."""
+    origin = ("Created-By: Packages", "Origin: Debian", "Label: Debian")
+    mirrors = run("apt-get", "indextargets", "--format", "$(REPO_URI)", *origin).split()
+    if not mirrors:
+        raise RuntimeError(
+            "the configuration of apt has no Debian mirror, or needs an apt-get update"
+        )
+    return mirrors[0]

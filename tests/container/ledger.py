@@ -1,0 +1,42 @@
+"""An application that runs in a pod, and finds the cluster by its environment.
+
+ledger.py           writes numbered entries until a call fails, and prints each acknowledged one
+ledger.py NUMBER    checks that all entries up to this number are stored
+"""
+
+import itertools
+import os
+import sys
+import time
+
+import kvorum
+
+
+def write(kv: kvorum.SyncKV) -> None:
+    for number in itertools.count(1):
+        began = time.monotonic()
+        # The first two calls fail if a retry applies them again.
+        kv.put(f"entry:{number:08}", number, exists=False)
+        assert kv.add("entries") == number
+        kv.put(f"session:{number}", "open", ttl=2)
+        print(number, f"{time.monotonic() - began:.2f} s", flush=True)
+        time.sleep(0.1)
+
+
+def check(kv: kvorum.SyncKV, acknowledged: int) -> None:
+    stored = {entry.value for entry in kv.scan("entry:")}
+    missing = set(range(1, acknowledged + 1)) - stored
+    assert not missing, f"missing entries: {sorted(missing)}"
+    deadline = time.monotonic() + 60
+    while kv.get(f"session:{acknowledged}") is not None:
+        assert time.monotonic() < deadline, "keys do not expire"
+        time.sleep(0.2)
+
+
+if __name__ == "__main__":
+    # The timeout is long, because a busy machine can stall all pods.
+    with kvorum.open_sync(os.environ["KVORUM_TARGET"], timeout=120) as cluster:
+        if sys.argv[1:]:
+            check(cluster.namespace("shop"), int(sys.argv[1]))
+        else:
+            write(cluster.namespace("shop"))

@@ -1,0 +1,218 @@
+"""The Helm chart under a real kubelet, while an application writes a ledger.
+
+The tests share one release, and each must leave three working nodes. After each test, no call of
+the application may have failed, and no acknowledged write may be missing. Continuous integration
+leaves out the slow tests.
+"""
+
+import secrets
+import shutil
+from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from tests.container.application import Application
+from tests.container.images import save_images
+from tests.container.kubernetes import check_requirements, kubernetes
+from tests.container.podman import install_packages
+from tests.container.release import CHART, WAIT, Release
+from tests.kubernetes.control_plane import ControlPlane
+from tests.support.manifests import program
+from tests.support.polling import wait_for
+from tests.support.sandbox import ROOT
+
+pytestmark = pytest.mark.timeout(3600)
+
+DIAGNOSIS = """
+kubectl get pods,persistentvolumeclaims --all-namespaces --output wide
+kubectl events --all-namespaces --types Warning
+tail --lines 20 log/pods/*/*/*.log
+"""
+
+
+@pytest.fixture(scope="module")
+def plane(
+    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[ControlPlane]:
+    check_requirements()  # before the build of the image, which takes minutes
+    install_packages("containerd", "containernetworking-plugins", "iproute2")
+    images = save_images(request.getfixturevalue("podman"), tmp_path_factory.mktemp("images"))
+    directory = tmp_path_factory.mktemp("kubernetes")
+    shutil.copytree(ROOT / "deploy", directory / "deploy")
+    shutil.copy(Path(__file__).with_name("values.yaml"), directory)
+    with kubernetes(directory, images) as plane:
+        shutil.rmtree(images.parent)
+        yield plane
+        if request.session.testsfailed:
+            print(plane.run(DIAGNOSIS).stdout, f"All logs are in {directory}.")
+
+
+@pytest.fixture(scope="module")
+def release(plane: ControlPlane) -> Release:
+    token = secrets.token_hex(32)
+    plane.must(f"""
+        for namespace in kvorum shop; do
+            kubectl create namespace $namespace
+            kubectl create secret generic shop-token -n $namespace --from-literal token={token}
+        done
+        kubectl label namespace kvorum pod-security.kubernetes.io/enforce=restricted
+        kubectl config set-context --current --namespace kvorum
+        kubectl create secret generic s3 \
+            --from-literal AWS_ACCESS_KEY_ID=operator --from-literal AWS_SECRET_ACCESS_KEY=password
+        helm install kvorum {CHART} --values values.yaml {WAIT}
+    """)
+    return Release(plane, "kvorum")
+
+
+@pytest.fixture(scope="module")
+def application(release: Release) -> Application:
+    return Application(release.plane, release.plane.must("helm get notes kvorum"))
+
+
+@pytest.fixture(autouse=True)
+def _check_the_ledger(application: Application) -> Iterator[None]:
+    yield
+    application.assert_unharmed()
+
+
+def test_the_installation_is_complete_and_secure(plane: ControlPlane, release: Release) -> None:
+    release.until_complete()
+    claims = release.get("persistentvolumeclaims")["items"]
+    assert [claim["status"]["phase"] for claim in claims] == ["Bound"] * 4
+    assert plane.must("kubectl get secrets -n shop -o name") == "secret/shop-token\n"
+    assert "PRIVATE KEY" not in plane.must("kubectl get configmaps -n shop -o yaml")
+    get = "kubectl exec -n shop ledger -- env {} kvorum get entries --timeout 2m"
+    assert "requires a token" in plane.run(get.format("--unset KVORUM_TOKEN_FILE")).stderr
+    assert "no role of the user" in plane.run(get.format("KVORUM_NAMESPACE=default")).stderr
+
+
+def test_an_upgrade_replaces_all_pods_and_keeps_the_ca(release: Release) -> None:
+    voters, pods = release.until_complete(), release.uids()
+    ca = release.execute("cat /certs/ca.crt")
+    release.upgrade(f"--set settings.history_seconds=7200 {WAIT}")
+    assert set(release.uids()).isdisjoint(pods)
+    assert release.execute("printenv KVORUM_HISTORY_SECONDS") == "7200\n"
+    assert release.execute("cat /certs/ca.crt") == ca
+    assert release.until_complete() == voters
+
+
+@pytest.mark.slow
+def test_a_rollback_returns_to_the_installation(plane: ControlPlane, release: Release) -> None:
+    release.upgrade(f"--set settings.history_seconds=7200 {WAIT}")  # if this test runs alone
+    voters, pods = release.until_complete(), release.uids()
+    plane.must(f"helm rollback kvorum 1 {WAIT}")
+    assert set(release.uids()).isdisjoint(pods)
+    assert release.execute("printenv KVORUM_HISTORY_SECONDS") == "3600\n"
+    assert release.until_complete() == voters
+
+
+@pytest.mark.slow
+def test_the_same_values_change_nothing(plane: ControlPlane, release: Release) -> None:
+    def state() -> tuple[object, ...]:
+        declared = [release.execute(f"kvorum {kind} list --json") for kind in ("user", "role")]
+        return plane.must("helm get manifest kvorum"), release.uids(), declared
+
+    before = state()
+    release.upgrade(WAIT)
+    assert state() == before
+
+
+@pytest.mark.slow
+def test_a_broken_upgrade_stops_and_is_rolled_back(
+    plane: ControlPlane, release: Release, application: Application
+) -> None:
+    """The setting is valid, but no pod has this address."""
+    voters, pods = release.until_complete(), release.uids()
+    release.upgrade("--set settings.listen=198.51.100.9:7100")
+    wait_for(lambda: release.container(2).get("restartCount"))
+    application.assert_unharmed()
+    plane.must(f"helm rollback kvorum {WAIT}")
+    assert release.until_complete() == voters
+    assert release.uids()[:2] == pods[:2]
+
+
+@pytest.mark.slow
+def test_pods_are_evicted_as_fast_as_the_budget_allows(release: Release) -> None:
+    voters, pods = release.until_complete(), release.uids()
+    for ordinal in range(3):
+        wait_for(partial(release.evict, ordinal))
+        assert not release.evict((ordinal + 1) % 3)
+    assert release.until_complete() == voters
+    assert set(release.uids()).isdisjoint(pods)
+
+
+@pytest.mark.slow
+def test_the_first_pod_loses_its_volume(plane: ControlPlane, release: Release) -> None:
+    """This pod has created the cluster, and must not create another one."""
+    before = release.until_complete()
+    plane.must("kubectl delete persistentvolumeclaim/data-kvorum-0 pod/kvorum-0 --wait=false")
+    after = release.until_complete()
+    assert after[0] not in before.values()
+    assert after == before | {0: after[0]}
+
+
+@pytest.mark.slow
+def test_the_cluster_grows_and_shrinks(
+    plane: ControlPlane, release: Release, application: Application
+) -> None:
+    three, pods = release.until_complete(), release.uids()
+    release.upgrade(f"--set replicas=5 {WAIT}")
+    five = release.until_complete(5)
+    application.assert_unharmed()
+
+    # Helm refuses to stop members. kubectl does not, but that mistake can be reverted.
+    refused = plane.run(f"helm upgrade kvorum {CHART} --reuse-values --set replicas=2")
+    assert refused.returncode != 0
+    assert "scale-down.sh 2" in refused.stdout + refused.stderr
+    assert release.until_complete(5) == five
+    plane.must("kubectl scale statefulset kvorum --replicas 2")
+    wait_for(lambda: len(release.pods()) == 2)
+    plane.must("kubectl scale statefulset kvorum --replicas 5")
+    assert release.until_complete(5) == five
+
+    plane.must("deploy/kubernetes/scale-down.sh 3 --release kvorum")
+    release.upgrade(f"--set replicas=3 {WAIT} --force-conflicts")  # with `kubectl scale`
+    assert release.until_complete() == three
+    assert release.uids()[:2] == pods[:2]
+
+
+@pytest.mark.slow
+def test_a_second_release_restores_a_backup_from_s3(
+    plane: ControlPlane, release: Release, application: Application
+) -> None:
+    """It is installed as by Argo CD: without the hooks and lookups of Helm."""
+    bucket = plane.directory / "s3/backups"
+    bucket.mkdir(parents=True)
+    options = ("--addr=198.51.100.1:9000", "--auth-key=operator,password", "--config=/dev/null")
+    plane.start("s3", program("rclone"), "serve", "s3", str(bucket.parent), *options)
+    voters, saved = release.until_complete(), application.acknowledged()
+    plane.must("""
+        kubectl create job now --from cronjob/kvorum-backup
+        kubectl wait job/now --for condition=Complete --timeout 5m
+    """)
+    backup = max(bucket.glob("nightly/*.snapshot"))
+
+    copy = Release(plane, "kvorum-copy")
+    service, peers = "kvorum-copy.kvorum.svc", "kvorum-copy-peers.kvorum.svc"
+    template = f"""helm template {copy.name} {CHART} --values values.yaml \
+        --set tls.existingSecret=own,restore.s3Path=backups/nightly,restore.file={backup.name}"""
+    plane.must(f"""
+        kvorum certs ca --dir certs
+        kvorum certs node tls --dir certs {service} {peers} '*.{peers}'
+        kubectl create secret generic own --from-file certs/ca.crt,certs/tls.crt,certs/tls.key
+        kubectl cp certs/ca.crt shop/ledger:/tmp/ca.crt
+        {template} | kubectl apply -f -
+        kubectl wait jobs --selector app.kubernetes.io/instance={copy.name} \
+            --for condition=Complete --timeout 10m
+        {template} | kubectl diff --selector 'app.kubernetes.io/component notin (check, apply)' -f -
+    """)
+    copy.until_complete()
+    application.assert_stored(
+        saved, f"KVORUM_TARGET=kvorum://{service}:7100 KVORUM_TLS_CA=/tmp/ca.crt"
+    )
+    # If this write reached the first release, the application would fail.
+    copy.execute("kvorum put entries 0 --namespace shop")
+    assert release.until_complete() == voters
+    plane.must(f"{template} | kubectl delete --ignore-not-found --wait=false -f -")
