@@ -292,6 +292,7 @@ async def test_mistakes_are_refused(example: Path, node: SecuredNode) -> None:
         for code, message in {
             "kv.deletePrefix('')": "all keys",
             "kv.txn({operations: [{deleteRange: {}}]})": "all keys",
+            "kv.txn({operations: [{deleteRange: {range: {}}}]})": "all keys",
             "new Expiring(kv, 'code', {ttlMs: 0})": "positive",
             "new Counter(kv, 'a:b')": "colon",
             "new Counter(kv, 'a').add(2n ** 63n)": "too large",
@@ -302,6 +303,28 @@ async def test_mistakes_are_refused(example: Path, node: SecuredNode) -> None:
         }.items():
             with pytest.raises(Thrown, match=message):
                 await ts(code)
+
+
+async def test_both_read_a_handwritten_flag_alike(example: Path, node: SecuredNode) -> None:
+    mistakes: dict[str, list[Any]] = {
+        "percentage": [-1, 150],
+        "salt": ["", "\0"],
+        "users": [[""], [1.5]],
+        "where": [{"country": "NL"}, {"country": [["NL"]]}],
+        "weights": [{"a": 1}, {"a": 0, "b": 0}, {"a": 1, "b": "1"}, {"a": 1, "b": 1, "c": 1}],
+    }
+    async with both(example, node) as (kv, ts), FeatureFlags(kv) as ours:
+        await ours.set("new", percentage=0, variants={"a": 1, "b": 2})
+        [valid] = [entry.value for entry in await kv.list("flag:")]
+        await kv.put("flag:new", valid | {"users": [42]})
+        assert await ts("evaluate(await readFlag(kv, 'new'), '42').enabled")
+        for field, values in mistakes.items():
+            for value in values:
+                await kv.put("flag:new", valid | {field: value})
+                with pytest.raises(kvorum.DecodeError):
+                    await ours.get("new")
+                with pytest.raises(Thrown, match="not a feature flag"):
+                    await ts("readFlag(kv, 'new')")
 
 
 async def test_deleting_a_prefix_keeps_its_neighbors(example: Path, node: SecuredNode) -> None:

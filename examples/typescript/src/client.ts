@@ -66,8 +66,8 @@ export class Kvorum {
     const transaction: DeepPartial<Transaction> = fields;
     const request = TxnRequest.create({ namespace: this.namespace, transaction });
     const steps = [...(transaction.operations ?? []), ...(transaction.otherwise ?? [])];
-    if (steps.some(({ deleteRange }) => deleteRange && !deleteRange.range)) {
-      throw new RangeError("deleteRange without a range would delete all keys: use deletePrefix");
+    if (steps.some(({ deleteRange }) => deleteRange && !deleteRange.range?.end?.length)) {
+      throw new RangeError("deleteRange without an end could delete all keys: use deletePrefix");
     }
     return steps.every((step) => step.get || step.list) ? this.send(request) : this.write(request);
   }

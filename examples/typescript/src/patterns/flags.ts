@@ -30,10 +30,33 @@ export async function readFlag(kv: Kvorum, name: string, set = "flag"): Promise<
     const typeOf = (value: unknown) => Object.prototype.toString.call(value).slice(8, -1);
     const fields = Object.entries(flag).map(([field, value]) => `${field}: ${typeOf(value)}`);
     if (fields.sort().join(", ") !== FIELDS) throw new Error(`it needs exactly ${FIELDS}`);
+    flag.users = flag.users.map((user) => (Number.isInteger(user) ? String(user) : user));
+    checkRules(flag);
     return flag;
   } catch (cause) {
     throw new Error(`${record.key} is not a feature flag`, { cause });
   }
+}
+
+/** Refuses what Python refuses, so that a wrong flag is not on in only one language. */
+function checkRules({ percentage, salt, users, where, variants, weights }: Flag): void {
+  const isUpTo = (max: number, n: unknown) => typeof n === "number" && n >= 0 && n <= max;
+  const isScalar = (value: unknown) => value === null || typeof value !== "object";
+  const names = Object.keys(variants);
+  const shares = Object.values(weights);
+  if (!isUpTo(100, percentage)) throw new Error("the percentage must be from 0 to 100");
+  if (salt.includes("\0")) throw new Error("the salt contains NUL");
+  if ([salt, ...users, ...names, ...Object.keys(where)].some((t) => !t || typeof t !== "string")) {
+    throw new Error("the salt, the users and all names must be text that is not empty");
+  }
+  if (!Object.values(where).every((values) => Array.isArray(values) && values.every(isScalar))) {
+    throw new Error("each attribute needs a list of scalars");
+  }
+  if (shares.length === 0) return;
+  if (shares.length !== names.length || !names.every((name) => isUpTo(1e9, weights[name]))) {
+    throw new Error("exactly the variants need weights, from 0 to 1,000,000,000");
+  }
+  if (!shares.some(Boolean)) throw new Error("at least one weight must be above 0");
 }
 
 /** Decides for a user, who is unknown if the ID is empty. Pass a numeric ID as decimal text. */
