@@ -68,15 +68,23 @@ def backup(cluster: LocalCluster, folder: Path, **variables: str) -> tuple[int, 
 
 
 @pytest.mark.cluster
-def test_a_backup_deletes_old_and_unfinished_ones(
-    three_nodes: LocalCluster, tmp_path: Path
+def test_a_backup_deletes_unfinished_ones_and_old_ones_of_its_cluster(
+    three_nodes: LocalCluster, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
+    other_store = str(tmp_path_factory.mktemp("other") / "store")
+    run("kvorum", "put", "a", "1", KVORUM_TARGET=other_store)
     for name in ("kvorum-1.snapshot.unverified", "kvorum-1.snapshot.unverified.part", "notes"):
         (tmp_path / name).touch()
+    foreign, own = (tmp_path / name for name in OLD_BACKUPS[:2])
+    for file, target in ((foreign, other_store), (own, three_nodes.target)):
+        status, said = run("kvorum", "snapshot", "save", file, KVORUM_TARGET=target)
+        assert status == 0, said
+    shutil.copy(own, tmp_path / OLD_BACKUPS[2])
+    shutil.copy(own, tmp_path / OLD_BACKUPS[3])
     status, said, (*kept, newest, notes) = backup(three_nodes, tmp_path)
     assert status == 0, said
     assert f"saved {newest}" in said
-    assert (kept, notes) == (OLD_BACKUPS[-6:], "notes")
+    assert (kept, notes) == ([foreign.name, *OLD_BACKUPS[-6:]], "notes")
 
 
 @pytest.mark.cluster

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Save and verify a snapshot of all namespaces, and keep the newest KEEP snapshots: `backup.sh`
 # DIRECTORY is their directory, and KVORUM_TARGET the cluster. If a step fails, no snapshot is
-# deleted.
+# deleted. Snapshots of another cluster always stay: an empty cluster may have replaced a lost one.
 set -eu
 cd "$DIRECTORY"
 name=kvorum-$(date -u +%Y%m%dT%H%M%SZ).snapshot
@@ -10,14 +10,22 @@ name=kvorum-$(date -u +%Y%m%dT%H%M%SZ).snapshot
 # earlier runs.
 rm -f -- *.unverified *.unverified.part
 kvorum snapshot save "$name.unverified"
-kvorum snapshot verify "$name.unverified"
+facts=$(kvorum snapshot verify "$name.unverified" --json)
 mv -- "$name.unverified" "$name"
+
+cluster=$(printf '%s\n' "$facts" | sed -n 's/^  "cluster_id": "\(.*\)",$/\1/p')
 
 # The names are sorted by time.
 set -- kvorum-????????T??????Z.snapshot
 while [ $# -gt "$KEEP" ]; do
-    rm -- "$1"
-    echo "deleted $1"
+    # The header has the ID as text. `verify` would read each kept file completely in every run.
+    # With a dot after it, it would be the ID of a restored cluster.
+    if head -c 256 -- "$1" | grep -q -- "${cluster:?}[^.]"; then
+        rm -- "$1"
+        echo "deleted $1"
+    else
+        echo "kept $1, which is not from the cluster $cluster"
+    fi
     shift
 done
 echo "saved $name"
