@@ -120,6 +120,14 @@ def test_a_changed_job_has_another_name() -> None:
     assert new.startswith("kvorum-apply-")
 
 
+def test_the_check_looks_up_a_name_that_only_ready_nodes_have() -> None:
+    objects = render_chart({})
+    ready, clients = (find(objects, "Service", name)["spec"] for name in ("kvorum-ready", "kvorum"))
+    assert ready == clients | {"clusterIP": "None"}
+    arguments = [pod["containers"][0].get("args") for _, _, pod in pod_specs(objects)]
+    assert ["kvorum-peers.kvorum.svc", "kvorum-ready.kvorum.svc", "3"] in arguments
+
+
 def test_more_nodes_and_users_restart_no_pod() -> None:
     grown = render_chart({"replicas": 5, "users": ALL_FEATURES["users"]})
     assert node_pod(grown) == node_pod(render_chart({}))

@@ -16,7 +16,6 @@ from kvorum.security.certificates import CertificateDirectory, Kind
 @pytest.mark.parametrize(
     ("members", "down", "replicas", "told"),
     [
-        (0, [], 1, ""),
         (3, [], 5, ""),
         (11, [9, 10], 11, ""),
         (3, [0, 1], 3, ""),
@@ -31,7 +30,28 @@ def test_a_change_must_keep_the_members_and_the_majority(
     monkeypatch.setattr(check, "read_members", lambda: answers)
     monkeypatch.setattr(check, "WAIT_SECONDS", 0)
     with pytest.raises(SystemExit, match=told) if told else nullcontext():
-        check.check_members(replicas)
+        check.check_members("ready", replicas)
+
+
+@pytest.mark.parametrize(
+    ("names", "wait", "told"),
+    [
+        (["kubernetes.default.svc"], 0, ""),
+        ([], 0, "members are unknown"),
+        (["kubernetes.default.svc", "ready"], 0, "members are unknown"),
+        (["kubernetes.default.svc", "ready"], 3600, "would stop members: a-1"),
+    ],
+)
+def test_silence_is_accepted_only_if_no_node_is_ready(
+    monkeypatch: pytest.MonkeyPatch, names: list[str], wait: int, told: str
+) -> None:
+    attempts = iter([{}, {"a-0": True, "a-1": True}])
+    monkeypatch.setattr(check, "read_members", lambda: next(attempts))
+    monkeypatch.setattr(check, "resolves", lambda name: name in names)
+    monkeypatch.setattr(check, "WAIT_SECONDS", wait)
+    monkeypatch.setattr(check, "PAUSE_SECONDS", 0)
+    with pytest.raises(SystemExit, match=told) if told else nullcontext():
+        check.check_members("ready", 1)
 
 
 @pytest.mark.parametrize(

@@ -65,7 +65,8 @@ networkPolicy:
 tls:
   certManager:
     enabled: false
-    # For example {kind: ClusterIssuer, name: internal}. Default: a new CA for this release.
+    # For example {kind: Issuer, name: internal}. Default: a new CA for this release. Avoid a shared
+    # ClusterIssuer: whoever can request a certificate from it can become an administrator.
     issuerRef: {}
   # A Secret with ca.crt, tls.crt and tls.key.
   existingSecret: ""
@@ -77,7 +78,8 @@ backup:
   enabled: true
   schedule: 17 2 * * *
   timeZone: Etc/UTC
-  # The number of backups on the volume. `helm uninstall` keeps the volume.
+  # The number of backups on the volume. `helm uninstall` keeps the volume. Backups of an earlier
+  # cluster stay in addition, until you delete them.
   keep: 7
   storage:
     size: 100Gi

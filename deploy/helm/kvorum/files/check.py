@@ -1,20 +1,23 @@
-"""Refuses an installation, upgrade or rollback that would harm the cluster: `PEERS REPLICAS`.
+"""Refuses an installation, upgrade or rollback that would harm the cluster: `PEERS READY REPLICAS`.
 
 It runs with the new image and the new settings, before Helm changes anything. Kubernetes replaces
 the pods from the last to the first, even if an earlier pod is down. So only the last members may
 be down, as after a failed upgrade. A cluster without a majority may need the change as a repair.
+The name READY exists while a node is ready. Only without it may the members remain unknown.
 """
 
 # ruff: noqa: S603 - the arguments come from the chart
 
 import json
 import os
+import socket
 import subprocess
 import sys
 import time
 
 WAIT_SECONDS = 90
 """How long to wait for a member that may only be restarting."""
+PAUSE_SECONDS = 5
 
 
 def check_settings(peers: str) -> None:
@@ -37,11 +40,23 @@ def read_members() -> dict[str, bool]:
     }
 
 
+def resolves(name: str) -> bool:
+    try:
+        return bool(socket.getaddrinfo(name, None))
+    except OSError:
+        return False
+
+
+def no_node_is_ready(ready: str) -> bool:
+    """A missing name and a broken DNS can give the same error, so try a name that always exists."""
+    return resolves("kubernetes.default.svc") and not resolves(ready)
+
+
 def ordinal(pod: str) -> int:
     return int(pod.rpartition("-")[2])
 
 
-def check_members(replicas: int) -> None:
+def check_members(ready: str, replicas: int) -> None:
     deadline = time.monotonic() + WAIT_SECONDS
     while True:
         answers = read_members()
@@ -52,17 +67,20 @@ def check_members(replicas: int) -> None:
                 f" First run `deploy/kubernetes/scale-down.sh {replicas} --release NAME`."
             )
         working = [pod for pod in pods if answers[pod]]
-        if working == pods[: len(working)] or 2 * len(working) <= len(pods):
+        if not pods:
+            if no_node_is_ready(ready):
+                return
+            danger = "the members are unknown: check DNS, network policies and the values `tls`"
+        elif working == pods[: len(working)] or 2 * len(working) <= len(pods):
             return
-        if time.monotonic() >= deadline:
+        else:
             down = ", ".join(pod for pod in pods if not answers[pod])
-            sys.exit(
-                f"Nothing is changed: {down} cannot vote, so a restart of {working[-1]}"
-                " could cost the majority. To accept this interruption, use --no-hooks."
-            )
-        time.sleep(5)
+            danger = f"{down} cannot vote, so a restart of {working[-1]} could cost the majority"
+        if time.monotonic() >= deadline:
+            sys.exit(f"Nothing is changed: {danger}. To accept an interruption, use --no-hooks.")
+        time.sleep(PAUSE_SECONDS)
 
 
 if __name__ == "__main__":
     check_settings(sys.argv[1])
-    check_members(int(sys.argv[2]))
+    check_members(sys.argv[2], int(sys.argv[3]))

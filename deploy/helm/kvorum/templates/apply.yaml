@@ -27,6 +27,8 @@ data:
 {{- define "kvorum.job.apply" -}}
 # Another declaration needs another Job: {{ include "kvorum.declaration" . | sha256sum }}
 backoffLimit: 3
+# Ends a Job whose pod cannot start, for example without its Secret.
+activeDeadlineSeconds: 7200
 # `kubectl apply` knows no hooks, and runs the same Job again only after this time.
 ttlSecondsAfterFinished: 120
 template:

@@ -14,7 +14,10 @@ template:
       - name: check
         {{- include "kvorum.tool" . | nindent 8 }}
         command: [python, -uc, {{ include "kvorum.literal" (.Files.Get "files/check.py") }}]
-        args: [{{ include "kvorum.peers" . }}, {{ quote .Values.replicas }}]
+        args:
+          - {{ include "kvorum.peers" . }}
+          - {{ include "kvorum.name" . }}-ready.{{ .Release.Namespace }}.svc
+          - {{ quote .Values.replicas }}
         env:
           {{- include "kvorum.access" . | nindent 10 }}
           {{- include "kvorum.settings" . | nindent 10 }}

@@ -4,7 +4,7 @@
 {{- if or (not $restore.file) (eq (empty $restore.claim) (empty $restore.s3Path)) }}
 {{- fail "a restore needs restore.file, and either restore.claim or restore.s3Path" }}
 {{- end }}
-{{- /* A running cluster needs no Job, whose claim or Secret may be gone. Without `lookup`, the Job ends at once. */}}
+{{- /* A running cluster needs no Job, whose claim or Secret may be gone. Without `lookup`, the Job still needs them to start. */}}
 {{- if not (lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kvorum.name" .) | dig "status" "readyReplicas" 0) }}
 {{ include "kvorum.job" (list . "restore" "") }}
 {{- end }}

@@ -21,3 +21,15 @@ spec:
     {{- include "kvorum.selector" (list . "node") | nindent 4 }}
   ports:
     - {name: grpc, port: 7100, targetPort: grpc}
+---
+# This name exists only while a node is ready. It tells files/check.py that a cluster must answer.
+apiVersion: v1
+kind: Service
+metadata:
+  {{- include "kvorum.metadata" (list . "check" "-ready") | nindent 2 }}
+spec:
+  clusterIP: None
+  selector:
+    {{- include "kvorum.selector" (list . "node") | nindent 4 }}
+  ports:
+    - {name: grpc, port: 7100, targetPort: grpc}
