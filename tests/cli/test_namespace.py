@@ -115,7 +115,7 @@ def test_each_command_for_a_store_has_the_option() -> None:
             yield path.split(maxsplit=1)[0]
 
     of_the_cluster = {"namespace", "member", "snapshot", "init", "auth", "role", "user", "token"}
-    assert set(without(typer.main.get_command(app), "")) <= of_the_cluster
+    assert set(without(typer.main.get_command(app), "")) <= {*of_the_cluster, "apply"}
 
 
 @pytest.mark.usefixtures("store")

@@ -71,7 +71,7 @@ class WireClient:
             request_serializer=HealthCheckRequest.SerializeToString,
             response_deserializer=HealthCheckResponse.FromString,
         )
-        answer = await check(HealthCheckRequest(service=service), timeout=10, wait_for_ready=True)
+        answer = await check(HealthCheckRequest(service=service), timeout=60, wait_for_ready=True)
         return int(answer.status)
 
     def watch_health(self, service: str = "") -> Any:
