@@ -20,6 +20,7 @@ from tests.container.podman import install_packages
 from tests.container.release import CHART, WAIT, Release
 from tests.kubernetes.control_plane import ControlPlane
 from tests.support.manifests import program
+from tests.support.page_commands import commands_below
 from tests.support.polling import wait_for
 from tests.support.sandbox import ROOT
 
@@ -216,3 +217,13 @@ def test_a_second_release_restores_a_backup_from_s3(
     copy.execute("kvorum put entries 0 --namespace shop")
     assert release.until_complete() == voters
     plane.must(f"{template} | kubectl delete --ignore-not-found --wait=false -f -")
+
+
+@pytest.mark.slow
+def test_the_commands_of_the_readme_lead_to_a_first_write(plane: ControlPlane) -> None:
+    """They use the default values. The image is already on the machine."""
+    _build, _push, install, put = commands_below("On Kubernetes", "README.md").strip().splitlines()
+    commands = f"{install}\n{put}".replace("registry.example.org", "localhost")
+    plane.must(commands.replace("--namespace kvorum", "--namespace readme"))
+    assert '"hello"' in plane.must("kubectl exec -n readme kvorum-2 -- kvorum get greeting")
+    plane.must("helm uninstall kvorum --namespace readme")

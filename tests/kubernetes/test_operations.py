@@ -21,7 +21,6 @@ from tests.kubernetes.cluster import PROD, Cluster
 from tests.support import alerts
 from tests.support.manifests import documented, documented_hosts, read
 from tests.support.metrics import exposed_names
-from tests.support.page_commands import commands_below
 from tests.support.polling import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
@@ -36,7 +35,7 @@ PODS = int(os.environ.get("KUBERNETES_PODS", "5"))
 
 def test_the_overlay_dev_needs_no_script(in_namespace: Callable[[str], Cluster]) -> None:
     dev = in_namespace("dev")
-    dev.plane.must(commands_below("On Kubernetes", "README.md"))
+    dev.plane.must(documented("overlays/dev"))
     assert dev.kubectl("exec kvorum-0 -- kvorum get greeting").strip() == '"hello"'
     assert dev.voters() == {0: "n1"}
 
