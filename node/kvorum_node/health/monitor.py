@@ -8,6 +8,7 @@ A wait is counted in checks. A process that was suspended therefore does not bla
 
 import asyncio
 import math
+import time
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
@@ -19,7 +20,7 @@ from kvorum._platform.os_threads import WorkerThread
 from kvorum_node.catalogue.reports import REPORT_SECONDS, Reports
 from kvorum_node.group.group import Group
 from kvorum_node.health.handover import Handover
-from kvorum_node.health.sync_times import SyncTimes
+from kvorum_node.health.sync_times import MIN_SLOW_SECONDS, SyncTimes
 from kvorum_node.problems import Problems
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_name
 from kvorum_node.stats import Histogram, timed
@@ -137,6 +138,16 @@ def _time_sync(directory: Path) -> float | None:
     try:
         with TemporaryFile(dir=directory, buffering=0) as file:
             file.write(b"probe")  # The sync of an unchanged file need not reach the disk.
-            return timed(partial(system.sync_data, file.fileno()))
+            seconds = timed(partial(system.sync_data, file.fileno()))
     except OSError:
         return None
+    return max(seconds - _time_waking(), 0.0) if seconds > MIN_SLOW_SECONDS else seconds
+
+
+def _time_waking() -> float:
+    """How long this thread can wait for a core and for the GIL after a blocking call.
+
+    The duration of a sync includes such a wait. It is long on a leader that sends large values, and
+    would be as long on the next leader. The waits vary, so the sum of three serves as a bound.
+    """
+    return sum(timed(partial(time.sleep, 0.0001)) for _ in range(3))

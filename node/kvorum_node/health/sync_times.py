@@ -12,13 +12,13 @@ MEASUREMENTS: Final = 5
 RECOVERY_MEASUREMENTS: Final = 10
 """A slow disk has recovered when it has not been clearly slower this many times in a row."""
 
-_MIN_SLOW_SECONDS: Final = 0.05
-"""Shorter syncs are never slow. A busy leader also waits for the GIL during a measurement."""
+MIN_SLOW_SECONDS: Final = 0.05
+"""Shorter syncs are never slow."""
 _SLOW_FACTOR: Final = 4
 
 
 def is_clearly_slower(seconds: float, other_seconds: float) -> bool:
-    return seconds > max(_MIN_SLOW_SECONDS, _SLOW_FACTOR * other_seconds)
+    return seconds > max(MIN_SLOW_SECONDS, _SLOW_FACTOR * other_seconds)
 
 
 class SyncTimes:

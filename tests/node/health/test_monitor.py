@@ -40,6 +40,15 @@ async def test_large_writes_do_not_make_a_disk_slow(tmp_path: Path) -> None:
     assert (await reported([0.06] * 10, tmp_path))[-1] == DiskReport(sync_seconds=0.003)
 
 
+@pytest.mark.parametrize("disk_seconds", [0.003, 0.2])
+def test_a_busy_process_does_not_blame_its_disk(
+    disk_seconds: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first blocking call is the sync. Each one is followed by a wait for the GIL."""
+    monkeypatch.setattr(monitor, "timed", Mock(side_effect=[disk_seconds + 0.14, 0.01, 0.1, 0.03]))
+    assert monitor._time_sync(tmp_path) == pytest.approx(disk_seconds)
+
+
 async def test_a_disk_hangs_until_a_sync_is_fast_enough() -> None:
     long_sync = [*[None] * 7, 8.0]
     disks = await reported([*long_sync, *long_sync, 0.1], None)
