@@ -146,7 +146,10 @@ async def test_a_change_that_would_leave_no_majority_needs_force(
     forced = asyncio.create_task(three_nodes.remove(alive, force=True))
 
     async def is_begun() -> bool:
-        return (await kinds(three_nodes))[alive] == "OUTGOING"
+        """Any node is asked, because the leader loses its majority and resigns."""
+        views = [report.status for report in await three_nodes.status() if report.status]
+        members = [(one.name, one.kind) for view in views for one in view.members]
+        return (alive, cluster_pb2.Member.OUTGOING) in members
 
     await until(is_begun)
     assert not forced.done()  # the majority of the new voters includes the dead node
