@@ -400,7 +400,7 @@ ELSEWHERE: Final = {
         "tests.node.requests.test_long_reads.test_concurrent_long_lists_are_limited"
     ),
     "MAX_CLIENTS": f"{_CLIENTS}.test_the_number_of_clients_is_bounded",
-    "MAX_REMEMBERED_RESULT_BYTES": (f"{_CLIENTS}.test_a_large_result_is_remembered_as_applied"),
+    "MAX_REMEMBERED_RESULT_BYTES": (f"{_CLIENTS}.test_a_large_result_is_remembered_as_run"),
     "MAX_CLIENT_RESULT_BYTES": f"{_CLIENTS}.test_the_results_of_one_client_are_bounded",
     "MAX_CLIENTS_BYTES": f"{_CLIENTS}.test_the_memory_for_all_clients_is_limited",
     "MAX_SWEEP_BYTES": "tests.machine.test_expiry.test_a_sweep_ends_after_so_many_bytes",
