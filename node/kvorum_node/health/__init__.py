@@ -1,6 +1,7 @@
 """Keeps a node with a slow, hanging or damaged disk from harming the cluster.
 
     monitor.py      measures the disk once a second, and reports the result to peers and operators
+    probe.py        measures one sync, without blaming the disk for a busy process
     sync_times.py   decides whether the disk is slow
     handover.py     gives the groups that a sick node leads to healthier voters
 

@@ -8,22 +8,19 @@ A wait is counted in checks. A process that was suspended therefore does not bla
 
 import asyncio
 import math
-import time
 from collections.abc import Mapping
-from functools import partial
 from pathlib import Path
-from tempfile import TemporaryFile
 from typing import Final
 
-from kvorum._platform import system
 from kvorum._platform.os_threads import WorkerThread
 from kvorum_node.catalogue.reports import REPORT_SECONDS, Reports
 from kvorum_node.group.group import Group
 from kvorum_node.health.handover import Handover
-from kvorum_node.health.sync_times import MIN_SLOW_SECONDS, SyncTimes
+from kvorum_node.health.probe import begin_probe
+from kvorum_node.health.sync_times import Measurement, SyncTimes
 from kvorum_node.problems import Problems
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_name
-from kvorum_node.stats import Histogram, timed
+from kvorum_node.stats import Histogram
 from kvorumpb.v1.namespace_pb2 import DiskReport
 
 HANG_SECONDS: Final = 5.0
@@ -55,7 +52,7 @@ class DiskMonitor:
         self._handover = Handover(groups, reports)
         self._times = SyncTimes()
         self._thread = WorkerThread("kvorum-disk-probe")
-        self._probe: asyncio.Future[float | None] | None = None
+        self._probe: asyncio.Future[Measurement | None] | None = None
         self._waited_seconds = 0.0
         """For how long the driver or the probe has been waiting, while no sync has ended."""
         self._hangs = False
@@ -69,14 +66,16 @@ class DiskMonitor:
             logged = (syncs.total - total) / (syncs.count - count) if syncs.count > count else None
             is_probing = self._probe is not None and not self._probe.done()
             probed = None if is_probing else self._next_probe()
-            if (seconds := logged if self._directory is None else probed) is not None:
-                self._add(seconds)
+            if probed is not None:
+                self._add(probed)
+            elif logged is not None and self._directory is None:
+                self._add(Measurement(logged, logged))
             if logged is None and (is_probing or default.ticked_at == ticked_at):
                 self._waited_seconds += REPORT_SECONDS
                 self._hangs |= self._waited_seconds >= HANG_SECONDS
             else:
                 self._waited_seconds = 0.0
-                self._hangs &= max(logged or 0.0, probed or 0.0) >= HANG_SECONDS
+                self._hangs &= max(logged or 0.0, probed.at_most if probed else 0.0) >= HANG_SECONDS
             self._react()
 
     def close(self) -> None:
@@ -88,19 +87,18 @@ class DiskMonitor:
         self._react()
         return not group.leads or bool(self._handover.healthier_voters(group))
 
-    def _next_probe(self) -> float | None:
+    def _next_probe(self) -> Measurement | None:
         """Start a probe, and return the duration of the one that has ended."""
-        seconds = None if self._probe is None else self._probe.result()
+        ended = None if self._probe is None else self._probe.result()
         if self._directory is not None:
-            loop = asyncio.get_running_loop()
-            self._probe = loop.run_in_executor(self._thread, _time_sync, self._directory)
-        return seconds
+            self._probe = begin_probe(self._directory, self._thread)
+        return ended
 
-    def _add(self, seconds: float) -> None:
+    def _add(self, measurement: Measurement) -> None:
         peers = [
             self._reports.sync_seconds(one) for one in self._reports.heard if one != self._node
         ]
-        self._times.add(seconds, fastest_peer=min(peers, default=math.inf))
+        self._times.add(measurement, fastest_peer=min(peers, default=math.inf))
 
     def _react(self) -> None:
         seconds, waited = self._times.seconds, self._waited_seconds
@@ -131,23 +129,3 @@ class DiskMonitor:
             ("damaged_data", bool(disk.damaged_groups), damaged),
         ):
             self._problems.set(kind, {self._node: message} if is_present else {})
-
-
-def _time_sync(directory: Path) -> float | None:
-    """None after an error, such as a full disk. Only errors of the real data stop a node."""
-    try:
-        with TemporaryFile(dir=directory, buffering=0) as file:
-            file.write(b"probe")  # The sync of an unchanged file need not reach the disk.
-            seconds = timed(partial(system.sync_data, file.fileno()))
-    except OSError:
-        return None
-    return max(seconds - _time_waking(), 0.0) if seconds > MIN_SLOW_SECONDS else seconds
-
-
-def _time_waking() -> float:
-    """How long this thread can wait for a core and for the GIL after a blocking call.
-
-    The duration of a sync includes such a wait. It is long on a leader that sends large values, and
-    would be as long on the next leader. The waits vary, so the sum of three serves as a bound.
-    """
-    return sum(timed(partial(time.sleep, 0.0001)) for _ in range(3))

@@ -1,11 +1,13 @@
 """The checks of the disk, with given durations for the syncs of the log."""
 
 import asyncio
+import time
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
 
+from kvorum._platform import system
 from kvorum_node.health import monitor
 from kvorum_node.raft.types import DEFAULT_GROUP
 from kvorum_node.stats import Histogram
@@ -29,24 +31,35 @@ async def reported(durations: list[float | None], directory: Path | None) -> lis
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(monitor, "asyncio", Mock(wraps=asyncio, sleep=sleep))
-        patch.setattr(monitor, "_time_sync", lambda _: 0.003)
         with pytest.raises(EOFError):
             await disk.run()
     disk.close()
     return [call.args[0] for call in reports.announce_disk.call_args_list]
 
 
-async def test_large_writes_do_not_make_a_disk_slow(tmp_path: Path) -> None:
-    assert (await reported([0.06] * 10, tmp_path))[-1] == DiskReport(sync_seconds=0.003)
+async def quick_sync() -> None:
+    pass
 
 
-@pytest.mark.parametrize("disk_seconds", [0.003, 0.2])
-def test_a_busy_process_does_not_blame_its_disk(
-    disk_seconds: float, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+async def slow_sync() -> None:
+    for _ in range(20):
+        await asyncio.sleep(0.01)
+
+
+async def busy_process() -> None:
+    time.sleep(0.2)  # noqa: ASYNC251 - like a call that holds the GIL, it stops the loop and the probe
+
+
+@pytest.mark.parametrize("delay", [quick_sync, slow_sync, busy_process])
+async def test_neither_large_writes_nor_a_busy_process_make_a_disk_slow(
+    delay, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The first blocking call is the sync. Each one is followed by a wait for the GIL."""
-    monkeypatch.setattr(monitor, "timed", Mock(side_effect=[disk_seconds + 0.14, 0.01, 0.1, 0.03]))
-    assert monitor._time_sync(tmp_path) == pytest.approx(disk_seconds)
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(
+        system, "sync_data", lambda _: asyncio.run_coroutine_threadsafe(delay(), loop).result()
+    )
+    disks = await reported([0.06] * 6, tmp_path)
+    assert disks[-1].is_slow == (delay is slow_sync)
 
 
 async def test_a_disk_hangs_until_a_sync_is_fast_enough() -> None:
