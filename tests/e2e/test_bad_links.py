@@ -49,12 +49,14 @@ async def output(target: str, *command: str) -> str:
     return " ".join((ran.out + ran.err).split())
 
 
-async def status_with(target: str, text: str) -> str:
-    """Wait until the output of `kvorum status` contains the text, and return the output."""
+async def status_with(target: str, *texts: str) -> str:
+    """Wait until the output of `kvorum status` contains the texts, and return the output."""
     async with asyncio.timeout(PATIENCE_SECONDS):
-        while text not in (shown := await output(target, "status")):  # noqa: ASYNC110 - no event
+        while True:
+            shown = await output(target, "status")
+            if all(text in shown for text in texts):
+                return shown
             await asyncio.sleep(0.5)
-    return shown
 
 
 async def test_a_leader_behind_a_broken_link_is_not_mistaken_for_a_lost_one(
@@ -69,9 +71,8 @@ async def test_a_leader_behind_a_broken_link_is_not_mistaken_for_a_lost_one(
         await nodes.admin.transfer_leadership(nodes.places[second].listen, first)
     await network.set(between((first,), (second,)))
     message = f"broken_link: {first} receives nothing from {second}"
-    shown = await status_with(nodes.target, message)  # with the namespaces as `first` sees them
-    assert "no leader" not in shown
-    assert f"{second} - 2 1 broken link" in shown
+    row = f"{second} - 2 1 broken link"  # of the namespaces, as `first` sees them
+    assert "no leader" not in await status_with(nodes.target, message, row)
     assert message in nodes.nodes[first].log_file.read_text()
 
     async def link_is_not_blamed() -> bool:

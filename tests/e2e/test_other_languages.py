@@ -22,6 +22,7 @@ from google.rpc import error_details_pb2, status_pb2
 import kvorum
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorumpb.v1 import kv_pb2
+from tests.support.clusters import LASTING_LEADER
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.page_commands import commands_below
 from tests.support.secured import secured_node
@@ -148,11 +149,12 @@ async def test_a_client_prints_what_its_readme_says_through_failures(
             assert await lines(output, len(promised)) == promised
 
 
-async def test_the_requests_of_the_readme(three_nodes: LocalCluster) -> None:
+async def test_the_requests_of_the_readme(empty_cluster: LocalCluster) -> None:
     """Send the JSON of the commands without grpcurl, whose build takes minutes."""
     commands = commands_below("From another language", "README.md")
     calls = re.findall(r"-d '(.*)' \S+ kvorumpb\.v1\.KV/(\w+)", commands)
-    for (text, method), node in zip(calls, three_nodes.nodes[:2], strict=True):
+    await empty_cluster.up(base_port=0, flags=LASTING_LEADER)  # The commands do not retry.
+    for (text, method), node in zip(calls, empty_cluster.nodes[:2], strict=True):
         request = json_format.Parse(text, getattr(kv_pb2, f"{method}Request")())
         async with WireClient(node.address) as client:
             reply = await client.kv(request, seconds=DEADLINE_SECONDS)

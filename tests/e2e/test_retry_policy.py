@@ -16,8 +16,10 @@ import pytest
 
 import kvorum
 from kvorum.local_cluster.cluster import LocalCluster
+from kvorum.local_cluster.rolling_restart import wait_until_ready
 from kvorumpb.v1.kv_pb2 import TxnRequest
 from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.workload import let_lead
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -74,6 +76,7 @@ async def test_a_rolling_restart_causes_no_error(empty_cluster: LocalCluster) ->
     async with counting(cluster, [node.address for node in cluster.nodes]) as codes:
         for node in cluster.nodes:
             await cluster.restart(node.name)
+            await wait_until_ready(cluster)
             await more_writes(codes)
     assert set(codes) == {"OK"}, codes
 
@@ -86,9 +89,11 @@ async def test_a_crash_of_the_leader_fails_only_the_writes_in_flight(
     leader = await cluster.leader()
     others = [node.address for node in cluster.nodes if node.name != leader]
     async with counting(cluster, others) as codes:
+        await let_lead(cluster, leader)  # On a busy machine, there may have been an election.
+        before = codes["ABORTED"]
         cluster.kill(leader)
         await cluster.leader()
         await more_writes(codes)
     assert set(codes) <= {"OK", "ABORTED", "no attempts left"}, codes
     # The next writes of a writer can reach a follower that has not noticed the crash yet.
-    assert codes["ABORTED"] <= 4 * len(WRITERS), codes
+    assert codes["ABORTED"] - before <= 4 * len(WRITERS), codes

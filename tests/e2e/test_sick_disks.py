@@ -28,12 +28,15 @@ class Nodes:
     async def run(self, *words: str) -> command_line.Ran:
         return await asyncio.to_thread(command_line.kvorum, *words, "-t", self.cluster.target)
 
+    async def status(self, *options: str) -> str:
+        return (await self.run("status", "--timeout", "15", *options)).out
+
     async def http(self, name: str, path: str) -> Answer:
         return await asyncio.to_thread(ask_now, self.cluster.node(name).admin, path)
 
     async def wait_for_n1(self, *, leads: bool, problems: list[str]) -> None:
         async def is_reached() -> bool:
-            status: Any = json.loads((await self.run("status", "--json")).out)
+            status: Any = json.loads(await self.status("--json"))
             found = [one for node in status["nodes"] for one in node["found_problems"] or ()]
             leaders = [node["leaders"] for node in status.get("namespaces", {}).get("nodes", ())]
             kinds = [one["kind"] for one in found if one["node"] == "n1" and "disk" in one["kind"]]
@@ -63,7 +66,7 @@ async def test_a_slow_node_leads_nothing_until_it_has_recovered(nodes: Nodes) ->
         nodes.disks["n1"].set_delay(0.4)
         await nodes.wait_for_n1(leads=False, problems=["slow_disk"])
     assert load.failures == []
-    assert "slow_disk: the disk of n1" in (await nodes.run("status")).out
+    assert "slow_disk: the disk of n1" in await nodes.status()
     metrics = await nodes.http("n1", "/metrics")
     assert 'kvorum_server_problems{kind="slow_disk",member="n1"} 1.0' in metrics.lines
 
@@ -82,7 +85,7 @@ async def test_no_leader_moves_if_all_disks_are_slow(nodes: Nodes) -> None:
         for number in range(30):
             await kv.put("key", number)
     assert await nodes.cluster.leader() == "n1"
-    assert "slow_disk" not in (await nodes.run("status")).out
+    assert "slow_disk" not in await nodes.status()
 
 
 async def test_an_idle_cluster_does_not_rely_on_a_node_whose_disk_hangs(nodes: Nodes) -> None:
@@ -93,7 +96,7 @@ async def test_an_idle_cluster_does_not_rely_on_a_node_whose_disk_hangs(nodes: N
         in (await nodes.http("n2", "/stoppable")).body
     )
     assert (await nodes.http("n1", "/stoppable")).status == 200
-    assert "too few replicas" in (await nodes.run("status")).out
+    assert "too few replicas" in await nodes.status()
     assert any("the disk of n1 hangs" in line for line in nodes.cluster.log_tail("n1", 100))
 
     nodes.disks["n1"].set_delay(0)
