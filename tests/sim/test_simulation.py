@@ -86,6 +86,10 @@ def test_an_old_node_that_was_never_a_learner_may_be_a_voter() -> None:
     around.failed.assert_called_once()
 
 
+def test_the_only_voter_may_lead_a_term_again_that_it_has_lost_in_a_crash() -> None:
+    assert main(["--seeds", "910488", "--events", "47", "--kinds", "crash", "--jobs", "1"]) == 0
+
+
 def test_a_refusal_from_before_the_registration_may_arrive_after_its_answer() -> None:
     """This is the command that the simulator prints for a run without faults."""
     assert (

@@ -113,6 +113,10 @@ class LogMatching:
                 f" others after term {known[0]} as {known[1]!r}"
             )
 
+    def forget(self, term: Term) -> None:
+        """No disk and no message has an entry of this term."""
+        self._known = {at: known for at, known in self._known.items() if at[1] != term}
+
 
 @dataclass(frozen=True, slots=True)
 class Committed:

@@ -193,6 +193,13 @@ class Inspector:
         if group.machine.clock is None and seen.was_opened:
             self.log_time.unsteady()  # without a stored clock, the node uses its wall clock
         self.log_time.starts()
+        if seen.leads > group.log.hard_state().term:
+            # The only voter has crashed before its term was durable, and may lead it again.
+            # `Promises` checks that it has sent and applied nothing of this term.
+            self.log_matching.forget(seen.leads)
+            self._stamped_us = {
+                at: us for at, us in self._stamped_us.items() if at[1] != seen.leads
+            }
         seen.was_opened, seen.database = True, None
         seen.applied, seen.leads = Index(0), Term(0)
         seen.knows_time = seen.has_reading = group.machine.clock is not None
