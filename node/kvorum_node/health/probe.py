@@ -24,6 +24,7 @@ _PAUSE_SECONDS: Final = 0.01
 def begin_probe(directory: Path, thread: Executor) -> asyncio.Future[Measurement | None]:
     """The result is None after an error, such as a full disk. Only real data may stop a node."""
     loop, pauses = asyncio.get_running_loop(), 0
+    timer: asyncio.TimerHandle
 
     def sync() -> Measurement | None:
         try:
