@@ -87,7 +87,8 @@ class Groups(dict[GroupId, Workload]):
         self[group].inspector.sends(host, message)
 
     def serves(self, group: Group) -> None:
-        if group.id != DEFAULT_GROUP:
+        # A leader that removes itself serves until this change is committed.
+        if group.id != DEFAULT_GROUP and not group.leads:
             self.replicas.serves(group.id, group.raft.node, group.raft.configuration)
 
     def answers(self, host: Host, group: GroupId, replies: Iterable[Reply]) -> None:
