@@ -90,6 +90,18 @@ def test_the_only_voter_may_lead_a_term_again_that_it_has_lost_in_a_crash() -> N
     assert main(["--seeds", "910488", "--events", "47", "--kinds", "crash", "--jobs", "1"]) == 0
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(910576, id="an old learner after the raise of an earlier leader"),
+        pytest.param(911549, id="calls to a leader that removes itself"),
+    ],
+)
+def test_a_rare_change_of_the_members(seed: int) -> None:
+    assert Simulation(Plan(seed, 5000)).run().counts["committed"] > 0
+
+
 def test_a_refusal_from_before_the_registration_may_arrive_after_its_answer() -> None:
     """This is the command that the simulator prints for a run without faults."""
     assert (

@@ -8,6 +8,8 @@
 Rules:
 
 - Learners count like voters, because they apply the log too.
+- A learner with an older version waits until the leader has applied its addition. An earlier leader
+  may have put a raise before it into the log.
 - A report counts only while its member answers. A member that is down may return with an older
   version than it has reported.
 - Nodes below the level NEGOTIATED report nothing, so their level is BASIC or ACCESS. They prevent
@@ -71,11 +73,17 @@ class FeatureLevel:
     def admit(self, peer: NodeId) -> None:
         """Raise FeatureUnavailable if the peer cannot apply the log, according to its report."""
         level = max(self.current, self._proposed)
-        if level > (self._reports[peer].supported or levels.ACCESS):
+        supported = self._reports[peer].supported or levels.ACCESS
+        if level > supported:
             raise FeatureUnavailable(
                 f"the cluster has feature level {level}, which {node_name(peer)} does not"
                 " support: update it to the version of the other nodes",
                 level=level,
+            )
+        if supported < self.own.supported and self._is_being_added(peer):
+            raise FeatureUnavailable(
+                f"{node_name(peer)} has an older version, and must wait until it has been added",
+                level=self.own.supported,
             )
 
     def obstacles(self) -> list[str]:
@@ -127,6 +135,14 @@ class FeatureLevel:
             finally:
                 self._proposed = 0
             self._group.logger.info("has raised the feature level to %d", self.current)
+
+    def _is_being_added(self, peer: NodeId) -> bool:
+        group = self._group
+        return (
+            group.leads
+            and peer in group.raft.configuration.learners
+            and peer not in group.members.configuration_at(group.machine.applied).members
+        )
 
     def _obstacles_below(self, level: int) -> list[str]:
         if self.current >= level:
