@@ -114,15 +114,23 @@ def test_nothing_is_printed_without_a_logging_configuration() -> None:
 
 
 @pytest.mark.parametrize("is_grpc", [True, False])
-def test_only_the_spurious_error_of_grpc_is_not_logged(
-    caplog: pytest.LogCaptureFixture, is_grpc: bool
+@pytest.mark.parametrize(
+    ("error", "is_harmless"),
+    [
+        (BlockingIOError(), True),
+        (RuntimeError("Event loop is closed"), True),
+        (RuntimeError("another cause"), False),
+    ],
+)
+def test_only_the_spurious_errors_of_grpc_are_not_logged(
+    caplog: pytest.LogCaptureFixture, is_grpc: bool, error: Exception, is_harmless: bool
 ) -> None:
     """Before a fork, another thread can cancel the callback while it runs, which hides its name."""
 
     async def wake(kv: KV) -> None:
         def callback() -> None:
             handle.cancel()
-            raise BlockingIOError
+            raise error.with_traceback(None)
 
         if is_grpc:
             name = "grpc._cython.cygrpc.PollerCompletionQueue._handle_events"
@@ -132,4 +140,4 @@ def test_only_the_spurious_error_of_grpc_is_not_logged(
 
     with kvorum.open_sync("memory:") as store:
         store.run(wake)
-    assert ("BlockingIOError" in caplog.text) is not is_grpc
+    assert (type(error).__name__ in caplog.text) is not (is_grpc and is_harmless)

@@ -43,15 +43,19 @@ def prepare_poller() -> None:
 
 
 def log_unless_spurious(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
-    """Log unhandled exceptions, except for one of gRPC that has no meaning.
+    """Log unhandled exceptions, except for two of gRPC that have no meaning.
 
-    If several event loops of a process have channels, gRPC wakes all of them, and raises this
-    exception in those without work (grpc/grpc#25364). `prepare_poller` prevents this, unless
+    If several event loops of a process have channels, gRPC wakes all of them, and raises a
+    BlockingIOError in those without work (grpc/grpc#25364). `prepare_poller` prevents this, unless
     the program has used grpc.aio before kvorum.
+
+    The last event of a cancelled call can arrive after the end of its `asyncio.run`. Another event
+    loop then fails to deliver it, but nobody waits for it.
     """
-    error = context.get("exception")
+    error: Any = context.get("exception")
+    is_late = isinstance(error, RuntimeError) and str(error) == "Event loop is closed"
     # The message does not name the callback if another thread has cancelled it in the meantime.
-    is_spurious = isinstance(error, BlockingIOError) and any(
+    is_spurious = (is_late or isinstance(error, BlockingIOError)) and any(
         frame.f_code.co_name.endswith("PollerCompletionQueue._handle_events")
         for frame, _ in traceback.walk_tb(error.__traceback__)
     )
