@@ -37,6 +37,8 @@ WORKERS: Final = 4
 """The number of processes of gunicorn, and of requests in flight."""
 VISITORS: Final = 500
 PAGES: Final = ("read", "write")
+WARM_UP_PAGES: Final = 3 * WORKERS
+"""For each visitor. A worker has then read 95 % of the sessions, however slow the machine is."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,13 +149,15 @@ def measure_pages(port: int, seconds: float, entries: int, visitors: int) -> dic
         # No visitor has two requests in flight.
         groups = [cookies[first::WORKERS] for first in range(WORKERS)]
 
-        def measure(page: str, seconds: float) -> Speed:
+        def measure(page: str) -> Speed:
             times = list(pool.map(partial(browse, port, f"/{page}/{entries}", seconds), groups))
             rate = sum(len(took) / sum(took) for took in times)
             return Speed(rate, percentile(list(chain(*times)), 99) * 1000)
 
-        measure("read", 2 * seconds)  # the warm-up
-        return {page: measure(page, seconds) for page in PAGES}
+        for _ in range(WARM_UP_PAGES):
+            shuffled = random.sample(cookies, visitors)
+            list(pool.map(partial(fetch, port, f"/read/{entries}"), shuffled))
+        return {page: measure(page) for page in PAGES}
 
 
 def compare(
