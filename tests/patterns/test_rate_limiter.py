@@ -152,6 +152,19 @@ async def test_each_window_and_algorithm_of_a_name_holds(kv: KV, name: str) -> N
     assert [bool(await one.check("ann")) for one in reversed(limiters)] == [False] * 5 + [True]
 
 
+async def test_a_computed_window_causes_one_warning(
+    memory: KV, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    for window in [1, 60, 3600, timedelta(hours=1), YEAR] * 20:
+        RateLimiter(memory, name, limit=5, window=window)
+    assert not caplog.messages
+    for elapsed in range(20):
+        RateLimiter(memory, name, limit=5, window=3600 - elapsed)
+    [warning] = caplog.messages
+    assert name in warning
+    assert "use a constant window" in warning
+
+
 async def test_a_burst_limit_is_checked_together_with_a_long_one(kv: KV, name: str) -> None:
     burst = RateLimiter(kv, name, limit=10, window=0.001)
     yearly = RateLimiter(kv, name, limit=3, window=YEAR)

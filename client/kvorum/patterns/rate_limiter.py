@@ -8,9 +8,12 @@ deletes them when their events no longer count.
 Rule of this file: the store counts events and measures time. The client does neither.
 """
 
+import logging
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
+from functools import lru_cache
+from typing import Final
 
 from kvorum import keys
 from kvorum.durations import Duration, to_seconds, window_to_milliseconds
@@ -20,6 +23,11 @@ from kvorum.model import Algorithm, RateLimit, RateLimitState
 from kvorum.patterns.shared.arguments import check_type
 from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.toolkit import check_store
+
+_logger: Final = logging.getLogger("kvorum.patterns")
+
+_SUSPICIOUS_WINDOWS: Final = 8
+"""A program that uses so many windows with one name probably computes them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +115,8 @@ class RateLimiter:
     Cost: one round trip for each method. A refused check changes nothing.
 
     Limiters with the same name count separately if their windows or algorithms differ. With nodes
-    before version 0.4, they need different names.
+    before version 0.4, they need different names. The window must therefore be constant: a window
+    that is computed for each request limits nothing, and causes a warning in the log.
     """
 
     def __init__(
@@ -130,6 +139,7 @@ class RateLimiter:
         self._burst = burst
         # Raise errors for an invalid limit now, and not at the first check.
         kv.atomic().rate_limit(self.rule("anybody"))
+        _warn_of_computed_window(name, self.window)
 
     @property
     def kv(self) -> KV:
@@ -221,6 +231,27 @@ class RateLimiter:
 
     def __repr__(self) -> str:
         return f"<RateLimiter {self._name}: {self._limit} in {self._window}, {self._algorithm}>"
+
+
+@lru_cache(maxsize=1000)
+def _windows_of(_name: str) -> set[float]:
+    """The windows that this process has used with a name."""
+    return set()
+
+
+def _warn_of_computed_window(name: str, window: float) -> None:
+    """The store cannot tell a computed window from another limit with the same name."""
+    windows = _windows_of(name)
+    if len(windows) < _SUSPICIOUS_WINDOWS:
+        windows.add(window)
+        if len(windows) >= _SUSPICIOUS_WINDOWS:
+            _logger.warning(
+                "the rate limiter %r was created with %d different windows. Each window counts "
+                "separately, so a window that is computed for each request limits nothing: use a "
+                "constant window, and put the period into the identifier",
+                name,
+                len(windows),
+            )
 
 
 def _is_check(given: object) -> bool:

@@ -35,7 +35,8 @@ class RateLimiter:
     Cost: one round trip for each method. A refused check changes nothing.
 
     Limiters with the same name count separately if their windows or algorithms differ. With nodes
-    before version 0.4, they need different names.
+    before version 0.4, they need different names. The window must therefore be constant: a window
+    that is computed for each request limits nothing, and causes a warning in the log.
     """
 
     def __init__(
