@@ -36,7 +36,7 @@ from kvorum_node.raft import candidate, follower, leader, membership
 from kvorum_node.raft.core import HANDLERS
 from kvorum_node.raft.log import RaftLog
 from kvorum_node.raft.types import HardState, Index
-from kvorum_node.requests.dispatch import Dispatcher
+from kvorum_node.requests.reads import Reads
 from kvorum_node.storage.engine import Batch
 from kvorum_node.storage.raft_log import RaftLogStore
 from kvorum_node.watches import hub
@@ -346,7 +346,7 @@ MUTANTS: Final = (
     Mutant(
         "hide-by-the-own-clock",
         "only log time hides a record",
-        Dispatcher,
+        Reads,
         "_get",
         without_guards.hide_by_the_own_clock,
     ),

@@ -12,7 +12,7 @@ from kvorum_node.machine.transactions import commit as commit_module
 from kvorum_node.machine.transactions.commit import commit
 from kvorum_node.machine.transactions.execution import Execution
 from kvorum_node.raft.types import Index
-from kvorum_node.requests.dispatch import Dispatcher
+from kvorum_node.requests.reads import Reads
 from kvorum_node.storage import layout
 from kvorum_node.storage.layout import ExpiryKind
 from kvorum_node.watches.cache import Cache
@@ -98,15 +98,15 @@ def never(machine: Machine, now_ms: int) -> bool:
 
 
 def hide_by_the_own_clock(
-    dispatcher: Dispatcher, request: GetRequest, response: GetResponse, at_ms: int
+    reads: Reads, request: GetRequest, response: GetResponse, at_ms: int
 ) -> None:
     del at_ms
-    _get(dispatcher, request, response, 0)
-    if not request.revision and 0 < response.record.expire_time_ms <= dispatcher._group.now_ms():
+    _get(reads, request, response, 0)
+    if not request.revision and 0 < response.record.expire_time_ms <= reads._group.now_ms():
         response.ClearField("record")
 
 
-_get = Dispatcher._get
+_get = Reads._get
 
 
 # History and watches.

@@ -1,6 +1,9 @@
 """From a decoded call to a command of the group.
 
-dispatch.py        starts the writes and reads of calls, and builds the replies
+dispatch.py        admits calls, and separates reads from writes
+message.py         what the calls of one dispatch have in common
+reads.py           executes reads when the state is new enough
+writes.py          submits writes to the log
 translation.py     validates a call, and turns it into a command or a read
 level_gate.py      holds back calls that need a higher feature level
 limiter_keys.py    keeps the windows and algorithms of one rate limiter apart

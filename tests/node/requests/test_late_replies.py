@@ -7,7 +7,8 @@ import pytest
 from kvorum_node.group.housekeeping import compact
 from kvorum_node.machine import listing
 from kvorum_node.raft.messages import AppendEntries, Heartbeat
-from kvorum_node.requests.dispatch import Answer, Dispatcher
+from kvorum_node.requests.auditing import Answer
+from kvorum_node.requests.dispatch import Dispatcher
 from kvorumpb.v1.kv_pb2 import Call, ListRequest, Reply
 from tests.support.calls import ask, create_replies, get, put
 from tests.support.driven_node import DrivenNode
@@ -51,7 +52,7 @@ async def test_a_list_starts_again_when_its_revision_is_compacted(
     def emit(answers: Iterable[Answer]) -> None:
         replies.extend(create_replies(answers))
 
-    async with dispatcher._long_reads._slices:  # the list is waiting
+    async with dispatcher._reads._long_reads._slices:  # the list is waiting
         dispatcher.dispatch([Call(id=1, list=ListRequest(count=True))], emit)
         await ask(dispatcher, put(2, b"new"))
         revision = n1.group.machine.revision

@@ -470,7 +470,7 @@ async def test_sessions_share_the_time_for_replies(
 ) -> None:
     dispatcher, reads = Dispatcher(n1.group), [0]
     streams = [Stream(n1, Admission()) for _ in range(20)]
-    monkeypatch.setattr(dispatcher, "_get", lambda *_: reads.append(reads.pop() + 1))
+    monkeypatch.setattr(dispatcher._reads, "_get", lambda *_: reads.append(reads.pop() + 1))
     async with AsyncExitStack() as stack:
         for stream in streams:
             stream.session._node.replica.dispatcher = dispatcher

@@ -1,0 +1,280 @@
+"""Executes the reads of a dispatch, as soon as the state is new enough for their consistency.
+
+A read that is not complete after one slice (pacing.py) continues in long_reads.py.
+"""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from functools import partial
+
+from google.rpc.status_pb2 import Status
+
+from kvorum._shared.status import to_status
+from kvorum.errors import (
+    Compacted,
+    DeadlineExceeded,
+    KvorumError,
+    ShuttingDown,
+)
+from kvorum_node.access.authorizer import Caller
+from kvorum_node.group.group import Group
+from kvorum_node.group.read_queue import Read
+from kvorum_node.machine.overdue import NeedsLogTime
+from kvorum_node.machine.steps import Steps, advance, always
+from kvorum_node.pacing import begin_slice
+from kvorum_node.requests.admission import Admission
+from kvorum_node.requests.auditing import Answer
+from kvorum_node.requests.long_reads import LongReads, counts_by_index
+from kvorum_node.requests.message import Message, timeout_seconds
+from kvorum_node.requests.replies import (
+    count_down_leases,
+    refusals,
+    result_reply,
+)
+from kvorum_node.requests.translation import (
+    PendingRead,
+)
+from kvorum_node.stats import Calls, clock
+from kvorumpb.v1.kv_pb2 import (
+    LEASE,
+    STALE,
+    Call,
+    GetRequest,
+    GetResponse,
+    Reply,
+    TxnRequest,
+)
+
+
+class _StartAgain(Exception):
+    """The newest revision, at which a list has started, was compacted before the list ended."""
+
+
+class Reads:
+    """The reads of one group."""
+
+    def __init__(
+        self,
+        group: Group,
+        admission: Admission,
+        stats: Calls,
+        refusal: Callable[[Call, Caller | None, KvorumError], Status],
+    ) -> None:
+        """`refusal` returns the error for the reply to a read that has failed."""
+        self._group = group
+        self._stats = stats
+        self._refusal = refusal
+        self._long_reads = LongReads(admission)
+
+    async def close(self) -> None:
+        """End long reads with an error."""
+        await self._long_reads.close()
+
+    def start(self, reads: list[PendingRead], message: Message) -> None:
+        """Start the reads. Those with the same consistency share a read round."""
+        linearizable: list[PendingRead] = []
+        lease: list[PendingRead] = []
+        stale: list[PendingRead] = []
+        for read in reads:
+            if read.consistency not in (LEASE, STALE):
+                linearizable.append(read)
+            elif self._is_stale(read):
+                stale.append(read)
+            else:
+                lease.append(read)
+        if linearizable:
+            self._read(linearizable, message, self._group.read_on_any_node)
+        if lease:
+            self._read(lease, message, partial(self._group.read_on_any_node, lease=True))
+        if stale:
+            message.emit(self._answers(stale, message, self._stale_reply))
+
+    def _is_stale(self, read: PendingRead) -> bool:
+        # A leader cannot measure its staleness, so it must confirm that it still leads.
+        return read.consistency == STALE and not (read.max_staleness_ms and self._group.leads)
+
+    def _read(self, reads: list[PendingRead], message: Message, wait: Callable[..., Read]) -> None:
+        """Answer the reads after `wait`, which is a method of the group."""
+        stats = self._stats
+        try:
+            future = wait(deadline=message.deadline)
+        except KvorumError as error:
+            stats.refuse(error.code, len(reads))
+            message.emit(refusals([read.call.id for read in reads], error))
+            return
+
+        def answer(future: Read) -> None:
+            error = future.exception()
+            if error is None:
+                message.arrived_ms = message.arrived_ms or future.result()
+                message.emit(self._answers(reads, message, self._current_reply))
+            else:
+                stats.seconds.observe(clock() - message.began, len(reads))
+                message.emit(refusals([read.call.id for read in reads], error, stats))
+
+        if future.done():
+            answer(future)
+        else:
+            future.add_done_callback(answer)
+
+    def _answers(
+        self,
+        reads: list[PendingRead],
+        message: Message,
+        make: Callable[[PendingRead, Message], Reply | None],
+    ) -> Iterator[Answer]:
+        """Functions that create the replies to reads. Call each one before taking the next one."""
+        for read in reads:
+            yield partial(make, read, message)
+        count, message.answered_separately = len(reads) - message.answered_separately, 0
+        self._stats.seconds.observe(clock() - message.began, count)
+
+    def _current_reply(self, read: PendingRead, message: Message) -> Reply | None:
+        """Like `_read_reply`, but never with a record that had expired when the read arrived.
+
+        The reply may be created long after the group has answered, so only this moment decides
+        whether the read needs a newer log time. A replica that was closed since refuses the read.
+        """
+        if not self._group.is_closed:
+            try:
+                return self._read_reply(read, message, message.arrived_ms)
+            except NeedsLogTime:
+                pass
+        message.answered_separately += 1
+        self._wait_for_time(read, message)
+        return None
+
+    def _wait_for_time(self, read: PendingRead, message: Message) -> None:
+        read.waits_for_time += 1
+        self._read([read], message, partial(self._group.advance_time, attempt=read.waits_for_time))
+
+    def _stale_reply(self, read: PendingRead, message: Message) -> Reply | None:
+        try:
+            self._group.require_fresh(read.max_staleness_ms)
+        except KvorumError as error:
+            self._stats.errors[error.code] += 1
+            return Reply(id=read.call.id, error=to_status(error))
+        return self._read_reply(read, message)
+
+    def _read_reply(self, read: PendingRead, message: Message, at_ms: int = 0) -> Reply | None:
+        """The reply; None for a long read, whose reply is emitted later.
+
+        Raises NeedsLogTime if the reply depends on something that is overdue at `at_ms`.
+        """
+        call, request, reply = read.call, read.request, Reply()
+        reply.id = call.id
+        try:
+            message.require_allowed(call)
+            if isinstance(request, GetRequest):
+                self._get(request, reply.get, at_ms)
+            elif isinstance(request, TxnRequest):
+                return self._first_slice(self._transact(call, message, at_ms), read, message)
+            else:
+                return self._first_slice(self._list(call, message, at_ms), read, message)
+        except KvorumError as error:
+            self._stats.errors[error.code] += 1
+            reply.error.CopyFrom(self._refusal(call, message.caller, error))
+        return reply
+
+    def _get(self, request: GetRequest, response: GetResponse, at_ms: int) -> None:
+        machine = self._group.machine
+        revision = request.revision
+        record = machine.get(
+            request.key, revision=revision, include_deleted=request.include_deleted
+        )
+        response.revision = revision or machine.revision
+        response.log_time_ms = machine.log_time_ms
+        if record is not None:
+            # No leader advances log time for the TTL of a version that was replaced.
+            if machine.is_overdue(record, at_ms) and machine.has_expiring(at_ms):
+                raise NeedsLogTime
+            response.record.CopyFrom(record)
+            if record.expire_time_ms:
+                response.now_ms = self._group.now_ms()
+
+    def _transact(self, call: Call, message: Message, at_ms: int) -> Steps[Reply]:
+        result = yield from self._group.machine.read_in_steps(call.txn.transaction, at_ms)
+        now_ms = max(self._group.now_ms(), message.arrived_ms)
+        count_down_leases(result, now_ms)
+        reply = result_reply(call.id, "txn", result, self._stats, message.allowed)
+        if reply.HasField("txn"):
+            reply.txn.now_ms = now_ms
+        return reply
+
+    def _list(self, call: Call, message: Message, at_ms: int) -> Steps[Reply]:
+        machine, reply = self._group.machine, Reply(id=call.id)
+        if counts_by_index(call):
+            self._long_reads.require_room_for_count()
+        listing = machine.begin_list(
+            call.list, reply.list, may_read=message.allowed.may_read, now_ms=at_ms
+        )
+        reply.list.now_ms = max(self._group.now_ms(), machine.log_time_ms, message.arrived_ms)
+        try:
+            while not listing.step():
+                yield
+        except Compacted:
+            if listing.is_of_newest:
+                raise _StartAgain from None
+            raise
+        return reply
+
+    def _first_slice(
+        self, steps: Steps[Reply], read: PendingRead, message: Message
+    ) -> Reply | None:
+        """Start a read. None if it is long: its reply is emitted later."""
+        long_reads, is_count = self._long_reads, counts_by_index(read.call)
+        has_room = is_count or long_reads.has_room
+        if read.is_long:
+            self._require_wanted(read, message)
+        if (has_room or not read.is_long) and (reply := _slice(steps, read)) is not None:
+            return reply
+        read.is_long = True
+        message.answered_separately += 1
+        if has_room:
+            long_reads.start(self._finish(steps, read, message), is_count=is_count)
+        else:
+            steps.close()
+            make = self._stale_reply if self._is_stale(read) else self._current_reply
+            answers = self._answers([read], replace(message, answered_separately=0), make)
+            long_reads.postpone(partial(message.emit, answers), deadline=_deadline(read, message))
+        return None
+
+    async def _finish(self, steps: Steps[Reply], read: PendingRead, message: Message) -> None:
+        """Complete a long read in slices, so that the node can do other work in between."""
+        reply = None
+        try:
+            while reply is None:
+                await self._long_reads.next_slice()
+                self._require_wanted(read, message)
+                reply = _slice(steps, read)
+        except NeedsLogTime:
+            self._wait_for_time(read, message)
+            return
+        except _StartAgain:
+            self.start([read], message)
+            return
+        except KvorumError as error:
+            self._stats.errors[error.code] += 1
+            reply = Reply(id=read.call.id, error=self._refusal(read.call, message.caller, error))
+        finally:
+            steps.close()
+        self._stats.seconds.observe(clock() - message.began)
+        message.emit([reply])
+
+    def _require_wanted(self, read: PendingRead, message: Message) -> None:
+        """Raise an error if a long read must not continue."""
+        message.require_allowed(read.call)
+        if self._long_reads.is_closed:
+            raise ShuttingDown("the node stopped before the read was complete")
+        if asyncio.get_running_loop().time() >= _deadline(read, message):
+            raise DeadlineExceeded("the read was not complete in time")
+
+
+def _slice(steps: Steps[Reply], read: PendingRead) -> Reply | None:
+    """Run one slice. That of a count by index is one step, so that it hardly delays others."""
+    return advance(steps, always if counts_by_index(read.call) else begin_slice())
+
+
+def _deadline(read: PendingRead, message: Message) -> float:
+    return message.arrived + timeout_seconds(read.call.timeout_ms)

@@ -1,0 +1,174 @@
+"""Turns the writes of a dispatch into log entries, and their results into replies.
+
+The writes share an entry if they fit into one. A bulk write may first wait in bulk.py.
+"""
+
+import asyncio
+from functools import partial
+
+from kvorum import limits
+from kvorum._shared.operations import level_of
+from kvorum.errors import (
+    KvorumError,
+)
+from kvorum_node.access.audit import Audit
+from kvorum_node.access.authorizer import Caller
+from kvorum_node.access.permissions import Permissions
+from kvorum_node.group.group import Group
+from kvorum_node.group.submissions import Write
+from kvorum_node.machine.commands import KEY_LEASES_FORMAT
+from kvorum_node.machine.levels import KEY_LEASES
+from kvorum_node.machine.steps import Steps
+from kvorum_node.requests.admission import Admission
+from kvorum_node.requests.auditing import audit_denials
+from kvorum_node.requests.bulk import weight_of
+from kvorum_node.requests.limiter_keys import LimiterKeys
+from kvorum_node.requests.message import Message
+from kvorum_node.requests.replies import (
+    refusals,
+    result_reply,
+    too_many_reading_transactions,
+)
+from kvorum_node.requests.translation import (
+    PendingWrite,
+    add_command,
+    changes_of,
+    restrict_leases,
+    returns_records,
+)
+from kvorum_node.stats import Calls, clock
+from kvorumpb.v1.command_pb2 import (
+    CommandBatch,
+    TransactionResult,
+)
+from kvorumpb.v1.kv_pb2 import (
+    Call,
+)
+
+
+class Writes:
+    """The writes of one group."""
+
+    def __init__(
+        self,
+        group: Group,
+        admission: Admission,
+        stats: Calls,
+        audit: Audit | None,
+        limiter_keys: LimiterKeys,
+    ) -> None:
+        self._group = group
+        self._admission = admission
+        self._stats = stats
+        self._audit = audit
+        self._limiter_keys = limiter_keys
+        self._reading_transactions = 0
+
+    def add(
+        self,
+        call: Call,
+        request: str | None,
+        commands: CommandBatch,
+        allowed: Permissions,
+        caller: Caller | None,
+    ) -> PendingWrite:
+        """Add the command of a write. If this raises KvorumError, nothing was added."""
+        reading, changes, action = False, 1, None
+        if request == "txn":
+            transaction = call.txn.transaction
+            reading, changes = returns_records(transaction), changes_of(transaction)
+            if reading and self._refuses_reading_transactions():
+                raise too_many_reading_transactions()
+        add_command(call, request, commands)
+        if request == "txn" and level_of(call.txn.transaction) >= KEY_LEASES:
+            commands.format = KEY_LEASES_FORMAT
+            if restrict_leases(commands.commands[-1], allowed) and self._audit is not None:
+                action = self._audit.describe(call, caller)
+        self._reading_transactions += reading
+        write = PendingWrite(call.id, request, reading, changes, action)
+        if request == "txn":
+            write.weight = weight_of(call.txn.transaction)
+            write.reservations = self._limiter_keys.choose(commands.commands[-1].transaction)
+        return write
+
+    def forget(self, write: PendingWrite) -> None:
+        """Stop counting a write that was added, but will not be submitted."""
+        self._reading_transactions -= write.reading
+
+    def _refuses_reading_transactions(self) -> bool:
+        """Whether to refuse transactions that return records.
+
+        Unlike a read, such a transaction cannot run again when there is room for its reply.
+        """
+        too_many = self._reading_transactions >= limits.MAX_READING_TRANSACTIONS
+        return too_many or self._admission.replies.is_exhausted
+
+    def submit(
+        self, writes: list[PendingWrite], commands: CommandBatch, message: Message
+    ) -> Steps[None]:
+        """Submit the writes in parts that each fit into one log entry."""
+        if held := self._admission.bulk.select(writes, message.arrived):
+            for position in held:
+                write, own = writes[position], _part(commands, slice(position, position + 1))
+                self._admission.bulk.add(write.weight, partial(self._write, [write], own, message))
+            for position in reversed(held):
+                del writes[position], commands.commands[position]
+            if not writes:
+                return
+        first = changes = 0
+        for position, write in enumerate(writes):
+            changes += write.changes
+            if changes > limits.MAX_BATCH_CHANGES and position > first:
+                some = _part(commands, slice(first, position))
+                self._write(writes[first:position], some, message)
+                first, changes = position, write.changes
+                yield
+        rest = _part(commands, slice(first, None)) if first else commands
+        self._write(writes[first:], rest, message)
+
+    def _write(
+        self, writes: list[PendingWrite], commands: CommandBatch, message: Message
+    ) -> Write | None:
+        """Submit the writes. Returns their future, unless they were refused or divided."""
+        data = commands.SerializeToString()
+        if len(data) > limits.MAX_TRANSACTION_BYTES and len(writes) > 1:
+            # An entry must fit into one message to a peer.
+            half = len(writes) // 2
+            for part in (slice(half), slice(half, None)):
+                self._write(writes[part], _part(commands, part), message)
+            return None
+        reading = sum(write.reading for write in writes)
+        changes = sum(write.changes for write in writes)
+        try:
+            message.require_same_rules()
+            future = self._group.submit(
+                data, len(writes), deadline=message.deadline, changes=changes
+            )
+        except KvorumError as error:
+            self._reading_transactions -= reading
+            self._stats.refuse(error.code, len(writes))
+            message.emit(refusals([write.call for write in writes], error))
+            return None
+
+        def answer(future: asyncio.Future[list[TransactionResult]]) -> None:
+            self._reading_transactions -= reading
+            stats, error = self._stats, future.exception()
+            stats.seconds.observe(clock() - message.began, len(writes))
+            if error is None:
+                if self._audit is not None and not message.allowed.is_administrator:
+                    audit_denials(self._audit, writes, future.result())
+                message.emit(
+                    [
+                        result_reply(write.call, write.request, result, stats, message.allowed)
+                        for write, result in zip(writes, future.result(), strict=True)
+                    ]
+                )
+            else:
+                message.emit(refusals([write.call for write in writes], error, stats))
+
+        future.add_done_callback(answer)
+        return future
+
+
+def _part(commands: CommandBatch, part: slice) -> CommandBatch:
+    return CommandBatch(format=commands.format, commands=commands.commands[part])
