@@ -169,6 +169,10 @@ class Machine:
         """The number of registered clients."""
         return len(self._clients)
 
+    def is_new_write(self, client_id: int, sequence: int) -> bool:
+        """Whether the client is registered, and no attempt of this write has been applied."""
+        return self._clients.recall(client_id, sequence) is None
+
     @property
     def is_trimmed(self) -> bool:
         """Whether all history before the oldest revision has been deleted."""

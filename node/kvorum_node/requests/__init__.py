@@ -7,6 +7,7 @@ writes.py          submits writes to the log
 translation.py     validates a call, and turns it into a command or a read
 level_gate.py      holds back calls that need a higher feature level
 limiter_keys.py    keeps the windows and algorithms of one rate limiter apart
+limiter_reads.py   answers refused checks of rate limits without a log entry
 replies.py         the replies to writes, and the delivery of all replies
 long_reads.py      runs reads that need several slices of time
 direct_reads.py    short reads of an embedded store, in the thread of the caller

@@ -14,11 +14,11 @@ executes them, and kvorum/_shared/status.py encodes errors.
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from copy import copy
 from functools import partial
 
 from google.rpc.status_pb2 import Status
 
-from kvorum import limits
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum._shared.status import to_status
 from kvorum.errors import (
@@ -40,6 +40,7 @@ from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.auditing import Emit, audited
 from kvorum_node.requests.level_gate import LevelGate
 from kvorum_node.requests.limiter_keys import LimiterKeys
+from kvorum_node.requests.limiter_reads import result_without_change
 from kvorum_node.requests.message import Message, timeout_seconds
 from kvorum_node.requests.reads import Reads
 from kvorum_node.requests.replies import (
@@ -143,21 +144,29 @@ class Dispatcher:
         """
         self._calls.run(self._start(calls, emit, clock(), known=known, caller=caller))
 
-    def _start(
-        self, calls: Iterable[Call], emit: Emit, began: float, *, known: bool, caller: Caller | None
+    def _start(  # noqa: PLR0912 - one branch for each kind of call, on the hot path
+        self,
+        calls: Iterable[Call],
+        emit: Emit,
+        began: float,
+        *,
+        known: bool,
+        caller: Caller | None,
+        is_confirmed: bool = False,
     ) -> Steps[None]:
+        """`is_confirmed`: a read round has confirmed this leader since the calls arrived."""
         if caller is not None and not caller.is_settled:
-            self._dispatch_later(tuple(calls), emit, known=known, caller=caller)
+            self._start_when_confirmed(tuple(calls), emit, began, known=known, caller=caller)
             return
         plain_emit = emit
         if self._audit is not None and self._audit.includes_data:
             calls = tuple(calls)
             emit = audited(self._audit, calls, caller, emit)
-        refused: list[Reply] = []
+        answered: list[Reply] = []
+        later: list[Call] = []
         reads: list[PendingRead] = []
         writes: list[PendingWrite] = []
-        commands = CommandBatch()
-        shortage = self._shortage()
+        commands, shortage = CommandBatch(), self._shortage()
         allowed, rejection = permissions_of(caller)
         rules = None if caller is None else caller.rules
         timeouts_ms: set[int] = set()
@@ -173,24 +182,32 @@ class Dispatcher:
                 elif only_reads(call, request):
                     reads.append(validated_read(call, request))
                 elif request == "txn" and self._limiter_keys.holds_back(call.txn.transaction):
-                    self._dispatch_later([call], plain_emit, known=True, caller=caller)
-                else:
+                    later.append(call)
+                elif request != "txn" or not (
+                    result := result_without_change(self._group, call.txn)
+                ):
                     writes.append(self._writes.add(call, request, commands, allowed, caller))
+                elif is_confirmed:
+                    answered.append(result_reply(call.id, request, result, self._stats.reads))
+                    self._stats.reads.seconds.observe(clock() - began)
+                else:
+                    later.append(call)
             except KvorumError as error:
-                refused.append(Reply(id=call.id, error=self._refusal(call, caller, error)))
+                answered.append(Reply(id=call.id, error=self._refusal(call, caller, error)))
                 stats = self._stats.reads if only_reads(call, request) else self._stats.writes
                 stats.refuse(error.code)
         arrived = asyncio.get_running_loop().time()
         deadline = arrived + max(map(timeout_seconds, timeouts_ms), default=0)
+        message = Message(began, arrived, deadline, emit, allowed, caller, rules)
         if writes:
-            message = Message(began, arrived, deadline, emit, allowed, caller, rules)
             yield from self._writes.submit(writes, commands, message)
         if reads:
             self._admission.bulk.note_single_call(arrived)
-            message = Message(began, arrived, deadline, emit, allowed, caller, rules)
-            self._reads.start(reads, message)
-        if refused:
-            emit(refused)
+            self._reads.start(reads, copy(message) if writes else message)  # Reads change it.
+        if later:
+            self._start_when_confirmed(later, plain_emit, began, known=True, caller=caller)
+        if answered:
+            emit(answered)
 
     def write_alone(
         self, call: Call, commit: Callable[[Group, CommandBatch], list[TransactionResult] | None]
@@ -206,6 +223,8 @@ class Dispatcher:
             if not self.admit(call, request, self._shortage()):
                 return DECLINED
             if request == "txn" and self._limiter_keys.holds_back(call.txn.transaction):
+                return DECLINED
+            if request == "txn" and result_without_change(self._group, call.txn):
                 return DECLINED
             write = self._writes.add(call, request, commands, EVERYTHING, None)
         except KvorumError:
@@ -235,11 +254,12 @@ class Dispatcher:
             self._audit.refuse(call, caller, error)
         return to_status(error)
 
-    def _dispatch_later(
-        self, calls: Sequence[Call], emit: Emit, *, known: bool, caller: Caller | None
+    def _start_when_confirmed(
+        self, calls: Sequence[Call], emit: Emit, began: float, *, known: bool, caller: Caller | None
     ) -> None:
-        """Start the calls once this new leader has the newest state, after a round trip."""
-        deadline = asyncio.get_running_loop().time() + limits.MAX_CALL_TIMEOUT_MS / 1000
+        """Start the calls after a read round, which ensures that the state is the newest."""
+        timeout = max((timeout_seconds(call.timeout_ms) for call in calls), default=0)
+        deadline = asyncio.get_running_loop().time() + timeout
         try:
             settled = self._group.read(deadline=deadline)
         except KvorumError as error:
@@ -249,7 +269,9 @@ class Dispatcher:
         def begin(settled: Read) -> None:
             error = settled.exception()
             if error is None:
-                self.dispatch(calls, emit, known=known, caller=caller)
+                self._calls.run(
+                    self._start(calls, emit, began, known=known, caller=caller, is_confirmed=True)
+                )
             else:
                 emit(refusals([call.id for call in calls], error))
 

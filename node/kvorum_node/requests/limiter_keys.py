@@ -26,6 +26,7 @@ from kvorum._shared.operations import is_limiter_key, qualified_key
 from kvorum.errors import StorageError
 from kvorum_node.group.group import Group
 from kvorum_node.group.newest_state import LeaderCatchUp
+from kvorum_node.machine.tables import Tables
 from kvorum_node.machine.transactions.rate_limits import Counting, counting_of
 from kvorum_node.raft.types import Term
 from kvorum_node.storage import layout
@@ -70,8 +71,21 @@ class LimiterKeys:
     def _holder(self, key: bytes) -> Counting | None:
         if (reservation := self._reserved.get((self._group.raft.term, key))) is not None:
             return reservation.counting
-        stored = self._group.machine.tables.limits.get(key)
-        return None if stored is None else counting_of(layout.decode_limit(stored)[1])
+        state = _state_at(self._group.machine.tables, key)
+        return counting_of(state) if state else None
+
+
+def applied_state(tables: Tables, limit: RateLimit) -> bytes:
+    """The state of a limit that has its plain key. Empty if there is none. Raises StorageError."""
+    state = _state_at(tables, limit.key)
+    if state and counting_of(state) == (limit.algorithm, limit.window_ms):
+        return state
+    return _state_at(tables, qualified_key(limit))
+
+
+def _state_at(tables: Tables, key: bytes) -> bytes:
+    stored = tables.limits.get(key)
+    return b"" if stored is None else layout.decode_limit(stored)[1]
 
 
 def _limits_of(transaction: Transaction) -> Iterator[RateLimit]:

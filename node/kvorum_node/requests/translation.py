@@ -76,7 +76,7 @@ def add_command(call: Call, request: str | None, commands: CommandBatch) -> None
     """Add the command of a write. If it raises InvalidArgument, nothing was added."""
     match request:
         case "txn":
-            _validate_transaction(call.txn)
+            validate_transaction(call.txn)
             command = _command_of(call.txn, commands)
             command.transaction.CopyFrom(call.txn.transaction)
         case "put":
@@ -182,12 +182,12 @@ def validated_read(call: Call, request: str | None) -> PendingRead:
             validation.validate_namespace(asked.namespace)
             validation.validate_list(asked)
         case _:
-            _validate_transaction(call.txn)
+            validate_transaction(call.txn)
             return PendingRead(call, call.txn, call.txn.consistency or LINEARIZABLE)
     return PendingRead(call, asked, asked.consistency, asked.max_staleness_ms)
 
 
-def _validate_transaction(request: TxnRequest) -> None:
+def validate_transaction(request: TxnRequest) -> None:
     validation.validate_namespace(request.namespace)
     validation.validate_transaction(request.transaction)
     if request.consistency and request.consistency not in (LINEARIZABLE, LEASE):

@@ -102,6 +102,13 @@ def take(limit: RateLimit, state: bytes, now_ms: int) -> Taken:
     return Taken(result, untaken, kept != state, kept, counted.expire_time_ms)
 
 
+def is_exhausted(limit: RateLimit, state: bytes, now_ms: int) -> bool:
+    """Whether the stored state leaves no room for the cost. This is much cheaper than `take`."""
+    if not state or limit.algorithm not in ALGORITHMS or limit.limit < 1 or limit.window_ms < 1:
+        return False
+    return _load(limit, state, now_ms).remaining(limit, now_ms) < limit.cost
+
+
 class _Counted(Protocol):
     """The counts of one algorithm."""
 
