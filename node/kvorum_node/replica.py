@@ -201,7 +201,7 @@ class Replica:
             on_corrupt=self._on_corrupt,
             connect=partial(PeerClient, security=shared.security),
         )
-        self._housekeeper = Housekeeper(
+        self.housekeeper = Housekeeper(
             group,
             history_seconds=history_seconds,
             flush=partial(driver.flush_state, group),
@@ -227,7 +227,7 @@ class Replica:
             # Do not wait for a leader if this member has never had one, or if no other member can
             # lead.
             raft.campaign()
-        self._background.start(self._housekeeper.run(), "housekeeping")
+        self._background.start(self.housekeeper.run(), "housekeeping")
         if self._evictor is not None:
             self._background.start(self._evictor.run(), "eviction")
             if self._shared.storage.path is not None:
@@ -253,7 +253,7 @@ class Replica:
 
     def store_clock(self) -> None:
         """Store the log clock for the next start. Raises StorageError."""
-        self._housekeeper.store_clock()
+        self.housekeeper.store_clock()
 
     def end_streams(self) -> None:
         """End all watches and snapshot exports, because the node is shutting down."""
@@ -344,7 +344,7 @@ class Replica:
         settings = namespace.settings
         share_bytes = -(-settings.quota_bytes // max(1, namespace.partitions))
         history_seconds = eviction.HISTORY_SECONDS if settings.evict else self._history_seconds
-        self._housekeeper.set_history(
+        self.housekeeper.set_history(
             settings.history_ms / 1000 or history_seconds, is_fixed=settings.evict
         )
         if settings.evict:
@@ -386,7 +386,7 @@ class Replica:
             self.watches.observe(applied.transitions)
         self.watches.observe_compaction()
         if not self._is_default and self.group.leads:
-            self._housekeeper.events.notify()
+            self.housekeeper.events.notify()
         self._observe_size()
         if applied.must_hash:
             self.verifier.start_hashing()
@@ -400,7 +400,7 @@ class Replica:
 
     def on_leadership_changed(self) -> None:
         self._owner.on_leadership_changed(self)
-        self._housekeeper.events.notify()
+        self.housekeeper.events.notify()
         self._observe_size()
         self._listeners.notify()
 

@@ -93,7 +93,7 @@ class SimulatedNode(Node):
         replica = super()._add_replica(*arguments, **options)
         process, around = self._process, self._process.host.around
         # The default interval is longer than a run.
-        replica._housekeeper._compaction_seconds = around.compaction_ticks * around.tick_us / SECOND
+        replica.housekeeper._compaction_seconds = around.compaction_ticks * around.tick_us / SECOND
         replica.watches._cache = Cache(around.watch_cache_bytes)
         if self.id % 2 == 0:
             # Nearly every simulated node has readers, so raft/batching.py would rarely be used.

@@ -1,9 +1,15 @@
 """Background work: deletes expired records and old history, and stores the log clock.
 
-The leader proposes the deletions as small commands, one at a time. Each node decides by log time
-what a command deletes when it applies it, so a command of a former leader is harmless. After each
-command, the leader pauses for several times as long as the command took to apply. Clients are
-therefore still served while a million records expire at once.
+The leader proposes the deletions as small commands, in rounds. Each node decides by log time what a
+command deletes when it applies it, so a command of a former leader is harmless.
+
+Rules:
+
+- A round can delete more than the writes have added since the last round. Later writes wait behind
+  it in the log, so the deletions keep up with every rate of writes.
+- After a round, the leader pauses for several times as long as the round took to apply. Clients are
+  therefore still served while a million records expire at once.
+- The pause ends when new writes have added the work for a whole command. This keeps rounds short.
 
 Every node stores its clock for its next start (log_clock.py). It also flushes its state after old
 history was deleted, which frees disk space, and regularly while processes share its directory.
@@ -13,8 +19,10 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from kvorum import limits
 from kvorum.errors import InvalidArgument, KvorumError, StorageError
 from kvorum_node.group.group import Group
+from kvorum_node.group.submissions import Write
 from kvorum_node.listeners import Listeners
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import DEFAULT_GROUP
@@ -24,6 +32,8 @@ from kvorumpb.v1.command_pb2 import Command, CommandBatch, Compaction, Sweep
 SWEEP_RECORDS: Final = 100
 """Expired records deleted by one command, which takes a few milliseconds to apply."""
 COMPACTION_EVENTS: Final = 300
+CATCH_UP_FACTOR: Final = 2
+"""How many rows a round may delete for each added row. With 1, a backlog would hardly shrink."""
 
 PERIOD_SECONDS: Final = 0.1
 """How often to check for work."""
@@ -36,9 +46,9 @@ PAUSES: Final = 8.0
 time on this work; several nodes may share a machine."""
 LATE_PAUSES: Final = 2.0
 """The same while deletions are late: a third of the time is work."""
-LATE_MS: Final = 600_000
-"""Deletions are late if a record expired this long ago, or if the next compaction is due while the
-last one is not complete."""
+LATE_SECONDS: Final = 10.0
+"""Deletions are late if a record expired this long ago, if an expired key lease still has its keys,
+or if the next compaction is due while the last one is not complete."""
 MIN_PAUSE_SECONDS: Final = 0.005
 
 HISTORY_SHARE: Final = 20
@@ -95,7 +105,9 @@ class Housekeeper:
         self._applied = group.machine.applied
         """The position of the state at the last check without work."""
         self._next_clock = 0.0
-        self._swept_last = False
+        self._added_expiries = group.machine.added_expiries
+        self._added_events = group.machine.added_events
+        """The counters of the machine at the start of the last round."""
         self._stored = group.machine.clock
         self._freed_revision = group.machine.oldest_revision
         self._next_free_space = 0.0
@@ -112,6 +124,15 @@ class Housekeeper:
             )
             self.events.notify()
 
+    def expiry_lag_seconds(self) -> float:
+        """How long ago the oldest expired data that is still stored has expired."""
+        return max(self._group.now_ms() - self._group.machine.next_expiry_ms(), 0) / 1000
+
+    def compaction_lag_seconds(self) -> float:
+        """By how much the oldest event that waits for its deletion is older than the history."""
+        written_ms = self._group.machine.oldest_untrimmed_ms()
+        return max(self._group.now_ms() - self._history_ms - written_ms, 0) / 1000
+
     async def run(self) -> None:
         """Check for work, do it and pause, in an endless loop.
 
@@ -122,23 +143,24 @@ class Housekeeper:
         while True:
             began = loop.time()
             try:
-                worked = self._leads and await self._work(began)
+                worked = await self._round(began)
             except StorageError:
                 raise
             except KvorumError:  # leadership was lost, or the node is overloaded: retry later
                 worked = False
-            pause = self._pause() if worked else 0.0
+            pause_until = loop.time() + self._pause_seconds() if worked else None
             if began >= self._next_clock:
                 if self._stored is not None:  # until a clock is stored, check in each round
                     self._next_clock = began + CLOCK_SECONDS
                 await self._keep_clock()
             await self._free_disk_space(began)
             await self._limit_replay()
-            pause = pause or self._period()
-            if pause > QUIET_PERIOD_SECONDS:
-                await self.events.wait(pause)
+            if pause_until is not None:
+                await self._pause(pause_until)
+            elif (period := self._period()) > QUIET_PERIOD_SECONDS:
+                await self.events.wait(period)
             else:
-                await asyncio.sleep(pause)
+                await asyncio.sleep(period)
 
     def store_clock(self, *, drift_ms: int = 0) -> bool:
         """Store the log clock if the stored one differs by more than `drift_ms`.
@@ -159,16 +181,40 @@ class Housekeeper:
         role = self._group.raft.role
         return isinstance(role, Leader) and role.established
 
-    async def _work(self, now: float) -> bool:
-        """Execute one command if there is work. Sweeps and compactions alternate."""
-        command = self._compaction(now) if self._swept_last else None
-        command = command or self._sweep() or self._compaction(now)
-        self._swept_last = command is not None and command.HasField("sweep")
-        if command is None:
+    async def _round(self, now: float) -> bool:
+        """Execute sweeps and compactions. Returns False if there is no work for this node."""
+        group, machine = self._group, self._group.machine
+        sweeps, compactions = self._commands_for_new_writes()
+        self._added_expiries, self._added_events = machine.added_expiries, machine.added_events
+        if not self._leads:
             return False
-        deadline = asyncio.get_running_loop().time() + COMMAND_SECONDS
-        await _submit(self._group, command, deadline)
-        return True
+        submitted: list[Write] = []
+        deadline = now + COMMAND_SECONDS
+        try:
+            if (sweep := self._sweep()) is not None:
+                # An entry ends only some key leases, so each sweep then needs an entry of its own.
+                changes = limits.MAX_BATCH_CHANGES if self._has_late_leases() else SWEEP_RECORDS
+                submitted += (_submit(group, sweep, changes, deadline) for _ in range(1 + sweeps))
+            if (compaction := self._compaction(now)) is not None:
+                submitted += (
+                    _submit(group, compaction, COMPACTION_EVENTS, deadline)
+                    for _ in range(1 + compactions)
+                )
+        finally:
+            await asyncio.gather(*submitted)
+        return bool(submitted)
+
+    def _commands_for_new_writes(self) -> tuple[int, int]:
+        """How many whole sweeps and compactions the writes since the last round call for."""
+        machine = self._group.machine
+        return (
+            CATCH_UP_FACTOR * (machine.added_expiries - self._added_expiries) // SWEEP_RECORDS,
+            CATCH_UP_FACTOR * (machine.added_events - self._added_events) // COMPACTION_EVENTS,
+        )
+
+    def _has_late_leases(self) -> bool:
+        machine = self._group.machine
+        return machine.tables.leases.first_expiry_ms() <= machine.log_time_ms
 
     def _sweep(self) -> Command | None:
         if self._group.machine.next_expiry_ms() > self._group.now_ms():
@@ -206,11 +252,18 @@ class Housekeeper:
         # All quiet groups of a node wake up in the same iteration of the event loop.
         return seconds - (now + MIN_PAUSE_SECONDS) % seconds + MIN_PAUSE_SECONDS
 
-    def _pause(self) -> float:
-        """How long to pause after the command that was just applied."""
+    async def _pause(self, until: float) -> None:
+        now = asyncio.get_running_loop().time
+        while now() < until and not any(self._commands_for_new_writes()):  # noqa: ASYNC110 - an event for each entry would cost more
+            await asyncio.sleep(MIN_PAUSE_SECONDS)
+
+    def _pause_seconds(self) -> float:
+        """How long to pause after the round that was just applied."""
         group, now = self._group, asyncio.get_running_loop().time()
-        is_late = group.now_ms() - group.machine.next_expiry_ms() > LATE_MS or (
-            now >= self._next_compaction and not group.machine.is_trimmed
+        is_late = (
+            self.expiry_lag_seconds() > LATE_SECONDS
+            or self._has_late_leases()
+            or (now >= self._next_compaction and not group.machine.is_trimmed)
         )
         pauses = LATE_PAUSES if is_late else PAUSES
         return max(pauses * group.apply_seconds, MIN_PAUSE_SECONDS)
@@ -265,7 +318,7 @@ async def compact(group: Group, revision: int, *, deadline: float) -> int:
     machine = group.machine
     if revision > machine.oldest_revision:
         machine.require_readable(revision)
-        await _submit(group, _compaction(revision), deadline)
+        await _submit(group, _compaction(revision), COMPACTION_EVENTS, deadline)
     return machine.oldest_revision
 
 
@@ -273,6 +326,6 @@ def _compaction(revision: int) -> Command:
     return Command(compaction=Compaction(revision=revision, limit=COMPACTION_EVENTS))
 
 
-async def _submit(group: Group, command: Command, deadline: float) -> None:
+def _submit(group: Group, command: Command, changes: int, deadline: float) -> Write:
     data = CommandBatch(commands=[command]).SerializeToString()
-    await group.submit(data, 1, deadline=deadline)
+    return group.submit(data, 1, deadline=deadline, changes=changes)

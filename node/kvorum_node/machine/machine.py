@@ -99,6 +99,10 @@ class Machine:
         self._load(engine)
         self.swept = 0
         """The number of expired records that this object has deleted."""
+        self.added_expiries = 0
+        """The number of rows that it has written for data with a TTL and for key leases."""
+        self.added_events = 0
+        """The number of events that it has added to the history."""
         self.version = 0
         """Increases before and after a run is written to the engine."""
 
@@ -247,6 +251,8 @@ class Machine:
         growth = 0 if self.usage is None else (yield from self.usage.growth(self._tables, tables))
         batch = Batch()
         yield from tables.save(batch)
+        self.added_expiries += tables.expiry.unsaved_puts() + tables.leases.unsaved_puts()
+        self.added_events += tables.history.unsaved_puts()
         # No step may follow this check, because a reader could begin in the pause.
         if self._readers:
             self._readers.preserve((yield from old_rows(self._tables, tables)))
@@ -448,6 +454,13 @@ class Machine:
             else:
                 low = middle
         return low
+
+    def oldest_untrimmed_ms(self) -> int:
+        """The log time of the oldest event that is compacted but not deleted yet, or NEVER_MS."""
+        if self.is_trimmed:
+            return NEVER_MS
+        events = self.read_history().events(self._applied_state.trimmed_revision + 1)
+        return next((event.log_time_ms for event in events), NEVER_MS)
 
     def content_hash(self) -> ContentHasher:
         """Start to hash the whole current state. Entries may be applied in the meantime."""

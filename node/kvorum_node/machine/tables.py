@@ -9,6 +9,7 @@ Rules:
 """
 
 from collections.abc import Collection, Iterator
+from operator import countOf
 from typing import Final
 
 from kvorum_node.machine.horizon import NEVER_MS, Horizon
@@ -77,6 +78,10 @@ class Table:
         """Like `Engine.count`. The table must not have unsaved changes."""
         upper = self._space_end if end is None else self._prefix + end
         return self._engine.count(self._family, self._prefix + start, upper)
+
+    def unsaved_puts(self) -> int:
+        """The number of unsaved changes that are not deletes."""
+        return len(self.changed) - countOf(self.changed.values(), None)
 
     def save(self, batch: Batch, changed: Collection[tuple[bytes, bytes | None]]) -> None:
         """Add some of the unsaved changes to the batch."""

@@ -34,6 +34,7 @@ class NamespaceCollector(Collector):
     def collect(self) -> Iterator[Metric]:
         yield from self._leaders()
         yield from self._data()
+        yield from self._cleanup()
         yield from self._calls()
         yield from self._placement()
         yield GaugeMetricFamily(
@@ -82,6 +83,23 @@ class NamespaceCollector(Collector):
             if namespace.settings.evict:
                 evicted.add_metric(labels, replica.group.evicted)
         yield from (revision, size, quota, evicted)
+
+    def _cleanup(self) -> Iterator[Metric]:
+        expiry = _gauge(
+            "expiry_lag_seconds",
+            "The time since the oldest record, rate limit or key lease expired that is not deleted"
+            " yet. Watches report expiries this late.",
+        )
+        compaction = _gauge(
+            "compaction_lag_seconds",
+            "By how much the oldest change that waits for its deletion is older than the"
+            " configured history. Up to about a minute is normal.",
+        )
+        for group, replica in self._replicas.items():
+            labels = self._labels(group)
+            expiry.add_metric(labels, replica.housekeeper.expiry_lag_seconds())
+            compaction.add_metric(labels, replica.housekeeper.compaction_lag_seconds())
+        yield from (expiry, compaction)
 
     def _calls(self) -> Iterator[Metric]:
         calls = _counter("calls", "Reads and writes that this replica has answered.", "kind")

@@ -96,6 +96,36 @@ async def test_expired_records_are_deleted_in_steps() -> None:
         assert sweeps(n1) == [SWEEP_RECORDS] * 3
 
 
+async def test_deletions_keep_up_with_writes_that_never_pause(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("kvorum_node.group.housekeeping.MIN_COMPACTION_SECONDS", 0)
+    monkeypatch.setattr("kvorum_node.group.housekeeping.PERIOD_SECONDS", 0)
+    size = 5 * SWEEP_RECORDS
+    async with DrivenNode(voters=1) as n1, kept(n1, history_seconds=0.001):
+        for batch in range(25):
+            await n1.submit(*(put_for(b"%d:%d" % (batch, n), 1) for n in range(size)))
+            n1.clock_ms += 10
+        assert rows(n1, Family.DATA) <= 5 * size
+        assert rows(n1, Family.HISTORY) <= 15 * size
+
+
+async def test_the_lag_is_the_age_of_the_oldest_data_that_should_be_deleted() -> None:
+    async with DrivenNode(voters=1) as n1:
+        idle = Housekeeper(n1.group, history_seconds=60, flush=no_flush)
+
+        def lags() -> tuple[float, float]:
+            return idle.expiry_lag_seconds(), idle.compaction_lag_seconds()
+
+        await n1.submit(*(put_for(b"k", 10_000) for _ in range(COMPACTION_EVENTS + 1)))
+        assert lags() == (0, 0)
+        n1.clock_ms += 100_000
+        await compact(n1.group, n1.group.machine.revision, deadline=n1.now + 60)
+        assert lags() == (90, 40)
+        async with kept(n1):
+            await eventually(lambda: lags() == (0, 0))
+
+
 async def test_only_the_leader_sweeps() -> None:
     async with DrivenNode() as n1:
         batch = CommandBatch(format=2, log_time_ms=1000)

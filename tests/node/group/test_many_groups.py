@@ -150,8 +150,8 @@ async def test_a_write_ends_the_long_pause_of_a_quiet_leader(
     async with NodeGroup(1, report=NEWEST) as nodes:
         shop = GroupId((await nodes.create("shop")).id)
         replica = nodes[1].node.replicas[shop]
-        replica._housekeeper._next_compaction = math.inf
-        await eventually(lambda: replica._housekeeper.events._functions)
+        replica.housekeeper._next_compaction = math.inf
+        await eventually(lambda: replica.housekeeper.events._functions)
         await nodes.call(Call(put=PutRequest(namespace="shop", key=b"k", ttl_ms=1)))
         await eventually(lambda: replica.group.machine.swept)
 

@@ -130,6 +130,15 @@ spec:
       annotations:
         summary: A namespace has nearly reached its quota.
         description: '{{ $labels.kvorum_namespace }} in {{ $labels.namespace }} uses {{ $value | humanizePercentage }} of its quota.'
+    - alert: KvorumCleanupLags
+      expr: max by (namespace, kvorum_namespace) ( kvorum_namespace_expiry_lag_seconds{namespace="<namespace>",job="<name>-peers"} > 300 or kvorum_namespace_compaction_lag_seconds{namespace="<namespace>",job="<name>-peers"} > 300 )
+      for: 15m
+      labels:
+        severity: warning
+        kvorum_cluster: <name>
+      annotations:
+        summary: Expired records or old history are deleted late.
+        description: The cleanup of {{ $labels.kvorum_namespace }} in {{ $labels.namespace }} is {{ $value | humanizeDuration }} behind.
     - alert: KvorumMoveStuck
       expr: max by (namespace, kvorum_namespace, partition) (kvorum_namespace_replicas_moving{namespace="<namespace>",job="<name>-peers"}) > 0
       for: 1h
