@@ -5,7 +5,7 @@ then. Therefore, this module reads the requests of unary methods as streams. Cli
 difference. Until the node reads a request, flow control limits how much of it is in memory.
 
 Rules: the node reads at most limits.MAX_ARRIVING_REQUESTS requests at a time. A request that is
-still incomplete at its second check is large, or its connection is slow. It then no longer counts
+still incomplete after SLOW_CHECKS is large, or its connection is slow. It then no longer counts
 towards this number. Instead, it reserves the size of the largest message in a budget. If the budget
 is exhausted, the call is refused, and the rest of its request is not read.
 """
@@ -19,8 +19,11 @@ from kvorum import limits
 from kvorum.errors import InvalidArgument, KvorumError, Overloaded
 from kvorum_node.requests.admission import ByteBudget, Reservation
 
-GRACE_SECONDS: Final = 0.05
+CHECK_SECONDS: Final = 0.01
 """The time between two checks of the requests that are being read."""
+SLOW_CHECKS: Final = 12
+"""After this many checks, a request is slow. A pause of the node, as under a CPU limit, counts as
+one check however long it is. The checks also outlast such a pause of the client, at most 0.1 s."""
 
 Context = grpc.aio.ServicerContext[Any, Any]
 
@@ -69,19 +72,15 @@ class Arrivals:
         return message
 
     def _check_later(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(GRACE_SECONDS, self._check)
+        self._timer = asyncio.get_running_loop().call_later(CHECK_SECONDS, self._check)
 
     def _check(self) -> None:
-        """Find slow requests, and requests whose timeout has passed.
-
-        A request is slow at its second check. At the first check, it may be complete although its
-        task has not run yet, because the event loop was busy.
-        """
+        """Find slow requests, and requests whose timeout has passed."""
         for arrival in self._arriving:
             arrival.checks += 1
-            if arrival.checks == 2:
+            if arrival.checks == SLOW_CHECKS:
                 self._count(arrival)
-            if self._timeout_seconds and arrival.checks * GRACE_SECONDS > self._timeout_seconds:
+            if self._timeout_seconds and arrival.checks * CHECK_SECONDS > self._timeout_seconds:
                 arrival.refuse(InvalidArgument("the request did not arrive in time"))
         self._timer = None
         if self._arriving:

@@ -44,12 +44,12 @@ def arrivals(budget: ByteBudget) -> Arrivals:
 @pytest.fixture
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
     """Every request that has not arrived yet is slow."""
-    monkeypatch.setattr(arrival, "GRACE_SECONDS", 0.01)
+    monkeypatch.setattr(arrival, "CHECK_SECONDS", 0.001)
 
 
 @pytest.fixture
 def never(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(arrival, "GRACE_SECONDS", 3600.0)
+    monkeypatch.setattr(arrival, "CHECK_SECONDS", 3600.0)
 
 
 async def test_few_are_read_at_a_time(arrivals: Arrivals, never: None) -> None:
@@ -96,6 +96,20 @@ async def test_slow_requests_beyond_the_budget_are_refused(
         one.task.cancel()
     await asyncio.wait([one.task for one in slow])
     assert budget.reserved_bytes == 0
+
+
+async def test_pauses_of_the_node_do_not_make_requests_slow(
+    arrivals: Arrivals, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    callers = [Caller(arrivals) for _ in range(limits.MAX_ARRIVING_REQUESTS)]
+    loop = asyncio.get_running_loop()
+    for _ in range(8):  # A second passes in each iteration of the event loop.
+        monkeypatch.setattr(loop, "time", lambda earlier=loop.time: earlier() + 1)
+        await asyncio.sleep(0)
+    assert not any(one.request.cancelled() for one in callers)
+    for one in callers:
+        one.request.set_result(b"small")
+    assert set(await asyncio.gather(*(one.task for one in callers))) == {b"small"}
 
 
 async def test_a_disconnected_caller_releases_its_memory(
