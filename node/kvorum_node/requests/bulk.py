@@ -7,10 +7,13 @@ Rules:
 
 - Nothing waits unless this node or a peer has had single calls recently (catalogue/reports.py).
 - All groups of a node share one queue, because they share the event loop and the disk.
+- The queue has *lanes*, which take turns, so that a lone write does not wait for all chunks of a
+  load. Each client has a lane for each power of two of the weight, because a load and other calls
+  can have the same client ID, or none.
 - The queue only delays writes, and for a limited time. It never refuses one.
 """
 
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final
@@ -25,7 +28,7 @@ MIN_WEIGHT: Final = 32
 MAX_RUNNING_WEIGHT: Final = 512
 """No further write starts at this weight, which is that of one chunk of `batch_put`."""
 MAX_WAITING_WEIGHT: Final = 32 * MAX_RUNNING_WEIGHT
-"""Above this weight, the oldest writes start anyway. This limits their memory and their delay."""
+"""Above this weight, writes start anyway. This limits their memory and their delay."""
 PAUSE_FACTOR: Final = 1.5
 """After its answer, a write counts as running for this multiple of its duration. The followers
 apply it in that time. Without the pause, each single call would arrive just after a new chunk."""
@@ -36,12 +39,15 @@ RECENT_SECONDS: Final = 2.0
 """For this time after a single call or a bulk write, the node expects further ones. It exceeds the
 interval of the reports of peers."""
 
+_Lane = tuple[int, int]
+
 
 def weight_of(transaction: Transaction) -> int:
     """The number of operations or of KiB, whichever is higher. 0 for a single call.
 
     A few plain puts or deletes are no single call: they may be the first or last chunk of a load.
-    One operation is no bulk write, whatever its size.
+    The size of their largest operation does not count: one large value is no bulk write, also
+    if small changes accompany it, as in `Cache.set`.
     """
     operations = transaction.operations
     if len(operations) < MIN_WEIGHT and (
@@ -51,7 +57,10 @@ def weight_of(transaction: Transaction) -> int:
         return 0
     if len(operations) == 1:
         return 1
-    return max(len(operations), transaction.ByteSize() // limits.KIB)
+    size_bytes = transaction.ByteSize()
+    if len(operations) < MIN_WEIGHT <= size_bytes // limits.KIB:
+        size_bytes -= max((one.ByteSize() for one in operations[:]), default=0)
+    return max(len(operations), size_bytes // limits.KIB)
 
 
 class BulkQueue:
@@ -61,7 +70,8 @@ class BulkQueue:
         self._single_calls_until = 0.0
         self._on_peers_until = 0.0
         self._load_until = 0.0
-        self._waiting: deque[tuple[int, Callable[[], Write | None]]] = deque()
+        self._waiting = OrderedDict[_Lane, deque[tuple[int, Callable[[], Write | None]]]]()
+        """The lanes that are not empty. The first one has the next turn."""
         self._waiting_weight = 0
         self._running: dict[Write, int] = {}
 
@@ -91,9 +101,9 @@ class BulkQueue:
             self.note_single_call(now)
         return bulk if now < self._single_calls_until or now < self._on_peers_until else ()
 
-    def add(self, weight: int, submit: Callable[[], Write | None]) -> None:
+    def add(self, client_id: int, weight: int, submit: Callable[[], Write | None]) -> None:
         """Call `submit` when it is the turn of this write. It returns None after a refusal."""
-        self._waiting.append((weight, submit))
+        self._waiting.setdefault((client_id, weight.bit_length()), deque()).append((weight, submit))
         self._waiting_weight += weight
         self._admit()
 
@@ -110,18 +120,22 @@ class BulkQueue:
             self._start_next()
 
     def _start_next(self) -> None:
-        weight, submit = self._waiting.popleft()
+        lane, writes = self._waiting.popitem(last=False)
+        weight, submit = writes.popleft()
+        if writes:
+            self._waiting[lane] = writes
         self._waiting_weight -= weight
         if (write := submit()) is not None:
             self._running[write] = weight
             loop = write.get_loop()
-            write.add_done_callback(partial(self._pause, loop.time()))
-            loop.call_later(RUNNING_SECONDS, self._release, write)
+            write.add_done_callback(partial(self._pause, loop.time(), lane))
+            loop.call_later(RUNNING_SECONDS, self._release, lane, write)
 
-    def _pause(self, began: float, write: Write) -> None:
+    def _pause(self, began: float, lane: _Lane, write: Write) -> None:
         loop = write.get_loop()
-        loop.call_later(PAUSE_FACTOR * (loop.time() - began), self._release, write)
+        loop.call_later(PAUSE_FACTOR * (loop.time() - began), self._release, lane, write)
 
-    def _release(self, write: Write) -> None:
-        self._running.pop(write, None)
+    def _release(self, lane: _Lane, write: Write) -> None:
+        if self._running.pop(write, 0) and lane in self._waiting:
+            self._waiting.move_to_end(lane)  # behind the lanes that have begun during this write
         self._admit()

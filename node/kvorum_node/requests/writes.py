@@ -110,7 +110,8 @@ class Writes:
         if held := self._admission.bulk.select(writes, message.arrived):
             for position in held:
                 write, own = writes[position], _part(commands, slice(position, position + 1))
-                self._admission.bulk.add(write.weight, partial(self._write, [write], own, message))
+                start = partial(self._write, [write], own, message)
+                self._admission.bulk.add(own.commands[0].client_id, write.weight, start)
             for position in reversed(held):
                 del writes[position], commands.commands[position]
             if not writes:

@@ -71,6 +71,25 @@ async def test_single_calls_overtake_waiting_chunks(leader: Leader, single: Call
     assert [await leader.commit() for _ in range(3)] == [[1, 2, 5, 6], [3], [4]]
 
 
+async def test_one_large_value_with_small_changes_does_not_wait(leader: Leader) -> None:
+    cache_set = chunk(4, items=3)
+    cache_set.txn.transaction.operations[1].put.value = bytes(400 * limits.KIB)
+    await leader.ask(put(1, b"k"), chunk(2), chunk(3), cache_set)
+    assert await leader.commit() == [1, 2, 4]
+
+
+@pytest.mark.parametrize("has_id", [True, False], ids=["another client", "another size"])
+async def test_a_lone_bulk_write_waits_for_one_chunk_of_a_load(
+    leader: Leader, has_id: bool
+) -> None:
+    lone = chunk(5, 4 * WEIGHT if has_id else WEIGHT)
+    if has_id:
+        lone.txn.origin.client_id = lone.txn.origin.sequence = 1
+    await leader.ask(Call(register_client={"client_id": 1}), put(1, b"k"))
+    await leader.ask(*(chunk(call, 4 * WEIGHT) for call in (2, 3, 4)), lone)
+    assert [await leader.commit() for _ in range(4)] == [[0, 1, 2], [5], [3], [4]]
+
+
 async def test_a_pause_follows_a_chunk(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(bulk, "PAUSE_FACTOR", 1000 * NEVER_SECONDS)
     await leader.ask(put(1, b"k"), chunk(2), chunk(3))
