@@ -131,7 +131,7 @@ def test_the_command_for_a_secured_cluster_has_the_tls_options(
 ) -> None:
     """Either the log has users that the state lacks, as after a crash, or variables name a CA."""
     rules = AccessRules(version=1, enabled=True, users=[{"name": "web"}])
-    change = CommandBatch(commands=[{"set_access": {"rules": rules.SerializeToString()}}])
+    change = CommandBatch(format=2, commands=[{"set_access": {"rules": rules.SerializeToString()}}])
     three = Configuration.of({NodeId(node): f"h{node}:7100" for node in (1, 2, 3)})
     with recover.opened(data_dir) as (storage, log, found):
         batch, (index, term) = Batch(), (found.last.index, found.last.term)

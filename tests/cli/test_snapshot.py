@@ -68,7 +68,7 @@ def test_it_says_the_same_to_scripts(
         "cluster_id": examine(tmp_path / "n1").identity.cluster_id,
         "index": saved["index"],
         "term": saved["term"],
-        "revision": 10**12 + 1,
+        "revision": examine(tmp_path / "n1").revision,
     }
 
 
@@ -113,7 +113,7 @@ async def test_it_goes_through_pipes(store: Path, tmp_path: Path) -> None:
     said = await shell.pipe(save, verify)
     assert "records  1" in said
     assert "the only member" in await shell.pipe(save, restore)
-    assert examine(tmp_path / "n1").revision == 10**12 + 1
+    assert examine(tmp_path / "n1").revision > 10**15
 
 
 # Errors are one line.

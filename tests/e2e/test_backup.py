@@ -18,8 +18,8 @@ from kvorum.admin import ClusterAdmin
 from kvorum.errors import Compacted, Conflict, OutOfBounds, UniqueViolation
 from kvorum.limits import MIB
 from kvorum.local_cluster.cluster import LocalCluster
-from kvorum_node.bootstrap.new_cluster import SKIPPED_REVISIONS
 from kvorum_node.bootstrap.recover import examine
+from kvorum_node.group.snapshots.revisions import SKIPPED_REVISIONS
 from tests.support import command_line
 from tests.support import lasting_nodes as shared
 from tests.support.eventually import eventually

@@ -18,7 +18,7 @@ If a step fails, the directory is cleared. After a crash, no node starts from it
 
 Rules for a restored cluster: its history differs from that of the old cluster. The old cluster may
 have assigned the next revisions to other changes, and clients may know them. Therefore, the new
-cluster skips SKIPPED_REVISIONS revisions and has no history before them. If a client uses a
+cluster skips them (group/snapshots/revisions.py), and has no earlier history. If a client uses a
 revision of the old cluster in a watch, a read, a cursor or a check, it gets an error or a failed
 check, but never other data.
 
@@ -32,12 +32,7 @@ from pathlib import Path
 
 from kvorum._shared.snapshot_file import FILES, Section, SnapshotFile, format_of
 from kvorum.errors import InvalidArgument
-from kvorum_node.group.snapshots.adoption import (
-    SKIPPED_REVISIONS,
-    begin_log,
-    enable_access_control,
-    store_catalogue,
-)
+from kvorum_node.group.snapshots.adoption import begin_log, enable_access_control, store_catalogue
 from kvorum_node.group.snapshots.check import (
     Report,
     check_written_files,
@@ -45,6 +40,7 @@ from kvorum_node.group.snapshots.check import (
     compare_position,
     decode_files,
 )
+from kvorum_node.group.snapshots.revisions import skip_used_revisions
 from kvorum_node.machine import Machine, SnapshotDamaged
 from kvorum_node.machine.snapshot import MAX_UNSYNCED_BYTES
 from kvorum_node.raft.configuration import Configuration
@@ -58,8 +54,6 @@ from kvorum_node.storage.state_database import DatabaseId, FileWriter
 from kvorumpb.v1.access_pb2 import AccessRules
 from kvorumpb.v1.cluster_pb2 import BackupHeader
 from kvorumpb.v1.namespace_pb2 import Catalogue
-
-__all__ = ["SKIPPED_REVISIONS", "Founded", "begin", "restore"]
 
 
 @dataclass(frozen=True, slots=True)
@@ -174,7 +168,7 @@ def _adopt(engine: Engine, file: SnapshotFile, written: Report, checked: Report)
         _write_rows(engine, machine, file, written)
         for done in check_written_rows(file, machine):
             checked(done)
-    machine.skip_revisions(SKIPPED_REVISIONS)
+    skip_used_revisions(machine)
     engine.sync()
     return machine
 

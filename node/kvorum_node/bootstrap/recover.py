@@ -16,11 +16,13 @@ node as its only member.
    still has the old members, so this node cannot commit anything alone.
 2. Copy the replicas of namespaces that other survivors have and this node lacks, or has only with
    an older log (survivors.py).
-3. Write one batch to the log and sync it: a configuration with this node as the only voter, in a
+3. Apply and cut the log, and skip the revisions of the lost writes. A node that is already the only
+   voter has lost no writes, and keeps its history.
+4. Write one batch to the log and sync it: a configuration with this node as the only voter, in a
    new term, and no vote. From now on, this node leads alone. A second entry makes this node the
    heir of every group that it has (catalogue/recovery.py). The other groups get no member, so they
    are unavailable instead of empty.
-4. With namespaces, apply the log. An older catalogue would make the node delete the copies.
+5. With namespaces, apply the log. An older catalogue would make the node delete the copies.
 
 In the opposite order, an interruption could leave a node that leads alone in the old cluster.
 """
@@ -39,6 +41,7 @@ from kvorum_node.bootstrap.survivors import Replicas, best_replicas, copy_replic
 from kvorum_node.catalogue.recovery import name_heir
 from kvorum_node.catalogue.view import View
 from kvorum_node.group.snapshots.reconciliation import reconcile
+from kvorum_node.group.snapshots.revisions import skip_used_revisions
 from kvorum_node.machine import Machine
 from kvorum_node.machine.commands import CATALOGUE_FORMAT
 from kvorum_node.raft.configuration import Configuration
@@ -153,7 +156,7 @@ def gather(path: Path, survivor: Survivor, others: Sequence[Path]) -> Replicas:
 
 
 def force_new_cluster(path: Path, *, address: str = "", others: Sequence[Path] = ()) -> Survivor:
-    """Make the node the only member of a new cluster. It keeps its log and its state.
+    """Make the node the only member of a new cluster. It keeps all writes in its log.
 
     Args:
         address: host:port at which others will reach the node. If empty, the node keeps its
@@ -187,8 +190,31 @@ def force_new_cluster(path: Path, *, address: str = "", others: Sequence[Path] =
                 with closing(Storage.open(replica.directory, None)) as source:
                     copy_replica(group, source, storage)
                 storage.state_of(group)  # raises the format of the directory
+        if survivor.last.index and not survivor.is_sole_voter:
+            _skip_lost_revisions(storage, log)
         _lead_alone(storage, log, survivor, address, _recovered_catalogue(survivor, best))
     return examine(path)
+
+
+def _skip_lost_revisions(storage: Storage, log: RaftLogStore) -> None:
+    """No entry has the skipped revisions, so the log is cut first: new members get a snapshot."""
+    last, batch, before = log.last_index(), Batch(), log.hard_state()
+    machine = _apply_log(storage, log, last)
+    log.save_hard_state(batch, HardState(before.term, before.vote, last))
+    log.cut(batch, last)
+    storage.log.write(batch)
+    storage.log.sync()
+    skip_used_revisions(machine)
+    storage.state.sync()
+
+
+def _apply_log(storage: Storage, log: RaftLogStore, through: Index) -> Machine:
+    """Apply the entries durably."""
+    machine = Machine(storage.state, DEFAULT_GROUP)
+    while machine.applied < through:
+        machine.apply(log.entries(Index(machine.applied + 1), Index(through + 1), limits.MIB))
+    storage.state.sync()
+    return machine
 
 
 def _lead_alone(
@@ -201,7 +227,7 @@ def _lead_alone(
     )
     term = Term(max(survivor.hard_state.term, survivor.last.term) + 1)
     entries = [Entry(Index(survivor.last.index + 1), term, EntryKind.CONFIGURATION, alone.encode())]
-    commit, before = survivor.committed, survivor.catalogue.message
+    commit, before = max(survivor.applied, log.hard_state().commit), survivor.catalogue.message
     if catalogue != before:
         catalogue.version += 1
         command = SetCatalogue(
@@ -216,10 +242,7 @@ def _lead_alone(
     storage.log.write(batch)
     storage.log.sync()
     if survivor.catalogue.groups:
-        machine = Machine(storage.state, DEFAULT_GROUP)
-        while machine.applied < commit:
-            machine.apply(log.entries(Index(machine.applied + 1), Index(commit + 1), limits.MIB))
-        storage.state.sync()
+        _apply_log(storage, log, commit)
 
 
 def _recovered_catalogue(survivor: Survivor, best: Replicas) -> Catalogue:

@@ -33,10 +33,10 @@ from kvorum_node.catalogue.placement import (
     rooms_of,
     wanted_replicas,
 )
+from kvorum_node.catalogue.recovery import count_skips
 from kvorum_node.catalogue.reports import REPORT_SECONDS, Reports
 from kvorum_node.catalogue.room import Room, Rooms, Sizes
 from kvorum_node.catalogue.store import CatalogueStore
-from kvorum_node.group.snapshots.adoption import SKIPPED_REVISIONS
 from kvorum_node.listeners import Listeners
 from kvorum_node.raft.types import GroupId, NodeId, member_id, node_name, node_of
 from kvorumpb.v1.namespace_pb2 import (
@@ -252,9 +252,8 @@ def advance(
             entries[entry.id] = entry
             if (report := reports.get(GroupId(entry.id))) is None:
                 continue
-            # A restored group has skipped revisions. An heir without data skips revisions once for
-            # each generation (recovery.py), so the generation must include these skips.
-            entry.generation = max(entry.generation, report.revision // SKIPPED_REVISIONS)
+            # A restored group begins at the generation 0, whatever it has skipped before.
+            entry.generation = max(entry.generation, count_skips(report))
             if entry.replaced:
                 _prefer_repair(entry, wanted_replicas(namespace.settings.replicas, nodes), nodes)
             if (entry.joining or entry.leaving) and not _awaits_measurement(entry, nodes, rooms):

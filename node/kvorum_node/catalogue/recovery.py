@@ -10,9 +10,9 @@ Like bootstrap/recover.py, this breaks the guarantees of Raft on purpose. Rules:
 - Every other replica must be on a running node, or on one that was removed from the cluster. A
   removed node stops at its first contact with a member, so the old group cannot return.
 - The heir has a new member ID, so it gets no messages of the old group.
-- The group skips revisions, because the lost replicas may have assigned the next ones. An heir
-  without data does not know them. It skips once for each generation, because each of them may have
-  been a recovery or a restore.
+- The group skips terms and revisions, because the lost replicas may have used the next ones. An
+  heir without data does not know them. It skips terms once for each generation, because each of
+  them may have been a recovery. It does the same with revisions if its clock is wrong.
 """
 
 import asyncio
@@ -24,8 +24,8 @@ from kvorum.errors import InvalidArgument, MembershipChangeRefused
 from kvorum_node.catalogue.placement import REMOVED, Nodes, nodes_of
 from kvorum_node.catalogue.view import Placed, not_found
 from kvorum_node.group.driver import Driver
-from kvorum_node.group.snapshots.adoption import SKIPPED_REVISIONS
 from kvorum_node.group.snapshots.reconciliation import reconcile
+from kvorum_node.group.snapshots.revisions import SKIPPED_REVISIONS, skip_used_revisions
 from kvorum_node.machine import Machine
 from kvorum_node.pacing import begin_slice
 from kvorum_node.raft.configuration import Configuration
@@ -46,7 +46,7 @@ from kvorum_node.storage import layout
 from kvorum_node.storage.data_directory import Storage
 from kvorum_node.storage.engine import Batch, Family
 from kvorum_node.storage.raft_log import RaftLogStore
-from kvorumpb.v1.namespace_pb2 import Catalogue, CatalogueGroup, RecoverGroup
+from kvorumpb.v1.namespace_pb2 import Catalogue, CatalogueGroup, GroupReport, RecoverGroup
 
 _SKIPPED_TERMS: Final = 10**6
 """Nodes and clients prefer the leader with the highest term. The heir's must exceed all others."""
@@ -99,6 +99,12 @@ def name_heir(entry: CatalogueGroup, node: NodeId) -> None:
     )
 
 
+def count_skips(report: GroupReport) -> int:
+    """The lowest generation after which an heir without data exceeds this term and revision."""
+    skips = max(report.term // _SKIPPED_TERMS, report.revision // SKIPPED_REVISIONS)
+    return min(skips, 2**31)  # A generation has 32 bits, and must be able to grow.
+
+
 def _find(catalogue: Catalogue, group: int) -> Placed:
     if group == DEFAULT_GROUP:
         raise InvalidArgument("use `kvorum recover` for the namespace 'default'")
@@ -139,7 +145,7 @@ async def take_over(storage: Storage, driver: Driver, entry: CatalogueGroup) -> 
         entries = log.entries(Index(machine.applied + 1), Index(last + 1), limits.MIB)
         machine.apply_run(entries, (), begin_slice())
         await asyncio.sleep(0)
-    machine.skip_revisions(max(SKIPPED_REVISIONS, skips * SKIPPED_REVISIONS - machine.revision))
+    skip_used_revisions(machine, steps=skips)
     await driver.files.in_thread(engine.sync)
 
     # No entry has the skipped revisions. Further members must therefore receive a snapshot.

@@ -95,8 +95,9 @@ def rotten(content: bytes) -> bytes:
 
 
 async def test_both_formats_restore_the_same_state_without_the_rows_of_the_node(
-    store: EmbeddedNode, tmp_path: Path
+    store: EmbeddedNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr("kvorum_node.group.snapshots.revisions.time_ns", lambda: 2 * 10**18)
     group = store._node.replica.group
     group.machine.store_clock(ClockReading(1, 2))
     staged = Batch()  # as on a follower that is receiving rows
@@ -115,7 +116,7 @@ async def test_both_formats_restore_the_same_state_without_the_rows_of_the_node(
                 machine = Machine(storage.state, DEFAULT_GROUP)
                 assert machine.clock is None
                 assert list(storage.state.scan(Family.DATA, *machine._space.other.range)) == []
-                assert machine.oldest_revision == RECORDS + new_cluster.SKIPPED_REVISIONS
+                assert machine.oldest_revision == 2 * 10**15
                 hashes[wanted] = hash_of(machine)
     assert hashes[FILES] == hashes[ROWS]
     assert names(tmp_path / "store/checkpoints") == []

@@ -20,7 +20,7 @@ from kvorum._platform.system import try_lock
 from kvorum._shared.snapshot_file import SnapshotFileDamaged
 from kvorum.errors import Compacted, DataDirectoryInUse, FutureRevision, StorageError
 from kvorum_node.bootstrap import new_cluster
-from kvorum_node.bootstrap.new_cluster import SKIPPED_REVISIONS, Founded
+from kvorum_node.bootstrap.new_cluster import Founded
 from kvorum_node.bootstrap.recover import examine
 from kvorum_node.group.snapshots.check import verify
 from kvorum_node.group.timing import Timing
@@ -168,7 +168,7 @@ def test_a_restored_directory_holds_what_the_file_does_and_one_member(tmp_path: 
         assert machine.staged is None
         assert rows(storage.state, machine._space.other) == []
     there = rows(SOURCE._engine, SOURCE._space)
-    number = (SOURCE.revision + SKIPPED_REVISIONS).to_bytes(8, "big")
+    number = founded.revision.to_bytes(8, "big")
     changed = {layout.META_REVISION: number, layout.META_OLDEST_REVISION: number}
     expected = {(family, key): value for family, key, value in there}
     expected |= {(Family.META, key): value for key, value in changed.items()}
@@ -197,18 +197,23 @@ def test_the_node_has_the_given_name_and_lower_names_are_not_reused(tmp_path: Pa
     assert (found.node, found.configuration.last_id) == (5, 5)
 
 
+def test_a_later_restore_of_an_older_backup_has_higher_revisions(tmp_path: Path) -> None:
+    earlier = restore(tmp_path / "newer").revision
+    assert earlier < restore(tmp_path / "older", SMALL_FILE).revision < 2**53
+
+
 async def test_revisions_of_the_old_cluster_are_not_reused(tmp_path: Path) -> None:
     """A revision of the old cluster never gives other data in the new one."""
-    restore(tmp_path)
+    first = restore(tmp_path).revision
     old = SOURCE.revision
     async with running(tmp_path) as node:
         machine = node.replica.group.machine
-        assert machine.oldest_revision == old + SKIPPED_REVISIONS
+        assert machine.oldest_revision == first
         for lost in (old - 1, old, old + 1, old + 10**9):
             with pytest.raises(Compacted):
                 machine.require_readable(lost)
         with pytest.raises(FutureRevision):
-            machine.require_readable(old + 2 * SKIPPED_REVISIONS)
+            machine.require_readable(first + 10**9)
         record = machine.get(b"indexed")
         assert record is not None
         lost = old + 1  # the old cluster has changed it meanwhile
@@ -221,7 +226,7 @@ async def test_revisions_of_the_old_cluster_are_not_reused(tmp_path: Path) -> No
             transaction(put(b"indexed", b"w"), checks=[at_revision(b"indexed", record.revision)]),
         )
         assert held.succeeded
-        assert held.revision == old + SKIPPED_REVISIONS + 1
+        assert held.revision == first + 1
         before = machine.get(b"indexed", revision=held.revision - 1)
         assert before is not None
         assert before.value == b"v"  # the new history is kept

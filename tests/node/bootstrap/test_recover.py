@@ -90,21 +90,24 @@ def test_a_survivor_becomes_the_only_voter_and_keeps_its_data(path: Path) -> Non
     assert made.identity.cluster_id not in ("", "old")
     assert made.last == Position(Index(6), Term(4))
     # There is no vote, because the old one belongs to a term of the old cluster.
-    assert made.hard_state == HardState(Term(4), None, Index(4))
-    assert made.applied == 3
+    assert made.hard_state == HardState(Term(4), None, Index(5))
+    assert made.applied == 5
     assert made.configuration == Configuration(
         voters=frozenset({NodeId(1)}), addresses={NodeId(1): "h1:7100"}, last_id=NodeId(3)
     )
     storage = Storage.open(path, made.identity)
     try:
         log = RaftLogStore(storage.log, DEFAULT_GROUP)
-        assert log.entries(Index(1), Index(6), 1_000_000) == [
-            *(entry(index, 1) for index in (1, 2, 3)),
-            entry(4, 2),
-            entry(5, 2),
-        ]
+        assert log.first_index() == 6, "new members need a snapshot with the skipped revisions"
     finally:
         storage.close()
+
+
+def test_each_recovery_skips_revisions_unless_no_write_is_lost(path: Path, tmp_path: Path) -> None:
+    fill(tmp_path / "copy")
+    first = force_new_cluster(path).revision
+    assert 10**15 < first < force_new_cluster(tmp_path / "copy").revision
+    assert force_new_cluster(path).revision == first
 
 
 def test_it_can_get_a_new_address(path: Path) -> None:
@@ -181,7 +184,7 @@ def test_after_an_interruption_with_the_new_id_it_cannot_commit(
     # It has already left the old cluster, but still has the old members, so it cannot commit alone.
     assert between.identity.cluster_id != "old"
     assert (between.last, between.configuration) == (before.last, before.configuration)
-    assert between.hard_state == before.hard_state
+    assert between.hard_state == HardState(Term(3), NodeId(2), Index(5))
     assert force_new_cluster(path).configuration.voters == {1}
 
 

@@ -6,9 +6,9 @@ import pytest
 
 from kvorum.errors import InvalidArgument, MembershipChangeRefused
 from kvorum_node.catalogue.placement import NodeState
-from kvorum_node.catalogue.recovery import name_heir, recover, take_over
+from kvorum_node.catalogue.recovery import count_skips, name_heir, recover, take_over
 from kvorum_node.catalogue.reports import DOWN_SECONDS, Leading, Reports
-from kvorum_node.group.snapshots.adoption import SKIPPED_REVISIONS
+from kvorum_node.group.snapshots.revisions import SKIPPED_REVISIONS
 from kvorum_node.machine import Machine
 from kvorum_node.raft.types import GroupId, NodeId, member_id
 from kvorum_node.storage.engine import Batch
@@ -96,7 +96,11 @@ async def test_a_second_heir_without_data_begins_after_the_first_one() -> None:
             begun.append(
                 (RaftLogStore(node.storage.log, group).hard_state().term, machine.revision)
             )
-        assert begun == [(10**6, SKIPPED_REVISIONS), (2 * 10**6, 2 * SKIPPED_REVISIONS)]
+        terms, revisions = zip(*begun, strict=True)
+        assert terms == (10**6, 2 * 10**6)
+        assert 10**15 < revisions[0] < revisions[1]
+        restored = GroupReport(term=5_000 * 10**6, revision=revisions[1])
+        assert count_skips(restored) == 5_000
 
 
 async def test_a_replaced_leader_does_not_add_its_heir_to_the_old_group() -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import json
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -25,7 +26,6 @@ from kvorum_node.catalogue.recovery import name_heir, take_over
 from kvorum_node.catalogue.store import SKIPPED_GROUPS
 from kvorum_node.catalogue.view import View
 from kvorum_node.group.feature_level import Report
-from kvorum_node.group.snapshots.adoption import SKIPPED_REVISIONS
 from kvorum_node.machine import Machine, levels
 from kvorum_node.machine.commands import CATALOGUE_FORMAT
 from kvorum_node.node import Node
@@ -107,13 +107,14 @@ async def test_default_becomes_a_namespace_without_what_it_knew_of_its_cluster(
             with pytest.raises(NamespaceExists, match="is being restored"):
                 await nodes.create("shop")
 
+        began = time.time_ns() // 1000
         group = GroupId(await restore(nodes, parts, before_last=is_only_reserved))
 
         assert await value_in(nodes, "shop") == b"value"
         machine = nodes[1].node.replicas[group].group.machine
         assert (machine.rules, machine.catalogue, machine.client_count) == (b"", b"", 0)
         assert machine.feature_level == levels.BASIC
-        assert machine.oldest_revision == parts[0].header.revision + SKIPPED_REVISIONS
+        assert machine.oldest_revision > began
         for file in (tmp_path / f"n1/states/{group}/0").glob("*.sst"):
             assert SECRET.encode() not in file.read_bytes()
         with pytest.raises(NamespaceExists):
@@ -129,7 +130,7 @@ async def check_that_an_empty_heir_repeats_no_revision(node: Node, group: GroupI
     heir.id, heir.heir_may_be_empty = 99, True  # another ID stands for another node
     assert await take_over(node.storage, node.driver, heir)
     begun = Machine(node.storage.state_of(GroupId(99)).engine, GroupId(99)).revision
-    assert begun > node.replicas[group].group.machine.revision + SKIPPED_REVISIONS // 2
+    assert node.replicas[group].group.machine.revision < begun < time.time_ns() // 1000
 
 
 @pytest.mark.slow

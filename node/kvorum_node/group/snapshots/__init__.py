@@ -7,5 +7,6 @@ reconciliation.py  makes log and state agree after a restart
 export.py          streams the state to a backup
 incoming.py        turns a state of a backup into a database, on a running node
 adoption.py        prepares a state for a restored or a recovered group
+revisions.py       chooses the revision at which such a group continues
 check.py           verifies the file of a backup
 """

@@ -1,7 +1,5 @@
 """Prepares a state for a new history: that of a restored or a recovered group."""
 
-from typing import Final
-
 from kvorum_node.group.snapshots.check import current_space
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.types import HardState, Index, NodeId, Position, Term
@@ -11,10 +9,6 @@ from kvorum_node.storage.raft_log import RaftLogStore
 from kvorumpb.v1.access_pb2 import AccessRules
 from kvorumpb.v1.cluster_pb2 import BackupHeader
 from kvorumpb.v1.namespace_pb2 import Catalogue
-
-SKIPPED_REVISIONS: Final = 10**12
-"""More than the old history can have assigned since the copy: at 50,000 writes a second, this
-number takes 231 days. There are enough revisions for nine million restores."""
 
 
 def begin_log(

@@ -16,8 +16,9 @@ from typing import Final, TypeVar, TypeVarTuple
 from kvorum._shared.snapshot_file import CHECKSUM_BYTES, FILES, ROWS, format_of
 from kvorum.errors import InvalidArgument
 from kvorum_node.group.snapshots import check
-from kvorum_node.group.snapshots.adoption import SKIPPED_REVISIONS, forget_cluster, has_had_leases
+from kvorum_node.group.snapshots.adoption import forget_cluster, has_had_leases
 from kvorum_node.group.snapshots.received_files import ReceivedFiles
+from kvorum_node.group.snapshots.revisions import skip_used_revisions
 from kvorum_node.machine import Machine, SnapshotDamaged
 from kvorum_node.machine.snapshot import MAX_UNSYNCED_BYTES
 from kvorum_node.pacing import begin_slice
@@ -74,7 +75,7 @@ class IncomingState:
             raise self.damaged(str(error)) from error
         engine = self._databases.open(self._database)
         machine.forget_origin()
-        machine.skip_revisions(SKIPPED_REVISIONS)
+        skip_used_revisions(machine)
         forget_cluster(engine)
         self.has_had_leases = has_had_leases(engine)
         await self._in_thread(engine.sync)
