@@ -1,15 +1,25 @@
 """Security warnings: no TLS, no access control, or a certificate that expires soon."""
 
+import asyncio
 import ipaddress
+import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import partial
+from typing import Final
 
+from kvorum.errors import KvorumError
 from kvorum_node.config import NodeConfig
 from kvorum_node.node import Node
 from kvorum_node.observability.security_status import SecurityStatus
 from kvorum_node.process.certificates import NodeCertificate
 
 GUIDE = "docs/operations/security.md"
+_NO_ACCESS_CONTROL: Final = "no_access_control"
+_DAY_SECONDS: Final = 24 * 3600
+_RETRY_SECONDS: Final = 1.0
+
+logger = logging.getLogger("kvorum.node")
 
 
 def security_status(
@@ -36,8 +46,9 @@ def find_warnings(
             )
         elif not config.is_tls_required:
             warnings["plaintext"] = f"{node} also accepts connections without TLS: {GUIDE}"
-        if not node.replica.authorizer.rules.enabled:
-            warnings["no_access_control"] = (
+        # A node that has applied nothing does not know the rules of its cluster yet.
+        if node.replica.group.machine.applied and not node.replica.authorizer.rules.enabled:
+            warnings[_NO_ACCESS_CONTROL] = (
                 f"everybody who can connect to {node} may read and change all data: {GUIDE}"
             )
     if certificate is None and node.replica.authorizer.rules.enabled:
@@ -48,6 +59,34 @@ def find_warnings(
     if certificate is not None and certificate.warning:
         warnings["certificate"] = certificate.warning
     return warnings
+
+
+async def warn_daily(node: Node, security: SecurityStatus) -> None:
+    """Log the warnings now and once a day."""
+    while True:
+        for kind, warning in security.warnings().items():
+            if kind != _NO_ACCESS_CONTROL:
+                logger.warning("%s", warning)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_DAY_SECONDS):
+                await _warn_if_open(node, security)
+                await asyncio.Event().wait()
+
+
+async def _warn_if_open(node: Node, security: SecurityStatus) -> None:
+    """Wait for the newest rules first, because a node that joins or restarts may lack them."""
+    is_current = False
+    while not node.replica.group.machine.applied:  # noqa: ASYNC110 - the warning is not urgent
+        await asyncio.sleep(_RETRY_SECONDS)
+    while warning := security.warnings().get(_NO_ACCESS_CONTROL):
+        if is_current:
+            logger.warning("%s", warning)
+            return
+        try:
+            await node.replica.authorizer.catch_up()
+            is_current = True
+        except KvorumError:
+            await asyncio.sleep(_RETRY_SECONDS)
 
 
 def _is_loopback(address: str) -> bool:

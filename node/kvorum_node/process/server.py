@@ -57,6 +57,7 @@ from kvorum_node.process import logs
 from kvorum_node.process.certificates import NotYetValid
 from kvorum_node.process.copies import CopyGuard
 from kvorum_node.process.empty_port import EmptyPort
+from kvorum_node.process.exposure import warn_daily
 from kvorum_node.process.ports import Ports, address_in_use
 from kvorum_node.process.termination import (
     DRAIN_SECONDS,
@@ -87,7 +88,6 @@ _PERMANENT_FAILURES: Final = (
     StateCorrupt,
 )
 
-_DAY_SECONDS: Final = 86_400.0
 _LEADERLESS_SECONDS: Final = 10.0
 
 T = TypeVar("T")
@@ -325,7 +325,7 @@ async def _wait_for_stop(
     await _wait_for_first(
         node.wait_failed(),
         termination.wait_for_stop(),
-        _warn_daily(security),
+        warn_daily(node, security),
         _warn_without_leader(node),
         LinkMonitor(node, probes.behind_seconds).run(),
     )
@@ -337,14 +337,6 @@ async def _wait_for_stop(
         DRAIN_SECONDS,
     )
     await _wait_for_first(_drain(node), termination.wait_for_second_stop(), node.wait_failed())
-
-
-async def _warn_daily(security: SecurityStatus) -> None:
-    """Log the security warnings now and once a day."""
-    while True:
-        for warning in security.warnings().values():
-            logger.warning("%s", warning)
-        await asyncio.sleep(_DAY_SECONDS)
 
 
 async def _warn_without_leader(node: Node) -> None:
