@@ -124,3 +124,30 @@ async def test_a_store_continues_with_a_cluster_that_was_created_again() -> None
                 await in_old.put("k", 2)
             assert await kv.namespace("new").get("k") is None
             assert await near.get("k") is None
+
+
+async def test_a_store_refuses_empty_nodes_until_all_nodes_are_empty() -> None:
+    async with NodeGroup(3) as group:
+        await group.leader()
+        await group.connected()
+        nodes = [group[1], group[2], group[3]]
+        members = {node.id: node.address for node in nodes}
+        target = f"kvorum://{','.join(members.values())}"
+        async with kvorum.open(target, timeout=DEADLINE_SECONDS) as kv, kv.watch("w") as watch:
+            await kv.put("k", 1)
+            for node in nodes:
+                await node.stop()
+                node.lose_disk()
+            for node in nodes[1:]:
+                await node.start(members)
+            await group.leader()
+            reading = asyncio.ensure_future(kv.get("k"))
+            await eventually(lambda: reading.done() or backend_of(kv)._identity.refusal)
+            with pytest.raises(kvorum.KvorumError, match="Only n2, n3 of 3 nodes"):
+                await kv.put("k", 2, timeout=1)
+            assert not reading.done()
+
+            await nodes[0].start(members)
+            assert await reading is None
+            with pytest.raises(Compacted):
+                await asyncio.wait_for(anext(watch), DEADLINE_SECONDS)

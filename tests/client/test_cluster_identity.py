@@ -1,12 +1,14 @@
 """A store only uses the cluster that it has reached first."""
 
+import asyncio
+
 import pytest
 
 import kvorum
-from kvorum import DeadlineExceeded
+from kvorum import Compacted, DeadlineExceeded
 from kvorum._shared.network.cluster_identity import ClusterIdentity
 from kvorum.errors import Unavailable
-from tests.support.eventually import eventually
+from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.fake_server import FakeNode, target_of
 from tests.support.fake_watches import WatchingNode, changes
 
@@ -88,3 +90,34 @@ def test_the_first_cluster_counts() -> None:
     identity.check("h3:1", "")
     with pytest.raises(Unavailable, match=r"h3:1 belongs to the cluster ab, .* cluster a\.2"):
         identity.check("h3:1", "ab")
+
+
+async def test_a_watch_ends_after_a_restore_even_if_its_revision_exists() -> None:
+    async with WatchingNode("n1") as node:
+        node.cluster_id = "a.1"
+        node.lead(term=1)
+        async with kvorum.open(target_of(node)) as kv, kv.watch() as watch:
+            node.cluster_id = "a.2"
+            node.break_watches()
+            with pytest.raises(Compacted, match="restored"):
+                await asyncio.wait_for(anext(watch), DEADLINE_SECONDS)
+
+
+@pytest.mark.parametrize(
+    ("known_id", "known", "founders"),
+    [
+        pytest.param("a", "n1 n3 n4", 3, id="a member was replaced"),
+        pytest.param("a", "n1 n2 n3", 2, id="a member was added"),
+        pytest.param("a.1", "n1", 3, id="the cluster was recovered"),
+    ],
+)
+def test_empty_nodes_replace_a_changed_cluster_only_if_none_is_missing(
+    known_id: str, known: str, founders: int
+) -> None:
+    identity = ClusterIdentity()
+    identity.check("h1:1", known_id, dict.fromkeys(known.split(), 1), len(known.split()))
+    with pytest.raises(Unavailable, match="Only n1, n2 of 3 nodes"):
+        identity.check("h2:1", "a", {"n1": 2, "n2": 2}, founders)
+    assert identity.history == 0
+    identity.check("h2:1", "a", {"n1": 2, "n2": 2, "n3": 2}, 3)
+    assert (identity.history, identity.refusal) == (1, None)

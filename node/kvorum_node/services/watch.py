@@ -177,6 +177,7 @@ class _Rpc:
                 response.cluster_id = self._node.cluster_id
                 response.group = self._group
                 response.directories.update(self._node.announcer.directories())
+                response.member_count = len(self._node.replica.group.addresses)
             await self._context.write(response)
 
 

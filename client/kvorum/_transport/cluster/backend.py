@@ -265,9 +265,11 @@ class ClusterBackend(RootBackend):
 
     def on_leadership(self, session: SessionStream, leadership: Leadership) -> None:
         """A node has reported the leader. Raises Unavailable if it belongs to another cluster."""
-        self._identity.check(session.address, leadership.cluster_id, leadership.directories)
+        self._identity.check(
+            session.address, leadership.cluster_id, leadership.directories, len(leadership.members)
+        )
+        self._watches.end_outdated()
         if self._generation != self._identity.generation:
-            self._watches.end_outdated()
             if self.is_outdated:
                 for pending in self._deadlines.calls:
                     pending.reject(_namespace_lost())

@@ -31,6 +31,7 @@ from kvorum._shared.declined import DECLINED, Declined
 from kvorum._shared.framing import element_header
 from kvorum._shared.namespaces import DEFAULT_GROUP, stream_metadata
 from kvorum._shared.network.blocking_stream import BlockingChannels, BlockingStream, Unsupported
+from kvorum._shared.network.cluster_identity import are_replaced
 from kvorum._shared.network.relaying import addressed_to
 from kvorum._shared.status import from_status
 from kvorum._transport.cluster.follower_reads import FollowerReads
@@ -200,7 +201,7 @@ class _Session:
         self.deadline = math.inf
         self._stream: BlockingStream | None = stream
         self._address, self._group = way.address, way.group
-        self._cluster_id = way.leadership.cluster_id
+        self._expected = way.leadership
         self._route = route
         self._to_leader = to_leader
         self._window: Window | None = None
@@ -264,7 +265,8 @@ class _Session:
         response = self._receive(None)
         if response is not None:
             greeting = response.leadership
-            is_same = greeting.cluster_id == self._cluster_id
+            is_same = greeting.cluster_id == self._expected.cluster_id
+            is_same &= not are_replaced(self._expected.directories, greeting.directories)
             self.is_open = is_same and (greeting.group or DEFAULT_GROUP) == self._group
         return self.is_open
 

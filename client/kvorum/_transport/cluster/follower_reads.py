@@ -82,7 +82,9 @@ class FollowerReads:
 
     def on_leadership(self, session: SessionStream, leadership: Leadership) -> None:
         """Raises Unavailable if the node belongs to another cluster."""
-        self._identity.check(session.address, leadership.cluster_id, leadership.directories)
+        self._identity.check(
+            session.address, leadership.cluster_id, leadership.directories, len(leadership.members)
+        )
         if self._group != DEFAULT_GROUP and self._generation != self._identity.generation:
             raise Unavailable("the cluster was created again, with other namespaces")
 

@@ -15,7 +15,8 @@ Rules:
   write that was acknowledged before, even if its own node lags behind.
 - A node without a replica of the group names the leader. The watch goes there next, through a relay
   if the address of the leader is out of reach.
-- A watch ends with `Compacted` if its cluster was created again, because revisions begin anew.
+- A watch ends with `Compacted` if its cluster was restored, recovered or created again, because
+  its revision can have another meaning there.
 """
 
 import asyncio
@@ -130,7 +131,7 @@ class ClusterWatches:
         return reply.get.revision
 
     def end_outdated(self) -> None:
-        """End the watches of an earlier generation now, so that no near cache relies on them."""
+        """End the watches of an earlier history now, so that no near cache relies on them."""
         for feed in tuple(self._feeds):
             feed.end_if_outdated()
 
@@ -204,7 +205,7 @@ class ClusterFeed(Feed):
         self._is_confirmed = False
         """True if a node has confirmed that the store has reached `_position`."""
         self._begun: int | None = None
-        self._generation = watches.identity.generation
+        self._history = watches.identity.history
         self._requests = _ProgressRequests(begin.watch_id)
         self._tried: set[str] = set()
         self._attempts = 0
@@ -272,11 +273,11 @@ class ClusterFeed(Feed):
 
     def _outdated(self) -> Compacted | None:
         """Return an error if the revision of the watch belongs to an earlier cluster."""
-        if self._position is None or self._generation == self._watches.identity.generation:
+        if self._position is None or self._history == self._watches.identity.history:
             return None
         return Compacted(
-            "the cluster was created again, without the history of this watch: read the current"
-            " data, and start a new watch",
+            "the cluster was restored or created again, without the history of this watch: read the"
+            " current data, and start a new watch",
             revision=self._position,
             oldest_revision=0,
         )
@@ -321,7 +322,7 @@ class ClusterFeed(Feed):
                 self._position = await self._watches.newest_revision(
                     self._request, self._timeout_seconds
                 )
-                self._is_confirmed, self._generation = True, self._watches.identity.generation
+                self._is_confirmed, self._history = True, self._watches.identity.history
             watches = self._watches
             while True:
                 while not watches.may_connect.is_set():
@@ -410,7 +411,9 @@ class ClusterFeed(Feed):
 
     def _check_origin(self, address: str, first: WatchResponse) -> None:
         """Raise an error unless a stream comes from the cluster and the group of the watch."""
-        self._watches.identity.check(address, first.cluster_id, first.directories)
+        self._watches.identity.check(
+            address, first.cluster_id, first.directories, first.member_count
+        )
         check_group(address, self._watches.group, first.group)
         if (error := self._outdated()) is not None:
             raise error

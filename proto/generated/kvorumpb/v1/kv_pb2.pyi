@@ -1079,7 +1079,8 @@ class Leadership(_message.Message):
     def directories(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Checksums of the IDs of the members' data directories, by name, as far as the node knows them.
         If all checksums that a client knows have changed, the cluster was created again with the same
-        ID. Its terms, revisions and group IDs then begin anew.
+        ID. Its terms, revisions and group IDs then begin anew. While it has fewer checksums than
+        members, a missing member may still have the old data, and the client should refuse it.
         """
 
     def __init__(

@@ -26,7 +26,7 @@ from google.rpc import status_pb2 as google_dot_rpc_dot_status__pb2
 from kvorumpb.v1 import command_pb2 as kvorumpb_dot_v1_dot_command__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17kvorumpb/v1/watch.proto\x12\x0bkvorumpb.v1\x1a\x17google/rpc/status.proto\x1a\x19kvorumpb/v1/command.proto\"\x9b\x01\n\x0cWatchRequest\x12(\n\x05\x62\x65gin\x18\x01 \x01(\x0b\x32\x17.kvorumpb.v1.BeginWatchH\x00\x12$\n\x03\x65nd\x18\x02 \x01(\x0b\x32\x15.kvorumpb.v1.EndWatchH\x00\x12\x30\n\x08progress\x18\x03 \x01(\x0b\x32\x1c.kvorumpb.v1.RequestProgressH\x00\x42\t\n\x07request\"\xb4\x02\n\nBeginWatch\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\r\n\x03key\x18\x03 \x01(\x0cH\x00\x12\x10\n\x06prefix\x18\x04 \x01(\x0cH\x00\x12&\n\x05range\x18\x05 \x01(\x0b\x32\x15.kvorumpb.v1.KeyRangeH\x00\x12\x1b\n\x0e\x61\x66ter_revision\x18\x06 \x01(\x03H\x01\x88\x01\x01\x12\x10\n\x08previous\x18\x07 \x01(\x08\x12\x0f\n\x07no_puts\x18\x08 \x01(\x08\x12\x12\n\nno_deletes\x18\t \x01(\x08\x12\x13\n\x0bno_expiries\x18\n \x01(\x08\x12\x11\n\tkeys_only\x18\x0b \x01(\x08\x12\x1c\n\x14progress_interval_ms\x18\x0c \x01(\x05\x42\x0b\n\tselectionB\x11\n\x0f_after_revision\"\x1c\n\x08\x45ndWatch\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\"5\n\x0fRequestProgress\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\x10\n\x08revision\x18\x02 \x01(\x03\"\xd3\x01\n\rWatchResponse\x12)\n\x07updates\x18\x01 \x03(\x0b\x32\x18.kvorumpb.v1.WatchUpdate\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\x04\x12@\n\x0b\x64irectories\x18\x04 \x03(\x0b\x32+.kvorumpb.v1.WatchResponse.DirectoriesEntry\x1a\x32\n\x10\x44irectoriesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x07:\x02\x38\x01\"\xcc\x01\n\x0bWatchUpdate\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12(\n\x05\x62\x65gun\x18\x02 \x01(\x0b\x32\x17.kvorumpb.v1.WatchBegunH\x00\x12\'\n\x07\x63hanges\x18\x03 \x01(\x0b\x32\x14.kvorumpb.v1.ChangesH\x00\x12)\n\x08progress\x18\x04 \x01(\x0b\x32\x15.kvorumpb.v1.ProgressH\x00\x12#\n\x05\x65nded\x18\x05 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x42\x08\n\x06update\"8\n\nWatchBegun\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x18\n\x10\x61nswers_progress\x18\x02 \x01(\x08\"g\n\x07\x43hanges\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x13\n\x0blog_time_ms\x18\x02 \x01(\x03\x12$\n\x07\x63hanges\x18\x03 \x03(\x0b\x32\x13.kvorumpb.v1.Change\x12\x0f\n\x07partial\x18\x04 \x01(\x08\"\xdb\x01\n\x06\x43hange\x12&\n\x04kind\x18\x01 \x01(\x0e\x32\x18.kvorumpb.v1.Change.Kind\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12#\n\x06record\x18\x03 \x01(\x0b\x32\x13.kvorumpb.v1.Record\x12%\n\x08previous\x18\x04 \x01(\x0b\x32\x13.kvorumpb.v1.Record\x12\x11\n\tcontinued\x18\x05 \x01(\x08\"=\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x07\n\x03PUT\x10\x01\x12\n\n\x06\x44\x45LETE\x10\x02\x12\n\n\x06\x45XPIRE\x10\x03\"1\n\x08Progress\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x13\n\x0blog_time_ms\x18\x02 \x01(\x03\x32K\n\x05Watch\x12\x42\n\x05Watch\x12\x19.kvorumpb.v1.WatchRequest\x1a\x1a.kvorumpb.v1.WatchResponse(\x01\x30\x01\x42\x31\n\x0bkvorumpb.v1B\nWatchProtoP\x01Z\x14kvorumpb/v1;kvorumpbb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x17kvorumpb/v1/watch.proto\x12\x0bkvorumpb.v1\x1a\x17google/rpc/status.proto\x1a\x19kvorumpb/v1/command.proto\"\x9b\x01\n\x0cWatchRequest\x12(\n\x05\x62\x65gin\x18\x01 \x01(\x0b\x32\x17.kvorumpb.v1.BeginWatchH\x00\x12$\n\x03\x65nd\x18\x02 \x01(\x0b\x32\x15.kvorumpb.v1.EndWatchH\x00\x12\x30\n\x08progress\x18\x03 \x01(\x0b\x32\x1c.kvorumpb.v1.RequestProgressH\x00\x42\t\n\x07request\"\xb4\x02\n\nBeginWatch\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\x11\n\tnamespace\x18\x02 \x01(\t\x12\r\n\x03key\x18\x03 \x01(\x0cH\x00\x12\x10\n\x06prefix\x18\x04 \x01(\x0cH\x00\x12&\n\x05range\x18\x05 \x01(\x0b\x32\x15.kvorumpb.v1.KeyRangeH\x00\x12\x1b\n\x0e\x61\x66ter_revision\x18\x06 \x01(\x03H\x01\x88\x01\x01\x12\x10\n\x08previous\x18\x07 \x01(\x08\x12\x0f\n\x07no_puts\x18\x08 \x01(\x08\x12\x12\n\nno_deletes\x18\t \x01(\x08\x12\x13\n\x0bno_expiries\x18\n \x01(\x08\x12\x11\n\tkeys_only\x18\x0b \x01(\x08\x12\x1c\n\x14progress_interval_ms\x18\x0c \x01(\x05\x42\x0b\n\tselectionB\x11\n\x0f_after_revision\"\x1c\n\x08\x45ndWatch\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\"5\n\x0fRequestProgress\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12\x10\n\x08revision\x18\x02 \x01(\x03\"\xe9\x01\n\rWatchResponse\x12)\n\x07updates\x18\x01 \x03(\x0b\x32\x18.kvorumpb.v1.WatchUpdate\x12\x12\n\ncluster_id\x18\x02 \x01(\t\x12\r\n\x05group\x18\x03 \x01(\x04\x12@\n\x0b\x64irectories\x18\x04 \x03(\x0b\x32+.kvorumpb.v1.WatchResponse.DirectoriesEntry\x12\x14\n\x0cmember_count\x18\x05 \x01(\r\x1a\x32\n\x10\x44irectoriesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x07:\x02\x38\x01\"\xcc\x01\n\x0bWatchUpdate\x12\x10\n\x08watch_id\x18\x01 \x01(\x04\x12(\n\x05\x62\x65gun\x18\x02 \x01(\x0b\x32\x17.kvorumpb.v1.WatchBegunH\x00\x12\'\n\x07\x63hanges\x18\x03 \x01(\x0b\x32\x14.kvorumpb.v1.ChangesH\x00\x12)\n\x08progress\x18\x04 \x01(\x0b\x32\x15.kvorumpb.v1.ProgressH\x00\x12#\n\x05\x65nded\x18\x05 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x42\x08\n\x06update\"8\n\nWatchBegun\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x18\n\x10\x61nswers_progress\x18\x02 \x01(\x08\"g\n\x07\x43hanges\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x13\n\x0blog_time_ms\x18\x02 \x01(\x03\x12$\n\x07\x63hanges\x18\x03 \x03(\x0b\x32\x13.kvorumpb.v1.Change\x12\x0f\n\x07partial\x18\x04 \x01(\x08\"\xdb\x01\n\x06\x43hange\x12&\n\x04kind\x18\x01 \x01(\x0e\x32\x18.kvorumpb.v1.Change.Kind\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12#\n\x06record\x18\x03 \x01(\x0b\x32\x13.kvorumpb.v1.Record\x12%\n\x08previous\x18\x04 \x01(\x0b\x32\x13.kvorumpb.v1.Record\x12\x11\n\tcontinued\x18\x05 \x01(\x08\"=\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x07\n\x03PUT\x10\x01\x12\n\n\x06\x44\x45LETE\x10\x02\x12\n\n\x06\x45XPIRE\x10\x03\"1\n\x08Progress\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x13\n\x0blog_time_ms\x18\x02 \x01(\x03\x32K\n\x05Watch\x12\x42\n\x05Watch\x12\x19.kvorumpb.v1.WatchRequest\x1a\x1a.kvorumpb.v1.WatchResponse(\x01\x30\x01\x42\x31\n\x0bkvorumpb.v1B\nWatchProtoP\x01Z\x14kvorumpb/v1;kvorumpbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,21 +45,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_REQUESTPROGRESS']._serialized_start=591
   _globals['_REQUESTPROGRESS']._serialized_end=644
   _globals['_WATCHRESPONSE']._serialized_start=647
-  _globals['_WATCHRESPONSE']._serialized_end=858
-  _globals['_WATCHRESPONSE_DIRECTORIESENTRY']._serialized_start=808
-  _globals['_WATCHRESPONSE_DIRECTORIESENTRY']._serialized_end=858
-  _globals['_WATCHUPDATE']._serialized_start=861
-  _globals['_WATCHUPDATE']._serialized_end=1065
-  _globals['_WATCHBEGUN']._serialized_start=1067
-  _globals['_WATCHBEGUN']._serialized_end=1123
-  _globals['_CHANGES']._serialized_start=1125
-  _globals['_CHANGES']._serialized_end=1228
-  _globals['_CHANGE']._serialized_start=1231
-  _globals['_CHANGE']._serialized_end=1450
-  _globals['_CHANGE_KIND']._serialized_start=1389
-  _globals['_CHANGE_KIND']._serialized_end=1450
-  _globals['_PROGRESS']._serialized_start=1452
-  _globals['_PROGRESS']._serialized_end=1501
-  _globals['_WATCH']._serialized_start=1503
-  _globals['_WATCH']._serialized_end=1578
+  _globals['_WATCHRESPONSE']._serialized_end=880
+  _globals['_WATCHRESPONSE_DIRECTORIESENTRY']._serialized_start=830
+  _globals['_WATCHRESPONSE_DIRECTORIESENTRY']._serialized_end=880
+  _globals['_WATCHUPDATE']._serialized_start=883
+  _globals['_WATCHUPDATE']._serialized_end=1087
+  _globals['_WATCHBEGUN']._serialized_start=1089
+  _globals['_WATCHBEGUN']._serialized_end=1145
+  _globals['_CHANGES']._serialized_start=1147
+  _globals['_CHANGES']._serialized_end=1250
+  _globals['_CHANGE']._serialized_start=1253
+  _globals['_CHANGE']._serialized_end=1472
+  _globals['_CHANGE_KIND']._serialized_start=1411
+  _globals['_CHANGE_KIND']._serialized_end=1472
+  _globals['_PROGRESS']._serialized_start=1474
+  _globals['_PROGRESS']._serialized_end=1523
+  _globals['_WATCH']._serialized_start=1525
+  _globals['_WATCH']._serialized_end=1600
 # @@protoc_insertion_point(module_scope)

@@ -228,9 +228,12 @@ class WatchResponse(_message.Message):
     CLUSTER_ID_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     DIRECTORIES_FIELD_NUMBER: _builtins.int
+    MEMBER_COUNT_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     """As in Leadership; in the first response of a stream."""
     group: _builtins.int
+    member_count: _builtins.int
+    """The length of Leadership.members; in the first response of a stream. Older versions send 0."""
     @_builtins.property
     def updates(self) -> _containers.RepeatedCompositeFieldContainer[Global___WatchUpdate]: ...
     @_builtins.property
@@ -242,10 +245,11 @@ class WatchResponse(_message.Message):
         cluster_id: _builtins.str = ...,
         group: _builtins.int = ...,
         directories: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        member_count: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "directories", b"directories", "group", b"group", "updates", b"updates"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "directories", b"directories", "group", b"group", "member_count", b"member_count", "updates", b"updates"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
