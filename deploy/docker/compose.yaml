@@ -33,15 +33,15 @@ x-node: &node
       condition: service_completed_successfully
 
 x-settings: &settings
+  # The first of these nodes creates the cluster when all are empty. Otherwise, an empty node joins.
+  KVORUM_BOOTSTRAP_NODES: &nodes n1:7111,n2:7112,n3:7113
+  KVORUM_JOIN: *nodes
   KVORUM_PEER_PORT: "7101"
   KVORUM_MEMORY_BYTES: "1073741824"
   KVORUM_TARGET: kvorum://n1:7111,n2:7112,n3:7113
   KVORUM_TLS_CA: /certs/ca.crt
   KVORUM_TLS_CERT: /certs/node.crt
   KVORUM_TLS_KEY: /certs/node.key
-
-# The first members of the cluster. Only the first start uses them.
-x-cluster: &cluster n1=n1:7111,n2=n2:7112,n3=n3:7113
 
 services:
   # Creates a CA, and at each start a new certificate for all nodes, which is valid for a year.
@@ -63,11 +63,11 @@ services:
       - certificates:/var/lib/kvorum
   n1:
     <<: *node
-    command: [node, n1]
+    command: [node]
     environment:
       <<: *settings
-      KVORUM_CLUSTER: *cluster
       KVORUM_LISTEN: 0.0.0.0:7111
+      KVORUM_ADVERTISE: n1:7111
     ports:
       - 127.0.0.1:7111:7111
     volumes:
@@ -75,11 +75,11 @@ services:
       - certificates:/certs:ro
   n2:
     <<: *node
-    command: [node, n2]
+    command: [node]
     environment:
       <<: *settings
-      KVORUM_CLUSTER: *cluster
       KVORUM_LISTEN: 0.0.0.0:7112
+      KVORUM_ADVERTISE: n2:7112
     ports:
       - 127.0.0.1:7112:7112
     volumes:
@@ -87,11 +87,11 @@ services:
       - certificates:/certs:ro
   n3:
     <<: *node
-    command: [node, n3]
+    command: [node]
     environment:
       <<: *settings
-      KVORUM_CLUSTER: *cluster
       KVORUM_LISTEN: 0.0.0.0:7113
+      KVORUM_ADVERTISE: n3:7113
     ports:
       - 127.0.0.1:7113:7113
     volumes:

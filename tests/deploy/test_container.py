@@ -80,6 +80,7 @@ def test_the_settings_fit_the_service(name: str) -> None:
     assert started(name).environment.keys() - read_variables() == {"PATH"}
     port = settings.listen.rpartition(":")[2]
     assert settings.address == f"{name}:{port}"
+    assert settings.bootstrap_nodes == settings.join != ()
     assert service["ports"] == [f"127.0.0.1:{port}:{port}"]
     assert (service["mem_limit"], settings.memory_bytes) == ("1g", 1 << 30)
     assert int(service["stop_grace_period"].removesuffix("s")) > DRAIN_SECONDS
@@ -116,9 +117,11 @@ class Compose:
         command = json.loads(instruction("HEALTHCHECK").partition("CMD ")[2])
         return self.execute(name, *command).returncode == 0
 
-    def voters(self) -> set[str]:
+    def voters(self) -> dict[str, str]:
+        """The names of the voters, by their services."""
         listed = json.loads(self.execute("n1", "kvorum", "member", "list", "--json").stdout or "{}")
-        return {member["name"] for member in listed.get("members", ()) if member["kind"] == "voter"}
+        voters = [member for member in listed.get("members", ()) if member["kind"] == "voter"]
+        return {member["address"].partition(":")[0]: member["name"] for member in voters}
 
 
 @pytest.fixture
@@ -137,12 +140,13 @@ def test_the_services_form_a_cluster_and_a_node_is_replaced(compose: Compose) ->
     wait_for(lambda: all(map(compose.is_healthy, nodes)))
     compose.execute("n1", "kvorum", "auth", "enable", "--admin", "admin").check_returncode()
     compose.execute("n2", "kvorum", "put", "key", "42").check_returncode()
+    wait_for(lambda: len(compose.voters()) == 3)
 
     nodes["n2"].terminate()
     assert nodes["n2"].wait(DRAIN_SECONDS) == 0
     assert not compose.is_healthy("n2")
     compose.up("n4")
     wait_for(lambda: "n4" in compose.voters())
-    compose.execute("n1", "kvorum", "member", "remove", "n2").check_returncode()
-    assert compose.voters() == {"n1", "n3", "n4"}
+    compose.execute("n1", "kvorum", "member", "remove", compose.voters()["n2"]).check_returncode()
+    assert compose.voters().keys() == {"n1", "n3", "n4"}
     assert compose.execute("n4", "kvorum", "get", "key").stdout.strip() == b"42"

@@ -87,10 +87,7 @@ def test_its_settings_are_valid(unit: configparser.ConfigParser) -> None:
     text = (DIRECTORY / "kvorum.toml").read_text()
     config = NodeConfig.model_validate(tomllib.loads(text))
     assert config.data_dir.parent == Path("/var/lib") / unit["Service"]["StateDirectory"]
-    assert config.advertise == config.cluster[config.name]
-    joining = re.sub(r"\[cluster\](\n\w.*)+", "", text)
-    [join] = re.findall(r"^#   (join = .*)$", text, re.M)
-    assert NodeConfig.model_validate(tomllib.loads(f"{join}\n{joining}")).join != ()
+    assert config.advertise in config.bootstrap_nodes == config.join
 
 
 def prepare(unit: configparser.ConfigParser, root: Path, settings: str) -> list[str]:
@@ -113,6 +110,7 @@ async def test_its_command_starts_a_node_that_can_be_stopped(
     for given, here in (
         ("/var/lib/kvorum/node", str(tmp_path / "var/node")),
         ("0.0.0.0:7100", f"127.0.0.1:{port}"),
+        (', "h2:7100", "h3:7100"', ""),
         ("h1:7100", f"127.0.0.1:{port}"),
         ("127.0.0.1:7180", f"127.0.0.1:{probes}"),
         ("7101", str(peer_port)),
@@ -120,7 +118,6 @@ async def test_its_command_starts_a_node_that_can_be_stopped(
     ):
         assert given in settings
         settings = settings.replace(given, here)
-    settings = "\n".join(line for line in settings.splitlines() if not re.match("n[23] = ", line))
     certificates = CertificateDirectory(tmp_path / "certs")
     certificates.create_ca()
     certificates.issue("node", Kind.NODE, ["127.0.0.1"])

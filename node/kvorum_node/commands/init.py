@@ -75,8 +75,8 @@ def init(
     """Create a new cluster in an empty directory, with this node as its only member.
 
     The cluster gets a unique ID. Then start the node with `kvorum node`, without --cluster. To
-    start a cluster with several members at once, use `kvorum node --cluster` on each of them
-    instead.
+    start a cluster with several members at once, use `kvorum node --bootstrap-nodes` on each of
+    them instead.
     """
     module, node, address = check_first_member("creating a cluster", name, advertise)
     print_start(module.begin(data_dir, node=node, address=address), data_dir, as_json=as_json)
