@@ -24,6 +24,12 @@ from tools.linearizability.models import Read, Register, Write
 from tools.linearizability.search import Operation, Outcome, check
 
 
+@pytest.fixture(autouse=True)
+def ordered_memory(monkeypatch):
+    """Let the guests in this process use their copies for all reads, also on ARM."""
+    monkeypatch.setattr(copies, "HAS_ORDERED_MEMORY", True)
+
+
 @pytest.fixture
 def owner(tmp_path):
     with kvorum.open_sync(tmp_path / "data", timeout=DEADLINE_SECONDS) as kv:
@@ -118,6 +124,19 @@ def test_a_copy_does_not_outlive_its_key(owner, guest, ends_by, read):
     later_clock = patch.object(copies, "steady_ns", lambda: later)
     with later_clock, without_the_owner(), pytest.raises(AskedTheOwner):
         read(guest, "a")
+
+
+def test_without_ordered_memory_only_plain_gets_use_copies(owner, guest, monkeypatch):
+    monkeypatch.setattr(copies, "HAS_ORDERED_MEMORY", False)
+    monkeypatch.setattr(copies.ChangeTable, "version", lambda *_: 0)  # The counters are late.
+    values(guest)
+    with without_the_owner():
+        assert guest.get("a") == guest.run(lambda kv: kv.get("a"))
+    owner.atomic().put("a", 2).put("b", 2).commit()
+    for attempt in guest.transaction():
+        with attempt as transaction:
+            assert transaction.get("a").value == transaction.get("b").value
+    assert guest.atomic().get("a").commit().results[0].value == 2
 
 
 def test_a_stale_read_leaves_no_copy(guest):

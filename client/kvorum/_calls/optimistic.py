@@ -30,7 +30,7 @@ from kvorum._shared.partitions import in_different_partitions, key_of_atomic_ran
 from kvorum.codecs import decode_key
 from kvorum.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument
 from kvorumpb.v1.command_pb2 import KeyRange, Operation, Record
-from kvorumpb.v1.kv_pb2 import Call, ListResponse, Reply
+from kvorumpb.v1.kv_pb2 import LINEARIZABLE, Call, ListResponse, Reply
 
 FIRST_PAUSE_SECONDS: Final = 0.004
 """The maximum pause before the second attempt. It doubles for each further attempt."""
@@ -101,6 +101,8 @@ class Attempt:
         if key not in self._records:
             call = Call()
             call.get.key = key
+            # Set explicitly, it tells shared_directory/copies.py that the revision must be exact.
+            call.get.consistency = LINEARIZABLE
             self._records[key] = _record_in(await self._ask(call))
         return self._records[key]
 

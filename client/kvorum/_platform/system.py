@@ -12,6 +12,7 @@ remove the function (tests/support/other_systems.py).
 import asyncio
 import errno
 import os
+import platform
 import re
 import signal
 import sys
@@ -38,6 +39,8 @@ _resource: Final = _optional("resource")
 
 IS_LINUX = sys.platform == "linux"
 IS_UNIX: Final = _fcntl is not None
+HAS_ORDERED_MEMORY = IS_UNIX and platform.machine() in ("x86_64", "amd64")
+"""Whether other processes see the writes to shared memory in their order. On ARM, they may not."""
 
 
 def require_unix(what: str) -> None:

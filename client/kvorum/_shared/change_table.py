@@ -45,7 +45,8 @@ class ChangeTable:
     def position(self, group: int) -> tuple[int, int]:
         """Return the revision and the log time of the group.
 
-        A `version` that is read afterwards includes all changes up to this revision.
+        A `version` that is read afterwards includes all changes up to this revision, but only with
+        HAS_ORDERED_MEMORY.
         """
         return self._numbers[2 * group], self._numbers[2 * group + 1]
 

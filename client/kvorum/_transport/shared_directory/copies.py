@@ -9,6 +9,10 @@ These reads are linearizable. A copy is used only while all of this holds:
 
 A record with a key lease gets no copy, because the guest does not know when that lease ends.
 
+Without ordered memory, a guest can see a new revision in the table before the new version of a key,
+and Python has no memory barrier. The owner then answers all reads of transactions, because their
+records must belong to one revision. A plain get does not return this revision to its caller.
+
 Any thread may use the copies, and a signal handler may interrupt it, so there is no lock. Each
 change is one operation on a dict. A race can only lose a copy, or miscount some bytes.
 """
@@ -18,11 +22,11 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from kvorum import limits
-from kvorum._platform.system import steady_ns
+from kvorum._platform.system import HAS_ORDERED_MEMORY, steady_ns
 from kvorum._shared.change_table import MAX_GROUP, ChangeTable
 from kvorum._shared.declined import DECLINED, Declined
 from kvorumpb.v1.command_pb2 import Record
-from kvorumpb.v1.kv_pb2 import STALE, Call, Reply
+from kvorumpb.v1.kv_pb2 import LINEARIZABLE, STALE, Call, Reply
 
 _COPY_BYTES: Final = 400
 """The memory of the objects of a copy, without its key and its record."""
@@ -136,7 +140,8 @@ class Copies:
 
 def keys_to_copy(group: int, call: Call) -> Sequence[bytes]:
     """Return the keys of a call that only gets current records. Other calls have none."""
-    if group > MAX_GROUP:
+    is_transaction = call.HasField("txn") or call.get.consistency == LINEARIZABLE
+    if group > MAX_GROUP or (is_transaction and not HAS_ORDERED_MEMORY):
         return ()
     if call.HasField("get"):
         # A stale read gets no copy: a new owner answers it before it has applied its log.
