@@ -11,7 +11,7 @@ SOURCES := client node tests tools deploy examples
 TYPED := client node deploy examples tests/typing
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter docs lock clean
+.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet docs lock clean
 
 help:  ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -205,6 +205,12 @@ bench-peers: $(call with,peers)  ## Compare with diskcache, and with etcd, Redis
 
 bench-datacenter: $(BIN)/etcd-server  ## Compare with etcd on a slow network and slow disks; needs root, Go and cc [ROUNDS=3 ONLY='sick bulk']
 	$(BIN)/python -m tools.bench.datacenter --etcd $< $(ROUNDS:%=--rounds %) $(ONLY:%=--only %) $(BENCH_OPTIONS)
+
+$(BIN)/fleetload: tools/bench/fleet/fleetload.go tools/bench/measure.go | $(VENV)/.installed-dev
+	$(BIN)/python -m tools.bench.fleet.build $@
+
+bench-fleet: $(BIN)/etcd-server $(BIN)/fleetload  ## Compare with etcd for 128 web workers; needs root, cgroup v1 and Go [ROUNDS=3 OPTIONS=--help]
+	$(BIN)/python -m tools.bench.fleet.compare --etcd $< --go $(BIN)/fleetload $(ROUNDS:%=--rounds %) $(OPTIONS) $(BENCH_OPTIONS)
 
 # The newest cryptography has no wheel for Macs with Intel processors, so pip chooses one there.
 NOT_INTEL_MAC := sys_platform != "darwin" or platform_machine != "x86_64"

@@ -1,6 +1,7 @@
 """Each benchmark runs, and prints the results that docs/performance.md explains.
 
-`snapshot` has no test, because it takes long. `peers` runs without etcd, whose build takes minutes.
+`snapshot` has no test, because it takes long. `peers` and `fleet` run without their programs in Go,
+whose build takes minutes.
 """
 
 import asyncio
@@ -14,6 +15,7 @@ import pytest
 
 from tests.support.manifests import program
 from tools.bench import datacenter, everyday, jobs, websites
+from tools.bench.fleet import cpu_limits
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -106,3 +108,14 @@ async def test_both_stores_get_the_delays_of_a_data_center() -> None:
     assert min(get["kvorum_ms"], get["etcd_ms"]) >= 2 * 20
     assert min(put["kvorum_ms"], put["etcd_ms"]) >= 2 * 20 + 30
     assert put["ratio"] == put["etcd_ms"] / put["kvorum_ms"]
+
+
+async def test_a_fleet_calls_nodes_that_have_a_cpu_limit() -> None:
+    if reason := cpu_limits.missing():
+        pytest.skip(reason)
+    rows = await results_of(
+        *("fleet.compare", "--rounds=1", "--seconds=0.2", "--workers=4"),
+        *("--hot-share=0.2", "--partitions=2", "--secured"),
+    )
+    assert [(row["call"], row["errors"]) for row in rows] == [("put", 0), ("request", 0)]
+    assert all(len(row["cpu_percent"].split()) == 3 for row in rows)

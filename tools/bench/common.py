@@ -33,14 +33,18 @@ from rich import box
 from rich.console import Console
 from rich.table import Table
 
+import kvorum
 from kvorum.errors import KvorumError
 from kvorum.limits import MIB
 from kvorum.local_cluster.cluster import LocalCluster
+from kvorum.local_cluster.local_tls import create_certificates, tls_of
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")]
 Row: TypeAlias = Mapping[str, str | int | float]
 """One result. The keys name the unit, for example `p50_ms`."""
 
+MEASURE_SOURCE = Path(__file__).with_name("measure.go")
+BALANCE_SECONDS = 120
 MAX_COLUMNS = 8
 ERROR_PAUSE_SECONDS = 0.01
 """After a failed call, so that quick refusals do not keep the client busy."""
@@ -141,15 +145,29 @@ async def measure(
 
 
 @asynccontextmanager
-async def local_cluster(nodes: int = 3) -> AsyncIterator[LocalCluster]:
+async def local_cluster(nodes: int = 3, *, tls: bool = False) -> AsyncIterator[LocalCluster]:
     """Run new nodes on free ports, with fsync, and delete their data at the end."""
     with tempfile.TemporaryDirectory(prefix="kvorum-bench-") as directory:
         cluster = LocalCluster(Path(directory))
+        flags = create_certificates(cluster.directory) if tls else ()
         try:
-            await cluster.up(nodes=nodes, base_port=0)
+            await cluster.up(nodes=nodes, base_port=0, flags=flags)
             yield cluster
         finally:
             await cluster.down(wipe=True)
+
+
+async def create_namespace(cluster: LocalCluster, name: str, partitions: int) -> None:
+    """Return when no node leads more groups than necessary."""
+    most = -(-max(partitions, 1) // len(cluster.nodes))
+    opening = kvorum.open(cluster.target, timeout=60, tls=tls_of(cluster.directory) or False)
+    async with opening as kv, asyncio.timeout(BALANCE_SECONDS):
+        await kv.namespaces.create(name, partitions=partitions)
+        while True:
+            leaders = [group.leader for group in (await kv.namespaces.get(name)).groups]
+            if all(leader and leaders.count(leader) <= most for leader in leaders):
+                return
+            await asyncio.sleep(0.2)
 
 
 def processes_of(cluster: LocalCluster) -> list[psutil.Process]:

@@ -5,37 +5,18 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
-	"log"
 	"math/rand"
 	"os"
 	"strconv"
 	"strings"
-	"sync"
-	"syscall"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/encoding/protowire"
 )
 
-const (
-	keys        = 10_000
-	connections = 16
-	callTimeout = 20 * time.Second
-	errorPause  = 10 * time.Millisecond
-)
-
-// figure has the fields of Figure in common.py.
-type figure struct {
-	Took       []float64 `json:"took"`
-	Seconds    float64   `json:"seconds"`
-	Calls      int       `json:"calls"`
-	Errors     int       `json:"errors"`
-	CPUSeconds float64   `json:"cpu_seconds"`
-}
+const keys = 10_000
 
 // encoded is a codec for messages that are already encoded.
 type encoded struct{}
@@ -47,7 +28,6 @@ func (encoded) Name() string                             { return "proto" }
 func main() {
 	address, method := os.Args[1], os.Args[2]
 	inFlight, _ := strconv.Atoi(os.Args[3])
-	seconds, _ := strconv.ParseFloat(os.Args[4], 64)
 	size, _ := strconv.Atoi(os.Args[5])
 	keyField := protowire.Number(2)
 	if strings.HasPrefix(method, "/etcdserverpb.KV/") {
@@ -60,54 +40,13 @@ func main() {
 	}
 	var clients []*grpc.ClientConn
 	for range min(inFlight, connections) {
-		client, err := grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))
-		if err != nil {
-			log.Fatal(err)
-		}
-		clients = append(clients, client)
+		clients = append(clients, must(grpc.NewClient(address, grpc.WithTransportCredentials(insecure.NewCredentials()))))
 	}
-
-	var result figure
-	var lastError error
-	var lock sync.Mutex
-	var workers sync.WaitGroup
-	start := time.Now()
-	begin := start.Add(time.Duration(seconds / 5 * float64(time.Second)))
-	end := start.Add(time.Duration(seconds * float64(time.Second)))
-	for worker := range inFlight {
-		workers.Go(func() {
-			for ended := start; ended.Before(end); {
-				started := ended
-				request := protowire.AppendTag(nil, keyField, protowire.BytesType)
-				request = protowire.AppendString(request, fmt.Sprintf("bench:%08d", rand.Intn(keys)))
-				request = append(request, value...)
-				var response []byte
-				ctx, cancel := context.WithTimeout(context.Background(), callTimeout)
-				err := clients[worker%len(clients)].Invoke(ctx, method, &request, &response, grpc.ForceCodec(encoded{}))
-				cancel()
-				if err != nil {
-					time.Sleep(errorPause)
-				}
-				ended = time.Now()
-				lock.Lock()
-				result.Calls++
-				if err != nil {
-					result.Errors++
-					lastError = err
-				} else if !ended.Before(begin) {
-					result.Took = append(result.Took, ended.Sub(started).Seconds())
-				}
-				lock.Unlock()
-			}
-		})
-	}
-	workers.Wait()
-	if len(result.Took) == 0 {
-		log.Fatal(lastError)
-	}
-	result.Seconds = time.Since(begin).Seconds()
-	var usage syscall.Rusage
-	syscall.Getrusage(syscall.RUSAGE_SELF, &usage)
-	result.CPUSeconds = time.Duration(usage.Utime.Nano() + usage.Stime.Nano()).Seconds()
-	json.NewEncoder(os.Stdout).Encode(result)
+	measure(inFlight, os.Args[4], func(ctx context.Context, worker int) error {
+		request := protowire.AppendTag(nil, keyField, protowire.BytesType)
+		request = protowire.AppendString(request, fmt.Sprintf("bench:%08d", rand.Intn(keys)))
+		request = append(request, value...)
+		var response []byte
+		return clients[worker%len(clients)].Invoke(ctx, method, &request, &response, grpc.ForceCodec(encoded{}))
+	})
 }

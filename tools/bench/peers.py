@@ -28,11 +28,12 @@ from pathlib import Path
 from subprocess import DEVNULL
 from typing import Annotated
 
+import psutil
 import typer
 
 from kvorum.local_cluster.processes import free_ports
 from tools.bench import everyday, jobs, websites
-from tools.bench.common import AsJson, Figure, Row, local_cluster, run
+from tools.bench.common import MEASURE_SOURCE, AsJson, Figure, Row, local_cluster, run
 from tools.bench.load import ETCD_METHODS, PYTHON_CLIENT, measure_apart
 from tools.bench.throughput import IN_FLIGHT, UNARY_METHODS, Figures, measure_calls
 from tools.support import go
@@ -45,16 +46,24 @@ LOAD_SOURCE = Path(__file__).with_name("load.go")
 def build(directory: Path) -> tuple[str, list[str]]:
     """Build etcd and the client program. Returns their commands."""
     etcd = go.build(directory / "etcd", f"{ETCD}@{go.ETCD_VERSION}")
-    shutil.copy(LOAD_SOURCE, etcd.parent)
-    go.go(etcd.parent, "build", "-o", "load", LOAD_SOURCE.name)
+    for source in (LOAD_SOURCE, MEASURE_SOURCE):
+        shutil.copy(source, etcd.parent)
+    go.go(etcd.parent, "build", "-o", "load", ".")
     return str(etcd), [str(etcd.with_name("load"))]
 
 
 @asynccontextmanager
 async def etcd_cluster(etcd: str) -> AsyncIterator[str]:
     """Run three new nodes. Yields the address of the leader."""
-    ports = free_ports(6)
-    clients, peers = ([f"127.0.0.1:{port}" for port in half] for half in (ports[:3], ports[3:]))
+    async with etcd_nodes(etcd) as nodes:
+        yield await leader_of(list(nodes))
+
+
+@asynccontextmanager
+async def etcd_nodes(etcd: str, count: int = 3) -> AsyncIterator[dict[str, psutil.Process]]:
+    """Run new nodes. Yields their processes by their addresses."""
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(2 * count)]
+    clients, peers = addresses[:count], addresses[count:]
     members = ",".join(f"e{number}=http://{peer}" for number, peer in enumerate(peers))
     nodes = []
     directory = Path(tempfile.mkdtemp(prefix="kvorum-bench-"))
@@ -68,14 +77,14 @@ async def etcd_cluster(etcd: str) -> AsyncIterator[str]:
                 "listen-peer-urls": f"http://{peer}",
                 "initial-advertise-peer-urls": f"http://{peer}",
                 "initial-cluster": members,
-                "log-level": "fatal",  # a normal shutdown logs errors
+                "log-level": "fatal",
             }
             command = [etcd, *(f"--{name}={value}" for name, value in options.items())]
             nodes.append(await asyncio.create_subprocess_exec(*command, stdout=DEVNULL))
-        yield await leader_of(clients)
+        yield dict(zip(clients, (psutil.Process(node.pid) for node in nodes), strict=True))
     finally:
         for node in nodes:
-            node.terminate()
+            node.kill()  # In a normal shutdown, the leader waits for a successor.
         for node in nodes:
             await node.wait()
         shutil.rmtree(directory)

@@ -7,10 +7,8 @@ the secured one show a token and are checked against the permissions of its user
 """
 
 import os
-import tempfile
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
-from pathlib import Path
 from typing import Annotated
 
 import typer
@@ -18,35 +16,33 @@ import typer
 import kvorum
 from kvorum import KV, TLS
 from kvorum.access import AccessAdmin
-from kvorum.local_cluster.cluster import LocalCluster
-from kvorum.local_cluster.local_tls import create_certificates, tls_of
+from kvorum.local_cluster.local_tls import tls_of
 from kvorum.security.connection import Security
-from tools.bench.common import AsJson, Figure, Row, measure, run
+from tools.bench.common import AsJson, Figure, Row, local_cluster, measure, run
 
 IN_FLIGHT = (1, 256)
 PREFIX = "bench:"
 
 
-async def start(directory: Path, stack: AsyncExitStack, *, secured: bool) -> KV:
+async def start(stack: AsyncExitStack, *, secured: bool) -> KV:
     """Start a cluster, and connect to it until the stack ends."""
-    flags = create_certificates(directory) if secured else ()
-    cluster = LocalCluster(directory)
-    stack.push_async_callback(cluster.down, wipe=True)
-    await cluster.up(nodes=3, base_port=0, flags=flags)
-    tls, token = tls_of(directory), None
+    cluster = await stack.enter_async_context(local_cluster(tls=secured))
+    tls, token = tls_of(cluster.directory), None
     if tls is not None:
-        token = await create_user([node.address for node in cluster.nodes], tls)
+        token = await create_user([node.address for node in cluster.nodes], tls, PREFIX)
     kv = kvorum.open(cluster.target, type="bytes", tls=tls or False, token=token)
     return await stack.enter_async_context(kv)
 
 
-async def create_user(addresses: list[str], tls: TLS) -> str:
-    """Enable access control. Returns the token of a user who may only use the benchmark's keys."""
+async def create_user(
+    addresses: list[str], tls: TLS, prefix: str, namespace: str | None = None
+) -> str:
+    """Enable access control. Returns the token of a user who may only use keys with the prefix."""
     async with AccessAdmin(addresses, security=Security(tls)) as admin:
         await admin.put_role("administrator", administrator=True)
         await admin.put_user("admin", roles=["administrator"])
         await admin.add_token("admin")
-        await admin.put_role("bench", write=[PREFIX])
+        await admin.put_role("bench", write=[prefix], namespace=namespace)
         await admin.put_user("bench", roles=["bench"])
         token = await admin.add_token("bench")
         await admin.enable()
@@ -57,11 +53,7 @@ async def compare(seconds: float, rounds: int) -> list[Row]:
     value = os.urandom(256)
     rows: list[Row] = []
     async with AsyncExitStack() as stack:
-        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="kvorum-bench-")))
-        stores = [
-            await start(directory / name, stack, secured=name == "secured")
-            for name in ("plain", "secured")
-        ]
+        stores = [await start(stack, secured=secured) for secured in (False, True)]
         for in_flight in IN_FLIGHT:
             for name in ("put", "get"):
                 figures: list[list[Figure]] = [[], []]

@@ -23,19 +23,20 @@ def go(directory: Path, *arguments: str) -> None:
         raise SystemExit(f"`go {' '.join(arguments)}` has failed:\n{ran.stderr}")
 
 
-def build(directory: Path, module: str, source: Path | None = None) -> Path:
-    """Build the program of a module (`path@version`), or a source file that uses the module.
+def build(directory: Path, module: str, *sources: Path) -> Path:
+    """Build the program of a module (`path@version`), or source files that use the module.
 
-    `directory` is created. Returns the path of the program in it.
+    `directory` is created if necessary. Returns the path of the program in it.
     """
-    directory.mkdir()
+    directory.mkdir(exist_ok=True)
     go(directory, "mod", "init", "program")
-    if source is None:
+    if not sources:
         go(directory, "get", "-tool", module)
     else:
-        (directory / "main.go").write_bytes(source.read_bytes())
+        for source in sources:
+            shutil.copy(source, directory)
         go(directory, "get", module, ".")
-    go(directory, "build", "-o", "program", "." if source else module.partition("@")[0])
+    go(directory, "build", "-o", "program", "." if sources else module.partition("@")[0])
     return directory / "program"
 
 

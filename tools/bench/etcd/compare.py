@@ -28,6 +28,7 @@ import typer
 import kvorum
 from kvorum.limits import MIB
 from tools.bench.common import (
+    MEASURE_SOURCE,
     AsJson,
     Figure,
     Row,
@@ -36,7 +37,7 @@ from tools.bench.common import (
     processes_of,
     run,
 )
-from tools.bench.peers import ETCD, etcd_cluster
+from tools.bench.peers import ETCD, etcd_nodes, leader_of
 from tools.support.go import ETCD_CLIENT, ETCD_VERSION, build
 
 CALLS = ("put", "get", "update")
@@ -74,11 +75,8 @@ async def start_kvorum() -> AsyncIterator[System]:
 
 @asynccontextmanager
 async def start_etcd(etcd: Path) -> AsyncIterator[System]:
-    async with etcd_cluster(str(etcd)) as leader:
-        children = psutil.Process().children()
-        yield System(
-            leader, [child for child in children if child.cmdline()[:1] == [str(etcd)]], []
-        )
+    async with etcd_nodes(str(etcd)) as nodes:
+        yield System(await leader_of(list(nodes)), list(nodes.values()), [])
 
 
 async def compare_calls(load: Path, ours: Starter, theirs: Starter, seconds: float) -> list[Row]:
@@ -166,7 +164,8 @@ def main(
     with tempfile.TemporaryDirectory(prefix="kvorum-bench-") as name:
         print("building etcd, which takes minutes the first time", file=sys.stderr)
         etcd = partial(start_etcd, build(Path(name, "etcd"), f"{ETCD}@{ETCD_VERSION}"))
-        load = build(Path(name, "load"), ETCD_CLIENT, Path(__file__).with_name("etcdload.go"))
+        source = Path(__file__).with_name("etcdload.go")
+        load = build(Path(name, "load"), ETCD_CLIENT, source, MEASURE_SOURCE)
         calls = compare_calls(load, start_kvorum, etcd, seconds)
         run("The gateway and etcd, 256-byte values", calls, as_json=as_json)
         systems = {"kvorum": start_kvorum, "etcd": etcd}

@@ -6,7 +6,6 @@ package main
 
 import (
 	"context"
-	"encoding/json"
 	"fmt"
 	"io"
 	"log"
@@ -15,15 +14,13 @@ import (
 	"strconv"
 	"strings"
 	"sync"
-	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 )
 
 const (
-	keys        = 10_000
-	connections = 16
-	creators    = 64
+	keys     = 10_000
+	creators = 64
 )
 
 var (
@@ -31,21 +28,6 @@ var (
 	value   = strings.Repeat("x", 256)
 	clients []*clientv3.Client
 )
-
-type figure struct {
-	Took       []float64 `json:"took"`
-	Seconds    float64   `json:"seconds"`
-	Calls      int       `json:"calls"`
-	Errors     int       `json:"errors"`
-	CPUSeconds float64   `json:"cpu_seconds"`
-}
-
-func must[T any](result T, err error) T {
-	if err != nil {
-		log.Fatal(err)
-	}
-	return result
-}
 
 // caller returns the function with which a worker makes one call.
 func caller(kind string, worker int) func() error {
@@ -69,34 +51,6 @@ func caller(kind string, worker int) func() error {
 		}
 		return err
 	}
-}
-
-// measure keeps calls in flight. The first fifth of the time is the warm-up.
-func measure(kind string, inFlight int, duration time.Duration) {
-	var result figure
-	var lock sync.Mutex
-	var workers sync.WaitGroup
-	begin, end := time.Now().Add(duration/5), time.Now().Add(duration)
-	for worker := range inFlight {
-		workers.Go(func() {
-			call := caller(kind, worker)
-			for started := time.Now(); started.Before(end); started = time.Now() {
-				err := call()
-				ended := time.Now()
-				lock.Lock()
-				result.Calls++
-				if err != nil {
-					result.Errors++
-				} else if ended.After(begin) {
-					result.Took = append(result.Took, ended.Sub(started).Seconds())
-				}
-				lock.Unlock()
-			}
-		})
-	}
-	workers.Wait()
-	result.Seconds = time.Since(begin).Seconds()
-	json.NewEncoder(os.Stdout).Encode(result)
 }
 
 func create(kind string, number int) {
@@ -138,7 +92,11 @@ func main() {
 	}
 	kind, count := os.Args[2], must(strconv.Atoi(os.Args[3]))
 	if len(os.Args) > 4 {
-		measure(kind, count, must(time.ParseDuration(os.Args[4]+"s")))
+		var callers []func() error
+		for worker := range count {
+			callers = append(callers, caller(kind, worker))
+		}
+		measure(count, os.Args[4], func(_ context.Context, worker int) error { return callers[worker]() })
 	} else {
 		hold(kind, count)
 	}

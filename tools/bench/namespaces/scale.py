@@ -24,7 +24,15 @@ import kvorum
 from kvorum import patterns
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import sync as sync_patterns
-from tools.bench.common import AsJson, Row, cpu_seconds_of, local_cluster, processes_of, run
+from tools.bench.common import (
+    AsJson,
+    Row,
+    cpu_seconds_of,
+    create_namespace,
+    local_cluster,
+    processes_of,
+    run,
+)
 from tools.bench.load import random_key
 
 NAMESPACE = "scale"
@@ -32,7 +40,6 @@ VALUE = bytes(256)
 SUBJECTS = 10_000
 LIMIT = 1_000
 """For each subject in a minute: so high that no check is refused, and each one writes."""
-START_SECONDS = 120.0
 WARM_UP_CALLS = 50
 """The least that each client process makes before the measurement, to reach the partitions."""
 
@@ -126,18 +133,6 @@ def measure(target: str, nodes: Sequence[psutil.Process], load: Load, seconds: f
     return Result(int(calls), took, used)
 
 
-async def create_namespace(cluster: LocalCluster, partitions: int) -> None:
-    """Return when no node leads more groups than necessary."""
-    most = -(-max(partitions, 1) // len(cluster.nodes))
-    async with kvorum.open(cluster.target, timeout=60) as kv, asyncio.timeout(START_SECONDS):
-        await kv.namespaces.create(NAMESPACE, partitions=partitions)
-        while True:
-            leaders = [group.leader for group in (await kv.namespaces.get(NAMESPACE)).groups]
-            if all(leader and leaders.count(leader) <= most for leader in leaders):
-                return
-            await asyncio.sleep(0.2)
-
-
 async def measure_cluster(cluster: LocalCluster, load: Load, seconds: float) -> Result:
     target = f"{cluster.target}/{NAMESPACE}"
     return await asyncio.to_thread(measure, target, processes_of(cluster), load, seconds)
@@ -153,8 +148,8 @@ async def bench(
     """The clusters take turns, because the speed of a shared machine changes within seconds."""
     rows = []
     async with local_cluster(3) as small, local_cluster(nodes) as large:
-        await create_namespace(small, 0)
-        await create_namespace(large, partitions)
+        await create_namespace(small, NAMESPACE, 0)
+        await create_namespace(large, NAMESPACE, partitions)
         for load in loads:
             pairs = [
                 (
