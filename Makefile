@@ -11,7 +11,7 @@ SOURCES := client node tests tools deploy examples
 TYPED := client node deploy examples tests/typing
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet docs lock clean
+.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-expiry docs lock clean
 
 help:  ## Show this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -211,6 +211,10 @@ $(BIN)/fleetload: tools/bench/fleet/fleetload.go tools/bench/measure.go | $(VENV
 
 bench-fleet: $(BIN)/etcd-server $(BIN)/fleetload  ## Compare with etcd for 128 web workers; needs root, cgroup v1 and Go [ROUNDS=3 OPTIONS=--help]
 	$(BIN)/python -m tools.bench.fleet.compare --etcd $< --go $(BIN)/fleetload $(ROUNDS:%=--rounds %) $(OPTIONS) $(BENCH_OPTIONS)
+
+bench-expiry: $(call with,test)  ## Measure a mass expiry, and then sessions that expire all the time [MINUTES=15]
+	$(BIN)/python -m tools.bench.expiry.mass $(BENCH_OPTIONS)
+	$(BIN)/python -m tools.bench.expiry.steady $(MINUTES:%=--minutes %) $(BENCH_OPTIONS)
 
 # The newest cryptography has no wheel for Macs with Intel processors, so pip chooses one there.
 NOT_INTEL_MAC := sys_platform != "darwin" or platform_machine != "x86_64"

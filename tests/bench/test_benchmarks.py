@@ -43,6 +43,8 @@ BENCHMARKS = {
         "large_per_cpu_second",
         "ratio",
     },
+    "expiry.steady --minutes 0.01 --interval 0.3 --ttl 0.1": {"expiry_lag_seconds", "disk_mib"},
+    "expiry.mass --records 200 --ttl 0.5": {"phase", "seconds", "call", "p99_ms"},
     "stalls --scale 0.005": {"case", "longest_ms", "total_ms", "errors"},
 }
 

@@ -9,6 +9,7 @@ import json
 import math
 import os
 import platform
+import re
 import tempfile
 import time
 from collections.abc import (
@@ -36,8 +37,9 @@ from rich.table import Table
 import kvorum
 from kvorum.errors import KvorumError
 from kvorum.limits import MIB
-from kvorum.local_cluster.cluster import LocalCluster
+from kvorum.local_cluster.cluster import LocalCluster, LocalNode
 from kvorum.local_cluster.local_tls import create_certificates, tls_of
+from tools.support.plain_http import ask
 
 AsJson = Annotated[bool, typer.Option("--json", help="Print JSON instead of a table.")]
 Row: TypeAlias = Mapping[str, str | int | float]
@@ -182,6 +184,14 @@ def cpu_seconds_of(processes: Collection[psutil.Process]) -> float:
 def largest_node_mib(cluster: LocalCluster) -> int:
     """Resident memory of the node that has the most."""
     return max(int(process.memory_info().rss) for process in processes_of(cluster)) // MIB
+
+
+async def metrics_of(node: LocalNode) -> dict[str, float]:
+    """The values by the name of the metric. Of several samples with labels, the last one counts."""
+    text = (await ask(node.admin, "/metrics")).body
+    # The parser of prometheus_client is slow, and would delay the calls that are being measured.
+    samples = re.findall(r"^(\w+).* (\S+)$", text, re.MULTILINE)
+    return {name: float(value) for name, value in samples}
 
 
 async def newest_term(cluster: LocalCluster) -> int:

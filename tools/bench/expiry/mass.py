@@ -1,0 +1,94 @@
+"""Measures single calls to three nodes while many unrelated records expire at the same time.
+
+One client makes a put, a get and a list in turn, one call at a time. The phase `before` lasts from
+the end of the load until the expiry. The phase `cleanup` lasts until all expired records are
+deleted, which is checked once a second.
+
+    python -m tools.bench.expiry.mass [--records 100000] [--ttl 20] [--json]
+"""
+
+import asyncio
+import sys
+import time
+from collections.abc import Coroutine
+from typing import Annotated, Final
+
+import typer
+
+import kvorum
+from kvorum import KV
+from kvorum.local_cluster.cluster import LocalNode
+from kvorum.patterns import Put, batch_put
+from tools.bench.common import AsJson, Row, local_cluster, metrics_of, percentile, run
+
+VALUE: Final = "x" * 100
+
+
+async def measure_phase(kv: KV, phase: str, until: Coroutine[None, None, None]) -> list[Row]:
+    """There is no warm-up, because the first calls after the expiry may be the slowest."""
+    calls = {
+        "put": lambda: kv.put("cart:1", VALUE),
+        "get": lambda: kv.get("cart:1"),
+        "list": lambda: kv.list("cart:"),
+    }
+    took_ms = {name: list[float]() for name in calls}
+    began = time.perf_counter()
+    async with asyncio.TaskGroup() as tasks:
+        waiting = tasks.create_task(until)
+        while not waiting.done():
+            for name, call in calls.items():
+                started = time.perf_counter()
+                await call()
+                took_ms[name].append((time.perf_counter() - started) * 1000)
+    seconds = time.perf_counter() - began
+    return [
+        {
+            "phase": phase,
+            "seconds": seconds,
+            "call": name,
+            "calls": len(times),
+            "p50_ms": percentile(times, 50),
+            "p99_ms": percentile(times, 99),
+            "longest_ms": max(times),
+        }
+        for name, times in took_ms.items()
+    ]
+
+
+async def until_deleted(node: LocalNode, records: int) -> None:
+    deleted = 0.0
+    while deleted < records:
+        await asyncio.sleep(1)
+        deleted = (await metrics_of(node))["kvorum_server_records_expired_total"]
+
+
+async def bench(records: int, ttl: float) -> list[Row]:
+    async with local_cluster() as cluster, kvorum.open(cluster.target, timeout=60) as kv:
+        leader = await cluster.leader()  # Reading its metrics would delay the calls.
+        follower = next(node for node in cluster.nodes if node.name != leader)
+        expiry = time.monotonic() + ttl
+
+        def left() -> float:
+            return expiry - time.monotonic()
+
+        pages = (Put(f"page:{number}", VALUE, ttl=max(left(), 0.001)) for number in range(records))
+        await batch_put(kv, pages)
+        if left() < 0:
+            print("the records have expired during the load: raise --ttl", file=sys.stderr)
+        return [
+            *await measure_phase(kv, "before", asyncio.sleep(left())),
+            *await measure_phase(kv, "cleanup", until_deleted(follower, records)),
+        ]
+
+
+def main(
+    records: Annotated[int, typer.Option(help="How many expire.", min=1)] = 100_000,
+    ttl: Annotated[float, typer.Option(help="Seconds from the start of the load.")] = 20.0,
+    as_json: AsJson = False,
+) -> None:
+    """Measure single calls during a mass expiry, and the duration of the cleanup."""
+    run(f"{records:,} records expire at once", bench(records, ttl), as_json=as_json)
+
+
+if __name__ == "__main__":
+    typer.run(main)
