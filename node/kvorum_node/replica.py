@@ -233,7 +233,7 @@ class Replica:
             if self._shared.storage.path is not None:
                 reclaim = self._shared.space_monitor.reclaim
                 self._background.start(self._evictor.reclaim_files(reclaim), "reclaiming")
-        if self._is_default and self.group.addresses.get(self._node_id) != "":
+        if self._is_default and not self.group.is_embedded:
             # An embedded store keeps its level until a call needs a higher one. Until then, its
             # program can return to an older version.
             self._background.start(self.feature_level.run(), "feature level")

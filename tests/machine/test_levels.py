@@ -55,6 +55,7 @@ ADDED = {
         "ListLeasesOperation": "after",
         "CompactOperation": "revision keep_changes",
     },
+    levels.SHORT_SEARCHES: {"Command": "short_searches"},
 }
 LEVELS = {
     f"{message}.{name}": level

@@ -283,6 +283,7 @@ kinds = st.one_of(
 def commands(draw: st.DrawFn) -> Command:
     """All commands. (A function, because hypothesis sometimes prints the name of a strategy.)"""
     command: Command = draw(kinds)
+    command.short_searches = draw(st.booleans())
     return command
 
 
@@ -355,6 +356,19 @@ class Comparison(RuleBasedStateMachine):
             )
             some.append(Operation(put=put))
         self.apply([Command(transaction=Transaction(operations=[one])) for one in some], 0)
+
+    @rule(some=st.lists(places, min_size=1, max_size=3), passed_ms=st.sampled_from((0, 4, 30)))
+    def check_recent_revisions(self, some: list[dict[str, Any]], passed_ms: int) -> None:
+        """Otherwise few checks of `unchanged_since` would hold, or reach a limit."""
+        asked = [
+            Command(
+                transaction={"checks": [Check(**place, unchanged_since=since) for place in some]},
+                short_searches=short_searches,
+            )
+            for since in range(self.model.revision + 2)[-6:]
+            for short_searches in (False, True)
+        ]
+        self.apply(asked, passed_ms)
 
     @rule(data=st.data())
     def repeat(self, data: st.DataObject) -> None:

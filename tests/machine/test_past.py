@@ -8,10 +8,10 @@ from typing import NamedTuple
 import pytest
 
 from kvorum.errors import Compacted, FutureRevision
-from kvorum_node.machine import Machine
+from kvorum_node.machine import Machine, listing, past
 from kvorum_node.raft.types import GroupId
 from kvorumpb.v1.command_pb2 import KeyRange, Record
-from kvorumpb.v1.kv_pb2 import ListRequest
+from kvorumpb.v1.kv_pb2 import ListRequest, ListResponse
 from tests.support.machine_disks import CountingEngine
 from tests.support.seeds import seeds
 from tools.support.commands import (
@@ -202,7 +202,13 @@ def _pages(machine: Machine, request: ListRequest) -> Iterator[list[Record]]:
 
 
 @seeds(4)
-def test_past_revisions_never_change(machine: Machine, seed: int) -> None:
+def test_past_revisions_never_change(
+    machine: Machine, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    if seed % 2 == 0:  # Otherwise, the search by key always ends in its first turn.
+        monkeypatch.setattr(past, "TURN_KEYS", 1)
+        monkeypatch.setattr(past, "TURN_EVENTS", 5)
+        monkeypatch.setattr(listing, "SLICE_RECORDS", 3)
     source, model = random.Random(seed), Model()
     open_: list[_Snapshot] = []
     compacted = complete = 0
@@ -243,6 +249,21 @@ def test_past_revisions_never_change(machine: Machine, seed: int) -> None:
         assert (None if record is None else _held(record)) == last
     assert complete - compacted > 15
     assert compacted > 0
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+def test_a_page_ignores_writes_between_its_steps(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch, reverse: bool
+) -> None:
+    monkeypatch.setattr(past, "TURN_KEYS", 1)
+    monkeypatch.setattr(listing, "SLICE_RECORDS", 3)
+    source, keys = random.Random(0), [b"%02d" % number for number in range(80)]
+    run_one(machine, *map(put, keys[::2]))
+    request, response = ListRequest(reverse=reverse), ListResponse()
+    expected, begun = machine.list(request), machine.begin_list(request, response)
+    while not begun.step():
+        run_one(machine, *(source.choice((put, delete))(key) for key in source.sample(keys, 8)))
+    assert response == expected
 
 
 def test_the_revision_is_between_the_oldest_and_the_newest(machine: Machine) -> None:

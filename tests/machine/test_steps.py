@@ -89,7 +89,8 @@ def test_a_reader_that_pauses_sees_the_state_at_its_start(machine: Machine, star
     """`start` is the number of steps that the first change has run when the reader begins."""
     large = bytes(layout.MIN_APART_BYTES)
     run_one(machine, put(b"a"), put(b"b", large), put(b"c", ttl_ms=50), put(b"x", ttl_ms=1))
-    run_one(machine, put(b"d"), log_time_ms=10)
+    run_one(machine, put(b"d"))
+    run_one(machine, log_time_ms=10)
     checks = [
         Check(key=b"d", unchanged_since=1),
         Check(range=KeyRange(start=b"x"), unchanged_since=2),
@@ -101,15 +102,15 @@ def test_a_reader_that_pauses_sees_the_state_at_its_start(machine: Machine, star
         for some in ((), checks[:1], checks[1:])
     ]
     asked.append(transaction(get(b"a"), Operation(list=ListOperation(revision=1, count=True))))
-    change = [entry(3, transaction(delete(b"a"), put(b"b"), touch(b"c", 7), put(b"new")))]
+    change = [entry(4, transaction(delete(b"a"), put(b"b"), touch(b"c", 7), put(b"new")))]
     for _ in range(start):
-        if machine.applied < 3:
+        if machine.applied < 4:
             machine.apply_run(change, None, always)
     expected = [machine.read(one) for one in asked]
     assert [one.succeeded for one in expected] == [True, False, False, True]
     readers = [machine.read_in_steps(one) for one in asked]
     assert [advance(one, always) for one in readers] == [None] * 4
-    machine.apply(change[machine.applied - 2 :])
+    machine.apply(change[machine.applied - 3 :])
     sweep(machine, log_time_ms=100)
     run_one(machine, DELETE_ALL)
     compact(machine, machine.revision)

@@ -119,8 +119,8 @@ def test_an_unknown_value_that_is_not_executed_does_not_stop_the_node(
 
 
 def test_a_newer_format_is_named(machine: Machine) -> None:
-    with pytest.raises(UnknownCommand, match="has format 7, and this version knows 1"):
-        machine.apply([_entry(_batch(version=7), index=1)])
+    with pytest.raises(UnknownCommand, match="has format 99, and this version knows 1"):
+        machine.apply([_entry(_batch(version=99), index=1)])
 
 
 # Fields that a later version could add to known messages. Field 99 is a varint or a message.

@@ -123,7 +123,7 @@ REQUESTS = {
     "range delete of expired records": [txn(delete_of(EXPIRED))],
     "check of a range": [txn(put(b"a"), checks=[Check(range=STORED, version=1)])],
     "check of expired records": [txn(checks=[Check(range=EXPIRED, exists=False)])],
-    "check of the history": [txn(checks=[Check(range=KeyRange(end=b"b"), unchanged_since=1)])],
+    "check of the history": [txn(checks=[Check(range=EXPIRED, unchanged_since=1)])],
     "gets": [txn(*map(get, KEYS))],
     "unique entries": [txn(*(put(key, entries=[indexed("u", key, unique=True)]) for key in KEYS))],
     "page": [Call(list=ListRequest())],

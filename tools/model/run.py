@@ -47,7 +47,10 @@ _COMPARISONS: Final[tuple[Callable[[Any, Any], bool], ...]] = (
 class Run:
     """A running transaction."""
 
-    def __init__(self, model: "Model", writable: tuple[bytes, ...] | None) -> None:
+    def __init__(
+        self, model: "Model", writable: tuple[bytes, ...] | None, *, short_searches: bool
+    ) -> None:
+        self.short_searches = short_searches
         self.writable = writable
         """The prefixes that the user may write. None: all keys."""
         self.leases = dict(model.leases)
@@ -121,6 +124,25 @@ class Run:
             for revision in range(since + 1, model.revision + 1)
             for event in model.events[revision]
         ]
+        if not self.short_searches:
+            return self._unchanged_below_level_8(check, inside, changed)
+        since = min(since, model.revision)
+        since_ms = model.times.get(since, 0) if since > model.oldest_revision else 0
+        due = [None if is_limit else key for at, is_limit, key in model.due() if at > since_ms]
+        if not check.HasField("range"):
+            return check.key not in (*changed, *due)
+        for by_time, keys in ((changed, model.keys_in_history()), (due, model.cells)):
+            by_key = sorted(filter(inside, keys))
+            for count, (one, other) in enumerate(zip(by_time, by_key, strict=False)):
+                is_limited = count == model.bounds.unchanged_events or not self.look()
+                if is_limited or one in by_key or other in by_time:
+                    return False
+        return True
+
+    def _unchanged_below_level_8(
+        self, check: Check, inside: Callable[[bytes], bool], changed: list[bytes]
+    ) -> bool:
+        model = self.model
         for count, key in enumerate(changed):
             if count == model.bounds.unchanged_events or not self.look() or inside(key):
                 return False

@@ -68,6 +68,10 @@ class Model:
     past: dict[int, Cells] = field(default_factory=lambda: {0: {}})
     """All cells at each revision."""
     events: dict[int, list[Happened]] = field(default_factory=dict)
+    times: dict[int, int] = field(default_factory=dict)
+    """The log time of each revision with events."""
+    trimmed_events: int = 0
+    """How many of the oldest events the machine has deleted."""
     limits: dict[bytes, Taken] = field(default_factory=dict)
     leases: dict[int, Lease] = field(default_factory=dict)
     """Like `cells`, it is replaced and never modified."""
@@ -129,6 +133,11 @@ class Model:
                     cells[event.key] = event.previous
         return cells
 
+    def keys_in_history(self) -> set[bytes]:
+        """The keys with a change of which the machine has not deleted an event."""
+        changes = [(at, event.key) for at, some in self.events.items() for event in some]
+        return {key for _, key in set(changes) - set(changes[: self.trimmed_events])}
+
     def due(self) -> list[tuple[int, bool, bytes]]:
         """Stored data that has expired, the earliest first: time, is a rate limit, key."""
         records = [(cell.expire_time_ms, False, key) for key, cell in self.cells.items()]
@@ -163,6 +172,9 @@ class Model:
                 self.oldest_revision = max(
                     self.oldest_revision, min(command.compaction.revision, self.revision)
                 )
+                last = self.oldest_revision - (self.oldest_revision == self.kept_revision)
+                compacted = sum(len(some) for at, some in self.events.items() if at <= last)
+                self.trimmed_events = min(self.trimmed_events + command.compaction.limit, compacted)
                 return self._nothing()
             case _:
                 return self._nothing()
@@ -190,7 +202,10 @@ class Model:
 
     def _transact(self, command: Command) -> TransactionResult:
         writable = tuple(command.writable.prefixes) if command.HasField("writable") else None
-        transaction, run = command.transaction, Run(self, writable)
+        transaction, run = (
+            command.transaction,
+            Run(self, writable, short_searches=command.short_searches),
+        )
         failed: int | None = None
         try:
             for position, check in enumerate(transaction.checks):
@@ -246,6 +261,7 @@ class Model:
         if events:
             self.revision += 1
             self.events[self.revision] = events
+            self.times[self.revision] = self.log_time_ms
             self.past[self.revision] = dict(cells)
 
 

@@ -148,7 +148,8 @@ class Oracle:
         self._level = max(self._level, command.set_feature_level.level)
         if not command.HasField("transaction"):
             return
-        if level_of(command.transaction) > max(self._level, levels.BASIC):
+        needed = levels.SHORT_SEARCHES if command.short_searches else level_of(command.transaction)
+        if needed > max(self._level, levels.BASIC):
             self.report(f"level: {entry} has {_text(command)} at the level {self._level}")
         if command.client_id:
             identity: Identity = (command.client_id, command.sequence)
@@ -260,7 +261,7 @@ class Oracle:
         at, time_ms = result.revision, result.log_time_ms
         if not self._in_time(at, time_ms, floor, is_past=False):
             return
-        command = Command(transaction=transaction)
+        command = Command(transaction=transaction, short_searches=True)
         expected = [
             replace(self._as_of(at, time_ms, oldest, cells), leases=leases).run(command)
             for cells in self._at(at, time_ms)
@@ -283,6 +284,7 @@ class Oracle:
             log_time_ms=log_time_ms,
             oldest_revision=oldest,
             events=events,
+            trimmed_events=0,
         )
 
     def listed(

@@ -463,6 +463,11 @@ class Group:
         """The feature level of the cluster."""
         return self._default.machine.feature_level
 
+    @property
+    def is_embedded(self) -> bool:
+        """Whether the store is inside a program. It then has no address and no other nodes."""
+        return self._default.addresses.get(self._default.raft.node) == ""
+
     def needed_after(self) -> Index:
         """The log after this index is still needed by an active follower that is catching up."""
         role = self.raft.role

@@ -35,7 +35,10 @@ CATALOGUE_FORMAT: Final = 5
 KEY_LEASES_FORMAT: Final = 6
 """CommandBatch.format of entries with a transaction that needs feature level 6."""
 
-UNDERSTOOD: Final = (1, FORMAT, ACCESS_FORMAT, LEVEL_FORMAT, CATALOGUE_FORMAT, KEY_LEASES_FORMAT)
+SHORT_SEARCHES_FORMAT: Final = 7
+"""CommandBatch.format of entries with Command.short_searches."""
+
+UNDERSTOOD: Final = range(1, SHORT_SEARCHES_FORMAT + 1)
 """The formats that this version can read."""
 
 

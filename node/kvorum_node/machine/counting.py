@@ -20,8 +20,9 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple
 
-from kvorum_node.machine import past, records
+from kvorum_node.machine import records
 from kvorum_node.machine.cursor import ReadPoint
+from kvorum_node.machine.past import PastRange, Span
 from kvorum_node.machine.steps import Steps
 from kvorum_node.machine.tables import Tables
 from kvorum_node.storage import layout
@@ -43,16 +44,6 @@ class View:
     revision: int
     log_time_ms: int
     oldest_revision: int
-
-
-class Span(NamedTuple):
-    """The keys from `start` to `end` (excluded; None means no end)."""
-
-    start: bytes
-    end: bytes | None
-
-    def covers(self, key: bytes) -> bool:
-        return self.start <= key and (self.end is None or key < self.end)
 
 
 class _Remembered(NamedTuple):
@@ -153,10 +144,9 @@ def _expired(
 
 def _one_by_one(current_view: Callable[[], View], span: Span, at: ReadPoint) -> Steps[int]:
     """Look at each key of the range. Each step has its own scan, as past.py requires."""
-    start, count = span.start, 0
+    past, last, count = PastRange(span, at.revision), None, 0
     while True:
-        tables = current_view().tables
-        rows = list(islice(past.scan(tables, start, span.end, at.revision), STEP_ROWS))
+        rows = list(islice(past.scan(current_view().tables, last), STEP_ROWS))
         for key, data in rows:
             if data and at.log_time_ms:
                 count += not 0 < records.parse(key, data).expire_time_ms <= at.log_time_ms
@@ -164,7 +154,7 @@ def _one_by_one(current_view: Callable[[], View], span: Span, at: ReadPoint) -> 
                 count += 1
         if len(rows) < STEP_ROWS:
             return count
-        start = rows[-1][0] + b"\0"
+        last = rows[-1][0]
         yield
 
 

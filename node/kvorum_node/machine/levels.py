@@ -27,5 +27,8 @@ KEY_LEASES: Final = 6
 EVICTION: Final = 7
 """Adds NamespaceSettings.evict to the catalogue. An older leader would refuse writes instead."""
 
-SUPPORTED: Final = EVICTION
+SHORT_SEARCHES: Final = 8
+"""Adds Command.short_searches. With it, unrelated keys do not let a transaction fail."""
+
+SUPPORTED: Final = SHORT_SEARCHES
 """The highest level of this version."""

@@ -20,10 +20,11 @@ from typing import Final, Protocol, assert_never
 
 from kvorum import limits
 from kvorum.errors import InvalidCursor
-from kvorum_node.machine import cursor, history, past, records
-from kvorum_node.machine.counting import Counts, Span, View
+from kvorum_node.machine import cursor, history, records
+from kvorum_node.machine.counting import Counts, View
 from kvorum_node.machine.cursor import Cursor, Position, ReadPoint, Selection
 from kvorum_node.machine.overdue import NeedsLogTime, Overdue
+from kvorum_node.machine.past import PastRange, Span
 from kvorum_node.machine.steps import Steps, advance, always
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage import layout
@@ -179,20 +180,18 @@ class _Keys:
 
     def __init__(self, selection: Selection, read_point: ReadPoint, last: Position | None) -> None:
         self.is_complete = False
-        self._selection = selection
+        self._span, self._reverse = Span(selection.start, selection.end), selection.reverse
+        self._past = PastRange(self._span, read_point.revision, reverse=self._reverse)
         self._read_point = read_point
         self._last = None if last is None else last.key
 
     def rows(self, view: View, budget: _Budget) -> Iterator[tuple[Position, Record]]:
-        start, end, reverse = self._selection.start, self._selection.end, self._selection.reverse
-        if self._last is not None:
-            # Continue with the smallest key above the last one, or in reverse with the keys below
-            # it.
-            start, end = (start, self._last) if reverse else (self._last + b"\0", end)
+        last, reverse = self._last, self._reverse
         if view.revision == self._read_point.revision:
-            held = view.tables.data.scan(start, end, reverse=reverse)
+            span = self._span if last is None else self._span.after(last, reverse=reverse)
+            held = view.tables.data.scan(*span, reverse=reverse)
         else:
-            held = past.scan(view.tables, start, end, self._read_point.revision, reverse=reverse)
+            held = self._past.scan(view.tables, last)
         for key, data in held:
             self._last = key
             record = records.read(key, data) if data else None

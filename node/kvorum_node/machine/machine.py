@@ -33,7 +33,7 @@ from kvorum_node.machine.counting import Counts, View
 from kvorum_node.machine.documents import Documents
 from kvorum_node.machine.horizon import NEVER_MS
 from kvorum_node.machine.listing import Listing
-from kvorum_node.machine.overdue import NeedsLogTime, Overdue
+from kvorum_node.machine.overdue import MAX_LEASE_OVERDUE_MS, NeedsLogTime, Overdue
 from kvorum_node.machine.readers import Readers, old_rows
 from kvorum_node.machine.snapshot import SnapshotReader, Staging
 from kvorum_node.machine.steps import Steps, advance, complete, never
@@ -84,7 +84,7 @@ class Applied:
 class Machine:
     """The records of one group. All calls must come from the same thread.
 
-    `get`, `read`, `begin_list` without `now_ms`, `is_overdue` and `may_have_expiring` are
+    `get`, `read`, `begin_list` without `now_ms`, `is_overdue` and the methods `may_have_*` are
     exceptions, because they change nothing. In another thread, their results are valid if `version`
     was even and has remained the same.
     """
@@ -424,6 +424,20 @@ class Machine:
                 return expires_at <= now_ms
         horizon.first_record_ms = NEVER_MS
         return False
+
+    def may_have_long_overdue_lease(self, now_ms: int) -> bool:
+        """False only if `has_long_overdue_lease` is false. Reads nothing from the engine."""
+        before_ms = now_ms - MAX_LEASE_OVERDUE_MS
+        return (
+            self._tables.leases.horizon.first_lease_ms < before_ms and self.log_time_ms < before_ms
+        )
+
+    def has_long_overdue_lease(self, now_ms: int) -> bool:
+        """Whether every read at this time must wait for an entry: see MAX_LEASE_OVERDUE_MS."""
+        return (
+            self.may_have_long_overdue_lease(now_ms)
+            and self._tables.leases.first_expiry_ms() < now_ms - MAX_LEASE_OVERDUE_MS
+        )
 
     def is_overdue(self, record: Record, now_ms: int) -> bool:
         """Whether the record or its key lease has expired at `now_ms`, but not by log time."""

@@ -27,6 +27,10 @@ T = TypeVar("T")
 MAX_ROWS: Final = 1_000
 """How many rows the search for overdue records reads. Any number can expire at the same time."""
 
+MAX_LEASE_OVERDUE_MS: Final = 100
+"""If a key lease has been overdue for longer, as after an outage, every read waits. The revision of
+its reply would contain the keys of the lease, and a transaction would read them there."""
+
 
 class NeedsLogTime(Exception):
     """The result of a read may depend on something that is overdue."""

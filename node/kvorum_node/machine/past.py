@@ -3,14 +3,20 @@
 A key can be in DATA, in KEYS (storage/layout.py), or in both, so the scan merges the two. If a key
 has a later change in KEYS, the row has the record at the revision. Otherwise the record is in DATA.
 
+The keys with a later change are searched in two ways in turn, until one of them has found all:
+
+- by key, in KEYS. This also passes the keys of the range that were deleted before the revision.
+- by time, in HISTORY. This also passes the events of keys outside the range.
+
 The cost of a key must not depend on the number of its changes. KEYS has a row for each change, and
 the scan needs only one. It therefore seeks to the next key after a few steps, which are cheaper
-than a seek. Keys that did not exist at the revision, but exist before or after it, also add to the
-cost.
+than a seek.
 """
 
+from bisect import bisect_left, insort
 from collections.abc import Iterator
-from typing import Final
+from itertools import islice
+from typing import Final, NamedTuple, TypeAlias
 
 from kvorum_node.machine.tables import Table, Tables
 from kvorum_node.storage import layout
@@ -18,28 +24,97 @@ from kvorum_node.storage import layout
 STEPS: Final = 4
 """The number of rows of a key to skip one by one before a seek."""
 
+TURN_KEYS: Final = 32
+TURN_EVENTS: Final = 64
+"""How far each search advances in its turn. These numbers decide when a write reaches
+MAX_ABSENT_KEYS, so they are part of the meaning of stored log entries, and must never change."""
+
 _NOTHING: Final = b""
 _LAST: Final = 2**64 - 1
 
+Changes: TypeAlias = Iterator[tuple[bytes, bytes | None]]
+"""Keys, each with the record before its first change after a revision. None: it has not changed."""
 
-def scan(
-    tables: Tables,
-    start: bytes,
-    end: bytes | None,
-    revision: int,
-    *,
-    reverse: bool = False,
-    newest: int = _LAST - 1,
+
+class Span(NamedTuple):
+    """The keys from `start` to `end` (excluded; None means no end)."""
+
+    start: bytes
+    end: bytes | None
+
+    def covers(self, key: bytes) -> bool:
+        return self.start <= key and (self.end is None or key < self.end)
+
+    def after(self, key: bytes, *, reverse: bool) -> "Span":
+        """The part that a scan reaches after this key."""
+        return Span(self.start, key) if reverse else Span(key + b"\0", self.end)
+
+
+class PastRange:
+    """A range at one revision, which must be readable. The tables may change between two scans."""
+
+    def __init__(
+        self, span: Span, revision: int, *, reverse: bool = False, newest: int = _LAST - 1
+    ) -> None:
+        """Changes after `newest` are ignored: a paused reader sees an older DATA (readers.py)."""
+        self._span = span
+        self._revision = revision
+        self._reverse = reverse
+        self._newest = newest
+        self._next_event = layout.history_key(revision + 1)
+        self._changed_at: dict[bytes, int] = {}
+        """The first revision of each key of the range in the events before `_next_event`."""
+        self._changed: list[bytes] = []
+        """The same keys, sorted."""
+
+    def scan(
+        self, tables: Tables, after: bytes | None = None, *, only_by_key: bool = False
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """The keys with their stored records. The tables must not change during the scan.
+
+        Some keys that did not exist at the revision are returned with an empty record, so that the
+        caller can pause.
+        """
+        reverse = self._reverse
+        span = self._span if after is None else self._span.after(after, reverse=reverse)
+        by_key = _first_changes_backward if reverse else first_changes
+        changed = by_key(tables.keys, span, self._revision, self._newest)
+        if not only_by_key:
+            changed = self._search_in_turns(tables, span, changed)
+        return _merged(changed, tables.data.scan(*span, reverse=reverse), reverse=reverse)
+
+    def _search_in_turns(self, tables: Tables, span: Span, by_key: Changes) -> Changes:
+        while True:
+            for _ in range(TURN_KEYS):
+                if (change := next(by_key, None)) is None:
+                    return
+                yield change
+                span = span.after(change[0], reverse=self._reverse)
+            if self._read_events(tables):
+                break
+        keys = self._changed
+        end = len(keys) if span.end is None else bisect_left(keys, span.end)
+        positions = range(bisect_left(keys, span.start), end)
+        for position in reversed(positions) if self._reverse else positions:
+            key = keys[position]
+            yield key, tables.keys.get(layout.version_key(key, self._changed_at[key]))
+
+    def _read_events(self, tables: Tables) -> bool:
+        """Continue the search by time for one turn. Returns whether it has read all events."""
+        unread = tables.history.scan(self._next_event, layout.history_key(self._newest + 1))
+        events = list(islice(unread, TURN_EVENTS))
+        for row, event in events:
+            key = layout.decode_event(event)[2]
+            if self._span.covers(key) and key not in self._changed_at:
+                self._changed_at[key] = layout.history_revision(row)
+                insort(self._changed, key)
+            self._next_event = row + b"\0"
+        return len(events) < TURN_EVENTS
+
+
+def _merged(
+    changed: Changes, stored: Iterator[tuple[bytes, bytes]], *, reverse: bool
 ) -> Iterator[tuple[bytes, bytes]]:
-    """The keys from `start` to `end` (excluded; None means no end), with their stored records.
-
-    The record is the one at the revision, which must be readable. It is empty if the key did not
-    exist then. The tables must not change during the scan. Rows of KEYS after `newest` are
-    ignored: a reader that has paused sees DATA as it was before them (readers.py).
-    """
-    changes = _backward if reverse else _forward
-    changed = changes(tables.keys, start, end, revision, newest)
-    stored = tables.data.scan(start, end, reverse=reverse)
     change, held = next(changed, None), next(stored, None)
     while True:
         if held is not None and (change is None or _is_before(held, change, reverse=reverse)):
@@ -62,13 +137,9 @@ def _is_before(
     return held[0] > change[0] if reverse else held[0] < change[0]
 
 
-def _forward(
-    keys: Table, start: bytes, end: bytes | None, revision: int, newest: int
-) -> Iterator[tuple[bytes, bytes | None]]:
-    """Each key in KEYS, with the record before its first change after the revision.
-
-    None if the key has not changed since.
-    """
+def first_changes(keys: Table, span: Span, revision: int, newest: int) -> Changes:
+    """Search by key. Returns every key of the range that has a row in KEYS."""
+    start, end = span
     upper = None if end is None else layout.escape(end)
     rows = _Rows(keys, layout.escape(start), upper)
     row = rows.row
@@ -79,10 +150,9 @@ def _forward(
         row = rows.seek(layout.version_key(key, _LAST))
 
 
-def _backward(
-    keys: Table, start: bytes, end: bytes | None, revision: int, newest: int
-) -> Iterator[tuple[bytes, bytes | None]]:
-    """Like _forward, from the last key to the first."""
+def _first_changes_backward(keys: Table, span: Span, revision: int, newest: int) -> Changes:
+    """Like `first_changes`, from the last key to the first."""
+    start, end = span
     upper = None if end is None else layout.escape(end)
     rows = _RowsBackward(keys, layout.escape(start), upper)
     while rows.row is not None:

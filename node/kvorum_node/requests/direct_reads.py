@@ -75,7 +75,9 @@ class DirectReads:
     def read(self, call: Call) -> Reply | Declined:
         """Return the reply, or leave the call to the dispatcher. For any thread."""
         reader = self._readers.get(_request_of(call, "request"))
-        return DECLINED if reader is None else self._validated(reader, call)
+        if reader is None or self._machine.may_have_long_overdue_lease(self._group.clock.peek_ms()):
+            return DECLINED
+        return self._validated(reader, call)
 
     def record(self, key: bytes) -> Record | Declined | None:
         """Return the record of a key; None if it is absent."""

@@ -45,8 +45,7 @@ class LevelGate:
         """Whether a transaction must `wait`. Raises InvalidArgument if it would wait in vain."""
         if self.is_open or level_of(call.txn.transaction) <= self._level.current:
             return False
-        is_embedded = self._default.addresses.get(self._default.raft.node) == ""
-        if is_embedded and is_read_only(call.txn.transaction):
+        if self._group.is_embedded and is_read_only(call.txn.transaction):
             return False
         validated_read(call, "txn")  # An invalid call must not raise the level of a directory.
         return True

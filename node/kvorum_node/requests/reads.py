@@ -136,7 +136,8 @@ class Reads:
         The reply may be created long after the group has answered, so only this moment decides
         whether the read needs a newer log time. A replica that was closed since refuses the read.
         """
-        if not self._group.is_closed:
+        group = self._group
+        if not (group.is_closed or group.machine.has_long_overdue_lease(message.arrived_ms)):
             try:
                 return self._read_reply(read, message, message.arrived_ms)
             except NeedsLogTime:

@@ -160,6 +160,15 @@ def changes_of(transaction: Transaction) -> int:
     return count
 
 
+def searches_history(transaction: Transaction, *, may_list: bool) -> bool:
+    """Whether Command.short_searches has an effect on the transaction."""
+    if may_list and any(
+        one.list.revision for one in (*transaction.operations, *transaction.otherwise)
+    ):
+        return True
+    return any(check.HasField("unchanged_since") for check in transaction.checks[:])
+
+
 def returns_records(transaction: Transaction) -> bool:
     """Whether it may return records in addition to the replaced ones, whose size is limited."""
     return any(

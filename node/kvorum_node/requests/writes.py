@@ -16,8 +16,8 @@ from kvorum_node.access.authorizer import Caller
 from kvorum_node.access.permissions import Permissions
 from kvorum_node.group.group import Group
 from kvorum_node.group.submissions import Write
-from kvorum_node.machine.commands import KEY_LEASES_FORMAT
-from kvorum_node.machine.levels import KEY_LEASES
+from kvorum_node.machine.commands import KEY_LEASES_FORMAT, SHORT_SEARCHES_FORMAT
+from kvorum_node.machine.levels import KEY_LEASES, SHORT_SEARCHES
 from kvorum_node.machine.steps import Steps
 from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.auditing import audit_denials
@@ -35,6 +35,7 @@ from kvorum_node.requests.translation import (
     changes_of,
     restrict_leases,
     returns_records,
+    searches_history,
 )
 from kvorum_node.stats import Calls, clock
 from kvorumpb.v1.command_pb2 import (
@@ -81,12 +82,14 @@ class Writes:
                 raise too_many_reading_transactions()
         add_command(call, request, commands)
         if request == "txn" and level_of(call.txn.transaction) >= KEY_LEASES:
-            commands.format = KEY_LEASES_FORMAT
+            commands.format = max(commands.format, KEY_LEASES_FORMAT)
             if restrict_leases(commands.commands[-1], allowed) and self._audit is not None:
                 action = self._audit.describe(call, caller)
         self._reading_transactions += reading
         write = PendingWrite(call.id, request, reading, changes, action)
         if request == "txn":
+            if searches_history(call.txn.transaction, may_list=reading):
+                self._allow_short_searches(commands)
             write.weight = weight_of(call.txn.transaction)
             write.reservations = self._limiter_keys.choose(commands.commands[-1].transaction)
         return write
@@ -94,6 +97,16 @@ class Writes:
     def forget(self, write: PendingWrite) -> None:
         """Stop counting a write that was added, but will not be submitted."""
         self._reading_transactions -= write.reading
+
+    def _allow_short_searches(self, commands: CommandBatch) -> None:
+        """Set the field of the last command, if every node that applies the log knows it.
+
+        An embedded store does not raise its level for this. The field leaves no trace in the state,
+        so older versions can still open the directory after it was closed.
+        """
+        if self._group.feature_level >= SHORT_SEARCHES or self._group.is_embedded:
+            commands.format = SHORT_SEARCHES_FORMAT
+            commands.commands[-1].short_searches = True
 
     def _refuses_reading_transactions(self) -> bool:
         """Whether to refuse transactions that return records.

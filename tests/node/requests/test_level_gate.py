@@ -1,4 +1,4 @@
-"""Calls with the fields of feature level 6: below this level, and when they are invalid."""
+"""Calls with the fields of later feature levels: below their level, and when they are invalid."""
 
 from dataclasses import replace
 from typing import Any
@@ -12,7 +12,12 @@ from kvorum.toolkit import DECLINED
 from kvorum_node.embedded import EmbeddedNode
 from kvorum_node.group.feature_level import Report
 from kvorum_node.machine import levels
-from kvorum_node.machine.commands import FORMAT, KEY_LEASES_FORMAT, decode_batch
+from kvorum_node.machine.commands import (
+    FORMAT,
+    KEY_LEASES_FORMAT,
+    SHORT_SEARCHES_FORMAT,
+    decode_batch,
+)
 from kvorum_node.raft.types import Index
 from kvorumpb.v1.kv_pb2 import Call
 from tests.support.calls import ask_one, error_of, put
@@ -87,6 +92,22 @@ async def test_a_row_in_the_table_holds_back_an_operation_of_a_later_level(
             await nodes.call(touch)
 
 
+@pytest.mark.parametrize("level", [levels.EVICTION, levels.SHORT_SEARCHES])
+async def test_unrelated_writes_fail_a_check_only_below_level_8(
+    monkeypatch: pytest.MonkeyPatch, level: int
+) -> None:
+    monkeypatch.setattr(limits, "MAX_UNCHANGED_EVENTS", 1)
+    puts = {"operations": [{"put": {"key": key}} for key in (b"x", b"y")]}
+    checked = {"checks": [{"key": b"a", "unchanged_since": 0}], **puts}
+    async with NodeGroup(1, report=Report.of_this_version(level)) as nodes:
+        await nodes.create("shop")
+        await eventually(lambda: nodes[1].node.replica.group.feature_level == level)
+        for namespace in ("", "shop"):
+            await nodes.call(call_of(puts, namespace))
+            reply = await nodes.call(call_of(checked, namespace))
+            assert reply.txn.result.succeeded == (level == levels.SHORT_SEARCHES)
+
+
 async def test_an_embedded_store_raises_its_level_for_the_first_valid_write() -> None:
     store = await EmbeddedNode.open(None)
     try:
@@ -106,7 +127,12 @@ async def test_an_embedded_store_raises_its_level_for_the_first_valid_write() ->
         for transaction in reads:
             assert (await ask_one(dispatcher, call_of(transaction))).HasField("txn")
         assert store.write_alone(call_of(NEW[0])) is DECLINED
-        assert group.feature_level == levels.BASIC
+        checked = {
+            "checks": [{"key": b"a", "unchanged_since": 1}],
+            "operations": [{"put": {"key": b"a"}}],
+        }
+        await ask_one(dispatcher, call_of(checked))
+        assert (group.feature_level, last_format()) == (levels.BASIC, SHORT_SEARCHES_FORMAT)
 
         assert (await ask_one(dispatcher, call_of(NEW[0]))).txn.result.succeeded
         assert (group.feature_level, last_format()) == (levels.KEY_LEASES, KEY_LEASES_FORMAT)

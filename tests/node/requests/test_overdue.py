@@ -86,6 +86,19 @@ async def test_only_a_read_that_depends_on_an_expiry_waits(node: DrivenNode, nam
     assert [await entries_for(node, request) for request in CASES[name]] == [0, 1]
 
 
+@pytest.mark.parametrize(
+    "read", [{"get": {"key": b"x"}}, page(prefix=b"x"), txn({"get": {"key": b"x"}})]
+)
+async def test_no_reply_has_a_revision_with_the_keys_of_a_long_expired_lease(
+    node: DrivenNode, read: dict[str, Any]
+) -> None:
+    node.clock_ms += overdue.MAX_LEASE_OVERDUE_MS
+    assert await entries_for(node, read) == 0
+    node.clock_ms += 1
+    assert await entries_for(node, read) == 1
+    assert node.group.machine.get(b"d") is None
+
+
 async def test_a_long_list_starts_again_at_an_overdue_record(
     node: DrivenNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:

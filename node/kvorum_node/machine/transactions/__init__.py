@@ -5,6 +5,7 @@ The modules, in the order in which a transaction uses them:
     execution.py         runs the commands of an entry one after the other
     transaction_view.py  the records as the current transaction sees and changes them
     checks.py            the conditions that select a branch of the transaction
+    unchanged.py         the condition `unchanged_since`
     operations.py        the operations of that branch
     rate_limits.py       the algorithms of the operation `rate_limit`
     revisions.py         lists at a revision, and compaction

@@ -12,12 +12,10 @@ from collections.abc import Callable
 from typing import Any, Final, assert_never
 
 from kvorum import limits
-from kvorum_node.machine import records
 from kvorum_node.machine.commands import UnknownInstruction
 from kvorum_node.machine.steps import Steps
 from kvorum_node.machine.transactions.transaction_view import OperationFailed, TransactionView
-from kvorum_node.storage import layout
-from kvorum_node.storage.layout import ExpiryKind
+from kvorum_node.machine.transactions.unchanged import is_unchanged
 from kvorumpb.v1.command_pb2 import Check, KeyRange, OperationError, Record
 
 _COMPARISONS: Final[dict[int, Callable[[Any, Any], bool]]] = {
@@ -28,7 +26,7 @@ _COMPARISONS: Final[dict[int, Callable[[Any, Any], bool]]] = {
 }
 
 
-def holds(check: Check, view: TransactionView, oldest_revision: int) -> Steps[bool]:
+def holds(check: Check, view: TransactionView) -> Steps[bool]:
     """Whether the condition is true.
 
     Raises OperationFailed if the range is too large, and UnknownInstruction if the condition or
@@ -40,7 +38,7 @@ def holds(check: Check, view: TransactionView, oldest_revision: int) -> Steps[bo
     if check.comparison not in _COMPARISONS:
         raise UnknownInstruction(f"the comparison {check.comparison}")
     if condition == "unchanged_since":
-        return (yield from _is_unchanged(check, view, oldest_revision))
+        return (yield from is_unchanged(check, view))
     if not check.HasField("range"):
         return _holds_for(check, view, check.key, view.read(check.key))
     count = 0
@@ -94,59 +92,3 @@ def _read_value(view: TransactionView, key: bytes, record: Record) -> bytes:
     if not view.count_reads(len(value) // limits.RANGE_LOOK_BYTES):
         raise too_many_records()
     return value
-
-
-def _is_unchanged(check: Check, view: TransactionView, oldest_revision: int) -> Steps[bool]:
-    """Check the events after the revision. Returns False if there are too many.
-
-    An expired record that is still stored has no event yet, but counts as changed.
-    """
-    since = check.unchanged_since
-    if since < oldest_revision:
-        return False
-    start, end = bounds(check.range) if check.HasField("range") else (check.key, check.key + b"\0")
-    changed = view.tables.history.scan(
-        layout.history_key(since + 1), layout.history_key(view.revision)
-    )
-    for count, (_, value) in enumerate(changed):
-        yield
-        if count == limits.MAX_UNCHANGED_EVENTS or not view.count_reads():
-            return False
-        if _is_within(layout.decode_event(value)[2], start, end):
-            return False
-    if check.HasField("range"):
-        return not (yield from _has_expired(view, start, end))
-    _, record = view.stored(check.key)
-    return record is None or not view.has_expired(record)
-
-
-def _has_expired(view: TransactionView, start: bytes, end: bytes | None) -> Steps[bool]:
-    """Whether a record in the range has expired. Also True if finding out would take too long.
-
-    This first checks the expired records that are still stored, which are usually few. If there are
-    too many, it checks the records in the range.
-    """
-    rows = view.tables.expiry.rows(end_ms=view.log_time_ms + 1)
-    for count, row in enumerate(rows):
-        yield
-        if count == limits.MAX_UNCHANGED_EVENTS:
-            break
-        if not view.count_reads():
-            return True
-        _, kind, key = layout.split_expiry_key(row)
-        if kind is ExpiryKind.RECORD and _is_within(key, start, end):
-            return True
-    else:
-        return False
-    for count, (key, data) in enumerate(view.tables.data.scan(start, end)):
-        yield
-        record = records.read(key, data)
-        if count == limits.MAX_RANGE_RECORDS or not view.count_reads():
-            return True
-        if view.has_expired(record):
-            return True
-    return False
-
-
-def _is_within(key: bytes, start: bytes, end: bytes | None) -> bool:
-    return start <= key and (end is None or key < end)

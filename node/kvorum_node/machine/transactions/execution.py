@@ -234,7 +234,7 @@ class Execution:
 
     def _first_failed_check(self, transaction: Transaction) -> Steps[int | None]:
         for position, check in enumerate(transaction.checks):
-            if not (yield from holds(check, self._view, self._view.oldest_revision)):
+            if not (yield from holds(check, self._view)):
                 return position
             yield
         return None

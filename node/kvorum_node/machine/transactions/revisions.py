@@ -3,7 +3,8 @@
 from collections.abc import Iterator
 
 from kvorum import limits
-from kvorum_node.machine import past, records
+from kvorum_node.machine import records
+from kvorum_node.machine.past import PastRange, Span
 from kvorum_node.machine.transactions.transaction_view import OperationFailed, TransactionView
 from kvorumpb.v1.command_pb2 import CompactOperation, CompactResult, OperationError, Record
 
@@ -21,8 +22,8 @@ def scan_at(
             revision,
             view.oldest_revision,
         )
-    rows = past.scan(view.tables, start, end, revision, reverse=reverse, newest=view.revision - 1)
-    for key, data in rows:
+    past = PastRange(Span(start, end), revision, reverse=reverse, newest=view.revision - 1)
+    for key, data in past.scan(view.tables, only_by_key=not view.has_short_searches):
         # Commands delete the history, so all nodes skip the same keys.
         view.absent_keys += not data
         if view.absent_keys > limits.MAX_ABSENT_KEYS and view.command is not None:

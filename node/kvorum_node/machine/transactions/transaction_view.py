@@ -110,6 +110,11 @@ class TransactionView:
         """The results of `stored`. It contains all written keys."""
         self._result_bytes = 0
 
+    @property
+    def has_short_searches(self) -> bool:
+        """See Command.short_searches. A read needs no feature level, because one node runs it."""
+        return self.command is None or self.command.short_searches
+
     def stored(self, key: bytes) -> Stored:
         """The data in the tables."""
         if key in self.loaded:

@@ -38,11 +38,11 @@ class CommandBatch(_message.Message):
     LOG_TIME_MS_FIELD_NUMBER: _builtins.int
     COMMANDS_FIELD_NUMBER: _builtins.int
     format: _builtins.int
-    """The version of the command set: 6 for the fields of feature level 6, 5 for SetCatalogue, 4 for
-    SetFeatureLevel, 3 for SetAccess, otherwise 2. Everything in a lower format has the same
-    meaning in a higher one. A node that reads a higher format, or a field that it does not know,
-    stops with a message. If it skipped the entry, its state would differ from that of the other
-    nodes.
+    """The version of the command set: 7 for Command.short_searches, 6 for the fields of feature level
+    6, 5 for SetCatalogue, 4 for SetFeatureLevel, 3 for SetAccess, otherwise 2. Everything in a
+    lower format has the same meaning in a higher one. A node that reads a higher format, or a
+    field that it does not know, stops with a message. If it skipped the entry, its state would
+    differ from that of the other nodes.
     """
     log_time_ms: _builtins.int
     """The log time of the entry, in milliseconds since the Unix epoch. The leader sets it. The
@@ -85,12 +85,18 @@ class Command(_message.Message):
     SET_FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
     SET_CATALOGUE_FIELD_NUMBER: _builtins.int
     WRITABLE_FIELD_NUMBER: _builtins.int
+    SHORT_SEARCHES_FIELD_NUMBER: _builtins.int
     client_id: _builtins.int
     """As in Origin (kv.proto). A write with the client_id 0 is applied as often as it is in the
     log.
     """
     sequence: _builtins.int
     acknowledged: _builtins.int
+    short_searches: _builtins.bool
+    """Checks of `unchanged_since` and lists at a revision search the history both by key and by time,
+    and the shorter search counts for their limits. A record that had already expired at the
+    revision of such a check is no change. Feature level 8.
+    """
     @_builtins.property
     def transaction(self) -> Global___Transaction: ...
     @_builtins.property
@@ -131,10 +137,11 @@ class Command(_message.Message):
         set_feature_level: Global___SetFeatureLevel | None = ...,
         set_catalogue: Global___SetCatalogue | None = ...,
         writable: Global___Prefixes | None = ...,
+        short_searches: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["command", b"command", "compaction", b"compaction", "register_client", b"register_client", "set_access", b"set_access", "set_catalogue", b"set_catalogue", "set_feature_level", b"set_feature_level", "sweep", b"sweep", "transaction", b"transaction", "verdict", b"verdict", "verification", b"verification", "writable", b"writable"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "client_id", b"client_id", "command", b"command", "compaction", b"compaction", "register_client", b"register_client", "sequence", b"sequence", "set_access", b"set_access", "set_catalogue", b"set_catalogue", "set_feature_level", b"set_feature_level", "sweep", b"sweep", "transaction", b"transaction", "verdict", b"verdict", "verification", b"verification", "writable", b"writable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["acknowledged", b"acknowledged", "client_id", b"client_id", "command", b"command", "compaction", b"compaction", "register_client", b"register_client", "sequence", b"sequence", "set_access", b"set_access", "set_catalogue", b"set_catalogue", "set_feature_level", b"set_feature_level", "short_searches", b"short_searches", "sweep", b"sweep", "transaction", b"transaction", "verdict", b"verdict", "verification", b"verification", "writable", b"writable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_command: _TypeAlias = _typing.Literal["transaction", "register_client", "sweep", "compaction", "verification", "verdict", "set_access", "set_feature_level", "set_catalogue"]  # noqa: Y015
     _WhichOneofArgType_command: _TypeAlias = _typing.Literal["command", b"command"]  # noqa: Y015
@@ -493,7 +500,8 @@ class Check(_message.Message):
     unchanged_since: _builtins.int
     """After this revision, the record or the range has not changed: nothing was written, was
     deleted or has expired. The check also fails if the node cannot tell: if the revision is no
-    longer in the history, or if more than 10,000 changes have followed it.
+    longer in the history, or if more than 10,000 changes have followed it. From feature level 8
+    on, that limit only applies to a range with more than 10,000 keys, including deleted ones.
     """
     created_revision: _builtins.int
     """The key was created at this revision. 0: the key is absent. Feature level 6."""
