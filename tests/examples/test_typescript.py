@@ -264,6 +264,19 @@ async def test_with_eviction(example: Path, node: SecuredNode) -> None:
                 await ts(code)
 
 
+async def test_a_cache_does_not_wait_for_one_lease_after_another(
+    example: Path, node: SecuredNode
+) -> None:
+    async with both(example, node) as (kv, ts):
+        await kv.put("cache:{pages}:l:a", "token", ttl=900)
+        computing = asyncio.create_task(ts(f"{CACHE}.getOrCompute('a', [], () => 1)"))
+        async with asyncio.timeout(30):
+            while not (await asyncio.wait([computing], timeout=0.05))[0]:
+                await kv.put("cache:{pages}:l:a", "token", ttl=900)
+        assert await computing == 1
+        assert not await kv.exists("cache:{pages}:e:a")
+
+
 async def test_what_has_ended_is_not_returned(example: Path, node: SecuredNode) -> None:
     async with both(example, node) as (kv, ts):
         cache = Cache(kv, "{pages}", ttl=900)

@@ -8,12 +8,13 @@ from typing import Any
 import pytest
 
 import kvorum
-from kvorum import KV, Closed, InvalidArgument
+from kvorum import KV, Closed, InvalidArgument, ResultForgotten, Unavailable
 from kvorum.patterns import Cache
 from kvorum.patterns.cache.records import Records
 from tests.support import caches
 from tests.support.caches import SHORT_SECONDS, Source, eventually_true, keys_of
 from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.outages import connect
 from tests.support.round_trips import counting
 from tests.support.targets import on_every_kind
 
@@ -285,6 +286,72 @@ async def test_another_process_computes_after_a_failed_computation(kv: KV, other
     first.cancel()
     source.go.set()
     assert await waiting == 2
+
+
+@pytest.mark.parametrize("fails", [False, True])
+async def test_processes_stop_waiting_after_two_computations_that_store_nothing(
+    kv: KV, fails: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    processes = [Cache(kv, "pages", ttl=300) for _ in range(8)]
+    source, waits, await_release = Source(open=False), [], Records.await_release
+    ends = [asyncio.Event(), asyncio.Event()]
+    futile = iter(ends)
+
+    async def counted(*given: Any) -> None:
+        waits.append(given)
+        await await_release(*given)
+
+    async def compute() -> int:
+        if (end := next(futile, None)) is None:
+            return await source.compute()
+        await end.wait()
+        if fails:
+            raise LookupError
+        await processes[0].invalidate("t")
+        return 0
+
+    monkeypatch.setattr(Records, "await_release", counted)
+    calls = (pages.get_or_compute("a", compute, tags=["t"]) for pages in processes)
+    results = asyncio.gather(*calls, return_exceptions=True)
+    await eventually(lambda: len(waits) == 7)
+    ends[0].set()
+    await eventually(lambda: len(waits) == 7 + 6)
+    assert source.computations == 0
+    ends[1].set()
+    await eventually(lambda: source.computations == 6)
+    source.go.set()
+    assert set(await results) > {1, 2, 3, 4, 5, 6}
+    assert await processes[0].get("a")  # One of the six had the lease.
+
+
+@pytest.mark.parametrize("step", ["acquire", "fill", "release"])
+async def test_a_lease_is_released_after_an_outage(
+    kv: KV, step: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store, connection = connect(kv)
+    acquire = Records.acquire
+
+    async def acquire_before_outage(*given: Any) -> Any:
+        connection.lost_answers = int(step == "acquire")
+        try:
+            return await acquire(*given)
+        finally:
+            connection.is_down = True
+
+    async def compute() -> None:
+        if step == "release":
+            raise LookupError
+
+    async with Cache(store, "pages", ttl=300, lease=1000) as pages:
+        with monkeypatch.context() as patch:
+            patch.setattr(Records, "acquire", acquire_before_outage)
+            with pytest.raises((ResultForgotten, Unavailable, LookupError)):
+                await pages.get_or_compute("a", compute)
+        await eventually(lambda: connection.refused > 2)
+        assert await keys_of(kv) == ["cache:pages:l:a"]
+        connection.is_down = False
+        async with asyncio.timeout(DEADLINE_SECONDS):
+            assert await Cache(kv, "pages", ttl=300).get_or_compute("a", Source().compute) == 1
 
 
 async def test_the_lease_of_a_crashed_process_expires(kv: KV) -> None:

@@ -6,6 +6,7 @@ shows that the value is valid.
 """
 
 import asyncio
+import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
@@ -18,9 +19,10 @@ from kvorum import keys
 from kvorum.codecs import Codec, Typed, ValueType, codec_of
 from kvorum.durations import Duration, to_milliseconds, to_seconds
 from kvorum.entry import Entry
-from kvorum.errors import Conflict, InvalidArgument, LimitExceeded
+from kvorum.errors import Closed, Conflict, InvalidArgument, LimitExceeded
 from kvorum.kv import KV
 from kvorum.patterns.cache.records import (
+    NO_ANSWER,
     Lookup,
     Records,
     WritePlan,
@@ -42,6 +44,7 @@ from kvorum.toolkit import (
     check_partition_of_writes,
     check_strong_consistency,
     enter_event_loop,
+    may_fork_unannounced,
 )
 
 T = TypeVar("T")
@@ -52,6 +55,9 @@ P = ParamSpec("P")
 DEFAULT_MAX_TTL_SECONDS: Final = 86_400
 """The default of `max_ttl`, unless the `ttl` of the cache is longer."""
 DEFAULT_LEASE_SECONDS: Final = 30
+_MAX_FUTILE_WAITS: Final = 2
+"""After so many computations of others that gave it no value, a caller stops waiting for the lease.
+With 1, a single invalidation or crash would let all waiting processes compute at once."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,7 +74,7 @@ class CacheStatistics:
     computations: int = 0
     refused: int = 0
     """Values that were not stored. An invalidation, another write or the end of the lease came
-    first."""
+    first, or another caller had the lease."""
     failed_refreshes: int = 0
     """Computations in the background that raised an error."""
 
@@ -92,7 +98,7 @@ class Cache(Generic[T]):
     Guarantee: after `invalidate`, `delete` or `set` has returned, no call that begins later gets an
     older value. This is true for all processes, for slow computations and after failures. If
     several callers miss a key at the same time, in any process, only one of them computes the
-    value.
+    value. After two computations that stored nothing, a caller stops waiting for other processes.
 
     Cost in round trips: a hit 1 (2 for the first `get` of a tagged key by this object); a miss 3,
     of which 2 write; waiting for a computation in another process 2 and a watch; `set` 1, with tags
@@ -203,6 +209,10 @@ class Cache(Generic[T]):
             near_cache=near_cache_options(near_cache),
         )
         self._flights: Flights[_Computed[T] | None] = Flights()
+        self._impatient_flights: Flights[_Computed[T] | None] = Flights()
+        """For callers that no longer wait for other processes, which those in `_flights` may do."""
+        self._releases: Flights[None] = Flights()
+        """By the tokens of the leases that an outage has left behind."""
         self._order = count()
         self._counts: Counter[str] = Counter()
 
@@ -318,13 +328,19 @@ class Cache(Generic[T]):
             return seen.entry.value
         self._counts["misses"] += 1
         self._counts["waits"] += self._is_being_computed(seen, key)
+        futile_waits = 0
         while True:
-            computed = await self._flights.share(key, self._work(plan, seen, fn, timeout))
+            may_wait = futile_waits < _MAX_FUTILE_WAITS
+            flights = self._flights if may_wait else self._impatient_flights
+            work = self._work(plan, seen, fn, timeout, may_wait=may_wait)
+            computed = await flights.share(key, work)
             if computed is not None and began < computed.for_calls_before:
                 return computed.value
-            seen = await self._records.look(key, plan.tags, timeout, plan.codec)
+            before, seen = seen, await self._records.look(key, plan.tags, timeout, plan.codec)
             if seen.entry is not None and seen.is_fresh:
                 return seen.entry.value
+            is_replaced = before.lease_revision not in (0, seen.lease_revision)
+            futile_waits += seen.lease_seconds is None or is_replaced
 
     def _get_or_compute_at_once(
         self,
@@ -423,7 +439,8 @@ class Cache(Generic[T]):
         near, self._records.near = self._records.near, None
         if near is not None:
             await near.close()
-        await self._flights.close()
+        await asyncio.gather(self._flights.close(), self._impatient_flights.close())
+        await self._releases.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -470,10 +487,13 @@ class Cache(Generic[T]):
         seen: Lookup[T],
         fn: Callable[[], Awaitable[T]],
         timeout: float | None,
+        *,
+        may_wait: bool = True,
     ) -> Work[_Computed[T] | None]:
         """The work of a flight: wait for a computation in another process, or compute the value.
 
-        The result is None if the caller has to read the store again.
+        The result is None if the caller has to read the store again. Without `may_wait`, the value
+        is also computed if another caller has the lease. It is not stored then.
         """
         records = self._records
 
@@ -484,27 +504,67 @@ class Cache(Generic[T]):
             return value
 
         async def work(flight: Flight[_Computed[T] | None]) -> _Computed[T] | None:
-            if seen.lease_seconds is not None:
+            computed = None
+            if seen.lease_seconds is None:
+                computed = await self._compute_with_lease(
+                    plan, seen, lambda: flight.breakable(compute()), timeout
+                )
+            elif may_wait:
                 waiting = records.await_release(plan.key, seen.revision, seen.lease_seconds)
                 await flight.breakable(waiting)
-                return None
-            try:
-                lease = await records.acquire(plan, seen, timeout)
-            except Conflict:
-                return None
-            stored = False
-            try:
-                started_at = next(self._order)
-                value = await flight.breakable(compute())
-                computed_at = next(self._order)
-                stored = await records.fill(plan, value, lease, timeout)
-                self._counts["refused"] += not stored
-                return _Computed(value, for_calls_before=computed_at if stored else started_at)
-            finally:
-                if not stored:
-                    await records.release(plan.key, lease, timeout)
+            if computed is not None or may_wait:
+                return computed
+            started_at = next(self._order)
+            value = await flight.breakable(compute())
+            self._counts["refused"] += 1
+            return _Computed(value, for_calls_before=started_at)
 
         return work
+
+    async def _compute_with_lease(
+        self,
+        plan: WritePlan,
+        seen: Lookup[T],
+        compute: Callable[[], Awaitable[T]],
+        timeout: float | None,
+    ) -> _Computed[T] | None:
+        """Compute and store the value. Return None if another caller was faster."""
+        records, token = self._records, secrets.token_hex(8)
+        try:
+            lease = await records.acquire(plan, seen, token, timeout)
+        except Conflict:
+            return None
+        except NO_ANSWER:
+            self._release_in_background(plan.key, token)
+            raise
+        must_release = True
+        try:
+            started_at = next(self._order)
+            value = await compute()
+            computed_at = next(self._order)
+            try:
+                stored = await records.fill(plan, value, lease, timeout)
+            except NO_ANSWER:
+                must_release = False  # The caller should not wait for a second timeout.
+                self._release_in_background(plan.key, token)
+                raise
+            must_release = not stored
+            self._counts["refused"] += not stored
+            return _Computed(value, for_calls_before=computed_at if stored else started_at)
+        finally:
+            if must_release and not await records.release(plan.key, token, timeout):
+                self._release_in_background(plan.key, token)
+
+    def _release_in_background(self, key: str, token: str) -> None:
+        """After an outage, all processes would otherwise wait until the lease expires."""
+
+        async def release(flight: Flight[None]) -> None:
+            await flight.breakable(self._records.release_after_outage(key, token))
+
+        # A call in the background would keep gRPC running while uWSGI forks.
+        if not may_fork_unannounced():
+            with suppress(Closed):
+                self._releases.keep(token, release)
 
     def _plan(
         self, key: str, tags: Iterable[str], ttl: Duration | None, stale: Duration | None

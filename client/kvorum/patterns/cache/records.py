@@ -5,7 +5,7 @@
                         expires
     cache:NAME:f:KEY    null. Such an entry is fresh while this record exists
     cache:NAME:t:TAG    null. The revision of this record is the generation of the tag, 0 if absent
-    cache:NAME:l:KEY    null. A lease: a caller is computing the value
+    cache:NAME:l:KEY    a lease: a caller is computing the value. Its value is a random token
 
 KEY and TAG are escaped. Rules of this file:
 
@@ -33,6 +33,7 @@ from collections import OrderedDict
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from datetime import datetime
 from hashlib import sha256
 from typing import Any, Final, Generic, Literal, NamedTuple, Protocol, TypeVar
 
@@ -44,10 +45,14 @@ from kvorum.entry import Entry, instant
 from kvorum.errors import (
     Compacted,
     Conflict,
+    DeadlineExceeded,
     DecodeError,
     InvalidArgument,
     KvorumError,
     LimitExceeded,
+    OutcomeUnknown,
+    ResultForgotten,
+    Unavailable,
 )
 from kvorum.kv import KV
 from kvorum.patterns.near_cache import NearCache, NearCacheOptions
@@ -62,6 +67,12 @@ _SHORT_CHARACTERS: Final = 100
 
 REMEMBERED_KEYS: Final = 10_000
 """For how many keys a cache remembers the other records that it has to read."""
+
+NO_ANSWER: Final = (Unavailable, DeadlineExceeded, OutcomeUnknown, ResultForgotten)
+"""The errors of an outage."""
+
+_PAUSE_SECONDS: Final = 0.1
+"""The shortest time after which a call for a lease is repeated."""
 
 _Found = Mapping[str, Entry[Any] | None]
 """Records by their keys in the store."""
@@ -230,7 +241,7 @@ class Records(Generic[T]):
             entry=entry,
             is_valid=is_valid,
             is_fresh=is_valid and self._is_fresh(key, metadata, found),
-            lease_seconds=_length_seconds(lease),
+            lease_seconds=_remaining_seconds(lease, result.at),
             lease_revision=_generation(lease),
         )
 
@@ -263,12 +274,14 @@ class Records(Generic[T]):
                 self.near.forget(self._entry(key))
                 self.near.forget(self._fresh(key))
 
-    async def acquire(self, plan: WritePlan, seen: Lookup[T], timeout: float | None) -> Lease:
+    async def acquire(
+        self, plan: WritePlan, seen: Lookup[T], token: str, timeout: float | None
+    ) -> Lease:
         """Acquire the lease. Raise `Conflict` if another caller has it, or if the entry has
         changed."""
         taking = self._kv.atomic().check(self._entry(plan.key), revision=seen.entry_revision)
         taking.check(self._lease(plan.key), revision=seen.lease_revision)
-        taking.put(self._lease(plan.key), None, ttl=self._lease_seconds, type="json")
+        taking.put(self._lease(plan.key), token, ttl=self._lease_seconds, type="json")
         result = await self._read_tags(taking, plan.tags).commit(timeout=timeout)
         generations = _generations(plan.tags, result.results[1:])
         if not self._evicts() or all(generations.values()):
@@ -291,12 +304,21 @@ class Records(Generic[T]):
             self.forget(plan.key, plan.tags)
         return True
 
-    async def release(self, key: str, lease: Lease, timeout: float | None) -> None:
-        """Release the lease without storing a value."""
+    async def release(self, key: str, token: str, timeout: float | None) -> bool:
+        """Release the lease if it has this token. Return False if the store has not answered."""
+        releasing = self._kv.atomic().check(self._lease(key), value=token, type="json")
         try:
-            await self._kv.delete(self._lease(key), revision=lease.revision, timeout=timeout)
-        except KvorumError:
-            return  # the lease is already lost, or it will expire
+            await releasing.delete(self._lease(key)).commit(timeout=timeout)
+        except KvorumError as error:
+            return not isinstance(error, NO_ANSWER)
+        return True
+
+    async def release_after_outage(self, key: str, token: str) -> None:
+        """Repeat `release` until the store answers, or until the lease has expired."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(self._lease_seconds):
+                while not await self.release(key, token, None):  # noqa: ASYNC110 - there is no event
+                    await asyncio.sleep(_PAUSE_SECONDS)
 
     async def await_release(self, key: str, since: int, seconds: float) -> None:
         """Return when the lease may be over. The caller then has to read the store again."""
@@ -514,10 +536,10 @@ def _time_ms(result: AtomicResult) -> int:
     return round(result.at.timestamp() * 1000)
 
 
-def _length_seconds(lease: Entry[Any] | None) -> float | None:
+def _remaining_seconds(lease: Entry[Any] | None, now: datetime) -> float | None:
     if lease is None:
         return None
     if lease.expires_at is None:
         _logger.warning("%r is ignored, because it has no TTL", lease.key)
         return None
-    return (lease.expires_at - lease.updated_at).total_seconds()
+    return max((lease.expires_at - now).total_seconds(), _PAUSE_SECONDS)

@@ -34,7 +34,7 @@ class Cache(Generic[T]):
     Guarantee: after `invalidate`, `delete` or `set` has returned, no call that begins later gets an
     older value. This is true for all processes, for slow computations and after failures. If
     several callers miss a key at the same time, in any process, only one of them computes the
-    value.
+    value. After two computations that stored nothing, a caller stops waiting for other processes.
 
     Cost in round trips: a hit 1 (2 for the first `get` of a tagged key by this object); a miss 3,
     of which 2 write; waiting for a computation in another process 2 and a watch; `set` 1, with tags

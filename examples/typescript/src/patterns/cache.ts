@@ -7,6 +7,7 @@ type Metadata = { tags?: Record<string, number>; at?: number; stale?: boolean };
 
 const NULL = toJson(null);
 const MAX_TAG_BYTES = 4052;
+const MAX_FUTILE_WAITS = 2;
 
 /** Returns the tag, or its hash if it would not fit into the metadata as JSON in ASCII. */
 export function storedTag(tag: string): string {
@@ -42,10 +43,16 @@ export class Cache<T> {
     const keys = names.map((tag) => this.key("t", tag));
     // With eviction, an entry is only valid while all its tags have records.
     const required = this.kv.evicts ? keys : [];
+    const awaited = new Set<bigint>();
     for (; ; await sleep(100)) {
       const seen = await this.read(id);
       if (seen.value !== undefined) return seen.value;
-      if (await this.kv.get(lease)) continue;
+      const taken = await this.kv.get(lease);
+      if (taken) {
+        // If no value can be stored, the callers must not compute one after another.
+        if (awaited.add(taken.revision).size > MAX_FUTILE_WAITS) return compute();
+        continue;
+      }
       for (const key of required) {
         await this.kv.txn({ checks: [{ key, exists: false }], operations: [this.putTag(key)] });
       }
