@@ -346,3 +346,20 @@ def test_records_that_are_not_flags_are_an_error(data: bytes) -> None:
 def test_the_error_for_a_record_names_its_fault(data: bytes, reason: str) -> None:
     with pytest.raises(DecodeError, match=reason):
         rules.decode("flag:a", "a", data, 1)
+
+
+def test_an_attribute_is_not_compared_with_each_value_of_a_list() -> None:
+    compared = []
+
+    class WithoutHash(str):  # noqa: PLW1641 - like a class of a program
+        def __eq__(self, other: object) -> bool:
+            compared.append(other)
+            return super().__eq__(other)
+
+    class WithHash(WithoutHash):
+        __hash__ = str.__hash__
+
+    one = flag(where={"team": IDS})
+    assert [says(one, team=WithHash(team))[0] for team in (IDS[-1], "other")] == [True, False]
+    assert len(compared) == 1
+    assert says(one, team=WithoutHash(IDS[-1]))[0]

@@ -21,6 +21,7 @@ import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
+from functools import cached_property
 from hashlib import sha256
 from inspect import getfullargspec
 from typing import Any, Final, cast
@@ -40,6 +41,8 @@ UserId = str | int | UUID
 
 Scalar = str | int | float | bool | None
 """A value that an attribute is compared with."""
+
+_Comparable = tuple[bool, Scalar]
 
 
 class Reason(StrEnum):
@@ -72,8 +75,25 @@ class Context:
     attributes: Mapping[str, Any] = field(default_factory=dict)
 
 
+class _AttributeRule:
+    """Evaluates `where` with sets. As fields of `Flag`, they would be in pickles and `asdict`."""
+
+    where: Mapping[str, tuple[Scalar, ...]]
+
+    def matches(self, attributes: Mapping[str, Any]) -> bool:
+        """Whether the attributes match `where`. An empty `where` matches nothing."""
+        return bool(self.where) and all(
+            name in attributes and _is_among(attributes[name], values)
+            for name, values in self._sets.items()
+        )
+
+    @cached_property
+    def _sets(self) -> Mapping[str, frozenset[_Comparable]]:
+        return {name: frozenset(map(_comparable, values)) for name, values in self.where.items()}
+
+
 @dataclass(frozen=True, slots=True)
-class Flag:
+class Flag(_AttributeRule):
     """A feature flag as it is stored. Invalid fields raise `InvalidArgument`."""
 
     name: str
@@ -263,7 +283,7 @@ def decide(flag: Flag, context: Context) -> Decision:
     is_targeted = bool(flag.users or flag.where)
     if not flag.enabled:
         enabled, reason = False, Reason.DISABLED
-    elif user in flag.users or _matches(flag.where, context.attributes):
+    elif user in flag.users or flag.matches(context.attributes):
         enabled, reason = True, Reason.TARGETING_MATCH
     elif flag.percentage in (0, 100):
         enabled = flag.percentage == 100
@@ -311,18 +331,18 @@ def _variant(flag: Flag, point: float) -> str:
     return max(name for name, weight in zip(names, weights, strict=True) if weight)
 
 
-def _matches(where: Mapping[str, tuple[Scalar, ...]], attributes: Mapping[str, Any]) -> bool:
-    return bool(where) and all(
-        attribute in attributes and any(_is_same(attributes[attribute], value) for value in values)
-        for attribute, values in where.items()
-    )
+def _is_among(given: object, values: frozenset[_Comparable]) -> bool:
+    if not isinstance(given, Scalar):  # Comparing other objects can raise errors.
+        return False
+    try:
+        return _comparable(given) in values
+    except TypeError:  # A subclass with its own `__eq__` has no hash.
+        return _comparable(given) in tuple(values)
 
 
-def _is_same(given: object, wanted: Scalar) -> bool:
-    # In Python, True equals 1. In a rule, they are different. Comparing other objects can raise
-    # errors.
-    is_alike = isinstance(given, Scalar) and isinstance(given, bool) is isinstance(wanted, bool)
-    return is_alike and given == wanted
+def _comparable(value: Scalar) -> _Comparable:
+    """In Python, True equals 1. In a rule, they are different."""
+    return isinstance(value, bool), value
 
 
 def _check_percentage(name: str, percentage: object) -> None:
