@@ -18,4 +18,6 @@ does not know which kind it uses.
 import logging
 
 # Without this, Python writes warnings to stderr if the program does not configure logging.
-logging.getLogger("kvorum").addHandler(logging.NullHandler())
+# Patterns and integrations have no such handler, because they warn of errors that no call raises.
+logging.getLogger("kvorum.client").addHandler(logging.NullHandler())
+logging.getLogger("kvorum.node").addHandler(logging.NullHandler())
