@@ -368,7 +368,7 @@ class _NamespaceFeed(Feed):
     async def _run(self, work: Callable[[Feed], Awaitable[T]]) -> T:
         """Begin the watch if necessary, and then do the work in the event loop of the backend."""
         if self._failure is not None:
-            raise self._failure
+            raise self._failure.with_traceback(None)
         self._notice_fork()
         try:
             if self._destination is None:
@@ -383,7 +383,7 @@ class _NamespaceFeed(Feed):
 
     async def _begin_at(self, destination: _Destination) -> None:
         if self._failure is not None:
-            raise self._failure
+            raise self._failure.with_traceback(None)
         if self._feed is None or destination != self._destination:
             backend, seconds = destination.backend, self._timeout_seconds
             self._feed = backend.watch(self._request, timeout_seconds=seconds)

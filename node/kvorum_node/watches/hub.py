@@ -193,7 +193,7 @@ class WatchHub:
     ) -> WatchStream:
         """Create a stream for the watches of one client. Raises ShuttingDown."""
         if self._closed is not None:
-            raise self._closed
+            raise self._closed.with_traceback(None)
         stream = WatchStream(self, authorize, report)
         self._streams[stream] = None
         return stream

@@ -222,7 +222,7 @@ class ClusterFeed(Feed):
         if self._begun is not None:
             return self._begun
         if self._failure is not None:
-            raise self._failure
+            raise self._failure.with_traceback(None)
         if self._task is None:
             self._task = asyncio.create_task(self._run(), name="kvorum watch")
         try:
@@ -245,7 +245,7 @@ class ClusterFeed(Feed):
         if revision is None:
             revision = await self._watches.newest_revision(self._request, self._timeout_seconds)
         if self._failure is not None:
-            raise self._failure
+            raise self._failure.with_traceback(None)
         if self._requests.is_node_too_old:
             raise FeatureUnavailable(
                 "the node of this watch cannot report progress on request: update the nodes",
@@ -307,7 +307,7 @@ class ClusterFeed(Feed):
 
     async def _wait_change(self) -> None:
         if self._failure is not None:
-            raise self._failure
+            raise self._failure.with_traceback(None)
         self._changed.clear()
         await self._changed.wait()
 

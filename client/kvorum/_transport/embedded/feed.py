@@ -68,7 +68,7 @@ class EmbeddedFeed(Feed):
 
     async def request_progress(self, revision: int | None) -> int:
         if self._failure is not None:
-            raise self._failure
+            raise self._failure.with_traceback(None)
         revision = self._newest_revision() if revision is None else revision
         asked = RequestProgress(watch_id=self._id, revision=revision)
         await self._stream.handle(WatchRequest(progress=asked))
@@ -84,10 +84,10 @@ class EmbeddedFeed(Feed):
 
     async def _read(self) -> None:
         if self._failure is not None:
-            raise self._failure
+            raise self._failure.with_traceback(None)
         response = await self._stream.next()
         if self._failure is not None:
-            raise self._failure
+            raise self._failure.with_traceback(None)
         if response is None:
             raise Closed("the store was closed")
         for update in response.updates:

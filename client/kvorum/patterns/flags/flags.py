@@ -4,6 +4,7 @@ import logging
 import warnings
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from contextlib import suppress
+from copy import copy as copy_of
 from dataclasses import dataclass, replace
 from typing import Any, Final, Self, TypeVar, cast
 
@@ -138,7 +139,8 @@ class FeatureFlags:
                 # The default would otherwise hide an error of the program in all requests.
                 self._has_warned = True
                 log.warning("the flag %r was evaluated for an invalid context: %s", name, failure)
-            error, value = failure, default
+            # The traceback would keep the caller's variables until the next garbage collection.
+            error, value = failure.with_traceback(None), default
             decision = Decision(False, None, None, Reason.ERROR, None)
         staleness = self.staleness
         return Explanation(
@@ -384,7 +386,8 @@ def _flag(copy: FlagSet, name: str) -> Flag:
     if flag is None:
         raise _unknown(name)
     if isinstance(flag, DecodeError):
-        raise flag
+        # The stored error would collect the frames of all callers in its traceback.
+        raise copy_of(flag) from flag.__cause__
     return flag
 
 

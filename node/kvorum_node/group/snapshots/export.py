@@ -170,7 +170,7 @@ class Backups:
 
     def _refuse_if_closed(self) -> None:
         if self._closed is not None:
-            raise self._closed
+            raise self._closed.with_traceback(None)
 
     def _header(self, estimated_bytes: int) -> BackupHeader:
         """The header for the current state."""
