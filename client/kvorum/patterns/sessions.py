@@ -48,6 +48,7 @@ from kvorum.toolkit import (
     check_limit,
     check_one_partition,
     check_strong_consistency,
+    take_turn,
 )
 from kvorum.transaction import Transaction
 
@@ -290,7 +291,8 @@ class SessionStore:
             txn.put(self._data(parsed.id), encoded, ttl=found.idle, type="bytes")
             return replace(found.session, data=JSON.decode(encoded))
 
-        return await self._kv.transaction(timeout=timeout).run(change)
+        async with take_turn(self._kv, self._data(parsed.id), timeout) as seconds:
+            return await self._kv.transaction(timeout=seconds).run(change)
 
     async def rotate(self, token: str, *, timeout: float | None = None) -> str | None:
         """Replace the token of a session. Return the new one, or None if the session does not

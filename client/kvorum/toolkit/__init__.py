@@ -3,6 +3,7 @@
     stores.py      checks the kind of a store; the same store for threads or other processes
     partitions.py  the partition of a key; refuses partitions for a pattern that needs just one
     eviction.py    whether the namespace of a store evicts records
+    turns.py       lets the callers of a store change a record one after another
     threads.py     asynchronous iterators for threads; callbacks that run in the calling thread
     batches.py     passes the items of iterators between threads in batches
     blocks.py      `with` blocks of threads, which also end after an exception of a signal handler
@@ -62,6 +63,7 @@ from kvorum.toolkit.stores import (
     unwrap,
 )
 from kvorum.toolkit.threads import CallingThread, iterate, iterate_ahead, prepared
+from kvorum.toolkit.turns import take_turn
 
 __all__ = [
     "DECLINED",
@@ -114,5 +116,6 @@ __all__ = [
     "steady_ns",
     "sync_store",
     "tag_of_partition",
+    "take_turn",
     "unwrap",
 ]

@@ -26,7 +26,7 @@ from kvorum.patterns.collection.reindexing import (
     differences,
 )
 from kvorum.patterns.shared.arguments import check_function
-from kvorum.toolkit import check_one_partition
+from kvorum.toolkit import check_one_partition, take_turn
 
 if TYPE_CHECKING:
     from kvorum.kv import KV
@@ -173,11 +173,12 @@ class Collection(Generic[T]):
         `KV.transaction` makes.
         """
         await self._catalog.open(timeout)
+        key = self._schema.key_of_any(id)
         written: T | None = None
 
         async def body(txn: "Transaction") -> "Transaction | None":
             nonlocal written
-            entry: Entry[T] | None = await txn.get(self._schema.key_of_any(id), type=self._type)
+            entry: Entry[T] | None = await txn.get(key, type=self._type)
             if entry is None:
                 return None
             written = _changed(entry.value, change)
@@ -192,7 +193,8 @@ class Collection(Generic[T]):
             return txn
 
         try:
-            txn = await self._kv.transaction(timeout=timeout).run(body)
+            async with take_turn(self._kv, key, timeout) as seconds:
+                txn = await self._kv.transaction(timeout=seconds).run(body)
         except UniqueViolation as error:
             raise self._schema.violation(error, written) from None
         except Conflict as error:
