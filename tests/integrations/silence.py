@@ -18,12 +18,15 @@ class Silence:
     def __init__(self, send: Any) -> None:
         self.timeouts = 0
         """The number of calls that would have waited for their timeout."""
+        self.seconds = 0.0
+        """The sum of these timeouts."""
         self.has_ended = False
         self._send = send
 
     async def call(self, call: Call, *, timeout_seconds: float) -> Reply:
         if timeout_seconds != PROBE_SECONDS:
             self.timeouts += 1
+            self.seconds += timeout_seconds
             raise DeadlineExceeded("no answer", maybe_applied=False)
         while not self.has_ended:  # noqa: ASYNC110 - another thread may end the outage
             await asyncio.sleep(0.001)

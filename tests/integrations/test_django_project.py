@@ -13,11 +13,14 @@ from django.core.exceptions import ImproperlyConfigured
 from django.test import override_settings
 
 import kvorum
+from kvorum.integrations import evicting_store
+from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, SUSPECT_SECONDS
 from kvorum.integrations.django import KvorumCache, get_flags, get_store
 from kvorum.integrations.django.project import cache_arguments
 from kvorum.integrations.shared_store import close_shared_stores
 from kvorum.patterns.sync import FeatureFlags, Lock
 from tests.integrations import django_site
+from tests.integrations.silence import silent
 from tests.support.programs import run_program
 
 
@@ -135,3 +138,21 @@ def test_a_cache_can_replace_the_namespace_in_the_target_of_the_project() -> Non
         own, pages = cache_arguments("", {}), cache_arguments("", {"store_namespace": "pages"})
     assert (own["target"], own["store_namespace"]) == ("kvorum://h1:7100/shop", None)
     assert (pages["target"], pages["store_namespace"]) == ("kvorum://h1:7100", "pages")
+
+
+def test_a_worker_waits_once_for_an_outage_and_still_uses_namespaces_that_answer() -> None:
+    def cache(**options: object) -> KvorumCache:
+        return KvorumCache("", {"OPTIONS": {"ignore_errors": True, **options}})
+
+    plain, away = cache(), cache(prefix="away", max_size="1GiB")
+    away.set("a", 1)
+    with silent(get_store()) as first, silent(evicting_store.find(get_store(), "away")) as second:
+        for _ in range(2):
+            assert plain.set_many({"a": 1}) == away.set_many({"a": 1}) == ["a"]
+            for call in get_flags, plain.lock("report").locked:
+                with pytest.raises(kvorum.DeadlineExceeded):
+                    call()
+        assert (first.seconds, second.seconds) == (FAILOVER_SECONDS, SUSPECT_SECONDS)
+        healthy = cache(prefix="healthy", max_size="1GiB")
+        healthy.set("a", 2)
+        assert healthy.get("a") == 2

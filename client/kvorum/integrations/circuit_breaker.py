@@ -14,6 +14,10 @@ timeout therefore cannot make other calls fail that would have outlasted a failo
 Each partition of a namespace has its own circuit breaker. A timeout of a blocking call also opens
 those of the other partitions, until their probes are answered. Otherwise, an outage of the whole
 cluster would block a worker once for each partition.
+
+For the same reason, a timeout makes the other namespaces of the connection suspect. The next
+blocking call to each of them begins with a short read. If this read times out, it opens the circuit
+breaker. A namespace that answers is not affected by the outage of another one.
 """
 
 import asyncio
@@ -23,15 +27,24 @@ from contextlib import AbstractContextManager, suppress
 from functools import partial
 from itertools import count
 from types import TracebackType
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 from weakref import WeakKeyDictionary
 
 from kvorum.codecs import Key
-from kvorum.errors import Closed, DeadlineExceeded, KvorumError, NoNodeReachable, Unavailable
+from kvorum.errors import (
+    Closed,
+    DeadlineExceeded,
+    KvorumError,
+    NamespaceNotFound,
+    NoNodeReachable,
+    PermissionDenied,
+    Unavailable,
+)
 from kvorum.kv import KV
 from kvorum.sync import SyncKV
 from kvorum.toolkit import (
     ProcessStamp,
+    connection_of,
     known_partition_count,
     may_fork_unannounced,
     partition_of,
@@ -44,6 +57,8 @@ FAILOVER_SECONDS: Final = 5.0
 for a failover with a second election (docs/performance.md#failover)."""
 PROBE_SECONDS: Final = 60.0
 """The timeout of each read of the probe."""
+SUSPECT_SECONDS: Final = 1.0
+"""The timeout of the read that checks a suspect namespace."""
 
 _Probe = Future[None] | asyncio.Task[None]
 
@@ -74,22 +89,47 @@ def guard(
 
 
 def guard_sync(
-    store: SyncKV, timeout: float, key: Key, used: Iterable[Key] | None = None
+    store: SyncKV,
+    timeout: float,
+    key: Key,
+    used: Iterable[Key] | None = None,
+    *,
+    blocks: bool = True,
 ) -> AbstractContextManager[None]:
     """Guard calls of a store for threads. The probe reads `key` in the event loop of the store.
 
-    The calls need the partitions of the keys in `used`. None means all partitions.
+    The calls need the partitions of the keys in `used`. None means all partitions. Callers in an
+    event loop pass `blocks=False`, because this function can wait for the read of a suspect store.
     """
     partitions = known_partition_count(unwrap(store)) or 1
     breakers = needed = _breakers_of(store, timeout, partitions)
     if partitions > 1 and used is not None:
         needed = [breakers[partition_of(one, partitions)] for one in used]
 
-    async def probe(number: int, kv: KV) -> None:
+    def read(kv: KV, number: int) -> Read:
         kv = kv if partitions == 1 else kv.partition(tag_of_partition(number, partitions))
-        await breakers[number].probe(partial(kv.exists, key))
+        return partial(kv.exists, key)
 
-    return _Guard(needed, breakers, lambda number: store.submit(partial(probe, number)))
+    def start_probe(number: int) -> _Probe:
+        opened = _opened.setdefault(connection_of(store), {})
+        opened[breakers[number]] = _Opening(next(_moments), timeout)
+        return store.submit(lambda kv: breakers[number].probe(read(kv, number)))
+
+    guarding = _Guard(needed, breakers, start_probe)
+    if blocks and needed and _is_suspect(store, timeout, needed[0]):
+        number, seconds = breakers.index(needed[0]), min(timeout, SUSPECT_SECONDS)
+        with guarding, suppress(NamespaceNotFound, PermissionDenied):  # These are answers too.
+            store.run(lambda kv: read(kv, number)(timeout=seconds))
+    return guarding
+
+
+def _is_suspect(store: SyncKV, timeout: float, breaker: "_CircuitBreaker") -> bool:
+    """Whether a call with at least this timeout has found an outage since the last answer."""
+    opened = _opened.get(connection_of(store))
+    return opened is not None and any(
+        breaker.answered_at < opening.moment and timeout <= opening.timeout and other.is_open
+        for other, opening in opened.copy().items()
+    )
 
 
 def is_partly_away(store: object) -> bool:
@@ -176,6 +216,7 @@ class _CircuitBreaker:
                 self._is_needed = False
                 with suppress(Unavailable, DeadlineExceeded):
                     await read(timeout=PROBE_SECONDS)
+                    self.answered_at = next(_moments)
                     break
         self._has_probe_ended = True
 
@@ -186,6 +227,16 @@ class _CircuitBreaker:
             return NoNodeReachable(message, nodes=self._unreachable)
         return DeadlineExceeded(message, maybe_applied=False)
 
+
+class _Opening(NamedTuple):
+    """When a circuit breaker was last opened, and the timeout of its calls."""
+
+    moment: int
+    timeout: float
+
+
+_opened: WeakKeyDictionary[object, dict[_CircuitBreaker, _Opening]] = WeakKeyDictionary()
+"""For each connection."""
 
 _breakers: WeakKeyDictionary[object, dict[tuple[float | None, int], list[_CircuitBreaker]]] = (
     WeakKeyDictionary()

@@ -267,10 +267,12 @@ class _Windows:
             return self._reset_key
         return f"{self._reset_key}:{tag_of_partition(partition, partitions)}"
 
-    def guard(self, store: SyncKV, key: str | None = None) -> AbstractContextManager[None]:
+    def guard(
+        self, store: SyncKV, key: str | None = None, *, blocks: bool = True
+    ) -> AbstractContextManager[None]:
         """The circuit breaker for an operation on one key or on all, in the caller's thread."""
         used = None if key is None else (self._counts + _part(one, 2) for one in [key])
-        return guard_sync(store, self._timeout, self._reset_key, used)
+        return guard_sync(store, self._timeout, self._reset_key, used, blocks=blocks)
 
 
 class _Counters:
@@ -450,6 +452,6 @@ class AsyncKvorumStorage(
     ) -> Any:
         with ignoring(self._outage):
             store = self._store()
-            with self._windows.guard(store, *arguments[:1]):
+            with self._windows.guard(store, *arguments[:1], blocks=False):
                 return await asyncio.wrap_future(store.submit(lambda kv: work(kv, *arguments)))
         return default

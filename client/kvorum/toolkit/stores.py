@@ -114,6 +114,11 @@ def unwrap(given: Any) -> Any:
     return getattr(given, "_inner", given)
 
 
+def connection_of(kv: SyncKV) -> object:
+    """Return an opaque object that is the same for all namespaces of one `open_sync`."""
+    return kv._inner._backend.connection  # noqa: SLF001 - only its identity is public
+
+
 def thread_of(kv: SyncKV) -> LoopThread:
     """Return the thread in which the store runs."""
     return kv._thread  # noqa: SLF001 - programs do not need the thread

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from types import SimpleNamespace, TracebackType
 from typing import Final, Self
 
-from kvorum import keys, limits
+from kvorum import keys
 from kvorum.durations import to_milliseconds
 from kvorum.errors import InvalidArgument, LockLost, LockTimeout
-from kvorum.integrations.circuit_breaker import guard_sync
+from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard_sync
 from kvorum.kv import KV
 from kvorum.patterns.sync import Held, Lock
 from kvorum.sync import SyncKV
@@ -157,4 +157,4 @@ class CacheLock:
 
     def _guard(self) -> AbstractContextManager[None]:
         key = keys.prefix("lock", keys.escape(self.name))
-        return guard_sync(self._store, limits.DEFAULT_TIMEOUT_SECONDS, key, [self.name])
+        return guard_sync(self._store, FAILOVER_SECONDS, key, [self.name])

@@ -14,7 +14,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from kvorum import limits
 from kvorum.errors import InvalidArgument
-from kvorum.integrations.circuit_breaker import guard_sync
+from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard_sync
 from kvorum.integrations.evicting_store import Place, place_of, size_in_bytes
 from kvorum.integrations.prefix_option import choose_prefix
 from kvorum.integrations.shared_store import is_same_store, shared_store, without_namespace
@@ -51,7 +51,7 @@ def get_flags(name: str = "flag") -> FeatureFlags:
     store = get_store()
     if (store, name) not in _flags:
         # Without a mutex, threads do not wait for each other's timeouts during an outage.
-        guard = guard_sync(store, limits.DEFAULT_TIMEOUT_SECONDS, f"{name}:", [name])
+        guard = guard_sync(store, FAILOVER_SECONDS, f"{name}:", [name])
         with guard, ExitStack() as closing:
             loaded = closing.enter_context(FeatureFlags(store, name))
             if _flags.setdefault((store, name), loaded) is loaded:
