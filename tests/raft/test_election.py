@@ -64,16 +64,52 @@ def test_a_pre_vote_for_the_current_term_is_refused_after_a_vote_in_it() -> None
     ]
 
 
-def test_replies_of_the_other_stage_do_not_count() -> None:
+def test_a_pre_vote_does_not_count_as_a_vote() -> None:
     host = Host(voters=3, term=3)
     host.stand()
     assert (is_candidate(host.raft), host.raft.term) == (True, 4)
     host.step(vote(4, pre=True))
     assert is_candidate(host.raft)
 
+
+def test_a_late_vote_counts_with_the_other_votes_of_its_term_but_not_with_pre_votes() -> None:
+    host = Host(voters=5, term=3)
+    host.stand()
     host.tick(host.raft.election_timeout)
+    host.step(vote(5, pre=True, sender=2))
+    host.step(vote(4, sender=3))
     assert is_candidate(host.raft, pre=True)
-    host.step(vote(4, sender=2))
+
+    host.tick(host.raft.election_timeout)
+    host.step(vote(4, sender=4))
+    assert (is_leader(host.raft), host.raft.term) == (True, 4)
+
+
+def test_a_late_vote_does_not_count_in_the_next_term() -> None:
+    host = Host(voters=5, term=3)
+    host.stand()
+    host.tick(host.raft.election_timeout)
+    host.ask(vote(4, sender=2), vote(5, pre=True, sender=2), vote(5, pre=True, sender=3))
+
+    host.ask(vote(4, sender=3), vote(5, sender=4))
+    assert (is_candidate(host.raft), host.raft.term) == (True, 5)
+
+
+def test_late_refusals_do_not_end_a_pre_vote() -> None:
+    host = Host(term=3)
+    host.stand()
+    host.tick(host.raft.election_timeout)
+
+    host.ask(vote(4, granted=False, sender=2), vote(4, granted=False, sender=3))
+    assert is_candidate(host.raft, pre=True)
+
+
+def test_repeated_votes_do_not_elect_a_former_leader_in_the_same_term() -> None:
+    host = Host()
+    host.lead()
+    host.tick(2 * ELECTION_TICKS + LONGEST_TIMEOUT)
+
+    host.ask(vote(1, sender=2), vote(1, sender=3))
     assert is_candidate(host.raft, pre=True)
 
 

@@ -4,6 +4,9 @@ Before an election, a member asks the voters whether they would vote for it (`pr
 section 9.6). It does not enter the new term for this. A member that returns after a network
 partition therefore has no higher term and does not depose the leader. Only the real election
 changes the term and the vote.
+
+A vote must be synced, so it can arrive after the candidate has begun its next pre-vote. The vote
+still counts, because the term and the log of the candidate have not changed.
 """
 
 from __future__ import annotations
@@ -35,7 +38,13 @@ class Candidate:
     """How many real elections of this candidate have ended by their timeout."""
 
     elapsed: int = 0
+    pre_votes: dict[NodeId, bool] = field(default_factory=dict)
+    """The answers for the next term."""
+
     votes: dict[NodeId, bool] = field(default_factory=dict)
+    """The answers for the current term. Empty unless the member has been a candidate since this
+    term began. Repeated votes could otherwise elect a former leader of the term again, which may
+    have lost entries in a crash after it had sent them."""
 
 
 def start_election(raft: Raft, *, pre: bool, transfer: bool = False) -> None:
@@ -49,15 +58,12 @@ def start_election(raft: Raft, *, pre: bool, transfer: bool = False) -> None:
     if raft.node not in voters | raft.committed_configuration.all_voters:
         raft.become_follower(raft.term, None)
         return
-    before = raft.role
-    missed = before.missed + (not before.pre) if isinstance(before, Candidate) else 0
-    raft.role = role = Candidate(pre, missed)
+    raft.role = role = _next_candidate(raft, pre=pre)
     raft.ticks_since_leader = raft.settings.election_ticks
     raft.reset_election_timeout()
     term = Term(raft.term + 1)
     if not pre:
         raft.term, raft.vote = term, raft.node
-    role.votes[raft.node] = True
     if _decide(raft, role):
         return
     last = raft.log.last
@@ -81,10 +87,11 @@ def tick(raft: Raft, role: Candidate) -> None:
 
 
 def on_request_vote_reply(raft: Raft, role: Candidate, message: RequestVoteReply) -> None:
-    asked = raft.term + 1 if role.pre else raft.term
-    if message.pre is not role.pre or (message.granted and message.term != asked):
-        return  # The reply belongs to the other stage, or grants a vote for a different term.
-    role.votes.setdefault(message.sender, message.granted)
+    if message.pre:
+        if role.pre and (message.term == raft.term + 1 or not message.granted):
+            role.pre_votes.setdefault(message.sender, message.granted)
+    elif role.votes:
+        role.votes.setdefault(message.sender, message.granted)
     _decide(raft, role)
 
 
@@ -122,13 +129,24 @@ def answer_request(raft: Raft, role: Follower | Candidate | Leader, message: Req
         role.elapsed = 0
 
 
+def _next_candidate(raft: Raft, *, pre: bool) -> Candidate:
+    """The role for a new pre-vote or election, with the member's own answer."""
+    before = raft.role if isinstance(raft.role, Candidate) else Candidate(pre=True)
+    missed, own = before.missed + (not before.pre), {raft.node: True}
+    if pre:
+        return Candidate(pre, missed, pre_votes=own, votes=before.votes)
+    return Candidate(pre, missed, votes=own)
+
+
 def _decide(raft: Raft, role: Candidate) -> bool:
     """Act on the votes received so far. Returns whether the election is over."""
-    match vote_result(raft.configuration, role.votes):
-        case VoteResult.WON if role.pre:
-            start_election(raft, pre=False)
+    election = vote_result(raft.configuration, role.votes)
+    if election is VoteResult.WON:
+        leader.become_leader(raft)
+        return True
+    match vote_result(raft.configuration, role.pre_votes) if role.pre else election:
         case VoteResult.WON:
-            leader.become_leader(raft)
+            start_election(raft, pre=False)
         case VoteResult.LOST:
             raft.become_follower(raft.term, None)
         case VoteResult.PENDING:
