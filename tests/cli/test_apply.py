@@ -12,9 +12,11 @@ from typing import Any
 import pytest
 
 from kvorum.access import AccessAdmin
+from kvorum.cli.nodes import declaration
 from kvorum.errors import InvalidToken
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.security.connection import read_token
+from kvorum.security.tokens import token_id
 from tests.support.command_line import Ran, kvorum
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.secured import SecuredNode, secured_node
@@ -144,6 +146,34 @@ async def test_a_waiting_run_ends_access_and_follows_the_file(operator: Operator
     assert "set user gone" in (await waiting).out
 
 
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-le", "utf-32"])
+def test_clients_read_the_token_that_a_file_declares(tmp_path: Path, encoding: str) -> None:
+    token = secrets.token_hex(32)
+    (tmp_path / "t").write_text(f"{token}\r\n", encoding=encoding)
+    (tmp_path / "file.toml").write_text('users.a.token_files = ["t"]')
+    assert [*declaration.read(str(tmp_path / "file.toml")).users["a"].tokens] == [token_id(token)]
+    assert read_token(tmp_path / "t") == token
+
+
+async def test_wildcards_and_placeholders_cause_warnings(operator: Operator) -> None:
+    name = "TOKEN_OF_THE_WEB_SHOP_IN_PRODUCTION"
+    forms = ("${N}", "web-${N:-x}", "$N", "$(N)", "$env:N", "%N%", "{{.Values.N}}", "<N>", "a$N%")
+    for number, form in enumerate(forms):
+        operator.token(str(number), form.replace("N", name))
+    permissions = {"write": ["shop:*", "cart:"], "read": ["${APP}:"], "patterns": ["lock:a:*"]}
+    printed = await operator.apply(
+        roles={"web": {"namespaces": {"default": permissions}}},
+        users={"a": {"token_files": [str(number) for number in range(9)]}},
+    )
+    assert printed.count("warning:") == 10
+    assert printed.count("the token looks like a placeholder") == 8
+    assert "roles.web: the prefix '${APP}:' looks like a placeholder" in printed
+    assert "roles.web: * is not a wildcard in the prefix 'shop:*': use 'shop:'" in printed
+    assert name not in printed
+    ran = await operator.run("role", "set", "web", "--read=*")
+    assert (ran.status, "* is not a wildcard" in ran.err) == (0, True)
+
+
 async def test_options_of_namespaces(operator: Operator) -> None:
     cache = {"partitions": 2, "evict": True, "quota": "1Gi", "history": 1.2345}
     shop = {"replicas": 5, "history": "forever", "quota": 2**30}
@@ -214,6 +244,7 @@ TOKENS = {
     ("content", "message"),
     [
         ("", "invalid JSON"),
+        ("[roles.web]", "TOML needs a file name that ends with .toml"),
         ("[]", "expected a table with owner, namespaces"),
         ('{"user": null}', "unknown key 'user': use owner, namespaces, roles, users"),
         ('{"users": {"a": {}, "a": {}}}', "the key 'a' is repeated"),

@@ -3,6 +3,7 @@
 Rule: a token is only sent over TLS.
 """
 
+import json
 import logging
 import os
 import re
@@ -150,7 +151,7 @@ def read_token(source: TokenSource) -> str:
     """Return the token. Raises InvalidToken, whose message does not contain the token."""
     if isinstance(source, os.PathLike):
         try:
-            text = Path(source).read_text(encoding="utf-8-sig")
+            text = read_token_file(Path(source))
         except (OSError, UnicodeDecodeError) as error:
             reason = getattr(error, "strerror", None) or "it is not a text file"
             raise InvalidToken(f"cannot read the token in {_shown(source)}: {reason}") from None
@@ -164,6 +165,12 @@ def read_token(source: TokenSource) -> str:
     if not _PRINTABLE.fullmatch(token):
         raise InvalidToken(f"{where} is empty or has spaces in it")
     return token
+
+
+def read_token_file(path: Path) -> str:
+    """Also read UTF-16, which PowerShell writes. Raises OSError or UnicodeDecodeError."""
+    data = path.read_bytes()
+    return data.decode(json.detect_encoding(data)).strip()
 
 
 def _shown(path: os.PathLike[str]) -> str:

@@ -14,6 +14,7 @@
     namespace_option.py  the option --namespace
     namespace_view.py    formats namespaces and their placement for tables and JSON
     infer_value.py       converts text without a type to a value
+    mistakes.py          recognizes wildcards and placeholders in prefixes and tokens
     node_view.py         formats the status of nodes for tables and JSON
     membership.py        options and messages about membership changes
     part_file.py         writes output files, which are either complete or absent

@@ -70,6 +70,11 @@ def hint(message: str) -> None:
     err().print(message, markup=False, soft_wrap=True)
 
 
+def warn(message: str) -> None:
+    """Print `warning: message` to stderr."""
+    err().print(f"[yellow]warning:[/] {escape(message)}", soft_wrap=True)
+
+
 def print_error(message: str) -> None:
     """Print `error: message` to stderr."""
     err().print(f"[bold red]error:[/] {escape(message)}", soft_wrap=True)

@@ -93,7 +93,7 @@ def web_console(
             )
             _announce(address, name, read_only=read_only, as_json=as_json)
             if nodes is not None and nodes.banner is not None:
-                _warn(str(nodes.survey.refusal or nodes.banner.title.lower()))
+                console.warn(str(nodes.survey.refusal or nodes.banner.title.lower()))
             if not no_browser:
                 _open_browser(address.single_use_url())
             await stopped.wait()
@@ -120,7 +120,9 @@ def _listen(host: str, port: int | None) -> socket.socket:
             f"port {port} is in use: give another one, or --port 0 for a free port"
         ) from None
     if not gate.is_loopback(host):
-        _warn("the token and the data cross the network without encryption. Prefer an SSH tunnel")
+        console.warn(
+            "the token and the data cross the network without encryption. Prefer an SSH tunnel"
+        )
     return listener
 
 
@@ -132,10 +134,6 @@ def _announce(address: "Address", target: str, *, read_only: bool, as_json: bool
         console.err().print(f"The {kind} for {escape(target)} runs until Ctrl-C:", soft_wrap=True)
         print(address.url)
     sys.stdout.flush()
-
-
-def _warn(message: str) -> None:
-    console.err().print(f"[yellow]warning:[/] {escape(message)}", soft_wrap=True)
 
 
 def _open_browser(url: str) -> None:

@@ -1,11 +1,13 @@
 """`kvorum apply`: gives a cluster the namespaces, roles and users that a file declares."""
 
 import asyncio
+from functools import cache
 from pathlib import Path
 from typing import Annotated
 
 import typer
 
+from kvorum.cli.common import console
 from kvorum.cli.common.durations import METAVAR, seconds
 from kvorum.cli.common.options import ClusterOption
 from kvorum.cli.common.store import choose_target, with_path
@@ -38,9 +40,13 @@ def apply(
     from kvorum.cli.nodes import declaration, reconciliation  # noqa: PLC0415 - imports grpc
 
     first = declaration.read(file)
+    warn_once = cache(console.warn)
 
     def read() -> declaration.Declaration:
-        return declaration.read(file) if Path(file).is_file() else first  # A pipe is empty now.
+        current = declaration.read(file) if Path(file).is_file() else first  # A pipe is empty now.
+        for warning in current.warnings():
+            warn_once(warning)
+        return current
 
     cluster = with_path(choose_target(target), "")
     asyncio.run(reconciliation.reconcile(cluster, read, wait=wait, nodes=nodes))

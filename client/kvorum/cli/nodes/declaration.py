@@ -21,10 +21,12 @@ from kvorum import limits
 from kvorum._calls.arguments import check_count, check_history
 from kvorum._shared import namespaces
 from kvorum.cli.common import text
+from kvorum.cli.common.mistakes import has_placeholder, prefix_warnings
 from kvorum.cli.common.paths import open_source
 from kvorum.cli.nodes.namespace import parse_history, parse_quota
 from kvorum.errors import InvalidArgument
 from kvorum.patterns.permissions import prefixes
+from kvorum.security.connection import read_token_file
 from kvorum.security.names import check_name
 from kvorum.security.tokens import imported_token, token_id
 from kvorumpb.v1.access_pb2 import AccessRole, AccessToken, Permission
@@ -32,6 +34,7 @@ from kvorumpb.v1.access_pb2 import AccessRole, AccessToken, Permission
 T = TypeVar("T")
 
 MANAGED_BY: Final = "managed-by"
+_INVALID_JSON: Final = "invalid JSON (TOML needs a file name that ends with .toml)"
 _AMOUNT: Final = (str, int, float)
 _TYPE_NAMES: Final[dict[object, str]] = {
     dict: "a table",
@@ -61,6 +64,8 @@ class User:
     roles: list[str]
     tokens: dict[str | None, AccessToken]
     """By `token_id`, which differs from the stored ID for a token of `kvorum token add`."""
+    placeholders: list[int]
+    """The positions of the token files whose content looks like a placeholder."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,13 +98,26 @@ class Declaration:
     roles: dict[str, AccessRole]
     users: dict[str, User]
 
+    def warnings(self) -> Iterator[str]:
+        """Describe the parts that are valid, but are probably mistakes."""
+        for name, role in self.roles.items():
+            for warning in prefix_warnings(one.prefix.decode() for one in role.permissions):
+                yield f"roles.{name}: {warning}"
+        for name, user in self.users.items():
+            for number in user.placeholders:
+                yield (
+                    f"users.{name}: token_files[{number}]: the token looks like a placeholder, but"
+                    " is used as it is, so it could be guessed: put a random token into the file,"
+                    " and apply again"
+                )
+
 
 def read(file: str) -> Declaration:
     """Read the file and its token files. Raises InvalidArgument or OSError."""
     with open_source(file) as source, _at(file):
         content = text.decode(source.read())
         is_toml = file.lower().endswith(".toml")
-        with _at("invalid TOML" if is_toml else "invalid JSON"):
+        with _at("invalid TOML" if is_toml else _INVALID_JSON):
             parse = tomllib.loads if is_toml else partial(json.loads, object_pairs_hook=_unique)
             document = parse(content)
         table = _table(document, owner=str, namespaces=dict, roles=dict, users=dict)
@@ -171,17 +189,19 @@ def _permissions(namespace: str, value: object) -> list[Permission]:
 def _user(owner: Owner | None, folder: Path, name: str, value: object) -> User:
     check_name(name, "user")
     table = _table(value, roles=list, token_files=list)
-    tokens = {}
+    tokens, placeholders = {}, []
     for number, path in enumerate(table.get("token_files", ())):
         with _at(f"token_files[{number}]"):
             try:
-                token = text.decode((folder / path).read_bytes()).strip()
+                token = read_token_file(folder / path)
             except (OSError, UnicodeDecodeError) as error:
                 reason = getattr(error, "strerror", None) or "it is not a text file"
                 raise InvalidArgument(f"cannot read the file: {reason}") from None
             tokens[token_id(token)] = imported_token(token)
+            if has_placeholder(token):
+                placeholders.append(number)
     namespaces.check_limit("tokens", len(tokens), "MAX_USER_TOKENS")
-    return User(table.get("roles", []) + ([owner.role] if owner else []), tokens)
+    return User(table.get("roles", []) + ([owner.role] if owner else []), tokens, placeholders)
 
 
 def _table(value: object, **types: type | tuple[type, ...]) -> dict[str, Any]:

@@ -13,6 +13,7 @@ from rich.markup import escape
 from kvorum._shared.namespaces import DEFAULT
 from kvorum.cli.common import console
 from kvorum.cli.common.durations import METAVAR, seconds
+from kvorum.cli.common.mistakes import prefix_warnings
 from kvorum.cli.common.namespace_option import NamespaceOption
 from kvorum.cli.common.options import ClusterOption, JsonOption
 from kvorum.cli.common.store import choose_namespace, choose_target, cluster_addresses
@@ -154,6 +155,8 @@ def set_role(
     with this beginning.
     """
     readable, writable = _prefixes(read, read_patterns), _prefixes(write, patterns)
+    for warning in prefix_warnings(readable + writable):
+        console.warn(warning)
     chosen = choose_namespace(choose_target(target), namespace) or DEFAULT
 
     async def work(admin: "AccessAdmin") -> dict[str, _Prefixes]:
