@@ -31,6 +31,7 @@ from kvorum_node.catalogue.store import CatalogueStore
 from kvorum_node.group.driver import LOG_MAX_ENTRIES, SNAPSHOT_BYTES_PER_SECOND, Driver
 from kvorum_node.group.feature_level import Report
 from kvorum_node.group.members import data_directory_lost, removed_from_cluster
+from kvorum_node.group.sync_timer import Measurement
 from kvorum_node.group.timing import Timing
 from kvorum_node.health.monitor import DiskMonitor
 from kvorum_node.listeners import Listeners
@@ -130,7 +131,6 @@ class Node:
             self.driver.groups,
             self.reports,
             self.problems,
-            syncs=self.stats.sync,
             directory=storage.path if storage.uses_fsync else None,
         )
         self.max_connections = FileBudget.current().connections(len(self.replicas) - 1)
@@ -290,6 +290,9 @@ class Node:
     def on_damage(self, replica: Replica) -> bool:
         return self._disk_monitor.on_damage(replica.group)
 
+    def _on_log_sync(self, sync: Measurement, written_bytes: int) -> None:
+        self._disk_monitor.on_log_sync(sync, written_bytes)
+
     def sickness(self, member: NodeId, group: GroupId) -> Sickness:
         return self.reports.sickness(member, group)
 
@@ -313,6 +316,7 @@ class Node:
             self.storage,
             send=partial(self._transport.send, hold=True),
             flush=self._transport.flush,
+            on_sync=self._on_log_sync,
             on_tick=self._join_heartbeats,
             stream=self._transport.send_snapshot,
             tick_seconds=timing.tick_seconds,

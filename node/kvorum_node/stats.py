@@ -3,8 +3,8 @@
 observability/metrics.py and the RPC GetStatus report them.
 
 Rules: only the event loop changes these numbers, so there are no locks. To keep the overhead low,
-calls that share a message, an entry or a turn are counted together. Only health/ makes decisions
-from them. Values that the node has anyway, such as positions and sizes, are not stored here.
+calls that share a message, an entry or a turn are counted together. No decision depends on
+them. Values that the node has anyway, such as positions and sizes, are not stored here.
 """
 
 from bisect import bisect_left

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from dataclasses import dataclass
+from itertools import cycle
 from pathlib import Path
 from typing import Any
 
@@ -76,6 +77,22 @@ async def test_a_slow_node_leads_nothing_until_it_has_recovered(nodes: Nodes) ->
 
     nodes.disks["n1"].set_delay(0)
     await nodes.wait_for_n1(leads=True, problems=[])
+
+
+async def test_a_node_whose_disk_stalls_repeatedly_hands_over(nodes: Nodes) -> None:
+    async def stall_repeatedly() -> None:
+        for delay in cycle((HANG, 0)):
+            nodes.disks["n1"].set_delay(delay)
+            await asyncio.sleep(2)
+
+    async with kvorum.open(nodes.cluster.target, timeout=60) as kv, Workload(kv, writers=1) as load:
+        stalls = asyncio.create_task(stall_repeatedly())
+        try:
+            await nodes.wait_for_n1(leads=False, problems=["slow_disk"])
+        finally:
+            stalls.cancel()
+            nodes.disks["n1"].set_delay(0)
+    assert load.failures == []
 
 
 async def test_no_leader_moves_if_all_disks_are_slow(nodes: Nodes) -> None:

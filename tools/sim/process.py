@@ -21,6 +21,7 @@ from unittest import mock
 from kvorum.errors import StorageError
 from kvorum_node.group.feature_level import Report
 from kvorum_node.group.group import Group
+from kvorum_node.group.sync_timer import Measurement
 from kvorum_node.group.timing import Timing
 from kvorum_node.node import Node
 from kvorum_node.raft.types import GroupId
@@ -286,7 +287,8 @@ class LogDisk:
 
     def _synced(self, _: None) -> None:
         self._process.ticks_of_sync = None
-        self._process.node.driver._synced(self._process.time() - self._began)
+        seconds = self._process.time() - self._began
+        self._process.node.driver._synced(Measurement(seconds, seconds))
 
     def _failed(self, error: Exception) -> None:
         self._process.knows_log_has_failed = True

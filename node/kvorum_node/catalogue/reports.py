@@ -8,7 +8,6 @@ operators that the node runs, and what it leads. Placement needs a direct connec
 """
 
 import asyncio
-import math
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping
 from enum import IntEnum
 from typing import Final, NamedTuple, Protocol
@@ -137,11 +136,10 @@ class Reports:
         heard = self.heard.get(node_of(member))
         return heard is None or not heard.report.HasField("disk")
 
-    def sync_seconds(self, member: NodeId) -> float:
-        """How long a sync takes on the member's node; infinite if that is unknown."""
-        disk = self._disk_of(node_of(member))
-        is_known = self.is_up(node_of(member)) and disk.HasField("sync_seconds")
-        return disk.sync_seconds if is_known else math.inf
+    def current_disk(self, member: NodeId) -> DiskReport:
+        """The report about the disk of the member's node; an empty one if the node is down."""
+        node = node_of(member)
+        return self._disk_of(node) if self.is_up(node) else DiskReport()
 
     def leader_of(self, group: GroupId) -> Leading | None:
         """The node that has reported the highest term, unless that node is down."""

@@ -1,7 +1,7 @@
 """One replicated Raft group: everything between a submitted command and its result.
 
 driver.py                runs the Raft cores, makes their log durable and sends their messages
-sync_thread.py           runs the fsyncs of the log
+sync_thread.py           runs the fsyncs of the log; sync_timer.py measures them
 group.py                 queues commands, proposes them and answers them
 submissions.py           the writes that wait for an answer
 read_queue.py            the reads that wait for an answer

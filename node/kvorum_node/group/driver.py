@@ -39,6 +39,7 @@ from kvorum_node.group.snapshots.received_files import ReceivedFiles
 from kvorum_node.group.snapshots.stream import Stream
 from kvorum_node.group.snapshots.transfer import Snapshots
 from kvorum_node.group.sync_thread import SyncThread
+from kvorum_node.group.sync_timer import Measurement
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.effects import LogWrite, Ready
 from kvorum_node.raft.messages import (
@@ -92,12 +93,14 @@ class Driver:
         stats: Stats | None = None,
         flush: Callable[[], None] = lambda: None,
         on_tick: Callable[[int], None] = lambda _: None,
+        on_sync: Callable[[Measurement, int], None] = lambda *_: None,
     ) -> None:
         """Create a driver without groups.
 
         Args:
             send: sends messages to peers, or drops them. It may hold them until `flush` is called.
             on_tick: gets the clock in ticks, just before the turn of each tick.
+            on_sync: gets the duration of the sync of each turn, and the bytes of its entries.
             stream: sends a snapshot to a peer.
             log_max_bytes, log_max_entries: the limits for all logs together: see log_limits.py.
             throttle: limits the rate at which the files of snapshots are sent.
@@ -111,6 +114,7 @@ class Driver:
         self._storage = storage
         self._send, self._flush = send, flush
         self._tick_seconds, self._on_tick = tick_seconds, on_tick
+        self._on_sync = on_sync
         self._log_limit = LogSize(log_max_bytes, log_max_entries)
         self._awake: dict[Group, None] = {}
         """The groups with input or effects for the next turn. A dict keeps their order."""
@@ -461,8 +465,10 @@ class Driver:
             self._stats.entries_per_sync.observe(entries)
         self._log_disk.begin()
 
-    def _synced(self, seconds: float) -> None:
-        self._stats.sync.observe(seconds)
+    def _synced(self, duration: Measurement) -> None:
+        self._stats.sync.observe(duration.at_most)
+        sizes = [len(entry.data) for write in self._syncing.values() for entry in write.entries]
+        self._on_sync(duration, sum(sizes))
         self._execute(self._promise)
 
     def _promise(self) -> None:

@@ -6,6 +6,7 @@ from contextlib import suppress
 from functools import partial
 
 from kvorum._platform.os_threads import WorkerThread
+from kvorum_node.group.sync_timer import Measurement, SyncTimer
 from kvorum_node.stats import timed
 
 
@@ -19,13 +20,13 @@ class SyncThread:
         self,
         sync: Callable[[], None],
         *,
-        synced: Callable[[float], None],
+        synced: Callable[[Measurement], None],
         failed: Callable[[BaseException], None],
     ) -> None:
         """Prepare the thread, which the first `begin` starts.
 
         Args:
-            synced: called in the event loop with the duration of the sync in seconds.
+            synced: called in the event loop with the duration of the sync.
             failed: called in the event loop with the error of a sync.
         """
         self.last_seconds = 0.0
@@ -37,7 +38,8 @@ class SyncThread:
 
     def begin(self) -> None:
         """Start a sync. Requires that the previous one has been reported."""
-        self._thread.post(partial(self._run, asyncio.get_running_loop()))
+        loop = asyncio.get_running_loop()
+        self._thread.post(partial(self._run, loop, SyncTimer(loop)))
 
     def sync_here(self) -> None:
         """Sync in the calling thread, without a report. Requires the same as `begin`."""
@@ -48,11 +50,17 @@ class SyncThread:
         """Stop the thread after the current sync."""
         self._thread.close()
 
-    def _run(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _run(self, loop: asyncio.AbstractEventLoop, timer: SyncTimer) -> None:
         try:
-            self.last_seconds = timed(self._sync)
-            report = partial(self._synced, self.last_seconds)
+            measurement = timer.measure(self._sync)
+            self.last_seconds = measurement.at_most
+            report = partial(self._synced, measurement)
         except BaseException as error:  # noqa: BLE001 - also a panic of RocksDB ends the driver
             report = partial(self._failed, error)
         with suppress(RuntimeError):  # the event loop was closed
-            loop.call_soon_threadsafe(report)
+            loop.call_soon_threadsafe(_finish, timer, report)
+
+
+def _finish(timer: SyncTimer, report: Callable[[], None]) -> None:
+    timer.stop()
+    report()

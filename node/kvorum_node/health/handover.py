@@ -12,7 +12,7 @@ from typing import Final
 from kvorum_node.catalogue.mover import has_caught_up, successors_of
 from kvorum_node.catalogue.reports import Reports, Sickness
 from kvorum_node.group.group import Group
-from kvorum_node.health.sync_times import is_clearly_slower
+from kvorum_node.health.diagnosis import is_slower
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import GroupId, NodeId, Term, node_name, node_of
 
@@ -68,6 +68,6 @@ class Handover:
             if reports.sickness(member, group.id) < sickness
             and (
                 sickness is Sickness.DAMAGED
-                or is_clearly_slower(reports.sync_seconds(own), reports.sync_seconds(member))
+                or is_slower(reports.current_disk(own), reports.current_disk(member))
             )
         ]

@@ -1,30 +1,19 @@
-"""Measures the disk once a second, and reports the result to the peers and as problems.
-
-A measurement is the duration of a probe, which syncs a small temporary file. The syncs of the log
-depend on the load, so peers cannot compare them. They only count on a node without probes.
-
-A wait is counted in checks. A process that was suspended therefore does not blame its disk.
-"""
+"""Measures the disk once a second, and reports the result to the peers and as problems."""
 
 import asyncio
-import math
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
 
 from kvorum._platform.os_threads import WorkerThread
 from kvorum_node.catalogue.reports import REPORT_SECONDS, Reports
 from kvorum_node.group.group import Group
+from kvorum_node.group.sync_timer import Measurement
+from kvorum_node.health.diagnosis import HANG_SECONDS, Check, Diagnosis
 from kvorum_node.health.handover import Handover
 from kvorum_node.health.probe import begin_probe
-from kvorum_node.health.sync_times import Measurement, SyncTimes
 from kvorum_node.problems import Problems
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_name
-from kvorum_node.stats import Histogram
 from kvorumpb.v1.namespace_pb2 import DiskReport
-
-HANG_SECONDS: Final = 5.0
-"""A disk hangs after a wait of this length, and until a sync takes less."""
 
 
 class DiskMonitor:
@@ -34,48 +23,37 @@ class DiskMonitor:
         reports: Reports,
         problems: Problems,
         *,
-        syncs: Histogram,
         directory: Path | None,
     ) -> None:
         """The caller keeps `groups` up to date with the groups of this node.
 
         Args:
-            syncs: the durations of the syncs of the log.
-            directory: the place for the temporary file; None if the node does not use fsync.
+            directory: the place for the file of a probe; None if the node does not use fsync.
         """
         self._groups = groups
         self._node = groups[DEFAULT_GROUP].raft.node
         self._reports = reports
         self._problems = problems
-        self._syncs = syncs
         self._directory = directory
         self._handover = Handover(groups, reports)
-        self._times = SyncTimes()
+        self._diagnosis = Diagnosis()
+        self._check: Check | None = None
+        """None until `run`, which an embedded store never calls."""
         self._thread = WorkerThread("kvorum-disk-probe")
         self._probe: asyncio.Future[Measurement | None] | None = None
-        self._waited_seconds = 0.0
-        """For how long the driver or the probe has been waiting, while no sync has ended."""
-        self._hangs = False
 
     async def run(self) -> None:
         """Run until this task is cancelled."""
-        syncs, default = self._syncs, self._groups[DEFAULT_GROUP]
+        reports, default = self._reports, self._groups[DEFAULT_GROUP]
         while True:
-            count, total, ticked_at = syncs.count, syncs.total, default.ticked_at
+            check = self._check = Check()
+            ticked_at = default.ticked_at
             await asyncio.sleep(REPORT_SECONDS)
-            logged = (syncs.total - total) / (syncs.count - count) if syncs.count > count else None
             is_probing = self._probe is not None and not self._probe.done()
-            probed = None if is_probing else self._next_probe()
-            if probed is not None:
-                self._add(probed)
-            elif logged is not None and self._directory is None:
-                self._add(Measurement(logged, logged))
-            if logged is None and (is_probing or default.ticked_at == ticked_at):
-                self._waited_seconds += REPORT_SECONDS
-                self._hangs |= self._waited_seconds >= HANG_SECONDS
-            else:
-                self._waited_seconds = 0.0
-                self._hangs &= max(logged or 0.0, probed.at_most if probed else 0.0) >= HANG_SECONDS
+            check.probe = None if is_probing else self._next_probe(check)
+            check.is_waiting = is_probing or default.ticked_at == ticked_at
+            peers = [reports.current_disk(one) for one in reports.heard if one != self._node]
+            self._diagnosis.add(check, peers)
             self._react()
 
     def close(self) -> None:
@@ -87,27 +65,25 @@ class DiskMonitor:
         self._react()
         return not group.leads or bool(self._handover.healthier_voters(group))
 
-    def _next_probe(self) -> Measurement | None:
-        """Start a probe, and return the duration of the one that has ended."""
+    def on_log_sync(self, sync: Measurement, written_bytes: int) -> None:
+        if self._check is not None:
+            self._check.log_syncs.append(sync)
+            self._check.written_bytes += written_bytes
+
+    def _next_probe(self, check: Check) -> Measurement | None:
+        """Start a probe, and return the duration of the one that has ended.
+
+        A node without probes uses a sync of its log instead.
+        """
+        if self._directory is None:
+            return next(iter(check.log_syncs), None)
         ended = None if self._probe is None else self._probe.result()
-        if self._directory is not None:
-            self._probe = begin_probe(self._directory, self._thread)
+        self._probe = begin_probe(self._directory, self._thread)
         return ended
 
-    def _add(self, measurement: Measurement) -> None:
-        peers = [
-            self._reports.sync_seconds(one) for one in self._reports.heard if one != self._node
-        ]
-        self._times.add(measurement, fastest_peer=min(peers, default=math.inf))
-
     def _react(self) -> None:
-        seconds, waited = self._times.seconds, self._waited_seconds
-        disk = DiskReport(
-            sync_seconds=max(seconds or 0.0, waited) if waited else seconds,
-            is_slow=self._times.is_slow,
-            hangs=self._hangs,
-            damaged_groups=[one.id for one in self._groups.values() if one.state.is_damaged],
-        )
+        disk = self._diagnosis.report()
+        disk.damaged_groups.extend(one.id for one in self._groups.values() if one.state.is_damaged)
         self._report_problems(disk)
         self._reports.announce_disk(disk)
         self._handover.begin_transfers()
@@ -115,8 +91,8 @@ class DiskMonitor:
     def _report_problems(self, disk: DiskReport) -> None:
         name = node_name(self._node)
         slow = (
-            f"the disk of {name} has been much slower than that of another node: an fsync now takes"
-            f" {disk.sync_seconds * 1000:.0f} ms"
+            f"the disk of {name} has been much slower than that of another node: its slow fsyncs"
+            f" have recently taken {max(disk.sync_seconds, disk.stall_seconds) * 1000:.0f} ms"
         )
         hung = f"the disk of {name} hangs: an fsync takes {HANG_SECONDS:g} s or longer"
         damaged = (
@@ -124,7 +100,7 @@ class DiskMonitor:
             " only copy, and see docs/operations/replacing-a-node.md#damaged-data"
         )
         for kind, is_present, message in (
-            ("slow_disk", disk.is_slow, slow),
+            ("slow_disk", disk.is_slow and not disk.hangs, slow),
             ("hung_disk", disk.hangs, hung),
             ("damaged_data", bool(disk.damaged_groups), damaged),
         ):

@@ -1,56 +1,98 @@
-"""Decides whether a disk is slow, by comparing its syncs with those of the peers. It does no I/O.
+"""Summarizes recent syncs in two ways, so that a node can compare its disk with those of its peers.
 
-A disk becomes slow if its *shortest* recent measurement is far above the *second longest* one of a
-peer. A few slow syncs therefore change nothing. If all disks become slow together, the peers report
-that after two measurements, which is before this node has made all MEASUREMENTS.
-
-Only lower bounds make a disk slow. Its recovery and the reports to the peers use upper bounds. If a
-process is too busy to measure exactly, no leader therefore moves.
+Each summary has a lower bound, by which a node judges its own disk, and an upper bound, which it
+reports to its peers. If a process is too busy to measure exactly, no leader therefore moves. The
+upper bound also rises sooner. If all disks become slow together, the peers have reported that
+before a node finds its own disk slow.
 """
 
 from collections import deque
-from typing import Final, NamedTuple
+from collections.abc import Iterable
+from typing import Final
 
-MEASUREMENTS: Final = 5
-RECOVERY_MEASUREMENTS: Final = 10
-"""A slow disk has recovered when it has not been clearly slower this many times in a row."""
+from kvorum_node.group.sync_timer import Measurement
+
+WINDOW_SECONDS: Final = 60
+"""For how long `Stalls` remembers a sync."""
 
 _MIN_SLOW_SECONDS: Final = 0.05
 """Shorter syncs are never slow."""
 _SLOW_FACTOR: Final = 4
-
-
-class Measurement(NamedTuple):
-    """Bounds for the seconds that a sync has taken."""
-
-    at_least: float
-    at_most: float
+_LAST_SYNCS: Final = 5
+_PERIOD_SECONDS: Final = 4
+_STALLED_SECONDS: Final = 0.15 * _PERIOD_SECONDS
+_STALLED_PERIODS: Final = 4
 
 
 def is_clearly_slower(seconds: float, other_seconds: float) -> bool:
     return seconds > max(_MIN_SLOW_SECONDS, _SLOW_FACTOR * other_seconds)
 
 
-class SyncTimes:
+class LastSyncs:
+    """Shows within seconds that all syncs are slow."""
+
     def __init__(self) -> None:
-        self.seconds: float | None = None
-        """The second longest recent measurement; None until there are two."""
-        self._recent = deque[Measurement](maxlen=MEASUREMENTS)
-        self._until_recovery = 0
+        self._syncs = deque[Measurement](maxlen=_LAST_SYNCS)
 
     @property
-    def is_slow(self) -> bool:
-        return self._until_recovery > 0
+    def at_least(self) -> float:
+        """The shortest sync; 0 until there are enough of them."""
+        return min(one.at_least for one in self._syncs) if len(self._syncs) == _LAST_SYNCS else 0.0
 
-    def add(self, measurement: Measurement, *, fastest_peer: float) -> None:
-        """Take a measurement. `fastest_peer` is the lowest `seconds` of a peer, or infinite."""
-        self._recent.append(measurement)
-        ordered = sorted(one.at_most for one in self._recent)
-        self.seconds = ordered[-2] if len(ordered) > 1 else None
-        if len(ordered) < MEASUREMENTS:
-            return
-        shortest = min(one.at_least for one in self._recent)
-        if is_clearly_slower(ordered[-2] if self.is_slow else shortest, fastest_peer):
-            self._until_recovery = RECOVERY_MEASUREMENTS
-        elif self.is_slow:
-            self._until_recovery -= 1
+    @property
+    def at_most(self) -> float | None:
+        """The second longest sync; None until there are two."""
+        return sorted(one.at_most for one in self._syncs)[-2] if len(self._syncs) > 1 else None
+
+    def add(self, sync: Measurement) -> None:
+        self._syncs.append(sync)
+
+
+class Stalls:
+    """Shows that slow syncs repeatedly take a large share of the time, even if most syncs are fast.
+
+    The time is divided into periods. The *stall* of a period is a percentile by time: syncs of this
+    duration or longer have together taken _STALLED_SECONDS. A percentile by number would miss one
+    sync of a second among a thousand fast ones, although it delays all writes of that second.
+    """
+
+    def __init__(self) -> None:
+        self._stalls = deque[Measurement](maxlen=WINDOW_SECONDS // _PERIOD_SECONDS)
+        self._syncs: list[Measurement] = []
+        """The syncs of the current period that are long enough to affect a comparison."""
+        self._seconds = 0
+
+    @property
+    def at_least(self) -> float:
+        """The stall that _STALLED_PERIODS periods have reached, including the last one."""
+        stalls = [one.at_least for one in self._stalls]
+        if len(stalls) < _STALLED_PERIODS:
+            return 0.0
+        return min(stalls[-1], sorted(stalls)[-_STALLED_PERIODS])
+
+    @property
+    def at_most(self) -> float | None:
+        """The longest stall. None after a start, when the disk may just be between two stalls."""
+        if len(self._stalls) <= _STALLED_PERIODS:
+            return None
+        return max(one.at_most for one in self._stalls)
+
+    def add_second(self, syncs: Iterable[Measurement]) -> None:
+        """Take the syncs that have ended in one second."""
+        self._syncs += (one for one in syncs if one.at_most > _MIN_SLOW_SECONDS / _SLOW_FACTOR)
+        self._seconds += 1
+        if self._seconds % _PERIOD_SECONDS == 0:
+            at_least = _stall((one.at_least for one in self._syncs), _STALLED_SECONDS)
+            # A disk that is only a little faster needs less time for the same syncs.
+            at_most = _stall((one.at_most for one in self._syncs), _STALLED_SECONDS / _SLOW_FACTOR)
+            self._stalls.append(Measurement(at_least, at_most))
+            self._syncs.clear()
+
+
+def _stall(durations: Iterable[float], total_seconds: float) -> float:
+    """Add up the longest durations, and return the one that reaches the total; 0 if none does."""
+    for seconds in sorted(durations, reverse=True):
+        total_seconds -= seconds
+        if total_seconds <= 0:
+            return seconds
+    return 0.0

@@ -825,6 +825,8 @@ class DiskReport(_message.Message):
     IS_SLOW_FIELD_NUMBER: _builtins.int
     HANGS_FIELD_NUMBER: _builtins.int
     DAMAGED_GROUPS_FIELD_NUMBER: _builtins.int
+    STALL_SECONDS_FIELD_NUMBER: _builtins.int
+    WRITTEN_BYTES_FIELD_NUMBER: _builtins.int
     sync_seconds: _builtins.float
     """How long its syncs have recently taken, without the longest measurement. Absent until it has
     enough measurements.
@@ -833,6 +835,12 @@ class DiskReport(_message.Message):
     """Its syncs are much slower than those of a peer, so it should lead no group."""
     hangs: _builtins.bool
     """A sync has not ended for several seconds, so no majority can rely on the node."""
+    stall_seconds: _builtins.float
+    """How long its slow syncs, including those of the log, have taken in the worst seconds of the last
+    minute. Absent until it has enough measurements, and before version 0.5.0.
+    """
+    written_bytes: _builtins.int
+    """The size of the entries that it has written to its log in the last minute."""
     @_builtins.property
     def damaged_groups(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The groups whose state it cannot read completely. It should not lead them."""
@@ -844,13 +852,20 @@ class DiskReport(_message.Message):
         is_slow: _builtins.bool = ...,
         hangs: _builtins.bool = ...,
         damaged_groups: _abc.Iterable[_builtins.int] | None = ...,
+        stall_seconds: _builtins.float | None = ...,
+        written_bytes: _builtins.int = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_sync_seconds", b"_sync_seconds", "sync_seconds", b"sync_seconds"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_stall_seconds", b"_stall_seconds", "_sync_seconds", b"_sync_seconds", "stall_seconds", b"stall_seconds", "sync_seconds", b"sync_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_sync_seconds", b"_sync_seconds", "damaged_groups", b"damaged_groups", "hangs", b"hangs", "is_slow", b"is_slow", "sync_seconds", b"sync_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_stall_seconds", b"_stall_seconds", "_sync_seconds", b"_sync_seconds", "damaged_groups", b"damaged_groups", "hangs", b"hangs", "is_slow", b"is_slow", "stall_seconds", b"stall_seconds", "sync_seconds", b"sync_seconds", "written_bytes", b"written_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__stall_seconds: _TypeAlias = _typing.Literal["stall_seconds"]  # noqa: Y015
+    _WhichOneofArgType__stall_seconds: _TypeAlias = _typing.Literal["_stall_seconds", b"_stall_seconds"]  # noqa: Y015
     _WhichOneofReturnType__sync_seconds: _TypeAlias = _typing.Literal["sync_seconds"]  # noqa: Y015
     _WhichOneofArgType__sync_seconds: _TypeAlias = _typing.Literal["_sync_seconds", b"_sync_seconds"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__stall_seconds) -> _WhichOneofReturnType__stall_seconds | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__sync_seconds) -> _WhichOneofReturnType__sync_seconds | None: ...
 
 Global___DiskReport: _TypeAlias = DiskReport  # noqa: Y015
