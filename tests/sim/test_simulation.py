@@ -120,6 +120,8 @@ def test_the_runs_are_worth_something() -> None:
     assert missing == []
     runs = len(SEEDS)
     assert counts["terms"] > 2 * runs
+    assert counts["terms won by late votes"] > 3
+    assert counts["fault stalling disk: stalls"] > 2 * counts["fault stalling disk"]
     assert counts["committed"] > 40 * runs
     assert counts["client answered"] > 80 * runs
     assert counts["client in doubt"] > runs

@@ -48,7 +48,8 @@ A run has two phases. The first one tests safety, for a given number of events:
   disks.
 - The network loses, delays, repeats and reorders messages. Partitions begin and end, in one
   direction or in both.
-- Disks are slow, hang or fail. Messages arrive and machines crash during a sync.
+- Disks are slow, stall repeatedly, hang or fail. Messages arrive and machines crash during a sync.
+  Votes arrive after their candidate has begun another pre-vote.
 - Clocks run too fast or too slow. Wall clocks differ by minutes from the
   beginning, and are changed.
 - Leadership is transferred, and members are changed. Nodes are updated and rolled back.

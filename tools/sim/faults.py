@@ -289,6 +289,30 @@ class Faults:
 
         return end
 
+    def _stalling_disk(self, random: Random) -> End:
+        """A disk hangs again and again, for about as long as it takes to replace a leader."""
+        around, is_over = self._around, False
+        host = random.choice(random.choice((self._leaders(), [])) or self._hosts())
+
+        def stall() -> None:
+            if not is_over:
+                self.counts["stalling disk: stalls"] += 1
+                host.disk_hangs = True
+                around.scheduler.after(random.randint(4, 20) * around.tick_us, release)
+
+        def release() -> None:
+            if not is_over:
+                host.release_disk()
+                around.scheduler.after(random.randint(1, 30) * around.tick_us, stall)
+
+        def end() -> None:
+            nonlocal is_over
+            is_over = True
+            host.release_disk()
+
+        stall()
+        return end
+
     def _hanging_disk(self, random: Random) -> End:
         """No sync finishes, while messages arrive. Some hosts crash before their disk recovers.
 

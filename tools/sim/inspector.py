@@ -12,6 +12,7 @@ from dataclasses import dataclass, field
 
 from kvorum_node.group.group import Group
 from kvorum_node.group.log_clock import LogClock
+from kvorum_node.raft.candidate import Candidate
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.core import Raft
 from kvorum_node.raft.leader import Leader
@@ -139,6 +140,9 @@ class _Seen:
     committed: Index = NEVER
     applied: Index = NEVER
     leads: Term = NO_TERM
+    leadership: tuple[Term, Leader] | None = None
+    """The last term that the member has led, and its role in it. It remains after a restart."""
+    pre_voted_in: Term = NO_TERM
     configuration: Configuration = field(default_factory=Configuration)
     knows_time: bool = False
     """Whether the node has a stored clock, or has applied an entry since its start."""
@@ -172,6 +176,7 @@ class Inspector:
         self.same_state = SameState(report)
         self.log_time = LogTime(report)
         self.on_time = OnTime(report)
+        self.elected_by_late_votes = 0
         self._report = report
         self._now_us = now_us
         self._stamped_us: dict[tuple[Index, Term], int] = {}
@@ -197,6 +202,7 @@ class Inspector:
             # The only voter has crashed before its term was durable, and may lead it again.
             # `Promises` checks that it has sent and applied nothing of this term.
             self.log_matching.forget(seen.leads)
+            seen.leadership = None
             self._stamped_us = {
                 at: us for at, us in self._stamped_us.items() if at[1] != seen.leads
             }
@@ -216,6 +222,7 @@ class Inspector:
                 self._takes_time_from_log(raft)
         if raft.log.committed > seen.committed:
             self._commits(member, raft, seen)
+        self._follow_elections(raft, seen)
         if isinstance(raft.role, Leader) and seen.leads != raft.term:
             seen.leads = raft.term
             self._leads(member, raft, seen, group.clock)
@@ -283,6 +290,16 @@ class Inspector:
         if member not in self._seen:
             self._seen[member] = _Seen(LogView(self._oracle.group))
         return self._seen[member]
+
+    def _follow_elections(self, raft: Raft, seen: _Seen) -> None:
+        term, role = seen.leadership or (NO_TERM, None)
+        if isinstance(raft.role, Candidate) and raft.role.pre:
+            seen.pre_voted_in = raft.term
+        elif isinstance(raft.role, Leader) and raft.role is not role:
+            if raft.term == term:
+                self._report(f"elected twice: {node_name(raft.node)} leads term {term} again")
+            seen.leadership = (raft.term, raft.role)
+            self.elected_by_late_votes += seen.pre_voted_in == raft.term
 
     def _leads(self, node: NodeId, raft: Raft, seen: _Seen, clock: LogClock) -> None:
         if not self.one_leader.leads(node, raft.term):

@@ -183,6 +183,27 @@ MUTANTS: Final = (
         without_core_guards.vote_for_anybody,
     ),
     Mutant(
+        "mix-votes-and-pre-votes",
+        "late votes and pre-votes are counted separately",
+        candidate,
+        "_next_candidate",
+        without_core_guards.mix_votes_and_pre_votes,
+    ),
+    Mutant(
+        "keep-votes-for-the-next-term",
+        "a vote counts only in its own term",
+        candidate,
+        "_next_candidate",
+        without_core_guards.keep_votes_for_the_next_term,
+    ),
+    Mutant(
+        "resume-an-ended-election",
+        "late votes count only for a member that has remained a candidate",
+        candidate,
+        "_next_candidate",
+        without_core_guards.resume_an_ended_election,
+    ),
+    Mutant(
         "forget-the-vote",
         "the vote is on the disk",
         RaftLogStore,

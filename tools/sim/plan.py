@@ -36,7 +36,7 @@ WEIGHTS: Final[dict[str, int]] = {
     "lose disks": 3,
     "change members": 40,
 }
-"""Every kind of fault, with its relative frequency."""
+"""The relative frequency of each kind of fault. Half of the slow disks are stalling disks."""
 
 OUTLASTED: Final = frozenset({"overthrow", "isolate leader", "pause leader", "hanging disk"})
 """These faults last until there is another leader. Otherwise they would have no effect."""
@@ -44,7 +44,7 @@ OUTLASTED: Final = frozenset({"overthrow", "isolate leader", "pause leader", "ha
 WITH_NAMESPACES: Final = 15
 """One of this many seeds has namespaces."""
 
-KINDS: Final = tuple(WEIGHTS)
+KINDS: Final = (*WEIGHTS, "stalling disk")
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,8 +90,10 @@ class Plan:
         now, number = 0.0, 0
         while True:
             now += random.expovariate(1.0) * mean_gap
-            [kind] = random.choices(KINDS, weights)
+            [kind] = random.choices(tuple(WEIGHTS), weights)
             lasts = random.choice((4, 15, 40, 80)) * random.random()
+            if kind == "slow disk" and number % 2:
+                kind, lasts = "stalling disk", 100 + 5 * lasts  # long enough for several stalls
             if kind in OUTLASTED:
                 lasts += 15
             if self.has_namespaces:  # long enough that replicas are rebuilt

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from kvorum_node.raft import follower, leader, membership, quorum
+from kvorum_node.raft import candidate, follower, leader, membership, quorum
 from kvorum_node.raft.candidate import Candidate
 from kvorum_node.raft.configuration import Change, Configuration, ImpossibleChange
 from kvorum_node.raft.core import Raft
@@ -71,6 +71,28 @@ def vote_for_anybody(raft: Raft, role: Follower | Candidate | Leader, message: R
     if granted and not message.pre:
         raft.vote = message.sender
         role.elapsed = 0
+
+
+def mix_votes_and_pre_votes(raft: Raft, *, pre: bool) -> Candidate:
+    role = _next_candidate(raft, pre=pre)
+    return replace(role, pre_votes=role.votes) if pre and role.votes else role
+
+
+def keep_votes_for_the_next_term(raft: Raft, *, pre: bool) -> Candidate:
+    role = _next_candidate(raft, pre=pre)
+    if isinstance(raft.role, Candidate):
+        role.votes |= {voter: True for voter, granted in raft.role.votes.items() if granted}
+    return role
+
+
+def resume_an_ended_election(raft: Raft, *, pre: bool) -> Candidate:
+    role = _next_candidate(raft, pre=pre)
+    if raft.vote == raft.node:
+        role.votes[raft.node] = True
+    return role
+
+
+_next_candidate = candidate._next_candidate
 
 
 def heartbeats_commit_all(raft: Raft, *arguments: Any, **options: Any) -> list[Heartbeat]:

@@ -166,6 +166,7 @@ class Workload:
             for one in some:
                 counts.update({f"{name} {kind}": n for kind, n in one.counts.items()})
         counts["terms"] = len(inspector.one_leader.leaders)
+        counts["terms won by late votes"] = inspector.elected_by_late_votes
         counts["committed"] = inspector.committed.last
         counts["leases expired with keys"] = self.oracle.expired_leases
         evicted = [group.evicted for group in self.opened if group.evicted]
