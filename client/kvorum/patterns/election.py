@@ -15,9 +15,11 @@ from typing import Final, Self
 
 from kvorum import keys
 from kvorum.durations import Duration, to_milliseconds
+from kvorum.entry import Entry
 from kvorum.errors import Compacted, DeadlineExceeded, OutcomeUnknown, QuotaExceeded, Unavailable
 from kvorum.kv import KV
 from kvorum.patterns.shared.arguments import check_atomic
+from kvorum.patterns.shared.late_expiry import next_change, read_time_after
 from kvorum.patterns.shared.leases import AtomicT
 from kvorum.patterns.shared.wait_queue import LEADS, LockPartition, Ticket, owner_of, read_callers
 from kvorum.toolkit import check_one_partition
@@ -130,9 +132,7 @@ class Election:
         A candidate counts only after it has begun its term, so one that died while it waited is
         never reported.
         """
-        candidates = await read_callers(self._kv, self._prefix, timeout)
-        leads = candidates and candidates[0].metadata == LEADS
-        return owner_of(candidates[0]) if leads else None
+        return _leader_among(await read_callers(self._kv, self._prefix, timeout))
 
     async def observe(self) -> AsyncIterator[str | None]:
         """Yield the leader, and again whenever it changes. None: there is no leader.
@@ -144,11 +144,12 @@ class Election:
             try:
                 async with self._kv.watch(self._prefix, keys_only=True) as changes:
                     while True:
-                        leader = await self.leader()
-                        if leader != known:
+                        candidates = await read_callers(self._kv, self._prefix, None)
+                        if (leader := _leader_among(candidates)) != known:
                             known = leader
                             yield leader
-                        await anext(changes)
+                        ttl = None if leader is None else await self._kv.ttl(candidates[0].key)
+                        await next_change(changes, None if ttl is None else read_time_after(ttl))
             except (Compacted, *_TRANSIENT) as error:
                 await self._pause(error)
 
@@ -166,3 +167,7 @@ class Election:
 
     def __repr__(self) -> str:
         return f"<Election {self._name!r}>"
+
+
+def _leader_among(candidates: list[Entry[bytes]]) -> str | None:
+    return owner_of(candidates[0]) if candidates and candidates[0].metadata == LEADS else None

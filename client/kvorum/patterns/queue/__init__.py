@@ -19,6 +19,7 @@ Modules:
     schedules.py       when a scheduled job runs
     running_job.py     whether the caller of `put` is a running job
     search.py          how a worker finds the jobs that it can take
+    delays.py          when a waiting worker expects delayed jobs
     job_lease.py       which worker has a job
     taken_job.py       what becomes of a job that a worker has taken
 """

@@ -32,7 +32,7 @@ from typing import Final, Literal, Self, get_args
 
 from kvorum import keys, limits
 from kvorum.atomic import Atomic
-from kvorum.entry import Page
+from kvorum.entry import Entry, Page
 from kvorum.errors import DecodeError
 from kvorum.kv import KV
 from kvorum.watching import Changes
@@ -139,6 +139,8 @@ class Window:
     """The delayed places that are free, if there are probably more of them. Otherwise empty."""
     replaced: list[str]
     """The IDs of the scheduled jobs that have a replacement."""
+    delays: tuple[Entry[None], ...]
+    """The holds of the first delayed places."""
 
     def first(self) -> dict[str, JobPlace]:
         """The free places whose turn comes before that of the ready places that were not read."""
@@ -181,7 +183,12 @@ class QueueKeys:
         has_backlog = not later.complete and len(due) > _WINDOW // 2
         replaced = [entry.key.removeprefix(self.replacements) for entry in replacements]
         return Window(
-            free, result.revision, self._last(ready), due if has_backlog else [], replaced
+            free,
+            result.revision,
+            self._last(ready),
+            due if has_backlog else [],
+            replaced,
+            later_holds.entries,
         )
 
     async def read_area(

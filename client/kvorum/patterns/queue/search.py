@@ -20,6 +20,7 @@ from typing import Final
 from kvorum.errors import Compacted, DecodeError, KvorumError
 from kvorum.kv import KV
 from kvorum.patterns.queue.damage import bury_place
+from kvorum.patterns.queue.delays import Delays
 from kvorum.patterns.queue.layout import JobPlace, QueueKeys, Window
 from kvorum.patterns.queue.scheduled_jobs import ScheduledJobs
 from kvorum.patterns.queue.slots import Slots
@@ -60,6 +61,7 @@ class Search:
         self._changes: AsyncIterator[Changes[None]] | None = None
         self._watched_until: datetime | None = None
         """The store's time of the last change that the watch has reported."""
+        self._delays = Delays(queue_keys)
         self._unused: asyncio.TimerHandle | None = None
         """Stops the watch if no worker has come back for it."""
         self._closing: asyncio.Task[None] | None = None
@@ -180,6 +182,8 @@ class Search:
             self._rivals = max(self._rivals // 2, 1)  # They may have ended.
             self._watch = self._kv.watch(self._keys.prefix, since=self._revision, keys_only=True)
             self._changes = self._watch.revisions()
+            self._delays = Delays(self._keys)
+            await self._delays.add_listed(self._kv, window.delays)
 
     async def _wait_after_outage(self, window: Window) -> bool:
         """Wait if leases may have expired in an outage, because their workers may be alive."""
@@ -226,11 +230,12 @@ class Search:
                 longest = min((self._rivals - 1) * self._latency, _MAX_PAUSE_SECONDS)
                 until = self.loop.time() + SystemRandom().uniform(0, longest)
                 is_found = True
-            waiting = asyncio.timeout_at(until)
+            waiting = asyncio.timeout_at(min(until, self._delays.next_read()))
             try:
                 async with waiting:
                     heard = await anext(changes)
                 self._keys.apply(heard, self._free)
+                self._delays.apply(heard)
                 self._watched_until = heard.at
                 self._drop_own()
             except TimeoutError:

@@ -3,6 +3,7 @@
     arguments.py      checks the types of arguments
     leases.py         a record that exists as long as its holder renews it
     wait_queue.py     callers that are served in order: locks, semaphores and elections
+    late_expiry.py    when to read records whose expiry a watch may report late
     single_flight.py  one computation for all callers in a process that want its result
     stopping.py       flags that ask a worker to stop
     threads.py        functions for the generated classes in patterns/sync/

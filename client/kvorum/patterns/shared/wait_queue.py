@@ -19,6 +19,7 @@ import asyncio
 import secrets
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 from kvorum.codecs import JSON, decode_value
@@ -34,6 +35,7 @@ from kvorum.errors import (
     ResultForgotten,
 )
 from kvorum.kv import KV
+from kvorum.patterns.shared.late_expiry import next_change, read_time, read_time_after
 from kvorum.patterns.shared.leases import AtomicT, Lease
 from kvorum.toolkit import has_hash_tag, partition_count, partition_of
 
@@ -96,6 +98,9 @@ class Ticket:
         self._kv = home.kv
         self._prefix = prefix
         self._permits = permits
+        self._read_at: float | None = None
+        """When one of the `permits` callers before this one may have expired, on the event loop's
+        clock. This caller cannot be served while all of them exist."""
 
     @property
     def is_held(self) -> bool:
@@ -162,7 +167,7 @@ class Ticket:
         return ahead
 
     async def _wait_for_turn(self, ahead: Sequence[str]) -> None:
-        """Return when so many callers ahead have left that this one can be served."""
+        """Return when so many callers ahead have left that this one may be served."""
         if self._permits == 1:  # Only the caller just before this one has to be watched.
             prefix, key, left = "", ahead[-1], 1
         else:
@@ -170,18 +175,35 @@ class Ticket:
         watch = self._kv.watch(prefix, key=key, since=self.token, puts=False, keys_only=True)
         with suppress(Compacted):
             async with watch:
-                async for change in watch:
-                    left -= change.key in ahead
-                    if not left:
+                while left:
+                    if (change := await next_change(watch, self._read_at)) is not None:
+                        left -= change.key in ahead
+                    elif await self._has_one_left(ahead[-self._permits :]):
                         return
+
+    async def _has_one_left(self, keys: Sequence[str]) -> bool:
+        """Read the records of these callers, and plan the next read if all exist."""
+        reading = self._kv.atomic()
+        for key in keys:
+            reading.get(key, type="bytes")
+        try:
+            result = await reading.commit()
+        except KvorumError:  # Like the watch, the caller outlasts an outage.
+            self._read_at = read_time_after(0)
+            return False
+        if None in result.results:
+            return True
+        self._read_at = read_time(result.results, result.at)
+        return False
 
     async def _attempt(self, metadata: bytes | None = None) -> Sequence[str]:
         """Write the record. Returns the keys of the callers ahead: none if this one is served."""
         self.lease.stop()
         is_first_attempt = not self.token
-        callers = await self._write(metadata)
+        callers, now = await self._write(metadata)
         self.lease.keep()
-        keys = [entry.key for entry in in_order(callers)]
+        ordered = in_order(callers)
+        keys = [entry.key for entry in ordered]
         if is_first_attempt:
             self._check_permits(keys)
         position = keys.index(self.lease.key) if callers.complete else MAX_CALLERS
@@ -192,7 +214,10 @@ class Ticket:
                 maximum=MAX_CALLERS,
                 actual=MAX_CALLERS + 1,
             )
-        return [] if position < self._permits else keys[:position]
+        if position < self._permits:
+            return []
+        self._read_at = read_time(ordered[position - self._permits : position], now)
+        return keys[:position]
 
     def _check_permits(self, keys: Sequence[str]) -> None:
         """Compare with the first caller whose key has a number. Keys of older versions have none.
@@ -208,8 +233,8 @@ class Ticket:
                 "another name, or wait until it has no callers"
             )
 
-    async def _write(self, metadata: bytes | None) -> Page[Any]:
-        """Write the record, and read the keys of all records at the same revision.
+    async def _write(self, metadata: bytes | None) -> tuple[Page[Any], datetime]:
+        """Write the record, and read the keys of all records and the time at the same revision.
 
         Raises DeadlineExceeded if each answer comes after the record has expired.
         """
@@ -221,8 +246,7 @@ class Ticket:
                 result = await attempt.commit()
                 if self.is_held:  # Otherwise the answer has come too late.
                     self.token = result.revision
-                    callers: Page[Any] = result.results[1]
-                    return callers
+                    return result.results[1], result.at
         raise DeadlineExceeded("the store needs more time for an answer than the ttl allows")
 
 

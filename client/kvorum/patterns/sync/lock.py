@@ -34,9 +34,9 @@ class Semaphore:
     permits are free one second later. For SIGTERM, the main thread must hold one or wait for one.
 
     Cost: one round trip to acquire a free permit, and one to release it. A caller that has to wait
-    needs three, and does not poll. Limits: 1,000 callers, holders included. All callers have to
-    give the same number of `permits`: another number than that of the present callers raises
-    `InvalidArgument`.
+    needs three, and about one read in each `ttl`. Limits: 1,000 callers, holders included. All
+    callers have to give the same number of `permits`: another number than that of the present
+    callers raises `InvalidArgument`.
 
     `name` may be any text. `wait` is how long others may keep the caller waiting, by default
     without a limit; 0 does not wait. After that time, a block raises `LockTimeout`. `owner` is the
