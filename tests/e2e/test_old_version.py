@@ -225,6 +225,31 @@ async def test_calls_and_rate_limits_outlast_an_upgrade_from_the_previous_releas
             first, second, last = await leader_first(cluster)
             for name, leader in ((first, second), (second, first), (last, first)):
                 assert await daily.check("ann")
+                # An old follower would stop if a new leader used level 8 for this check.
+                await (
+                    kv.atomic()
+                    .check(name, unchanged_since=await kv.revision())
+                    .put(name, 1)
+                    .commit()
+                )
                 await update(cluster, name, leader=leader)
         assert await RateLimiter(kv, "api", limit=3, window=0.001).check("ann")
         assert not await daily.check("ann")
+
+
+async def test_a_directory_with_checked_writes_moves_between_the_versions(tmp_path: Path) -> None:
+    """The new version replays the log of the old one, which can open the closed directory again."""
+    program = """
+import os, sys, kvorum
+with kvorum.open_sync(sys.argv[1]) as kv:
+    kv.atomic().check("runs", unchanged_since=kv.revision()).add("runs").commit()
+    print(kv.get("runs").value, flush=True)
+    if kv.get("runs").value == 1:
+        os._exit(0)
+"""
+    old_python = python_of(PREVIOUS, tmp_path)
+    for runs, python in enumerate((old_python, sys.executable, old_python), start=1):
+        process = await asyncio.create_subprocess_exec(
+            python, "-c", program, tmp_path / "store", stdout=PIPE
+        )
+        assert int((await process.communicate())[0]) == runs
