@@ -120,6 +120,7 @@ nav:
           - architecture/client.md
           - architecture/write-path.md
           - architecture/read-path.md
+          - architecture/forwarding.md
           - architecture/raft.md
           - architecture/state-machine.md
           - architecture/time.md

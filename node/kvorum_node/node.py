@@ -296,6 +296,9 @@ class Node:
     def sickness(self, member: NodeId, group: GroupId) -> Sickness:
         return self.reports.sickness(member, group)
 
+    def load(self, member: NodeId) -> float:
+        return self.reports.load(member)
+
     def _make_transport(self, peer_port: int, report: Report) -> Transport:
         return Transport(
             self.storage.identity,

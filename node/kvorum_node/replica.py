@@ -58,8 +58,8 @@ from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.direct_reads import DirectReads
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.level_gate import LevelGate
-from kvorum_node.requests.read_spreading import ReadSpreader
 from kvorum_node.requests.space import Quota, SpaceMonitor, quota_exceeded
+from kvorum_node.requests.spreading import Spreader
 from kvorum_node.stats import Stats
 from kvorum_node.storage.checkpoint import Throttle
 from kvorum_node.storage.data_directory import Storage
@@ -127,6 +127,8 @@ class Owner(Protocol):
 
     def sickness(self, member: NodeId, group: GroupId) -> Sickness: ...
 
+    def load(self, member: NodeId) -> float: ...
+
 
 class Replica:
     """One group on one node, from `start` to `stop`."""
@@ -193,8 +195,11 @@ class Replica:
             gate=gate,
             on_damage=self._on_damage,
         )
-        self.spreader = ReadSpreader(
-            group.raft, group.members, is_sick=lambda member: bool(owner.sickness(member, group_id))
+        self.spreader = Spreader(
+            group.raft,
+            group.members,
+            load=owner.load,
+            is_sick=lambda member: bool(owner.sickness(member, group_id)),
         )
         self.verifier = Verifier(
             group,

@@ -20,11 +20,11 @@ from kvorum import (
 )
 from kvorum._platform import grpc_stream
 from kvorum._threads.loop_thread import LoopThread
-from kvorum._transport.cluster import blocking_sessions, read_route
+from kvorum._transport.cluster import advice, blocking_sessions
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorumpb.v1.kv_pb2 import Leadership, SessionResponse
 from tests.support.eventually import eventually
-from tests.support.fake_server import FakeNode, Nodes, first, silent, target_of
+from tests.support.fake_server import FakeNode, Nodes, first, silent, succeed, target_of
 from tests.support.programs import run_program
 
 
@@ -130,10 +130,10 @@ async def test_reads_go_to_the_advised_follower_until_it_is_silent(
     nodes: Nodes, busy: SyncKV, handed_over: list[object], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     n1, n2, _ = nodes
-    monkeypatch.setattr(read_route, "ADVICE_SECONDS", 3600.0)
+    monkeypatch.setattr(advice, "ADVICE_SECONDS", 3600.0)
     monkeypatch.setattr(blocking_sessions, "OPENING_SECONDS", 0.1)
-    advice = Leadership(term=1, leader="n1", address=n1.address, read_from=n2.address)
-    n1.say(SessionResponse(leadership=advice))
+    leadership = Leadership(term=1, leader="n1", address=n1.address, read_from=n2.address)
+    n1.say(SessionResponse(leadership=leadership))
     while handed_over or not n2.calls:
         handed_over.clear()
         await asyncio.to_thread(busy.get, "a")
@@ -142,6 +142,24 @@ async def test_reads_go_to_the_advised_follower_until_it_is_silent(
     assert not any(call.HasField("put") for call in n2.calls)
     n2.script = silent
     assert (await asyncio.to_thread(busy.get, "b")).value == "value of b"
+
+
+async def test_writes_go_to_a_follower_that_forwards_until_it_is_silent(
+    nodes: Nodes, busy: SyncKV, handed_over: list[object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n1, n2, _ = nodes
+    monkeypatch.setattr(advice, "ADVICE_SECONDS", 3600.0)
+    n2.offer_forwarding()
+    n2.on_register = succeed
+    leadership = Leadership(term=1, leader="n1", address=n1.address, read_from=n2.address)
+    n1.say(SessionResponse(leadership=leadership))
+    while handed_over or not n2.calls:
+        handed_over.clear()
+        await asyncio.to_thread(busy.put, "a", 1)
+        assert len(n1.calls) < 2000
+    n2.script = silent
+    await asyncio.to_thread(busy.put, "b", 2)
+    assert n1.calls[-1].put == n2.calls[-1].put
 
 
 async def test_a_write_ends_at_its_deadline(nodes: Nodes, busy: SyncKV) -> None:

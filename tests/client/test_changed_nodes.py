@@ -77,11 +77,13 @@ async def test_a_store_accepts_a_lower_term_if_no_node_has_the_higher_one() -> N
         async with kvorum.open(target_of(node), timeout=DEADLINE_SECONDS) as kv:
             await kv.put("k", 1)
             node.follow(None, term=6)
-            await eventually(lambda: backend_of(kv)._view.term == 6)
+            await eventually(lambda: backend_of(kv)._search.view.term == 6)
             again = Leadership(term=1, leader="n1", address=node.address, can_relay=True)
             again.members.append(node.address)
             node.say(SessionResponse(leadership=again))
-            await eventually(lambda: backend_of(kv)._nodes.direct[node.address].endpoint.can_relay)
+            await eventually(
+                lambda: backend_of(kv)._search.nodes.direct[node.address].endpoint.can_relay
+            )
             assert await kv.get("k") is not None
 
 

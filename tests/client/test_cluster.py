@@ -19,7 +19,7 @@ from kvorum import (
     Overloaded,
     ShuttingDown,
 )
-from kvorum._transport.cluster import backend as cluster
+from kvorum._transport.cluster import leader_search
 from kvorum.errors import Code
 from tests.support.backends import backend_of
 from tests.support.eventually import eventually
@@ -146,7 +146,7 @@ class TestFailover:
             await kv.put("a", 1)
             await n1.stop()
             # Calls that were sent on a broken stream are sent again.
-            await eventually(lambda: not backend_of(kv)._sessions)
+            await eventually(lambda: not backend_of(kv)._search._sessions)
             writing = asyncio.create_task(kv.put("b", 1))
             await n1.start()
             await writing
@@ -155,8 +155,8 @@ class TestFailover:
         self, nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
     ) -> None:
         """A suspended process keeps its connections, but does not answer."""
-        monkeypatch.setattr(cluster, "PATIENCE_SECONDS", 0.05)
-        monkeypatch.setattr(cluster, "GRACE_SECONDS", 3600.0)
+        monkeypatch.setattr(leader_search, "PATIENCE_SECONDS", 0.05)
+        monkeypatch.setattr(leader_search, "GRACE_SECONDS", 3600.0)
         n1, n2, n3 = nodes
         await kv.put("a", 1)
         n1.script = silent
@@ -185,9 +185,9 @@ class TestFailover:
     async def test_a_stream_that_ends_by_itself_is_replaced(self, nodes: Nodes, kv: KV) -> None:
         n1, _, _ = nodes
         await kv.put("a", 1)
-        broken = backend_of(kv)._leader
+        broken = backend_of(kv)._search.leader
         n1.break_streams()
-        await eventually(lambda: backend_of(kv)._leader is not broken)
+        await eventually(lambda: backend_of(kv)._search.leader is not broken)
         await kv.put("b", 1)
         assert n1.sessions_opened == 2
 

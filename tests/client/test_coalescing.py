@@ -62,8 +62,8 @@ async def test_a_busy_partition_waits_longer_for_answers(
     monkeypatch.setattr(session_stream, "SEND_INTERVAL_SECONDS", 0.0)
     monkeypatch.setattr(session_stream, "MAX_BUSY_INTERVAL_SECONDS", 3600.0)
     n1, _, _ = nodes
-    await eventually(lambda: backend_of(kv)._leader)
-    session = backend_of(kv)._leader
+    await eventually(lambda: backend_of(kv)._search.leader)
+    session = backend_of(kv)._search.leader
     session.is_partition = True
     await kv.put("warm", 1)
     assert session._answer_seconds > 0
@@ -142,7 +142,7 @@ async def test_nothing_is_sent_to_a_node_that_does_not_read(nodes: Nodes, kv: KV
     value = bytes(limits.MAX_BATCH_BYTES - 100)
     await kv.put("read before the pause", 1)
     writes = [asyncio.create_task(kv.put(f"k{i}", value, type="bytes")) for i in range(50)]
-    leader = backend_of(kv)._leader
+    leader = backend_of(kv)._search.leader
     assert leader is not None
     await eventually(lambda: leader.in_flight)
     await asyncio.sleep(100 * session_stream.SEND_INTERVAL_SECONDS)

@@ -7,7 +7,7 @@ import pytest
 
 import kvorum
 from kvorum import KV, DeadlineExceeded, InvalidArgument, TooStale
-from kvorum._transport.cluster import backend as cluster
+from kvorum._transport.cluster import leader_search
 from kvorumpb.v1.kv_pb2 import CONSISTENCY_UNSPECIFIED, LEASE, STALE, Call
 from tests.support.backends import backend_of
 from tests.support.eventually import eventually
@@ -87,10 +87,10 @@ async def test_invalid_consistencies_are_not_sent(
 
 async def test_a_stale_read_opens_no_stream_of_its_own(nodes: Nodes, kv: KV) -> None:
     await kv.put("k", 1)
-    await eventually(lambda: len(backend_of(kv)._sessions) == 1)
+    await eventually(lambda: len(backend_of(kv)._search._sessions) == 1)
     await kv.get("k", consistency="stale")
     assert counts(*nodes) == [2, 0, 0]
-    assert len(backend_of(kv)._sessions) == 1
+    assert len(backend_of(kv)._search._sessions) == 1
 
 
 async def test_without_a_leader_any_node_answers_stale_reads(nodes: Nodes) -> None:
@@ -101,13 +101,13 @@ async def test_without_a_leader_any_node_answers_stale_reads(nodes: Nodes) -> No
             assert await kv.get("k", consistency="stale") is not None
         assert sum(counts(*nodes)) == 3
         # A node that answers a stale read is not necessarily the leader.
-        assert backend_of(kv)._proven_leader is None
+        assert backend_of(kv)._search._proven_leader is None
 
 
 async def test_stale_reads_move_from_a_silent_leader_to_another_node(
     nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cluster, "PATIENCE_SECONDS", 0.05)
+    monkeypatch.setattr(leader_search, "PATIENCE_SECONDS", 0.05)
     n1, n2, n3 = nodes
     await kv.put("k", 1)
     n1.script = silent
@@ -119,7 +119,7 @@ async def test_stale_reads_move_from_a_silent_leader_to_another_node(
     assert len(n2.calls) + len(n3.calls) == 6
     n1.script = succeed
     n1.answer(n1.calls[1])
-    leader = backend_of(kv)._leader
+    leader = backend_of(kv)._search.leader
     assert leader is not None
     await eventually(lambda: leader.silent_for() == 0.0)
     await kv.get("k", consistency="stale")

@@ -49,7 +49,7 @@ async def test_a_lost_connection_once(nodes: Nodes, caplog: pytest.LogCaptureFix
         n1.break_streams()
         await kv.put("a", 1)
         await n1.stop()
-        await eventually(lambda: not backend_of(kv)._sessions)
+        await eventually(lambda: not backend_of(kv)._search._sessions)
         with pytest.raises(NoNodeReachable):
             await kv.put("a", 1, timeout=0.5)
     broken, stopped, refused = lines(caplog, logging.WARNING)

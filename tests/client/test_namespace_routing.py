@@ -13,7 +13,7 @@ import pytest
 import kvorum
 from kvorum import KV, Closed, FeatureUnavailable, InvalidArgument, NamespaceInfo, NamespaceNotFound
 from kvorum._transport import resolver
-from kvorum._transport.cluster import backend, blocking_sessions
+from kvorum._transport.cluster import blocking_sessions, leader_search
 from kvorum._transport.cluster.backend import ClusterBackend
 from kvorum.admin import ClusterAdmin
 from kvorum.errors import KvorumError
@@ -224,7 +224,7 @@ async def test_namespaces_work_through_a_port_forward(three_nodes: LocalCluster)
                     async with store.watch("k") as watch:
                         assert await store.put("k", 1) == (await anext(watch)).revision
                     assert await store.get("k", consistency="stale") is not None
-                streams = [one for group in groups_of(kv) for one in group._sessions]
+                streams = [one for group in groups_of(kv) for one in group._search._sessions]
                 assert {one.member for one in streams} >= {"n2", "n3"}
                 await kv.namespaces.drop("forwarded")
 
@@ -250,7 +250,7 @@ async def test_a_drop_ends_calls_that_wait_for_a_leader(cluster: NodeGroup) -> N
 async def test_outdated_redirects_do_not_hide_the_leader(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backend, "RENEW_SECONDS", 0.1)
+    monkeypatch.setattr(leader_search, "RENEW_SECONDS", 0.1)
     n1, n2, _ = nodes
     for node in nodes:
         node._leadership.group, node._leadership.can_relay = 2, True
@@ -291,7 +291,7 @@ async def test_only_one_of_many_waiting_calls_asks_again_for_their_namespace(
     kv: KV, nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(resolver, "_SHARING_SECONDS", 0.05)
-    monkeypatch.setattr(backend, "PATIENCE_SECONDS", 3600.0)  # Otherwise, n2 would answer.
+    monkeypatch.setattr(leader_search, "PATIENCE_SECONDS", 3600.0)  # Otherwise, n2 would answer.
     n1, _, _ = nodes
     await kv.get("connected")
     n1.script, shop = silent, kv.namespace("shop")

@@ -7,8 +7,7 @@ from functools import partial
 import pytest
 
 from kvorum import KV, DeadlineExceeded, NoNodeReachable, Overloaded, limits
-from kvorum._transport.cluster import backend as cluster
-from kvorum._transport.cluster import session_stream
+from kvorum._transport.cluster import leader_search, session_stream
 from kvorum.limits import MIB
 from kvorumpb.v1.kv_pb2 import Call, CallPart, Reply, ReplyPart, SessionResponse
 from tests.support.backends import backend_of
@@ -69,7 +68,7 @@ async def test_small_calls_do_not_wait_for_large_ones(nodes: Nodes, kv: KV) -> N
     await kv.put("warm", 1)
     n1.reading.clear()
     large = asyncio.create_task(kv.put("large", bytes(25 * MIB), type="bytes"))
-    leader = backend_of(kv)._leader
+    leader = backend_of(kv)._search.leader
     assert leader is not None
     await eventually(lambda: leader._large.is_sending)
     small = asyncio.create_task(kv.put("small", 1))
@@ -97,7 +96,7 @@ async def test_small_calls_do_not_wait_for_the_answer_to_a_large_call(
     await eventually(lambda: n1.calls)
     n1.script = succeed
     large = asyncio.create_task(kv.put("large", bytes(LARGE), type="bytes"))
-    leader = backend_of(kv)._leader
+    leader = backend_of(kv)._search.leader
     assert leader is not None
     leader._sent_at = 0.0  # as if it was sent long ago, so that the client checks the large call
     await large
@@ -147,7 +146,7 @@ async def test_the_other_parts_are_not_sent_after_a_cancellation(nodes: Nodes, k
     await kv.put("warm", 1)
     n1.reading.clear()
     write = asyncio.create_task(kv.put("large", bytes(25 * MIB), type="bytes"))
-    leader = backend_of(kv)._leader
+    leader = backend_of(kv)._search.leader
     assert leader is not None
     await eventually(lambda: leader._large.is_sending)
     write.cancel()
@@ -165,7 +164,7 @@ async def test_an_incomplete_large_call_is_sent_again_after_its_stream_broke(
     await kv.put("warm", 1)
     n1.reading.clear()
     write = asyncio.create_task(kv.put("large", bytes(25 * MIB), type="bytes", timeout=30))
-    leader = backend_of(kv)._leader
+    leader = backend_of(kv)._search.leader
     assert leader is not None
     await eventually(lambda: leader._large.is_sending)
     n1.break_streams()
@@ -202,12 +201,12 @@ async def test_an_incomplete_large_write_is_certainly_not_applied(nodes: Nodes, 
 async def test_a_leader_that_accepts_no_more_parts_counts_as_silent(
     nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cluster, "PATIENCE_SECONDS", 0.05)
+    monkeypatch.setattr(leader_search, "PATIENCE_SECONDS", 0.05)
     n1, n2, n3 = nodes
     await kv.put("warm", 1)
     n1.reading.clear()
     write = asyncio.create_task(kv.put("large", bytes(25 * MIB), type="bytes", timeout=30))
-    leader = backend_of(kv)._leader
+    leader = backend_of(kv)._search.leader
     assert leader is not None
     await eventually(lambda: leader._large.is_sending)
     for node in (n2, n3):

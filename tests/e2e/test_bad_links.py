@@ -13,6 +13,7 @@ import pytest
 import kvorum
 from kvorum._shared.network import channels
 from kvorum.security.connection import Security
+from kvorumpb.v1.kv_pb2 import GetRequest, PutRequest
 from tests.support import command_line
 from tests.support.backends import backend_of
 from tests.support.clusters import LASTING_LEADER
@@ -22,6 +23,7 @@ from tools.chaos.network import BLOCKED, between
 from tools.chaos.nodes import PATIENCE_SECONDS, Nodes, until
 from tools.chaos.proxies import CLIENT, Proxies
 from tools.support.port_forwards import forwarding
+from tools.support.wire_client import WireClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -74,6 +76,11 @@ async def test_a_leader_behind_a_broken_link_is_not_mistaken_for_a_lost_one(
     row = f"{second} - 2 1 broken link"  # of the namespaces, as `first` sees them
     assert "no leader" not in await status_with(nodes.target, message, row)
     assert message in nodes.nodes[first].log_file.read_text()
+    for name, namespace in ((first, "app"), (second, "default")):  # The third node relays.
+        async with WireClient(nodes.places[name].address) as client:
+            written = await client.kv(PutRequest(namespace=namespace, key=b"k"))
+            read = await client.kv(GetRequest(namespace=namespace, key=b"k"))
+            assert read.record.revision == written.revision
 
     async def link_is_not_blamed() -> bool:
         return "broken" not in await output(nodes.target, "status")
@@ -108,9 +115,9 @@ async def test_a_relay_completes_a_write_whose_path_breaks_before_the_answer(
         monkeypatch.setattr(Security, "route", lambda _, to: (detours.get(to, to), None))
         async with kvorum.open(nodes.target, timeout=PATIENCE_SECONDS) as kv:
             await kv.add("counter", 1)
-            await eventually(lambda: not backend_of(kv)._leader.member)
+            await eventually(lambda: not backend_of(kv)._search.leader.member)
             assert "does not answer" not in await output(nodes.target, "status", "--timeout", "60")
-            session = backend_of(kv)._leader
+            session = backend_of(kv)._search.leader
             await network.set({(leader, CLIENT): BLOCKED})
             adding = asyncio.ensure_future(kv.add("counter", 1))
             await eventually(lambda: session.silent_for() > 5)  # a slow leader keeps its calls

@@ -9,8 +9,9 @@ import pytest
 import kvorum
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.local_cluster.processes import free_ports
+from kvorum_node.node import Node
 from kvorum_node.process.server import serve
-from kvorum_node.requests import read_spreading
+from kvorum_node.requests import spreading
 from kvorumpb.v1.cluster_pb2 import GetStatusRequest
 from kvorumpb.v1.kv_pb2 import GetRequest, PutRequest
 from tests.support.backends import backend_of
@@ -42,8 +43,13 @@ async def test_a_follower_answers_unary_reads_with_the_newest_write(
 async def test_a_busy_leader_names_its_followers(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(read_spreading, "WINDOW_SECONDS", 0.01)
-    monkeypatch.setattr(read_spreading.ReadSpreader, "_is_busy", lambda *_: True)
+    monkeypatch.setattr(spreading, "WINDOW_SECONDS", 0.01)
+    monkeypatch.setattr(spreading, "FEW_SESSIONS", 0)
+    monkeypatch.setattr(spreading, "BUSY_LOAD", 0)
+    # The nodes share a thread here, and would report the same load.
+    monkeypatch.setattr(
+        Node, "load", lambda node, member: node.reports.load(member) if member == node.id else -1
+    )
     ports = free_ports(3)
     members = {f"n{number}": f"127.0.0.1:{port}" for number, port in enumerate(ports, 1)}
     async with AsyncExitStack() as stack:
@@ -62,3 +68,4 @@ async def test_a_busy_leader_names_its_followers(
             while backend_of(kv)._followers.advised_session() is None:
                 await kv.get("k")
         assert (await kv.get("k")).revision == revision
+        assert await kv.put("k", 2) == revision + 1

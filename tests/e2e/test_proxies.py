@@ -10,7 +10,7 @@ import pytest
 
 import kvorum
 from kvorum import KV, limits
-from kvorum._transport.cluster import backend as cluster_backend
+from kvorum._transport.cluster import leader_search
 from kvorum.admin import ClusterAdmin
 from kvorum.errors import NoLeader
 from kvorum.local_cluster.cluster import LocalCluster
@@ -163,17 +163,17 @@ async def test_a_target_may_list_members_that_do_not_answer(three_nodes: LocalCl
 async def test_a_client_uses_the_address_of_the_leader_as_soon_as_it_works(
     three_nodes: LocalCluster, monkeypatch: pytest.MonkeyPatch, *, silently: bool
 ) -> None:
-    monkeypatch.setattr(cluster_backend, "DIRECT_RETRY_SECONDS", 0.2)
+    monkeypatch.setattr(leader_search, "DIRECT_RETRY_SECONDS", 0.2)
     leader = three_nodes.node(await three_nodes.leader())
     follower = (await followers(three_nodes))[0]
 
     async def way() -> tuple[str, str]:
         await kv.put("a", 1)
-        session = backend_of(kv)._leader
+        session = backend_of(kv)._search.leader
         return ("", "") if session is None else (session.address, session.member)
 
     async def is_direct() -> bool:
-        return await way() == (leader.address, "") and len(backend_of(kv)._sessions) == 1
+        return await way() == (leader.address, "") and len(backend_of(kv)._search._sessions) == 1
 
     async with kvorum.open(f"kvorum://{follower.address}", timeout=30) as kv:
         others = [node.address for node in three_nodes.nodes if node != follower]

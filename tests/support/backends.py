@@ -24,8 +24,8 @@ def is_idle(kv: KV) -> bool:
     return not (
         backend._deadlines.calls
         or backend._numbering.waiting
-        or backend._waiting
+        or backend._search._waiting
         or backend._retries._delayed
         or backend._retries.held_back
-        or any(session.unsent or session.in_flight for session in backend._sessions)
+        or any(session.unsent or session.in_flight for session in backend._search._sessions)
     )

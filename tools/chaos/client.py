@@ -16,7 +16,7 @@ After SIGTERM, the process completes its calls and exits. The keys:
 Each epoch lasts EPOCH_SECONDS and uses new keys. The history of a single key is therefore short,
 which makes the checker fast. Each value is written only once.
 
-The client SPREADING sends its reads to random nodes, as if a busy leader had named them.
+The client SPREADING sends its calls to random nodes, as if a busy leader had named them.
 """
 
 import asyncio
@@ -30,7 +30,7 @@ from pathlib import Path
 from typing import Final, get_args
 
 import kvorum
-from kvorum._transport.cluster import read_route
+from kvorum._transport.cluster import advice
 from kvorum._transport.cluster.backend import ClusterBackend
 from tools.chaos.groups import Group, from_argument
 from tools.chaos.leases import LEASES, LeaseCall, LeaseRecorder, Way
@@ -146,15 +146,16 @@ async def read_at_expiry(
             await leases.get(key, chance.choice(get_args(Way)))
 
 
-async def spread_reads(kv: kvorum.KV, stopping: asyncio.Event) -> None:
+async def spread_calls(kv: kvorum.KV, stopping: asyncio.Event) -> None:
     """Name another node at regular intervals, also nodes that have just failed."""
-    read_route.AVOID_SECONDS = 0.0  # type: ignore[misc]  # only in this process
+    advice.AVOID_SECONDS = 0.0  # type: ignore[misc]  # only in this process
+    advice.ADVICE_SECONDS = SPREADING_SECONDS  # type: ignore[misc]  # the same
     backend = (await kv._backend.connection.resolver()).root
     assert isinstance(backend, ClusterBackend)
     chance = random.Random(SPREADING)
     while not stopping.is_set():
         for group in {backend, *backend._connections.groups.values()}:
-            group.read_route.advise(chance.choice(list(group._nodes.direct)))
+            group.advice.advise(chance.choice(list(group._search.nodes.direct)))
         await asyncio.sleep(SPREADING_SECONDS)
 
 
@@ -200,7 +201,7 @@ async def run(
     rate = calls_per_second / len(groups)
     async with kvorum.open(target, timeout=CALL_SECONDS) as kv, asyncio.TaskGroup() as tasks:
         if name == SPREADING:
-            tasks.create_task(spread_reads(kv, stopping))
+            tasks.create_task(spread_calls(kv, stopping))
         for group in groups:
             folder = group.folder(directory)
             tasks.create_task(call_group(kv, group, name, folder, rate=rate, stopping=stopping))

@@ -1,10 +1,12 @@
-"""Joins serialized calls or replies to the message of a session.
+"""Joins serialized calls or replies to the message of a session, and parts to a large reply.
 
 A sender has to serialize each call or reply to learn its size. Joining the results is faster than
 copying the objects into a message and serializing them again.
 """
 
 from functools import lru_cache
+
+from kvorumpb.v1.kv_pb2 import Reply, ReplyPart
 
 
 @lru_cache(maxsize=1024)
@@ -19,3 +21,26 @@ def element_header(size_bytes: int) -> bytes:
         size_bytes >>= 7
     header.append(size_bytes)
     return bytes(header)
+
+
+class ReplyAssembly:
+    """Collects the parts of large replies."""
+
+    def __init__(self) -> None:
+        self._data: dict[int, bytearray] = {}
+        self._missing: dict[int, int] = {}
+
+    def take(self, part: ReplyPart) -> Reply | None:
+        """Add a part. Returns the reply if it is complete."""
+        if part.total_bytes:
+            self._data[part.id] = bytearray()
+            self._missing[part.id] = part.total_bytes
+        if part.id not in self._data:
+            return None
+        self._data[part.id] += part.data
+        self._missing[part.id] -= len(part.data)
+        if self._missing[part.id] > 0:
+            return None
+        del self._missing[part.id]
+        data = self._data.pop(part.id)
+        return Reply.FromString(data)  # type: ignore[arg-type]  # accepts any buffer

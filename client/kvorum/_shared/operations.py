@@ -3,7 +3,8 @@
 from dataclasses import dataclass, field
 from typing import Final, Literal
 
-from kvorumpb.v1.command_pb2 import KeyRange, RateLimit, Transaction
+from kvorumpb.v1.command_pb2 import KeyRange, Operation, RateLimit, Transaction
+from kvorumpb.v1.kv_pb2 import Call
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +58,8 @@ ON_LEASES: Final = frozenset(
 )
 ON_REVISIONS: Final = frozenset({"compact", "first_revision"})
 
+_MAX_FORWARDED_OPERATIONS: Final = 8
+
 NO_KEYS: Final = KeyRange(start=b"\0", end=b"\0")
 """A list of this range reads only the revision."""
 
@@ -68,6 +71,34 @@ def is_read_only(transaction: Transaction) -> bool:
             if operation.WhichOneof("operation") not in READING:
                 return False
     return True
+
+
+def is_forwardable_write(call: Call) -> bool:
+    """Whether a follower forwards this call of a session: a write whose result is small.
+
+    The cluster stores only small results for retries. If a follower fails, the client can
+    therefore repeat such a write on the leader without losing anything.
+    """
+    request = call.WhichOneof("request")
+    if (
+        request not in ("put", "delete", "txn", "register_client")
+        or getattr(call, request).namespace
+    ):
+        return False
+    if request != "txn":
+        return True
+    transaction = call.txn.transaction
+    operations = transaction.operations[:] + transaction.otherwise[:]
+    return 0 < len(operations) <= _MAX_FORWARDED_OPERATIONS and all(
+        map(_returns_little, operations)
+    )
+
+
+def _returns_little(operation: Operation) -> bool:
+    name = operation.WhichOneof("operation")
+    if name in ("put", "delete"):
+        return not getattr(operation, name).return_previous
+    return name in ("add", "touch", "rate_limit")
 
 
 def level_of(transaction: Transaction) -> int:

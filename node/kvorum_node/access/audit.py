@@ -106,7 +106,7 @@ class Audit:
                 self._end(Action(_name(caller), caller.origin, asked, _namespace(caller)), error)
 
     def describe(self, call: Call, caller: Caller | None) -> Action:
-        origin = Origin() if caller is None else caller.origin_of(call.id)
+        origin = Origin() if caller is None else caller.origin_of(call)
         if call.HasField("change_namespaces"):
             fields = catalogue_fields(call.change_namespaces)
             return Action(_name(caller), origin, "KV/ChangeNamespaces", fields)

@@ -9,6 +9,11 @@ from kvorum._shared.namespaces import DEFAULT
 from kvorum.errors import KvorumError, Unauthenticated
 from kvorum_node.access.permissions import EVERYTHING, NOTHING, Permissions
 from kvorum_node.access.rules import Certificate, Rules, User
+from kvorumpb.v1.kv_pb2 import Call
+
+SEVERAL_SOURCES: Final = "several"
+"""The source that a node states for a stream with the calls of several clients."""
+MAX_SOURCE_LENGTH: Final = 100
 
 _EVERYBODY: Final = User("", (), EVERYTHING)
 """The user of every caller while access control is disabled."""
@@ -65,10 +70,18 @@ class Caller:
     def origin(self) -> Origin:
         return self._locate()
 
-    def origin_of(self, call_id: int) -> Origin:
-        """Return where one call on data comes from. All calls of an RPC have the same origin."""
-        del call_id
-        return self.origin
+    def origin_of(self, call: Call) -> Origin:
+        """Return where one call on data comes from.
+
+        `Call.source` is believed only on the stream of a forwarding node. A client can set it too,
+        and a node that relays the stream of this client passes it on unchanged.
+        """
+        origin, claimed = self.origin, call.source[:MAX_SOURCE_LENGTH]
+        if origin.source == SEVERAL_SOURCES:
+            return origin._replace(source=claimed)
+        return (
+            origin._replace(forwarded_for=claimed) if claimed and origin.forwarded_for else origin
+        )
 
     @property
     def rules(self) -> Rules:
@@ -103,8 +116,8 @@ class _Within(Caller):
         self.name, self.namespace = caller.name, namespace
         self._caller = caller
 
-    def origin_of(self, call_id: int) -> Origin:
-        return self._caller.origin_of(call_id)
+    def origin_of(self, call: Call) -> Origin:
+        return self._caller.origin_of(call)
 
     @property
     def is_settled(self) -> bool:

@@ -114,6 +114,7 @@ class Announcer:
             cluster_id=self._storage.identity.cluster_id,
             directories=self.directories(),
             can_relay=True,
+            can_forward=True,
         )
         if leader is not None and leader in addresses:
             leadership.leader, leadership.address = node_name(leader), addresses[leader]

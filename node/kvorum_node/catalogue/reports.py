@@ -141,6 +141,12 @@ class Reports:
         node = node_of(member)
         return self._disk_of(node) if self.is_up(node) else DiskReport()
 
+    def load(self, member: NodeId) -> float:
+        """The last known load of the member's node (process/load.py); 0 if it is unknown."""
+        if (node := node_of(member)) == self._node:
+            return self._own.load
+        return self.heard[node].report.load if node in self.heard else 0.0
+
     def leader_of(self, group: GroupId) -> Leading | None:
         """The node that has reported the highest term, unless that node is down."""
         leading = self._leaders.get(group)
@@ -187,6 +193,9 @@ class Reports:
         self._own.disk.CopyFrom(disk)
         if is_changed:
             self._report()
+
+    def announce_load(self, load: float) -> None:
+        self._own.load = load
 
     def announce_restores(self, *, complete: list[int], abandoned: list[int]) -> None:
         """Report which restores this node has completed or abandoned (restores.py)."""

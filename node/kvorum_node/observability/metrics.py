@@ -89,6 +89,11 @@ class _NodeCollector(Collector):
             self._stats.groups[DEFAULT_GROUP].leader_changes,
         )
         yield _gauge(
+            "server_load_ratio",
+            "The used part of the CPU time that the node can get: one core, or its CPU limit.",
+            self._node.load(self._node.id),
+        )
+        yield _gauge(
             "server_max_connections",
             "The maximum number of connections of clients and peers.",
             self._node.max_connections,

@@ -58,6 +58,7 @@ from kvorum_node.process.certificates import NotYetValid
 from kvorum_node.process.copies import CopyGuard
 from kvorum_node.process.empty_port import EmptyPort
 from kvorum_node.process.exposure import warn_daily
+from kvorum_node.process.load import measure_load
 from kvorum_node.process.ports import Ports, address_in_use
 from kvorum_node.process.termination import (
     DRAIN_SECONDS,
@@ -327,6 +328,7 @@ async def _wait_for_stop(
         termination.wait_for_stop(),
         warn_daily(node, security),
         _warn_without_leader(node),
+        measure_load(node.reports.announce_load),
         LinkMonitor(node, probes.behind_seconds).run(),
     )
     termination.start_time_limit()

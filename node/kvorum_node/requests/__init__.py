@@ -16,5 +16,5 @@ admission.py       limits the memory that large calls and replies use at a time
 bulk.py            lets single calls overtake bulk writes
 space.py           refuses writes when the quota or the disk is nearly exhausted
 auditing.py        logs calls with their replies
-read_spreading.py  decides when a busy leader sends readers to its followers
+spreading.py       decides when a busy leader sends clients to its followers
 """

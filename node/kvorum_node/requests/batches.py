@@ -120,8 +120,8 @@ class _Callers(Caller):
         """Add the caller of the next call."""
         self._callers.append(caller)
 
-    def origin_of(self, call_id: int) -> Origin:
-        caller = self._callers[call_id]
+    def origin_of(self, call: Call) -> Origin:
+        caller = self._callers[call.id]
         return Origin() if caller is None else caller.origin
 
 

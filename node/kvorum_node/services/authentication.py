@@ -18,7 +18,7 @@ from kvorum._shared.status import to_status
 from kvorum.errors import KvorumError, PermissionDenied, Unauthenticated, Unavailable
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.audit_fields import request_fields
-from kvorum_node.access.authorizer import Authorizer, Caller, Credentials, Origin
+from kvorum_node.access.authorizer import MAX_SOURCE_LENGTH, Authorizer, Caller, Credentials, Origin
 from kvorum_node.access.rules import Certificate, User
 from kvorum_node.node import Node
 from kvorum_node.peers.inbound import Inbound
@@ -26,6 +26,7 @@ from kvorum_node.raft.types import node_name
 from kvorum_node.services.errors import abort
 
 Context = grpc.aio.ServicerContext[Any, Any]
+Metadata = tuple[tuple[str, str | bytes], ...]
 
 FORWARDED: Final = "kvorum-forwarded"
 """Metadata key of a forwarded call. The value is the name of the node that forwards the call.
@@ -42,7 +43,8 @@ _CERTIFICATE: Final = "kvorum-certificate-bin"
 
 _SOURCE: Final = "kvorum-source"
 """Metadata key of a forwarded call: the address of the original caller, for the audit log."""
-_MAX_SOURCE_LENGTH: Final = 100
+
+_NO_CREDENTIALS: Final = Credentials()
 
 
 class Level(Enum):
@@ -117,29 +119,25 @@ def namespace_of(context: Context) -> str:
     return ""
 
 
-def forwarding_metadata(
-    node: Node, context: Context, address: str
-) -> tuple[tuple[str, str | bytes], ...]:
-    """Return the metadata with which the node forwards the current RPC to `address`.
+def forwarded_credentials(node: Node, caller: Caller | None) -> Credentials:
+    """Return the credentials that the node passes on: none, unless TLS protects them."""
+    return caller.credentials if caller is not None and node.is_secured else _NO_CREDENTIALS
 
-    The metadata contains the namespace, the address of the caller, and its credentials if TLS
-    protects them.
-    """
-    metadata: list[tuple[str, str | bytes]] = [(FORWARDED, str(node))]
+
+def forwarding_metadata(
+    node: Node, address: str, credentials: Credentials, source: str
+) -> Metadata:
+    """Return the metadata of an RPC to `address`, on behalf of a caller at `source`."""
+    metadata: list[tuple[str, str | bytes]] = [(FORWARDED, str(node)), (_SOURCE, source)]
     for member, known in node.replica.group.addresses.items():
         if known == address:
             metadata.append((RECIPIENT, f"{node_name(member)}@{node.cluster_id}"))
-    if namespace := namespace_of(context):
-        metadata.append((namespaces.METADATA, namespace))
-    caller = _caller.get()
-    if caller is not None:
-        metadata.append((_SOURCE, caller.origin.source))
-        token, certificate = caller.credentials if node.is_secured else Credentials()
-        if token:
-            metadata.append(("authorization", f"Bearer {token}"))
-        if certificate is not None:
-            shown = "\0".join((certificate.name, *certificate.uris))
-            metadata.append((_CERTIFICATE, shown.encode()))
+    token, certificate = credentials
+    if token:
+        metadata.append(("authorization", f"Bearer {token}"))
+    if certificate is not None:
+        shown = "\0".join((certificate.name, *certificate.uris))
+        metadata.append((_CERTIFICATE, shown.encode()))
     return tuple(metadata)
 
 
@@ -225,7 +223,7 @@ class Authenticator:
         peer = context.peer()
         address = self._relayed.get(peer, peer).rpartition(":")[0]  # without the port
         metadata = dict(context.invocation_metadata() or ())
-        claimed = _text(metadata.get(_SOURCE))[:_MAX_SOURCE_LENGTH] if FORWARDED in metadata else ""
+        claimed = _text(metadata.get(_SOURCE))[:MAX_SOURCE_LENGTH] if FORWARDED in metadata else ""
         if not claimed:
             return Origin(address)
         certificate = _certificate(context)

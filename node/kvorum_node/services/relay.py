@@ -25,6 +25,7 @@ import grpc
 import grpc.aio
 
 from kvorum import limits
+from kvorum._shared import namespaces
 from kvorum._shared.network.channels import Channels
 from kvorum._shared.network.relaying import ACCEPTS_REDIRECTS, MEMBER
 from kvorum._shared.network.stream_errors import original_error
@@ -33,7 +34,16 @@ from kvorum.errors import Overloaded, Unavailable
 from kvorum_node.node import Node
 from kvorum_node.raft.types import node_name
 from kvorum_node.requests.admission import RETRY_DELAY_MS, ByteBudget
-from kvorum_node.services.authentication import METHODS, RECIPIENT, Level, forwarding_metadata
+from kvorum_node.services.authentication import (
+    METHODS,
+    RECIPIENT,
+    Level,
+    Metadata,
+    current_caller,
+    forwarded_credentials,
+    forwarding_metadata,
+    namespace_of,
+)
 from kvorum_node.services.errors import abort
 from kvorum_node.services.watch import accepts_redirects
 
@@ -84,7 +94,7 @@ class Relay:
                 upstream = rpc(
                     request,
                     timeout=context.time_remaining(),
-                    metadata=forwarding_metadata(self._node, context, address),
+                    metadata=self._metadata(context, address),
                 )
                 del request  # the exception that ends an RPC would keep it in memory
                 await self._copy_responses(upstream, address, context)
@@ -95,7 +105,7 @@ class Relay:
         del requests  # this iterator would keep the last message in memory
         address = await self._address(context)
         channel = self._channels.to(address)
-        metadata = forwarding_metadata(self._node, context, address)
+        metadata = self._metadata(context, address)
         if accepts_redirects(context):
             metadata += (ACCEPTS_REDIRECTS,)
         upstream: grpc.aio.StreamStreamCall[bytes, bytes] = channel.stream_stream(method)(
@@ -107,6 +117,13 @@ class Relay:
         finally:
             sender.cancel()
             await asyncio.wait([sender])
+
+    def _metadata(self, context: Context, address: str) -> Metadata:
+        caller, namespace = current_caller(), namespace_of(context)
+        source = "" if caller is None else caller.origin.source
+        credentials = forwarded_credentials(self._node, caller)
+        metadata = forwarding_metadata(self._node, address, credentials, source)
+        return (*metadata, (namespaces.METADATA, namespace)) if namespace else metadata
 
     def _is_misdirected(self, metadata: Iterable[tuple[str, str | bytes]] | None) -> bool:
         return any(key == RECIPIENT and value != self._recipient for key, value in metadata or ())

@@ -19,7 +19,7 @@ class RunningCalls:
         self.timeouts: Final = set[asyncio.Timeout]()
         """One for each call. It has no deadline until the node shuts down."""
         self.is_called_by_peers = False
-        """Set for each forwarded call that arrives during the shutdown."""
+        """Set for each forwarded call that arrives. Only `finish` resets it."""
 
     async def finish(self, seconds: float) -> None:
         """Wait until the calls have ended, and peers forward no more. New calls must be refused.

@@ -32,7 +32,8 @@ from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
 from kvorum_node.requests.admission import RETRY_DELAY_MS, ByteBudget, Reservation
 from kvorum_node.requests.auditing import Answer, Emit
-from kvorum_node.requests.read_spreading import Reader, is_linearizable_read
+from kvorum_node.requests.spreading import FEW_CALLS, Client
+from kvorum_node.services.forwarder import Forwarder
 from kvorum_node.unknown_fields import is_all_known
 from kvorumpb.v1.kv_pb2 import (
     Call,
@@ -72,11 +73,13 @@ class ServerSession:
         context: Context,
         caller: Caller | None = None,
         group: GroupId = DEFAULT_GROUP,
+        forwarder: Forwarder | None = None,
     ) -> None:
-        """The stream belongs to `group`."""
+        """The stream belongs to `group`. Without a `forwarder`, a follower refuses all writes."""
+        self._forwarder = forwarder
         self._group = group
         self._node = node
-        self._reader = Reader()
+        self._client = Client()
         self._now = asyncio.get_running_loop().time
         self._caller = caller
         self._context = context
@@ -125,7 +128,8 @@ class ServerSession:
             if not known:
                 request = SessionRequest.FromString(message)
             self._start(request.calls, self._emit, known=known)
-            self._advise(request.calls[0])
+            if len(request.calls) <= FEW_CALLS and not request.calls[0].source:
+                self._advise()
         # Otherwise, large calls would stay in memory while this method waits.
         del message, request
         if self._pending >= limits.MAX_SESSION_CALLS:
@@ -187,18 +191,21 @@ class ServerSession:
             self._keep_alive_timer = loop.call_later(KEEP_ALIVE_SECONDS, self._keep_alive)
 
     def _start(self, calls: Iterable[Call], emit: Emit, *, known: bool = False) -> None:
-        calls = tuple(calls)
+        calls = list(calls)
         self._pending += len(calls)
-        self._node.router.dispatch(self._group, calls, emit, known=known, caller=self._caller)
+        if known and self._forwarder is not None:
+            calls = self._forwarder.forward_writes(self._group, calls, emit, self._caller)
+        if calls:
+            self._node.router.dispatch(self._group, calls, emit, known=known, caller=self._caller)
 
-    def _advise(self, first: Call) -> None:
-        """Name a follower in the next message if the client reads and this leader is busy."""
+    def _advise(self) -> None:
+        """Name a follower in the next message if this leader is busy."""
         replica, announced = self._node.replicas.get(self._group), self._announced
-        if replica is None or not (replica.group.leads and is_linearizable_read(first)):
+        if replica is None or not replica.group.leads:
             return
         if announced is None or not announced.term:  # the caller may not see the leader
             return
-        if address := replica.spreader.advise(self._reader, self._now()):
+        if address := replica.spreader.advise(self._client, self._now()):
             self._leadership = Leadership(read_from=address)
             self._leadership.MergeFrom(announced)
             self._must_send = True

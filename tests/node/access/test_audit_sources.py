@@ -4,17 +4,25 @@ import asyncio
 import json
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from itertools import count, product, starmap
 from pathlib import Path
 from typing import Any
 
 import pytest
 
 from kvorum._shared.network.channels import connect
+from kvorum._shared.network.relaying import WANTS_FORWARDING, addressed_to
+from kvorum.access import AccessAdmin
+from kvorum.errors import PermissionDenied
 from kvorum.local_cluster.processes import free_ports
 from kvorum.security.connection import Security
+from kvorumpb.v1.cluster_pb2 import GetStatusRequest
 from kvorumpb.v1.kv_pb2 import PutRequest
-from tests.support.secured import create_certificates, secured_node
+from tests.support.calls import error_of
+from tests.support.secured import create_certificates, create_users, secured_node
 from tests.support.served import config_at, serving, until_serving
+from tests.support.wire_calls import Session
+from tools.support.wire_client import WireClient
 
 CLIENT = "ipv4:127.0.0.7"
 NODE = "ipv4:127.0.0.1"
@@ -78,6 +86,61 @@ async def test_a_forwarded_call(tmp_path: Path, has_tls: bool, expected: dict[st
                 await put(address, security)
     logged = [*origins(tmp_path / "n1.log"), *origins(tmp_path / "n2.log")]
     assert sorted(logged, key=len) == [{"source": CLIENT}, expected]
+
+
+@pytest.mark.slow
+async def test_users_of_one_follower_keep_their_rights_replies_and_addresses(
+    tmp_path: Path,
+) -> None:
+    certificates, file = create_certificates(tmp_path / "certs", nodes=2), tmp_path / "audit.log"
+    ports = dict(zip(("n1", "n2"), free_ports(2), strict=True))
+    cluster = {name: f"127.0.0.1:{port}" for name, port in ports.items()}
+    root = Security(certificates.tls("root"))
+    async with AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        for name, port in ports.items():
+            settings = {"name": name, "cluster": cluster, **certificates.settings(name)}
+            config = config_at(
+                tmp_path / name, port, audit_log=str(file), audit_data=True, **settings
+            )
+            client, _ = await enter(serving(config, root))
+        admin = await enter(AccessAdmin(list(cluster.values()), security=root))
+        tokens = await create_users(admin)
+        await admin.enable()
+        leader = (await client.cluster(GetStatusRequest())).leader
+        [follower] = set(cluster) - {leader}
+        addresses = {
+            NODE: cluster[follower],
+            CLIENT: await enter(from_another_address(ports[follower])),
+        }
+
+        async def work(user: str, source: str, metadata: Any, has_token: bool) -> None:
+            security = (
+                Security(certificates.tls("reader"), tokens[user])
+                if has_token
+                else Security(certificates.tls(user))
+            )
+            session = Session(await enter(WireClient(addresses[source], security)), metadata)
+            amount = next(amounts)
+            add = {"add": {"key": f"a: {user} {source} {amount}".encode(), "amount": amount}}
+            for number in range(1, 6):
+                reply = await session.ask(
+                    txn={"transaction": {"operations": [add]}}, source="false"
+                )
+                if user == "reader":
+                    assert type(error_of(reply)) is PermissionDenied
+                else:
+                    assert reply.txn.result.results[0].add.value == number * amount
+
+        amounts, ways = count(1), [(WANTS_FORWARDING,), addressed_to(leader)]
+        await asyncio.gather(
+            *starmap(work, product(("reader", "writer"), addresses, ways, (True, False)))
+        )
+    lines = [json.loads(line) for line in file.read_text().splitlines() if "KV/txn" in line]
+    assert len(lines) == 16 * 5
+    for line in lines:
+        assert f"{line['user']} {line['source']} " in line["keys"][0]
+        assert line["via"] == NODE
 
 
 async def test_a_client_cannot_choose_its_address(tmp_path: Path) -> None:

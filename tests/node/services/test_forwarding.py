@@ -1,4 +1,4 @@
-"""A unary call that arrives at a follower is forwarded to the leader once, and gets its answer."""
+"""A call that arrives at a follower is forwarded to the leader once, and gets its answer."""
 
 import asyncio
 import signal
@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import grpc.aio
@@ -14,18 +15,22 @@ import pytest_asyncio
 from google.protobuf.message import Message
 
 from kvorum import limits
-from kvorum._shared.network.relaying import addressed_to
+from kvorum._shared.network.relaying import WANTS_FORWARDING, addressed_to
 from kvorum._shared.status import to_status
-from kvorum.errors import KvorumError, LimitExceeded, NotLeader
+from kvorum.errors import KvorumError, LimitExceeded, NotLeader, Overloaded
 from kvorum.local_cluster.processes import free_ports
 from kvorum_node.config import NodeConfig
 from kvorum_node.process.server import serve
+from kvorum_node.requests.batches import MAX_FEW_CALLS
+from kvorum_node.services import forwarder, forwarding_stream
 from kvorum_node.services.authentication import FORWARDED
 from kvorum_node.services.errors import abort
 from kvorumpb.v1 import cluster_pb2, kv_pb2, raft_pb2
-from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.calls import error_of
+from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.links import Link
 from tests.support.served import config_at, failure, serving, until_serving
+from tests.support.wire_calls import Session
 from tools.support.wire_client import WireClient, details
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
@@ -41,6 +46,8 @@ class ScriptedLeader:
         self.script: Script | None = None
         self.asked = asyncio.Event()
         self.calls = 0
+        self.can_forward = True
+        self.batches: list[int] = []
         self.metadata: dict[str, str | bytes] = {}
         self._server: grpc.aio.Server | None = None
 
@@ -54,6 +61,11 @@ class ScriptedLeader:
             )
             for name in ("Get", "Put", "Txn", "RegisterClient")
         }
+        methods["Session"] = grpc.stream_stream_rpc_method_handler(
+            self._session,
+            kv_pb2.SessionRequest.FromString,
+            kv_pb2.SessionResponse.SerializeToString,
+        )
         self._server.add_generic_rpc_handlers(
             (grpc.method_handlers_generic_handler("kvorumpb.v1.KV", methods),)
         )
@@ -66,7 +78,33 @@ class ScriptedLeader:
             server, self._server = self._server, None
             await server.stop(None)
 
+    async def _session(self, messages: AsyncIterator[Any], context: Any) -> None:
+        await context.write(kv_pb2.SessionResponse(leadership={"can_forward": self.can_forward}))
+        writing = asyncio.Lock()
+
+        async def answer(call: kv_pb2.Call) -> None:
+            field = call.WhichOneof("request")
+            of_call = Mock(wraps=context, time_remaining=lambda: call.timeout_ms / 1000)
+            try:
+                outcome = {field: await self._answer(getattr(call, field), of_call)}
+            except KvorumError as error:
+                outcome = {"error": to_status(error)}
+            async with writing:
+                await context.write(kv_pb2.SessionResponse(replies=[{"id": call.id, **outcome}]))
+
+        async with asyncio.TaskGroup() as tasks:
+            async for message in messages:
+                self.batches.append(len(message.calls))
+                for call in message.calls:
+                    tasks.create_task(answer(call))
+
     async def _serve(self, request: Any, context: Any) -> Message:
+        try:
+            return await self._answer(request, context)
+        except KvorumError as error:
+            await abort(context, to_status(error))
+
+    async def _answer(self, request: Any, context: Any) -> Message:
         self.calls += 1
         self.metadata = dict(context.invocation_metadata())
         self.asked.set()
@@ -123,18 +161,23 @@ async def a_follower(tmp_path: Path) -> AsyncIterator[tuple[WireClient, Scripted
     await asyncio.wait([task])
 
 
-@pytest_asyncio.fixture(loop_scope="session")
-async def follower(tmp_path: Path) -> AsyncIterator[tuple[WireClient, ScriptedLeader]]:
+@pytest_asyncio.fixture(loop_scope="session", params=["batches", "older leader"])
+async def follower(
+    tmp_path: Path, request: pytest.FixtureRequest
+) -> AsyncIterator[tuple[WireClient, ScriptedLeader]]:
     async with a_follower(tmp_path) as both:
+        both[1].can_forward = request.param == "batches"
         yield both
 
 
 Follower = tuple[WireClient, ScriptedLeader]
+in_batches = pytest.mark.parametrize("follower", ["batches"], indirect=True)
+as_single_calls = pytest.mark.parametrize("follower", ["older leader"], indirect=True)
 
 
 def fails_with(error: KvorumError) -> Script:
     async def script(request: Any, context: Any) -> Message:
-        await abort(context, to_status(error))
+        raise error
 
     return script
 
@@ -149,6 +192,90 @@ async def test_the_leaders_answer_is_passed_back(follower: Follower) -> None:
     leader.script = script
     answer = await client.kv(kv_pb2.PutRequest(key=b"k", value=b"value"), seconds=5)
     assert answer.revision == 5
+
+
+async def echo_size(request: Any, context: Any) -> Message:
+    return kv_pb2.PutResponse(revision=len(request.value))
+
+
+async def send_unanswered(follower: Follower, count: int) -> Any:
+    """Forward puts of a session one by one. Returns the session, which must stay open."""
+    client, leader = follower
+    session = client.channel.stream_stream(
+        "/kvorumpb.v1.KV/Session", kv_pb2.SessionRequest.SerializeToString
+    )(metadata=[WANTS_FORWARDING])
+    for number in range(count):
+        await session.write(kv_pb2.SessionRequest(calls=[{"id": number, "put": {"key": b"k"}}]))
+        await eventually(lambda number=number: leader.calls > number)
+    return session
+
+
+@in_batches
+async def test_many_calls_of_sessions_and_unary_methods_share_a_message(
+    follower: Follower, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, leader = follower
+    monkeypatch.setattr(forwarding_stream, "BATCH_SECONDS", 3600)
+    may_answer, submitted = asyncio.Event(), []
+
+    async def script(request: Any, context: Any) -> Message:
+        await may_answer.wait()
+        return await echo_size(request, context)
+
+    leader.script = script
+    early = await send_unanswered(follower, MAX_FEW_CALLS)
+    submit = forwarding_stream.ForwardingStream.submit
+    monkeypatch.setattr(
+        forwarding_stream.ForwardingStream, "submit", lambda *all: submitted.append(submit(*all))
+    )
+    puts = [kv_pb2.PutRequest(key=b"k", value=bytes(size)) for size in range(10)]
+    unary = asyncio.gather(*map(client.kv, puts))
+    of_sessions = asyncio.gather(
+        *(Session(client, (WANTS_FORWARDING,)).ask(put=put) for put in puts)
+    )
+    await eventually(lambda: len(submitted) == 20)
+    may_answer.set()
+    assert [response.revision for response in await unary] == list(range(10))
+    assert [(one.id, one.put.revision) for one in await of_sessions] == [(1, n) for n in range(10)]
+    assert leader.batches == [1] * MAX_FEW_CALLS + [20]
+    early.cancel()
+
+
+@in_batches
+async def test_slow_calls_hold_up_no_others_and_their_memory_is_limited(
+    follower: Follower, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, leader = follower
+    slow = await send_unanswered(follower, 2 * MAX_FEW_CALLS)
+    leader.script = echo_size
+    large = kv_pb2.PutRequest(key=b"k", value=bytes(2 * limits.MIB))
+    assert (await client.kv(large)).revision == 2 * limits.MIB
+    assert sum(leader.batches) == 2 * MAX_FEW_CALLS, "a large call has its own RPC"
+    session = Session(client, (WANTS_FORWARDING,))
+    assert (await session.ask(put={"key": b"k"})).HasField("put")
+    monkeypatch.setattr(limits, "MAX_UNCOMMITTED_BYTES", 50)
+    assert type(error_of(await session.ask(put={"key": b"k"}))) is Overloaded
+    slow.cancel()
+
+
+async def test_a_session_has_to_ask_for_forwarding(follower: Follower) -> None:
+    client, leader = follower
+    leader.script, put = echo_size, {"key": b"k", "value": b"123"}
+    assert (await Session(client, (WANTS_FORWARDING,)).ask(put=put)).put.revision == 3
+    for metadata in ((), (WANTS_FORWARDING, (FORWARDED, "n3"))):
+        assert type(error_of(await Session(client, metadata).ask(put=put))) is NotLeader
+
+
+async def test_a_write_does_not_wait_for_a_replaced_leader(
+    follower: Follower, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, leader = follower
+    monkeypatch.setattr(forwarder, "REPLACED_SECONDS", 0)
+    asking = asyncio.create_task(client.kv(kv_pb2.PutRequest(key=b"k")))
+    await leader.asked.wait()
+    stream = await be_followed(client, leader=3)
+    assert details(await failure(asking))[0].reason == "OUTCOME_UNKNOWN"
+    stream.cancel()
 
 
 async def test_the_origin_of_a_write_is_forwarded(follower: Follower) -> None:
@@ -220,6 +347,7 @@ async def test_a_write_that_could_not_be_sent_can_be_retried(follower: Follower)
     assert details(error)[1] is not None
 
 
+@as_single_calls
 async def test_only_a_read_can_be_retried_if_the_leader_cancels_it(follower: Follower) -> None:
     client, leader = follower
     leader.script = lambda _, context: context.abort(grpc.StatusCode.CANCELLED)
@@ -228,6 +356,7 @@ async def test_only_a_read_can_be_retried_if_the_leader_cancels_it(follower: Fol
     assert (read.code(), write.code()) == (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.ABORTED)
 
 
+@in_batches
 async def test_a_node_that_stops_does_not_invite_the_retry_of_a_sent_write(
     follower: Follower,
 ) -> None:
@@ -261,6 +390,7 @@ async def test_a_read_can_be_retried_if_the_leader_disconnects(
     assert retry is not None
 
 
+@as_single_calls
 async def test_a_cancelled_call_is_cancelled_at_the_leader(follower: Follower) -> None:
     client, leader = follower
     ended = asyncio.Event()
@@ -279,6 +409,7 @@ async def test_a_cancelled_call_is_cancelled_at_the_leader(follower: Follower) -
         await ended.wait()
 
 
+@in_batches
 async def test_a_leader_without_a_known_address_counts_as_no_leader(
     follower: Follower,
 ) -> None:
@@ -302,6 +433,7 @@ def _small_budgets(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("_small_budgets")
+@in_batches
 async def test_unread_relayed_replies_are_limited_and_do_not_block_writes(
     follower: Follower,
 ) -> None:
@@ -326,6 +458,7 @@ async def test_unread_relayed_replies_are_limited_and_do_not_block_writes(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("member", ["", "n2"], ids=["forwarded", "relayed"])
+@in_batches
 async def test_a_write_is_not_applied_by_another_node_at_the_leaders_address(
     follower: Follower, tmp_path_factory: pytest.TempPathFactory, member: str
 ) -> None:

@@ -22,10 +22,9 @@ from kvorum.errors import (
     Unavailable,
 )
 from kvorum_node.catalogue.reports import Leading
-from kvorum_node.raft.types import GroupId, NodeId
-from kvorum_node.requests import read_spreading
+from kvorum_node.raft.types import GroupId, NodeId, node_of
+from kvorum_node.requests import spreading
 from kvorum_node.requests.auditing import Answer
-from kvorum_node.services import kv
 from kvorumpb.v1.kv_pb2 import (
     STALE,
     Call,
@@ -125,7 +124,7 @@ async def test_outdated_hints_cause_a_detour_but_no_loop(
         await unary(cluster.clients[first], add("hints"))
     mislead(first, second)
     mislead(second, first)
-    monkeypatch.setattr(kv, "_PATIENCE_SECONDS", 0.05)
+    monkeypatch.setattr("kvorum_node.services.unary._PATIENCE_SECONDS", 0.05)
     assert type(await refusal(unary(cluster.clients[first], add("hints")))) is NotLeader
     assert cluster.leader(group).node.replicas[group].group.machine.revision == 2
 
@@ -242,12 +241,13 @@ async def test_nodes_route_the_calls_of_a_partitioned_namespace(cluster: Cluster
     assert found == 1
 
 
-async def test_a_busy_leader_spreads_the_reads_of_its_group(
+async def test_a_busy_leader_spreads_the_clients_of_its_group(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     group = await cluster.create("busy", 2)
     leader = cluster.leader(group)
-    monkeypatch.setattr(read_spreading, "BUSY_MESSAGES_PER_SECOND", 0)
+    monkeypatch.setattr(spreading, "FEW_SESSIONS", 0)
+    monkeypatch.setattr(leader.node.reports, "load", lambda member: node_of(member) == leader.id)
     session = Session(cluster.clients[leader], in_namespace("busy"))
     while not session.leadership.read_from:
         await session.ask(get={"key": b"k"})

@@ -19,6 +19,9 @@ MEMBER: Final = "kvorum-member"
 ACCEPTS_REDIRECTS: Final = ("kvorum-redirect", "true")
 """Metadata of a watch stream: a lagging or damaged follower may send the watches to the leader."""
 
+WANTS_FORWARDING: Final = ("kvorum-forward", "true")
+"""Metadata of a session: a follower forwards small writes to the leader."""
+
 HEAD_START_SECONDS: Final = 0.1
 """How long the client waits for a member before it also tries a relay. A firewall that drops
 packets causes no error, only this delay."""

@@ -28,20 +28,18 @@ from typing import Final
 from kvorum import limits
 from kvorum._platform.primitives import caller_may_block
 from kvorum._shared.declined import DECLINED, Declined
-from kvorum._shared.framing import element_header
-from kvorum._shared.namespaces import DEFAULT_GROUP, stream_metadata
+from kvorum._shared.framing import ReplyAssembly, element_header
+from kvorum._shared.namespaces import DEFAULT_GROUP
 from kvorum._shared.network.blocking_stream import BlockingChannels, BlockingStream, Unsupported
 from kvorum._shared.network.cluster_identity import are_replaced
-from kvorum._shared.network.relaying import addressed_to
 from kvorum._shared.status import from_status
-from kvorum._transport.cluster.follower_reads import FollowerReads
+from kvorum._transport.cluster.advice import Advice
+from kvorum._transport.cluster.follower_calls import FollowerCalls
 from kvorum._transport.cluster.known_node import PACE_SECONDS, PATIENCE_SECONDS
-from kvorum._transport.cluster.parts import ReplyAssembly
-from kvorum._transport.cluster.read_route import ReadRoute
 from kvorum._transport.cluster.retries import is_final
 from kvorum._transport.cluster.session_stream import METHOD, SessionStream
 from kvorum._transport.cluster.window import Window
-from kvorum._transport.pending import Attempt, is_weak, is_write
+from kvorum._transport.pending import Attempt, is_write
 from kvorum.errors import DeadlineExceeded, KvorumError, OutcomeUnknown
 from kvorumpb.v1.kv_pb2 import Call, Reply, SessionResponse
 
@@ -64,7 +62,7 @@ class BlockingSessions:
     def __init__(
         self,
         channels: BlockingChannels,
-        followers: FollowerReads,
+        followers: FollowerCalls,
         leader: Callable[[], SessionStream | None],
         reconcile: Callable[[], None],
     ) -> None:
@@ -91,7 +89,9 @@ class BlockingSessions:
         """
         request = call.WhichOneof("request") or ""
         writes = is_write(call, request)
-        if self._followers.route.address() and not (writes or is_weak(call, request)):
+        if self._followers.advice.address() and self._followers.accepts(
+            call, request, writes=writes
+        ):
             way = self._followers.advised_session()  # If there is none, the event loop opens it.
         else:
             way = self._leader()
@@ -136,8 +136,7 @@ class BlockingSessions:
         if way in self._sessions or not (self._is_supported and self._is_in_use(way)):
             return
         try:
-            metadata = addressed_to(way.member) + stream_metadata(way.group)
-            stream = self._channels.open(way.address, METHOD, metadata)
+            stream = self._channels.open(way.address, METHOD, way.metadata)
         except Unsupported as error:
             logger.info("blocking calls go through the event loop: %s", str(error))
             self._is_supported = False
@@ -145,7 +144,7 @@ class BlockingSessions:
         except KvorumError:  # The files for TLS are unreadable now, but `way` is connected.
             self._channels.misses = 0
             return
-        self._sessions[way] = _Session(stream, way, self._followers.route, way is self._leader())
+        self._sessions[way] = _Session(stream, way, self._followers.advice, way is self._leader())
         if self._timer is None:
             self._supervise()
 
@@ -174,7 +173,7 @@ class BlockingSessions:
         # Only the first answer to a write has all its results. The write therefore stays as long
         # as its node is the leader, and the event loop looks for another one in the meantime.
         session.is_late = True
-        if not (session.is_writing and self._is_in_use(way)):
+        if not (session.is_writing and way is self._leader()):
             session.cancel()
         if session.is_open:
             way.note_owed(self._loop.time() - waited)
@@ -185,7 +184,7 @@ class _Session:
     """One blocking session. Its methods require the lock, except for those that end it."""
 
     def __init__(
-        self, stream: BlockingStream, way: SessionStream, route: ReadRoute, to_leader: bool
+        self, stream: BlockingStream, way: SessionStream, advice: Advice, to_leader: bool
     ) -> None:
         self.lock: Final = stream.shared.lock
         self.is_usable = True
@@ -202,7 +201,7 @@ class _Session:
         self._stream: BlockingStream | None = stream
         self._address, self._group = way.address, way.group
         self._expected = way.leadership
-        self._route = route
+        self._advice = advice
         self._to_leader = to_leader
         self._window: Window | None = None
         self._last_id = 0
@@ -234,7 +233,7 @@ class _Session:
         error = None if reply is None else from_status(reply.error, write=writes)
         if error is None or isinstance(error, OutcomeUnknown | DeadlineExceeded):
             return Attempt(began_at, lost=True, window=self._window if writes else None)
-        if not (self._to_leader and is_final(error)):
+        if not ((self._to_leader or writes) and is_final(error)):
             return Attempt(began_at)
         self.is_usable = True
         try:
@@ -311,5 +310,5 @@ class _Session:
             return None
         response = SessionResponse.FromString(data)
         if response.HasField("leadership") and response.leadership.address == self._address:
-            self._route.advise(response.leadership.read_from)
+            self._advice.advise(response.leadership.read_from)
         return response

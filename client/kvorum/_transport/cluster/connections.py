@@ -1,6 +1,6 @@
 """What the groups of one cluster store share: the view of the cluster, and the connections.
 
-Calls, reads from followers, watches and blocking sessions each have their own connections, so that
+Calls, calls to followers, watches and blocking sessions each have their own connections, so that
 one kind cannot delay another. All of them are opened when they are first needed.
 """
 
@@ -54,7 +54,7 @@ class Connections(Generic[G]):
         self.security: Final = security or Security()
         self.identity: Final = ClusterIdentity()
         self.calls: Final = SharedChannels(security)
-        self.reads: Final = SharedChannels(security)
+        self.followers: Final = SharedChannels(security)
         self.watches: Final = Channels(security)
         self.blocking: Final = BlockingChannels(self.security)
         self.groups: Final[dict[int, G]] = {}
@@ -84,5 +84,5 @@ class Connections(Generic[G]):
             await asyncio.gather(*(group.close() for group in self.groups.values()))
 
     async def close_channels(self) -> None:
-        for channels in (self.watches, self.reads, self.calls):
+        for channels in (self.watches, self.followers, self.calls):
             await channels.close()

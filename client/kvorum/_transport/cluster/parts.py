@@ -1,4 +1,4 @@
-"""Large calls and replies of a session, which are sent in parts (kv.proto: CallPart, ReplyPart).
+"""Large calls of a session, which are sent in parts (kv.proto: CallPart).
 
 A session sends a few large calls at a time. Each of them occupies its place from the first part to
 the answer, and the others wait. A node cannot execute a call before it has the last part. Until
@@ -11,7 +11,7 @@ from typing import Final
 
 from kvorum import limits
 from kvorum._transport.pending import PendingCall
-from kvorumpb.v1.kv_pb2 import CallPart, Reply, ReplyPart
+from kvorumpb.v1.kv_pb2 import CallPart, Reply
 
 
 class _Outgoing:
@@ -87,26 +87,3 @@ class LargeCalls:
     def _on_settled(self, _: asyncio.Future[Reply]) -> None:
         """Let the next call start, even if this one has ended without an answer."""
         self._wake()
-
-
-class ReplyAssembly:
-    """Collects the parts of large replies."""
-
-    def __init__(self) -> None:
-        self._data: dict[int, bytearray] = {}
-        self._missing: dict[int, int] = {}
-
-    def take(self, part: ReplyPart) -> Reply | None:
-        """Add a part. Returns the reply if it is complete."""
-        if part.total_bytes:
-            self._data[part.id] = bytearray()
-            self._missing[part.id] = part.total_bytes
-        if part.id not in self._data:
-            return None
-        self._data[part.id] += part.data
-        self._missing[part.id] -= len(part.data)
-        if self._missing[part.id] > 0:
-            return None
-        del self._missing[part.id]
-        data = self._data.pop(part.id)
-        return Reply.FromString(data)  # type: ignore[arg-type]  # accepts any buffer

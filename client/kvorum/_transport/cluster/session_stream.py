@@ -31,10 +31,10 @@ from typing import Final, Protocol
 import grpc.aio
 
 from kvorum import limits
-from kvorum._shared.framing import element_header
+from kvorum._shared.framing import ReplyAssembly, element_header
 from kvorum._shared.namespaces import DEFAULT_GROUP, METADATA, stream_metadata
-from kvorum._shared.network.relaying import addressed_to
-from kvorum._transport.cluster.parts import LargeCalls, ReplyAssembly
+from kvorum._shared.network.relaying import WANTS_FORWARDING, addressed_to
+from kvorum._transport.cluster.parts import LargeCalls
 from kvorum._transport.pending import PendingCall
 from kvorum.errors import Unavailable
 from kvorumpb.v1.kv_pb2 import Leadership, Reply, SessionRequest, SessionResponse
@@ -88,7 +88,13 @@ class SessionStream:
         *,
         group: int = DEFAULT_GROUP,
         is_partition: bool = False,
+        wants_forwarding: bool = False,
     ) -> None:
+        self.metadata: Final = (
+            *addressed_to(member),
+            *stream_metadata(group),
+            *([WANTS_FORWARDING] if wants_forwarding else []),
+        )
         self.is_partition: Final = is_partition
         self._answer_seconds = 0.0
         """A moving average of the time until calls are answered. Only for a partition."""
@@ -108,7 +114,7 @@ class SessionStream:
         self._loop = asyncio.get_running_loop()
         self._stream = channel.stream_stream(
             METHOD, request_serializer=bytes, response_deserializer=SessionResponse.FromString
-        )(metadata=addressed_to(member) + stream_metadata(group))
+        )(metadata=self.metadata)
         self._wake = asyncio.Event()
         self._large = LargeCalls(self.in_flight, wake=self._wake.set)
         self._arriving = ReplyAssembly()

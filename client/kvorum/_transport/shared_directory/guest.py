@@ -110,7 +110,9 @@ class GuestBackend(ClusterBackend):
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(RETRY_SECONDS, timeout_seconds / 10)):
                         info = GroupInfo(id=self._group)
-                        self._owned = await embedded.group(info, is_partition=self._is_partition)
+                        self._owned = await embedded.group(
+                            info, is_partition=self._search.is_partition
+                        )
             if self._owned is not None:
                 return await self._owned.call(call, timeout_seconds=timeout_seconds)
             self._check_place()
@@ -284,8 +286,8 @@ class GuestBackend(ClusterBackend):
                 f"no process serves the directory {guest.directory}: its next owner is still"
                 f" starting, or its last one is still closing it ({guest.owner} has locked it last)"
             )
-        elif self._last_failure is None:
+        elif self._search.last_failure is None:
             where += ". It may be stopped or busy, or its disk may be slow"
         else:
-            where += f", and the last attempt has failed{because(self._last_failure)}"
+            where += f", and the last attempt has failed{because(self._search.last_failure)}"
         pending.fail(pending.deadline_error(str(cause or where)), cause)

@@ -20,8 +20,8 @@ request has a weaker `consistency`. Keys are ordered by their bytes.
 
 Nodes: send a unary call to any node. A node that is not the leader answers reads itself, and
 forwards writes. It also forwards reads if it lags, or if it or the leader has an older version.
-Calls on a Session stream are not forwarded: the reply is then the error NOT_LEADER with the
-address of the leader.
+Calls on a Session stream are not forwarded, unless the client asks for it (Leadership.can_forward):
+the reply is then the error NOT_LEADER with the address of the leader.
 
 Namespaces: a node forwards unary calls of every namespace, and waits up to 5 s for its leader.
 In a partitioned namespace, it selects the partition by the keys. A List over all partitions and
@@ -871,10 +871,13 @@ class Call(_message.Message):
     REGISTER_CLIENT_FIELD_NUMBER: _builtins.int
     GET_NAMESPACES_FIELD_NUMBER: _builtins.int
     CHANGE_NAMESPACES_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     """Chosen by the client. Different from the IDs of all unanswered calls on the stream."""
     timeout_ms: _builtins.int
     """How long the node may work on the call, in milliseconds. 0 or less is 30,000, the maximum."""
+    source: _builtins.str
+    """Only for a node that forwards the call: the address of its client, for the audit log."""
     @_builtins.property
     def get(self) -> Global___GetRequest: ...
     @_builtins.property
@@ -904,10 +907,11 @@ class Call(_message.Message):
         register_client: Global___RegisterClientRequest | None = ...,
         get_namespaces: _namespace_pb2.GetNamespacesRequest | None = ...,
         change_namespaces: _namespace_pb2.ChangeNamespacesRequest | None = ...,
+        source: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["change_namespaces", b"change_namespaces", "delete", b"delete", "get", b"get", "get_namespaces", b"get_namespaces", "list", b"list", "put", b"put", "register_client", b"register_client", "request", b"request", "txn", b"txn"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_namespaces", b"change_namespaces", "delete", b"delete", "get", b"get", "get_namespaces", b"get_namespaces", "id", b"id", "list", b"list", "put", b"put", "register_client", b"register_client", "request", b"request", "timeout_ms", b"timeout_ms", "txn", b"txn"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["change_namespaces", b"change_namespaces", "delete", b"delete", "get", b"get", "get_namespaces", b"get_namespaces", "id", b"id", "list", b"list", "put", b"put", "register_client", b"register_client", "request", b"request", "source", b"source", "timeout_ms", b"timeout_ms", "txn", b"txn"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_request: _TypeAlias = _typing.Literal["get", "list", "put", "delete", "txn", "register_client", "get_namespaces", "change_namespaces"]  # noqa: Y015
     _WhichOneofArgType_request: _TypeAlias = _typing.Literal["request", b"request"]  # noqa: Y015
@@ -1046,6 +1050,7 @@ class Leadership(_message.Message):
     READ_FROM_FIELD_NUMBER: _builtins.int
     GROUP_FIELD_NUMBER: _builtins.int
     DIRECTORIES_FIELD_NUMBER: _builtins.int
+    CAN_FORWARD_FIELD_NUMBER: _builtins.int
     term: _builtins.int
     """Increases with every election. Of two different answers, the one with the higher term is
     newer.
@@ -1061,13 +1066,19 @@ class Leadership(_message.Message):
     can_relay: _builtins.bool
     """True if the answering node understands the metadata `kvorum-member`. Older versions ignore it."""
     read_from: _builtins.str
-    """host:port of a follower, if the answering leader is busy with the reads of many sessions. The
-    client may send its reads there for the next two seconds. After any error, it should send the
-    read to the leader.
+    """host:port of a follower, if the answering leader is busy with the calls of many sessions. The
+    client may send its reads there for the next two seconds, and its writes if that follower
+    `can_forward`. If the follower fails, the client should repeat the call on the leader.
     """
     group: _builtins.int
     """The group of the stream, whose term and leader these are. Older versions send 0. They ignore
     the metadata `kvorum-namespace`, so a client must not send them calls for another group than 1.
+    """
+    can_forward: _builtins.bool
+    """True if the answering node knows Call.source and the metadata `kvorum-forward: true`. On a
+    session with this metadata, a follower forwards puts, deletes, registrations, and transactions
+    of up to eight operations that write keys or rate limits and return no records. The request
+    must be small, and must not name a namespace.
     """
     @_builtins.property
     def members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
@@ -1095,10 +1106,11 @@ class Leadership(_message.Message):
         read_from: _builtins.str = ...,
         group: _builtins.int = ...,
         directories: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        can_forward: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "can_relay", b"can_relay", "cluster_id", b"cluster_id", "directories", b"directories", "group", b"group", "leader", b"leader", "members", b"members", "read_from", b"read_from", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "can_forward", b"can_forward", "can_relay", b"can_relay", "cluster_id", b"cluster_id", "directories", b"directories", "group", b"group", "leader", b"leader", "members", b"members", "read_from", b"read_from", "term", b"term"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -723,6 +723,7 @@ class NodeReport(_message.Message):
     UNHEARD_FIELD_NUMBER: _builtins.int
     FORWARDED_FIELD_NUMBER: _builtins.int
     HAS_SINGLE_CALLS_FIELD_NUMBER: _builtins.int
+    LOAD_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     zone: _builtins.str
     stopping: _builtins.bool
@@ -733,6 +734,8 @@ class NodeReport(_message.Message):
     """Its clients have recently made calls that are no bulk writes. The leaders on other nodes then
     admit few bulk writes at a time, because this node may have to apply them.
     """
+    load: _builtins.float
+    """The used part of the CPU time that the node can get, from 0 to 1. Older versions send 0."""
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupReport]:
         """The groups that it leads."""
@@ -781,10 +784,11 @@ class NodeReport(_message.Message):
         unheard: _abc.Iterable[_builtins.int] | None = ...,
         forwarded: _abc.Iterable[Global___ForwardedReport] | None = ...,
         has_single_calls: _builtins.bool = ...,
+        load: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "room", b"room"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_restores", b"abandoned_restores", "complete_restores", b"complete_restores", "disk", b"disk", "forwarded", b"forwarded", "groups", b"groups", "has_single_calls", b"has_single_calls", "host", b"host", "room", b"room", "rules_version", b"rules_version", "stopping", b"stopping", "unheard", b"unheard", "waiting_moves", b"waiting_moves", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_restores", b"abandoned_restores", "complete_restores", b"complete_restores", "disk", b"disk", "forwarded", b"forwarded", "groups", b"groups", "has_single_calls", b"has_single_calls", "host", b"host", "load", b"load", "room", b"room", "rules_version", b"rules_version", "stopping", b"stopping", "unheard", b"unheard", "waiting_moves", b"waiting_moves", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -1,8 +1,9 @@
-"""Sends linearizable reads to the follower that a busy leader has named (read_route.py).
+"""Sends calls to the follower that a busy leader has named (advice.py).
 
-The follower has a stream of its own, which plays no part in finding the leader. A read never waits
-for this stream to open, and is never retried on it: after an error, a silence or the end of the
-stream, the backend gets the read back and sends it to the leader.
+The follower answers reads, and forwards small writes. It has a stream of its own, which plays no
+part in finding the leader. A call never waits for this stream to open, and is never retried on it:
+after an error, a silence or the end of the stream, the backend gets the call back and sends it to
+the leader. A write keeps its number, so it is applied once.
 """
 
 import asyncio
@@ -11,39 +12,53 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any, Final
 
+from kvorum import limits
 from kvorum._shared.namespaces import DEFAULT_GROUP, OF_THE_CATALOGUE
+from kvorum._shared.operations import is_forwardable_write
 from kvorum._shared.status import from_status
+from kvorum._transport.cluster.advice import Advice
 from kvorum._transport.cluster.connections import Connections
 from kvorum._transport.cluster.known_node import PATIENCE_SECONDS
-from kvorum._transport.cluster.read_route import ReadRoute
+from kvorum._transport.cluster.registration import Numbering
+from kvorum._transport.cluster.retries import is_final
 from kvorum._transport.cluster.session_stream import SessionStream
 from kvorum._transport.pending import PendingCall, is_weak
-from kvorum.errors import KvorumError, Unauthenticated, Unavailable
-from kvorumpb.v1.kv_pb2 import Leadership, Reply
+from kvorum.errors import (
+    DeadlineExceeded,
+    KvorumError,
+    OutcomeUnknown,
+    Unauthenticated,
+    Unavailable,
+)
+from kvorumpb.v1.kv_pb2 import Call, Leadership, Reply
 
 IDLE_SECONDS: Final = 10.0
 """The stream is closed if it has carried nothing for this time."""
+_MAX_WRITE_BYTES: Final = 64 * limits.KIB
+"""For a larger write, a further copy costs more than a message of its own to the leader."""
 
 logger = logging.getLogger("kvorum.client")
 
 
-class FollowerReads:
-    """The stream to one follower at a time, and the reads on it."""
+class FollowerCalls:
+    """The stream to one follower at a time, and the calls on it."""
 
     def __init__(
         self,
         connections: Connections[Any],
         group: int,
         ids: "count[int]",
+        numbering: Numbering,
         give_back: Callable[[PendingCall], None],
     ) -> None:
-        """`give_back` is called with each read that the leader has to answer."""
-        self.route: Final = ReadRoute()
-        self._channels = connections.reads
+        """`give_back` is called with each call that the leader has to answer."""
+        self.advice: Final = Advice()
+        self._channels = connections.followers
         self._identity = connections.identity
         self._generation = connections.identity.generation
         self._group = group
         self._ids = ids
+        self._numbering = numbering
         self._give_back = give_back
         self._loop = asyncio.get_running_loop()
         self.session: SessionStream | None = None
@@ -52,28 +67,35 @@ class FollowerReads:
 
     def submit(self, pending: PendingCall) -> bool:
         """Send a new call to the follower if this is advised and possible. Returns whether."""
-        address = self.route.address()
-        if not address or pending.is_write or is_weak(pending.call, pending.request):
-            return False
-        if pending.request in OF_THE_CATALOGUE:
+        address = self.advice.address()
+        if not address or not self.accepts(pending.call, pending.request, writes=pending.is_write):
             return False
         session = self.session
         if session is None or session.address != address:
             self._open(address)
             return False
-        if session.is_open:
+        if session.is_open and (not pending.is_write or self._numbering.assign(pending)):
             session.submit(pending)
         return session.is_open
 
+    def accepts(self, call: Call, request: str, *, writes: bool) -> bool:
+        """Return whether the call is of a kind for the follower. Any thread may ask."""
+        if request in OF_THE_CATALOGUE:
+            return False
+        session = self.session
+        if session is not None and not session.leadership.can_forward:  # It may be older.
+            return not (writes or is_weak(call, request))
+        return not writes or (is_forwardable_write(call) and call.ByteSize() <= _MAX_WRITE_BYTES)
+
     def advised_session(self) -> SessionStream | None:
-        """Return the open stream that should get a read now. Any thread may ask."""
+        """Return the open stream that should get a call now. Any thread may ask."""
         session = self.session
         if session is None or not session.is_open:
             return None
-        return session if session.address == self.route.address() else None
+        return session if session.address == self.advice.address() else None
 
     async def disconnect(self) -> None:
-        """Give all reads back, and end the stream. A later read may connect again."""
+        """Give all calls back, and end the stream. A later call may connect again."""
         self._end()
         if self._tasks:
             await asyncio.wait(self._tasks)
@@ -92,9 +114,13 @@ class FollowerReads:
         if not reply.HasField("error"):
             pending.succeed(reply)
             return
-        error = from_status(reply.error)
-        if error.retryable or isinstance(error, Unauthenticated):
+        error = from_status(reply.error, write=pending.is_write)
+        if pending.is_write and is_final(error):
+            pending.refuse(error, session.address, is_old=False)
+            return
+        if error.retryable or isinstance(error, Unauthenticated | OutcomeUnknown):
             self._fail(session, str(error))
+        pending.sent = isinstance(error, OutcomeUnknown | DeadlineExceeded)
         self._return(pending)
 
     # The stream.
@@ -104,13 +130,13 @@ class FollowerReads:
         try:
             channel = self._channels.to(address)
         except KvorumError:  # the files for TLS are unreadable, but the leader is connected
-            self.route.avoid(address)
+            self.advice.avoid(address)
             return
         session = self.session = SessionStream(
-            address, "", channel, self, self._ids, group=self._group
+            address, "", channel, self, self._ids, group=self._group, wants_forwarding=True
         )
         self._channels.count_stream(address, self._group, 1)
-        task = self._loop.create_task(self._serve(session), name=f"kvorum reads from {address}")
+        task = self._loop.create_task(self._serve(session), name=f"kvorum calls to {address}")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         self._check()
@@ -137,8 +163,8 @@ class FollowerReads:
 
     def _fail(self, session: SessionStream, why: str) -> None:
         if session is self.session:
-            logger.info("reads go to the leader instead of %s: %s", session.address, why)
-            self.route.avoid(session.address)
+            logger.info("calls go to the leader instead of %s: %s", session.address, why)
+            self.advice.avoid(session.address)
             self._end()
 
     def _end(self) -> None:
@@ -154,7 +180,7 @@ class FollowerReads:
                 self._return(pending)
 
     def _return(self, pending: PendingCall) -> None:
-        pending.sent = False
+        pending.lost, pending.sent = pending.maybe_applied, False
         pending.move(None)
         if not pending.future.done():
             self._give_back(pending)

@@ -1,11 +1,12 @@
-"""The client sends reads to the follower that a busy leader names, and returns to the leader."""
+"""The client sends calls to the follower that a busy leader names, and returns to the leader."""
 
 import asyncio
 
 import pytest
 
-from kvorum import KV, Closed
-from kvorum._transport.cluster import follower_reads, read_route
+from kvorum import KV, Closed, OutcomeUnknown
+from kvorum._transport.cluster import advice, follower_calls
+from kvorum.errors import ClientForgotten
 from kvorumpb.v1.kv_pb2 import Leadership, SessionResponse
 from tests.support.backends import backend_of
 from tests.support.eventually import DEADLINE_SECONDS, eventually
@@ -15,10 +16,10 @@ from tests.support.fake_server import FakeNode, Nodes, not_leader, silent
 async def advise(kv: KV, leader: FakeNode, follower: FakeNode) -> None:
     """Let the leader name the follower, and wait until the client has heard it."""
     await kv.get("k")
-    advice = Leadership(
+    leadership = Leadership(
         term=1, leader=leader.name, address=leader.address, read_from=follower.address
     )
-    leader.say(SessionResponse(leadership=advice))
+    leader.say(SessionResponse(leadership=leadership))
     await kv.get("k", consistency="stale")
 
 
@@ -34,10 +35,10 @@ async def spread(kv: KV, leader: FakeNode, follower: FakeNode) -> None:
 
 @pytest.fixture(autouse=True)
 def lasting_advice(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(read_route, "ADVICE_SECONDS", 3600)
+    monkeypatch.setattr(advice, "ADVICE_SECONDS", 3600)
 
 
-async def test_linearizable_reads_go_to_the_follower_until_the_advice_expires(
+async def test_an_older_follower_gets_linearizable_reads_until_the_advice_expires(
     nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     n1, n2, _ = nodes
@@ -49,8 +50,8 @@ async def test_linearizable_reads_go_to_the_follower_until_the_advice_expires(
     assert [call.WhichOneof("request") for call in n1.calls] == ["put", "get"]
     assert [call.WhichOneof("request") for call in n2.calls] == ["get", "list"]
 
-    monkeypatch.setattr(read_route, "ADVICE_SECONDS", 0)
-    monkeypatch.setattr(follower_reads, "IDLE_SECONDS", 0)
+    monkeypatch.setattr(advice, "ADVICE_SECONDS", 0)
+    monkeypatch.setattr(follower_calls, "IDLE_SECONDS", 0)
     await advise(kv, n1, n2)
     await kv.get("last")
     assert n1.calls[-1].get.key == b"last"
@@ -63,7 +64,7 @@ async def test_the_leader_answers_for_a_follower_that_fails(
 ) -> None:
     n1, n2, _ = nodes
     if problem == "is silent":
-        monkeypatch.setattr(follower_reads, "PATIENCE_SECONDS", 0.1)
+        monkeypatch.setattr(follower_calls, "PATIENCE_SECONDS", 0.1)
     await spread(kv, n1, n2)
     n2.script = not_leader(n1) if problem == "refuses" else silent
     reading = asyncio.create_task(kv.get("lost"))
@@ -74,7 +75,43 @@ async def test_the_leader_answers_for_a_follower_that_fails(
     assert n1.calls[-1].get.key == b"lost"
 
     await advise(kv, n1, n2)
-    assert backend_of(kv).read_route.address() == ""
+    assert backend_of(kv).advice.address() == ""
+
+
+async def test_only_writes_with_large_requests_or_results_stay_with_the_leader(
+    nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n1, n2, _ = nodes
+    monkeypatch.setattr(follower_calls, "PATIENCE_SECONDS", 3600)
+    n2.offer_forwarding()
+    await kv.put("registered", 1)
+    await spread(kv, n1, n2)
+    await kv.put("k", 1)
+    await kv.add("k")
+    await kv.get("k", consistency="lease")
+    assert (len(n1.calls), len(n2.calls)) == (0, 3)
+    await kv.put("k", "x" * 100_000)
+    await kv.atomic().get("a").put("k", 1).commit()
+    assert (len(n1.calls), len(n2.calls)) == (2, 3)
+
+
+@pytest.mark.parametrize("problem", ["loses the leader", "is silent", "stops"])
+async def test_a_forwarded_write_keeps_its_number_and_its_doubt(
+    nodes: Nodes, kv: KV, problem: str
+) -> None:
+    n1, n2, _ = nodes
+    n2.offer_forwarding()
+    await kv.put("registered", 1)
+    await spread(kv, n1, n2)
+    n1.script = lambda _: ClientForgotten("only a write that was not applied may get a new number")
+    n2.script = (lambda _: OutcomeUnknown("lost")) if problem == "loses the leader" else silent
+    writing = asyncio.create_task(kv.put("k", 1))
+    await eventually(lambda: n2.calls)
+    if problem == "stops":
+        await n2.stop()
+    with pytest.raises(OutcomeUnknown, match="forgotten"):
+        await writing
+    assert [call.put for call in n1.calls] == [call.put for call in n2.calls]
 
 
 async def test_no_read_waits_for_an_unreachable_follower(nodes: Nodes, kv: KV) -> None:

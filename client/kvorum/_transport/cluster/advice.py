@@ -1,6 +1,6 @@
-"""Which node should get the next read: the leader, or the follower that a busy leader has named.
+"""Which node should get the next call: the leader, or the follower that a busy leader has named.
 
-Advice expires, and the next read then goes to the leader. A leader that is still busy repeats it.
+Advice expires, and the next call then goes to the leader. A leader that is still busy repeats it.
 """
 
 import math
@@ -12,7 +12,7 @@ AVOID_SECONDS: Final = 10.0
 """How long advice for a follower is ignored after the follower has failed."""
 
 
-class ReadRoute:
+class Advice:
     """This class does no I/O. Any thread may use it, because each change is a single assignment."""
 
     def __init__(self) -> None:
@@ -21,19 +21,22 @@ class ReadRoute:
         """Each has an address, and the time until which it applies."""
 
     def address(self) -> str:
-        """Return the address of the follower that should get a read now. Empty: the leader."""
+        """Return the address of the follower that should get a call now. Empty: the leader."""
         address, until = self._advised
         return address if address and time.monotonic() < until else ""
 
     def advise(self, address: str) -> None:
-        """The leader has sent `Leadership.read_from`, which may be empty."""
+        """The leader has sent `Leadership.read_from`, which may be empty.
+
+        Each session of a store can get another address. The first one stays until it expires.
+        """
         now = time.monotonic()
         avoided, until = self._avoided
-        if address and (address != avoided or now >= until):
+        if address and self.address() in ("", address) and (address != avoided or now >= until):
             self._advised = (address, now + ADVICE_SECONDS)
 
     def avoid(self, address: str) -> None:
-        """The follower cannot be reached, is silent, or has refused a read."""
+        """The follower cannot be reached, is silent, or has refused a call."""
         self._avoided = (address, time.monotonic() + AVOID_SECONDS)
         if address == self._advised[0]:
             self._advised = ("", -math.inf)

@@ -1,0 +1,394 @@
+"""Keeps a session to the leader of one group, and the calls that wait for this session.
+
+`reconcile` makes all decisions: it adapts the streams and the waiting calls to what is known about
+the cluster. It runs after each event (a call, an answer, a message about the leader, the end of a
+stream) and every PACE_SECONDS while there are unanswered calls. While the leader answers, there is
+only a stream to the leader. Otherwise there is a stream to every node, because each node reports a
+new leader as soon as it knows one. If the address of the leader does not work, another node relays
+the stream (_shared/network/relaying.py).
+"""
+
+import asyncio
+import logging
+from collections.abc import Callable
+from itertools import count
+from typing import Any, Final
+
+from kvorum._shared.network.channels import RENEW_SECONDS
+from kvorum._shared.network.relaying import HEAD_START_SECONDS
+from kvorum._transport.cluster.connections import Connections
+from kvorum._transport.cluster.known_node import (
+    DIRECT_RETRY_SECONDS,
+    PACE_SECONDS,
+    PATIENCE_SECONDS,
+    KnownNode,
+    KnownNodes,
+)
+from kvorum._transport.cluster.leadership import LeaderView
+from kvorum._transport.cluster.retries import because, is_refusal
+from kvorum._transport.cluster.session_stream import SessionOwner, SessionStream
+from kvorum._transport.pending import PendingCall
+from kvorum.errors import (
+    KvorumError,
+)
+from kvorum.security.diagnosis import explain_failure
+from kvorumpb.v1.kv_pb2 import Leadership
+
+STAGGER_SECONDS: Final = 0.005
+"""The delay between opening streams to several nodes. Usually the first node already knows the
+leader."""
+GRACE_SECONDS: Final = 1.0
+"""How long a former leader that still answers may finish the writes that it has received. The new
+leader also recognizes these writes, but may not have stored all of their results."""
+
+logger = logging.getLogger("kvorum.client")
+
+
+class LeaderSearch:
+    """The streams of one backend, and what the nodes have said on them."""
+
+    def __init__(
+        self,
+        connections: Connections[Any],
+        group: int,
+        ids: "count[int]",
+        owner: SessionOwner,
+        *,
+        reconcile: Callable[[], None],
+        on_ended: Callable[[SessionStream, Exception | None], None],
+        has_calls: Callable[[], bool],
+    ) -> None:
+        """Begin without streams.
+
+        Args:
+            reconcile: calls the method `reconcile`, unless the backend must not connect now.
+            on_ended: gets each stream that has ended, with its unanswered calls and the reason.
+        """
+        self._connections, self._group, self._ids, self._owner = connections, group, ids, owner
+        self._reconcile, self._on_ended, self._has_calls = reconcile, on_ended, has_calls
+        self._loop = asyncio.get_running_loop()
+        self.nodes = KnownNodes(connections.cluster, connections.security, reconcile)
+        self._channels = connections.calls
+        self.view = LeaderView()
+        self._review_at: float | None = None
+        """When `_review` is due. None while there is a stream to the leader."""
+        self._denied_term = -1
+        """The last term in which `_review` has found no leader at the address of the leader."""
+        self.leader: SessionStream | None = None
+        self._logged: KnownNode | None = None
+        """The way to the leader that was logged last."""
+        self._proven_leader: SessionStream | None = None
+        """The session of a node that has answered like a leader, although the nodes name another
+        address for the leader."""
+        self._sessions: dict[SessionStream, asyncio.Task[None]] = {}
+        self._waiting: dict[int, PendingCall] = {}
+        self._stagger: asyncio.TimerHandle | None = None
+        self._heard_at = 0.0
+        """When the client last received a message on a stream that has ended since."""
+        self.last_failure: Exception | None = None
+        self.is_partition = False
+        """The sessions of a partition collect calls for longer: see session_stream.py."""
+
+    @property
+    def heard_at(self) -> float:
+        """When any node last sent a message."""
+        return max((self._heard_at, *(session.heard_at for session in self._sessions)))
+
+    def send(self, pending: PendingCall) -> None:
+        session = self._find_answering() if pending.any_node else self.leader
+        if session is not None:
+            session.submit(pending)
+        else:
+            self.wait_for_leader(pending)
+            self._reconcile()
+
+    def wait_for_leader(self, pending: PendingCall) -> None:
+        pending.sent = False
+        pending.move(self._waiting, next(self._ids))
+
+    def prefer_last_leader(self) -> None:
+        """Connect only to the last known leader, unless it does not answer soon."""
+        if self.view.address and self._stagger is None:
+            self._stagger = self._loop.call_later(HEAD_START_SECONDS, self._open_next_session)
+
+    def rest(self) -> None:
+        """Give up the streams and their connections."""
+        self.leader = None
+        for node in self.nodes:
+            if node.session is not None:
+                self.retire(node.session)
+            self._channels.release(node.address, self._group)
+
+    def leave(self) -> None:
+        """End all streams after their writes, for a fork."""
+        self.leader = None
+        if self._stagger is not None:  # It would connect again, although no call waits.
+            self._stagger.cancel()
+            self._stagger = None
+        for session in tuple(self._sessions):
+            self.retire(session)
+
+    def abort(self) -> None:
+        """End all streams at once."""
+        if self._stagger is not None:
+            self._stagger.cancel()
+        for session in self._sessions:
+            session.abort()
+
+    async def wait_for_sessions(self) -> None:
+        if self._sessions:
+            await asyncio.wait(self._sessions.values())
+
+    async def close(self) -> None:
+        """Drop all references to gRPC objects, which make a fork unsafe. Call `abort` first."""
+        await self.wait_for_sessions()
+        self._proven_leader = self.last_failure = self._logged = None
+        await self.nodes.close()
+
+    # What the nodes say.
+
+    def on_leadership(self, session: SessionStream, leadership: Leadership) -> None:
+        self.nodes.note_answer(session, leadership)
+        if session is self.leader and leadership.term >= self.view.term and not leadership.leader:
+            self.view.disclaim()
+        is_own = session.address == leadership.address or session.member == leadership.leader
+        self.observe(leadership.term, leadership.leader, leadership.address, is_own=is_own)
+
+    def on_refusal(self, session: SessionStream, error: KvorumError) -> None:
+        """A node has answered that it is not the leader, and perhaps named the leader."""
+        address = error.metadata.get("address", "")
+        if address == session.address and not session.member:
+            self._leave_wrong_node(session)
+            return
+        self.nodes.of(session).refused_until = self._loop.time() + PACE_SECONDS
+        if session.member:
+            self.retire(session)  # a load balancer may have chosen a node that cannot relay
+        term = self.view.term
+        if session is self._proven_leader:
+            self._proven_leader = None
+        if session.address == self.view.address:
+            self.view.disclaim()
+            # Another leader must have a later term.
+            term += 1
+        if address and address != session.address:
+            self.observe(term, error.metadata.get("leader", ""), address)
+
+    def _leave_wrong_node(self, session: SessionStream) -> None:
+        """The address of the leader has led to another node. Use a relay, and connect again."""
+        node = self.nodes.of(session)
+        if node.session is session:
+            node.failed, node.retry_at = True, self._loop.time() + RENEW_SECONDS
+            self.retire(session)
+            self._channels.forget(session.address)
+
+    def note_leader(self, session: SessionStream) -> None:
+        """A node has answered a call. A node that cannot relay does this only as the leader."""
+        node = self.nodes.of(session)
+        if not node.endpoint.can_relay and node.open_session(self._loop.time()) is session:
+            self._proven_leader = session
+            self._reconcile()
+
+    def observe(self, term: int, leader: str, address: str, *, is_own: bool = False) -> None:
+        if term > self.view.term:
+            self._proven_leader = None
+        self.view.observe(term, leader, address, is_own=is_own)
+        if self.view.address:
+            self._connections.cluster.add_member(self.view.address)
+
+    # Decisions.
+
+    def reconcile(self) -> None:
+        """Adapt the streams and the waiting calls to what is known about the leader."""
+        now = self._loop.time()
+        if self._review_at is not None and now >= self._review_at:
+            self._review()
+        self.leader = self.find_leader(now)
+        self._review_at = None if self.leader else self._review_at or now + RENEW_SECONDS
+        if self.leader is None:
+            self._open_sessions(now)
+            self._move_stale_reads()
+            for relay in self.nodes.relays_to_try(self.view, now):
+                self._open(relay, now)
+            self._probe_for_leader(now)
+            return
+        if (way := self.nodes.of(self.leader)) is not self._logged:
+            self._log_way(way)
+        if self.leader.silent_for() > PATIENCE_SECONDS:
+            self.leader.check_path()
+            self._open_sessions(now)
+            self._move_stale_reads()
+        else:
+            self._retire_others(self.leader, now)
+        for pending in tuple(self._waiting.values()):
+            self.leader.submit(pending)
+
+    def _review(self) -> None:
+        """No leader was found for a while. Believe only what the nodes say now.
+
+        The known term can be too high, after outdated redirects or in a cluster that was restored.
+        The client would then ignore the leader forever.
+        """
+        self._review_at, view = None, self.nodes.present_view()
+        if view.address:
+            self._connections.cluster.add_member(view.address)
+            self.view, session = view, self.nodes.direct[view.address].session
+            if session and session.is_open and session.leadership.address != view.address:
+                if self._denied_term == view.term:  # At first, its message may only be late.
+                    self._leave_wrong_node(session)
+                self._denied_term = view.term
+
+    def _log_way(self, way: KnownNode) -> None:
+        before, self._logged = self._logged, way
+        if way.member and before is not None and before.address == self.view.address:
+            logger.warning(
+                "%s still leads, but does not answer this client at %s: %s relays the calls",
+                way.member,
+                before.address,
+                way.address,
+            )
+        else:
+            logger.info("calls go to %s: %s", way.address, str(self.view))
+
+    def _move_stale_reads(self) -> None:
+        """Give the stale reads to any node that answers."""
+        session = self._find_answering()
+        if session is None:
+            return
+        waiting = tuple(self._waiting.values())
+        if self.leader is not None and session is not self.leader:
+            waiting += self.leader.release_stale_reads()
+        for pending in waiting:
+            if pending.any_node:
+                session.submit(pending)
+
+    def _find_answering(self) -> SessionStream | None:
+        """Return a stream to a node that answers. This is the leader's if the leader answers."""
+        if self.leader is not None and self.leader.silent_for() <= PATIENCE_SECONDS:
+            return self.leader
+        return self.nodes.least_silent_session(self._loop.time()) or self.leader
+
+    def find_leader(self, now: float) -> SessionStream | None:
+        return self.nodes.session_to(self.view, now) or self._proven_leader
+
+    def _open_sessions(self, now: float) -> None:
+        """Open a stream to each node that has none: at once to the leader, to others one by one."""
+        for session in self.nodes.sessions_to_renew(now):
+            if session is not self.leader:
+                self.retire(session)
+                if self.nodes.is_entrance(self.nodes.of(session)):
+                    self._channels.forget(session.address)  # also if other groups use it
+        idle = [node for node in self.nodes.direct.values() if node.session is None]
+        for node in idle:
+            if now < node.retry_at:
+                continue
+            if node.address == self.view.address:
+                self._open(node, now)
+            elif self._stagger is None:
+                self._open(node, now)
+                self._stagger = self._loop.call_later(STAGGER_SECONDS, self._open_next_session)
+
+    def _open_next_session(self) -> None:
+        self._stagger = None
+        if self.leader is None or self._has_calls():
+            self._reconcile()
+
+    def _probe_for_leader(self, now: float) -> None:
+        """Without a reachable leader, try one waiting call on each node that may be the leader."""
+        for session in self.nodes.sessions_to_probe(self.view, now):
+            pending = next((call for call in self._waiting.values() if not call.any_node), None)
+            if pending is not None:
+                session.submit(pending)
+
+    # Sessions.
+
+    def _open(self, node: KnownNode, now: float) -> None:
+        if not self.nodes.may_connect(node, now):
+            return
+        session = node.session = SessionStream(
+            node.address,
+            node.member,
+            self._channels.to(node.address),
+            self._owner,
+            self._ids,
+            group=self._group,
+            is_partition=self.is_partition,
+        )
+        self._channels.count_stream(node.address, self._group, 1)
+        node.asked_at = now
+        self._sessions[session] = self._loop.create_task(
+            self._serve(node, session), name=f"kvorum session to {node.address}"
+        )
+
+    async def _serve(self, node: KnownNode, session: SessionStream) -> None:
+        cause: Exception | None = None
+        try:
+            cause = await session.run()
+            if not session.is_open and not node.member:
+                # Only once, because the reason is probably the same until the node is reachable.
+                if not (node.failed or is_refusal(cause)):
+                    security = self._connections.security
+                    node.problem = await explain_failure(node.address, security, cause)
+                cause = node.problem if isinstance(node.problem, ConnectionError) else cause
+        finally:
+            del self._sessions[session]
+            self._channels.count_stream(node.address, self._group, -1)
+            self._forget(node, session, cause)
+            self._on_ended(session, cause)
+
+    def _forget(self, node: KnownNode, session: SessionStream, cause: Exception | None) -> None:
+        if node.session is session:
+            node.session = None
+        if session is self._proven_leader:
+            self._proven_leader = None
+        if session is self.leader:
+            self.leader = None
+        self._heard_at = max(self._heard_at, session.heard_at)
+        if cause is not None and not is_refusal(cause):
+            self._note_failure(node, session, cause)
+
+    def _note_failure(self, node: KnownNode, session: SessionStream, cause: Exception) -> None:
+        # A member that the client has never reached must not hide why the relay has failed.
+        is_expected = self._connections.cluster.is_out_of_reach(node.endpoint)
+        if self.last_failure is None or not is_expected:
+            self.last_failure = cause
+        if session.is_open:
+            logger.warning("lost the connection to %s%s", node.address, because(cause))
+        elif not (node.failed or node.member):
+            logger.warning("cannot reach %s%s", node.address, because(cause))
+        node.note_failure(cause, was_open=session.is_open)
+        if not (session.is_open or node.member):
+            self._channels.doubt(node.address)
+        for pending in (*session.in_flight.values(), *session.unexecuted_calls()):
+            pending.breaks += 1
+
+    def _retire_others(self, leader: SessionStream, now: float) -> None:
+        """Keep only the stream to the leader, and the attempts to reach it without a relay."""
+        named = self.nodes.direct.get(self.view.address) if leader.member else None
+        for node in self.nodes:
+            if node.session is None:
+                if leader.member:
+                    # gRPC would try to connect forever.
+                    self._channels.release(node.address, self._group)
+                if node is named and now >= node.asked_at + DIRECT_RETRY_SECONDS:
+                    self._open(node, now)
+            elif node.session is not leader and node is not named:
+                self.retire(node.session)
+
+    def retire(self, session: SessionStream) -> None:
+        """Send no further calls on this stream."""
+        node = self.nodes.of(session)
+        if node.session is session:
+            node.session = None
+        if self.nodes.is_entrance(node):
+            self._channels.release(node.address, self._group)  # a balancer may have a better node
+        if session is self._proven_leader:
+            self._proven_leader = None
+        self.requeue(session)
+        silent = session.silent_for() > PATIENCE_SECONDS
+        session.retire(grace_seconds=0.0 if silent else GRACE_SECONDS)
+
+    def requeue(self, session: SessionStream) -> None:
+        """Let all calls of the stream wait for another one, except for writes that were sent."""
+        reads = [pending for pending in session.in_flight.values() if not pending.is_write]
+        for pending in (*reads, *session.unexecuted_calls()):
+            self.wait_for_leader(pending)

@@ -1,0 +1,304 @@
+"""The unary methods of the KV service. Every node accepts them, for every namespace.
+
+Rules:
+
+- A follower forwards writes to the leader (forwarder.py). It answers reads itself if it can.
+- Only the node that the client has called forwards, so there are no loops.
+- For `default`, it forwards once. For another namespace, it repeats a call that was *not applied*:
+  its knowledge of the leader is only a hint, and replicas move while all nodes are healthy.
+"""
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
+from typing import Any, Final, NamedTuple, cast
+
+import grpc
+import grpc.aio
+from google.protobuf.message import DecodeError, Message
+from google.rpc.status_pb2 import Status
+
+from kvorum import limits
+from kvorum._shared import namespaces
+from kvorum._shared.merged_list import MergedList
+from kvorum._shared.namespaces import OF_THE_CATALOGUE
+from kvorum._shared.network.cluster_view import Route
+from kvorum._shared.partitions import partition_of_call
+from kvorum._shared.status import from_status, to_status
+from kvorum.errors import (
+    InvalidArgument,
+    KvorumError,
+    NoLeader,
+    NotLeader,
+    OutcomeUnknown,
+    ShuttingDown,
+    Unavailable,
+)
+from kvorum_node.node import Node
+from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
+from kvorum_node.requests.admission import RETRY_DELAY_MS
+from kvorum_node.requests.batches import Batches
+from kvorum_node.requests.translation import only_reads
+from kvorum_node.services.authentication import (
+    FORWARDED,
+    current_caller,
+)
+from kvorum_node.services.errors import abort
+from kvorum_node.services.forwarder import Forwarder
+from kvorum_node.services.running_calls import RunningCalls
+from kvorum_node.unknown_fields import is_all_known
+from kvorumpb.v1 import kv_pb2
+from kvorumpb.v1.kv_pb2 import Call, Reply
+
+Context = grpc.aio.ServicerContext[Any, Any]
+
+
+class Method(NamedTuple):
+    """A unary method: its name, and the field of Call and Reply that contains its messages."""
+
+    name: str
+    field: str
+    writes: bool = True
+
+
+METHODS: Final = (
+    Method("Get", "get", writes=False),
+    Method("List", "list", writes=False),
+    Method("Put", "put"),
+    Method("Delete", "delete"),
+    Method("Txn", "txn"),
+    Method("RegisterClient", "register_client"),
+    Method("GetNamespaces", "get_namespaces", writes=False),
+    Method("ChangeNamespaces", "change_namespaces"),
+)
+
+_NO_RESERVATION: Final = nullcontext()
+
+_WRONG_NODE: Final = (NotLeader, NoLeader, ShuttingDown, Unavailable)
+"""After these errors, the call was not applied, and another node may execute it."""
+_PATIENCE_SECONDS: Final = 5.0
+"""How long a call waits for a leader of its namespace."""
+_PAUSE_SECONDS: Final = 0.1
+"""The longest pause between two attempts."""
+_PARALLEL_PARTITIONS: Final = 8
+"""This limits the memory for the pages of one merged list."""
+
+
+class _Request:
+    """The request of a unary call. Raises InvalidArgument."""
+
+    __slots__ = (
+        "_call",
+        "context",
+        "data",
+        "is_known",
+        "may_forward",
+        "method",
+        "reference",
+        "writes",
+    )
+
+    def __init__(self, method: Method, data: bytes, context: Context) -> None:
+        self.method, self.data, self.context = method, data, context
+        call = self._parse()
+        message = getattr(call, method.field)
+        is_small = len(data) <= limits.MAX_BATCH_BYTES
+        self.is_known = is_small and is_all_known(message, data)
+        """Whether this version knows all fields. False means "not sure": for a large value, the
+        check would cost another serialization."""
+        self._call = call if self.is_known or not is_small else None
+        self.writes = method.writes and not only_reads(call, method.field)
+        metadata = dict(context.invocation_metadata() or ())
+        self.may_forward = FORWARDED not in metadata
+        self.reference = ""
+        """The namespace that the call selects."""
+        if method.field not in OF_THE_CATALOGUE:
+            self.reference = message.namespace or str(metadata.get(namespaces.METADATA, ""))
+
+    @property
+    def call(self) -> Call:
+        self._call = self._call or self._parse()
+        return self._call
+
+    def take_call(self, group: GroupId) -> Call:
+        """Return a call for one attempt. This object does not keep it, because it may be large."""
+        call, self._call = self.call, None
+        call.timeout_ms = _remaining_ms(self.context)
+        if self.method.field not in OF_THE_CATALOGUE:
+            reference = "" if group == DEFAULT_GROUP else namespaces.group_reference(group)
+            getattr(call, self.method.field).namespace = reference
+        return call
+
+    def _parse(self) -> Call:
+        call = Call()
+        message: Message = getattr(call, self.method.field)
+        message.SetInParent()
+        try:
+            message.MergeFromString(self.data)
+        except DecodeError:
+            raise InvalidArgument(f"the request is not a {self.method.name}Request") from None
+        return call
+
+
+class UnaryCalls:
+    def __init__(self, node: Node, forwarder: Forwarder, running: RunningCalls) -> None:
+        self._node = node
+        self._forwarder = forwarder
+        self._running = running
+        self._batches = Batches(
+            partial(node.router.dispatch, DEFAULT_GROUP), node.replica.authorizer
+        )
+
+    def handler(self, method: Method) -> Callable[[bytes, Context], Awaitable[bytes]]:
+        async def serve(data: bytes, context: Context) -> bytes:
+            try:
+                with self._reserve_for_request(len(data)):
+                    outcome = await self._execute_until_shutdown(_Request(method, data, context))
+            except KvorumError as refusal:
+                outcome = to_status(refusal, retry_delay_ms=RETRY_DELAY_MS)
+            if isinstance(outcome, bytes):
+                return outcome
+            # The exception that ends a call stays in memory until the next garbage collection, and
+            # so do the local variables of its frames. None of them may be a large value.
+            del data
+            await abort(context, outcome)
+
+        return serve
+
+    async def _execute_until_shutdown(self, request: _Request) -> bytes | Status:
+        """Like `_execute`, but give up before the ports close."""
+        self._running.is_called_by_peers |= not request.may_forward
+        timeout = asyncio.timeout(None)
+        self._running.timeouts.add(timeout)
+        try:
+            async with timeout:
+                outcome = await self._execute(request)
+        except TimeoutError:
+            kind = OutcomeUnknown if request.writes else ShuttingDown
+            return to_status(kind(f"{self._node} stops before it knows the outcome of the call"))
+        finally:
+            self._running.timeouts.remove(timeout)
+        if isinstance(outcome, bytes):
+            self._reserve_for_response(
+                len(outcome), request.context, may_be_refused=not request.writes
+            )
+        return outcome
+
+    async def _execute(self, request: _Request) -> bytes | Status:
+        """Return the response of a unary call, or its error. Raises KvorumError."""
+        if request.reference in ("", namespaces.DEFAULT):
+            return await self._call_group(DEFAULT_GROUP, request)
+        groups = await self._node.gate.resolve(request.reference, current_caller(), [request.call])
+        if (partition := partition_of_call(request.call, len(groups))) is not None:
+            return await self._call_group(groups[partition], request)
+        if request.call.HasField("register_client"):
+            each = dict.fromkeys(range(len(groups)), request.call.register_client)
+            await self._call_partitions(groups, request, each, lambda *_: None)
+            return kv_pb2.RegisterClientResponse().SerializeToString()
+        merged = MergedList(request.call.list, len(groups))
+
+        def add(partition: int, page: bytes) -> None:
+            merged.add(partition, kv_pb2.ListResponse.FromString(page))
+
+        while parts := merged.requests():
+            await self._call_partitions(groups, request, parts, add)
+        return merged.response().SerializeToString()
+
+    async def _call_partitions(
+        self,
+        groups: Sequence[GroupId],
+        whole: _Request,
+        parts: Mapping[int, kv_pb2.ListRequest | kv_pb2.RegisterClientRequest],
+        take: Callable[[int, bytes], None],
+    ) -> None:
+        """Send each partition its request, and pass its response to `take`. Raises KvorumError."""
+        waiting, errors = iter(parts.items()), list[KvorumError]()
+
+        async def work() -> None:
+            for partition, part in waiting:
+                request = _Request(whole.method, part.SerializeToString(), whole.context)
+                outcome = await self._call_group(groups[partition], request)
+                if isinstance(outcome, bytes):
+                    take(partition, outcome)
+                else:
+                    errors.append(from_status(outcome, write=whole.writes))
+                if errors:
+                    return
+
+        await asyncio.gather(*(work() for _ in range(_PARALLEL_PARTITIONS)))
+        if errors:  # "not applied" would invite a retry while another request may be under way
+            raise min(errors, key=lambda error: error.retryable)
+
+    async def _call_group(self, group: GroupId, request: _Request) -> bytes | Status:
+        """Execute a call on this node or on the leader of the group."""
+        router, route, attempts, until = self._node.router, None, 0, math.inf
+        if request.writes and request.is_known and request.may_forward and not router.is_draining:
+            route = self._forwarder.route_to_leader(group)
+        while (reply := await self._attempt(group, request, route)).HasField("error"):
+            error, attempts = from_status(reply.error), attempts + 1
+            if type(error) not in _WRONG_NODE or router.is_draining or not request.may_forward:
+                return reply.error
+            was_here, address = route is None, error.metadata.get("address")
+            route = self._find_route(group, attempts) if was_here else None
+            route = route or (Route(address) if address else None)
+            now = asyncio.get_running_loop().time()
+            remaining = _remaining_ms(request.context) / 1000 - 2 * _PAUSE_SECONDS
+            until = min(until, now + min(_PATIENCE_SECONDS, remaining))
+            if (attempts > 1 or not was_here or route is None) and (
+                group == DEFAULT_GROUP or now >= until
+            ):
+                return reply.error
+            if attempts > 2 or route is None:
+                await asyncio.sleep(min(_PAUSE_SECONDS, attempts * _PAUSE_SECONDS / 10))
+        response: bytes = getattr(reply, request.method.field).SerializeToString()
+        return response
+
+    def _attempt(
+        self, group: GroupId, request: _Request, route: Route | None
+    ) -> asyncio.Future[Reply]:
+        """Without a route, this node executes the call."""
+        call, size, caller = request.take_call(group), len(request.data), current_caller()
+        if route is None:
+            return self._batches.add(call, size, known=request.is_known, caller=caller)
+        return self._forwarder.forward(
+            call, size, writes=request.writes, group=group, route=route, caller=caller
+        )
+
+    def _find_route(self, group: GroupId, attempts: int) -> Route | None:
+        route, router = self._forwarder.route_to_leader(group), self._node.router
+        # A replica knows the leader earlier, and answers stale reads without one.
+        if route is None and not router.serves(group) and (others := router.other_replicas(group)):
+            return Route(others[attempts // 2 % len(others)])
+        return route
+
+    def _reserve_for_request(self, size_bytes: int) -> AbstractContextManager[object]:
+        """Reserve memory for a large request. Raises Overloaded."""
+        if size_bytes <= limits.MAX_BATCH_BYTES:
+            return _NO_RESERVATION
+        return self._node.admission.calls.reserve(size_bytes)
+
+    def _reserve_for_response(
+        self, size_bytes: int, context: Context, *, may_be_refused: bool
+    ) -> None:
+        """Reserve memory for a large response until it is sent. Raises Overloaded."""
+        if size_bytes > limits.MAX_BATCH_BYTES:
+            replies = self._node.admission.replies
+            reservation = (
+                replies.reserve(size_bytes) if may_be_refused else replies.take(size_bytes)
+            )
+
+            def on_sent(ctx: Context) -> None:
+                del ctx
+                reservation.release()
+
+            context.add_done_callback(on_sent)  # type: ignore[arg-type]  # the stub expects a class
+
+
+def _remaining_ms(context: Context) -> int:
+    """Return the time until the deadline of the call, but at most MAX_CALL_TIMEOUT_MS."""
+    remaining = cast("float | None", context.time_remaining())  # None without a deadline
+    if remaining is None:
+        return limits.MAX_CALL_TIMEOUT_MS
+    return max(1, min(int(remaining * 1000), limits.MAX_CALL_TIMEOUT_MS))

@@ -1,0 +1,63 @@
+"""A leader names followers only while it is busier than they are, with many sessions."""
+
+from collections import Counter
+
+import pytest
+
+from kvorum_node.raft.configuration import Configuration
+from kvorum_node.raft.types import NodeId
+from kvorum_node.requests.spreading import Client, Spreader
+from tests.support.raft_group import Host
+
+
+class Sessions:
+    """Sessions that call the leader n1 once a second."""
+
+    def __init__(self, host: Host, count: int = 60, sick: int = 0) -> None:
+        self._clients, self._now = [Client() for _ in range(count)], 0.0
+        self._spreader = Spreader(
+            host.raft,
+            load=lambda member: self._loads[member != 1],
+            is_sick=lambda member: member == sick,
+        )
+
+    def call(self, leader: float, followers: float, seconds: int = 3) -> Counter[str]:
+        """Call nodes with these loads. Returns the final number of sessions by advised node."""
+        self._loads = leader, followers
+        for _ in range(seconds):
+            self._now += 1
+            nodes = Counter(self._spreader.advise(one, self._now) or "n1" for one in self._clients)
+        return nodes
+
+
+@pytest.fixture
+def host() -> Host:
+    host = Host()
+    host.lead_established()
+    addresses = {NodeId(node): f"n{node}" for node in (1, 2, 3)}
+    host.raft.log._configurations = [(0, Configuration.of(addresses))]
+    return host
+
+
+@pytest.mark.parametrize(
+    ("count", "leader", "followers"), [(8, 1.0, 0.1), (100, 0.6, 0.1), (100, 1.0, 0.95)]
+)
+def test_sessions_stay_if_followers_would_not_help(
+    host: Host, count: int, leader: float, followers: float
+) -> None:
+    assert Sessions(host, count).call(leader, followers) == {"n1": count}
+
+
+def test_the_share_follows_the_loads(host: Host) -> None:
+    sessions = Sessions(host)
+    assert sessions.call(1.0, 0.25) == {"n2": 30, "n3": 30}
+    assert sessions.call(0.6, 0.6, seconds=60) == {"n2": 30, "n3": 30}
+    assert all(15 < count < 25 for count in sessions.call(0.6, 1.0).values())
+    assert sessions.call(0.2, 0.2, seconds=10) == {"n1": 60}
+
+
+def test_sick_and_unreachable_followers_are_not_named(host: Host) -> None:
+    sessions = Sessions(host, sick=2)
+    assert sessions.call(1.0, 0.25) == {"n3": 60}
+    host.raft.report_unreachable(NodeId(3))
+    assert sessions.call(1.0, 0.25, seconds=1) == {"n1": 60}
