@@ -4,12 +4,13 @@ import asyncio
 import os
 import sys
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
 from subprocess import PIPE
 from unittest import mock
 
+import grpc.aio
 import pytest
 
 import kvorum
@@ -20,11 +21,20 @@ from kvorum.local_cluster.cluster import LocalCluster, NodeFailed
 from kvorum.local_cluster.rolling_restart import wait_until_ready
 from kvorum.patterns import RateLimiter
 from kvorum_node.machine import levels
+from kvorumpb.v1.kv_pb2 import PutRequest
 from tests.support.eventually import DEADLINE_SECONDS
-from tests.support.releases import BEFORE_EVICTION, BEFORE_FEATURE_LEVELS, PREVIOUS, python_of
+from tests.support.fleet import running_fleet
+from tests.support.releases import (
+    BEFORE_BATCHED_FORWARDING,
+    BEFORE_EVICTION,
+    BEFORE_FEATURE_LEVELS,
+    PREVIOUS,
+    python_of,
+)
 from tests.support.state_files import databases_in
 from tests.support.workload import Workload, assert_found, let_lead
 from tools.chaos.nodes import until
+from tools.support.wire_client import WireClient
 
 NAMES = ("n1", "n2", "n3")
 OLD_CLIENT = Path(__file__).with_name("old_client_program.py")
@@ -235,6 +245,33 @@ async def test_calls_and_rate_limits_outlast_an_upgrade_from_the_previous_releas
                 await update(cluster, name, leader=leader)
         assert await RateLimiter(kv, "api", limit=3, window=0.001).check("ann")
         assert not await daily.check("ann")
+
+
+@pytest.mark.timeout(300)
+async def test_old_and_new_nodes_forward_to_each_other(
+    empty_cluster: LocalCluster, tmp_path: Path
+) -> None:
+    cluster = empty_cluster
+    old_python = await start_old(cluster, BEFORE_BATCHED_FORWARDING, tmp_path)
+    async with (
+        kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv,
+        under_load(kv, cluster, old_python),
+        running_fleet([node.address for node in cluster.nodes], workers=6) as fleet,
+    ):
+        first, second, last = await leader_first(cluster)
+        for name, leader in ((first, second), (second, first), (last, first)):
+            await update(cluster, name, leader=leader)
+            for node in cluster.nodes:
+                async with WireClient(node.address) as client:
+                    await until(f"{node.name} accepts a write", partial(accepts_write, client))
+            await fleet.progress()
+
+
+async def accepts_write(client: WireClient) -> bool:
+    """False while the node does not know the new leader yet."""
+    with suppress(grpc.aio.AioRpcError):
+        return bool(await client.kv(PutRequest(key=b"forwarded")))
+    return False
 
 
 async def test_a_directory_with_checked_writes_moves_between_the_versions(tmp_path: Path) -> None:

@@ -16,6 +16,9 @@ BEFORE_FEATURE_LEVELS = "0fcd557"
 BEFORE_EVICTION = "22dd3bc"
 """The release 0.2.0."""
 
+BEFORE_BATCHED_FORWARDING = "4190609"
+"""The release 0.4.0."""
+
 PREVIOUS = "5e93520"
 """The previous release, 0.3.0."""
 
