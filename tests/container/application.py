@@ -16,6 +16,10 @@ LEDGER: Final = Path(__file__).with_name("ledger.py")
 class Application:
     def __init__(self, plane: ControlPlane, notes: str) -> None:
         self._plane = plane
+        self.start(notes)
+
+    def start(self, notes: str) -> None:
+        """Create the pod, or replace it."""
         [block] = re.findall(r"^ {4}metadata:\n(?: {4}.*\n)+", notes, re.M)
         pod = {"apiVersion": "v1", "kind": "Pod", **yaml.safe_load(block)}
         pod["metadata"]["name"] = "ledger"
@@ -25,7 +29,9 @@ class Application:
             "command": ["python", "-c", LEDGER.read_text()],
             "resources": {"requests": {"cpu": "100m"}},
         }
-        plane.must("kubectl create -n shop -f -", yaml.safe_dump(pod))
+        self._plane.must(
+            "kubectl replace --force --grace-period 1 -n shop -f -", yaml.safe_dump(pod)
+        )
         wait_for(lambda: self._phase() != "Pending")
         wait_for(self.acknowledged)
 
@@ -42,6 +48,14 @@ class Application:
         """Read the first entries in the pod. The variables can select another cluster."""
         command = f"kubectl exec -n shop ledger --stdin -- env {variables} python - {entries}"
         self._plane.must(command, LEDGER.read_text())
+
+    def accepts(self, token: str) -> bool:
+        """Whether the cluster lets the pod read with another token."""
+        variables = f"--unset KVORUM_TOKEN_FILE KVORUM_TOKEN={token}"
+        command = f"kubectl exec -n shop ledger -- env {variables} kvorum get entries --timeout 2m"
+        ran = self._plane.run(command)
+        assert ran.returncode == 0 or "token" in ran.stderr, ran.stderr
+        return ran.returncode == 0
 
     def assert_unharmed(self) -> None:
         """The application still writes, and no acknowledged entry is missing."""

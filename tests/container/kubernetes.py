@@ -21,7 +21,7 @@ from tests.support.polling import wait_for
 
 MACHINE: Final = str(Path(__file__).with_name("machine.sh"))
 CONFIGURATION: Final = Path(__file__).with_name("configuration")
-VOLUMES: Final = 24
+VOLUMES: Final = 32
 NEEDED_PROGRAMS: Final = (
     "kube-apiserver",
     "kubelet",

@@ -13,7 +13,9 @@ import kvorum
 
 
 def write(kv: kvorum.SyncKV) -> None:
-    for number in itertools.count(1):
+    first = int(kv.add("entries", 0)) + 1
+    kv.delete(f"entry:{first:08}")  # An earlier pod may have ended before it counted this entry.
+    for number in itertools.count(first):
         began = time.monotonic()
         # The first two calls fail if a retry applies them again.
         kv.put(f"entry:{number:08}", number, exists=False)
@@ -35,8 +37,8 @@ def check(kv: kvorum.SyncKV, acknowledged: int) -> None:
 
 if __name__ == "__main__":
     # The timeout is long, because a busy machine can stall all pods.
-    with kvorum.open_sync(os.environ["KVORUM_TARGET"], timeout=120) as cluster:
+    with kvorum.open_sync(os.environ["KVORUM_TARGET"], timeout=120) as shop:
         if sys.argv[1:]:
-            check(cluster.namespace("shop"), int(sys.argv[1]))
+            check(shop, int(sys.argv[1]))
         else:
-            write(cluster.namespace("shop"))
+            write(shop)

@@ -1,6 +1,8 @@
 """A release of the Helm chart in the Kubernetes namespace `kvorum`, as an operator controls it."""
 
 import json
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -20,6 +22,19 @@ class Release:
 
     def upgrade(self, options: str = "") -> str:
         return self.plane.must(f"helm upgrade {self.name} {CHART} --reuse-values {options}")
+
+    def until_applied(self) -> None:
+        self.plane.must(f"kubectl rollout status deployment/{self.name}-apply --timeout 5m")
+
+    @contextmanager
+    def without_first_node(self) -> Iterator[None]:
+        self.plane.must(f"kubectl set image pod/{self.name}-0 kvorum=localhost/missing")
+        try:
+            wait_for(lambda: "running" not in self.container(0)["state"])
+            yield
+        finally:
+            self.plane.must(f"kubectl delete pod {self.name}-0")
+            self.until_complete()
 
     def execute(self, command: str, ordinal: int = 0) -> str:
         return self.plane.must(f"kubectl exec {self.name}-{ordinal} -c kvorum -- {command}")

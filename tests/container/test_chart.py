@@ -5,6 +5,8 @@ the application may have failed, and no acknowledged write may be missing. Conti
 leaves out the slow tests.
 """
 
+import json
+import re
 import secrets
 import shutil
 from collections.abc import Iterator
@@ -13,18 +15,23 @@ from pathlib import Path
 
 import pytest
 
+import kvorum
 from tests.container.application import Application
 from tests.container.images import save_images
 from tests.container.kubernetes import check_requirements, kubernetes
-from tests.container.podman import install_packages
+from tests.container.podman import install_packages, run
 from tests.container.release import CHART, WAIT, Release
 from tests.kubernetes.control_plane import ControlPlane
-from tests.support.manifests import program
+from tests.support.manifests import documented, program
 from tests.support.page_commands import commands_below
 from tests.support.polling import wait_for
+from tests.support.releases import has_commit
 from tests.support.sandbox import ROOT
 
 pytestmark = pytest.mark.timeout(3600)
+
+FIRST_CHART = "4190609"
+"""The release 0.4.0."""
 
 DIAGNOSIS = """
 kubectl get pods,persistentvolumeclaims --all-namespaces --output wide
@@ -86,7 +93,8 @@ def test_the_installation_is_complete_and_secure(plane: ControlPlane, release: R
     assert "PRIVATE KEY" not in plane.must("kubectl get configmaps -n shop -o yaml")
     get = "kubectl exec -n shop ledger -- env {} kvorum get entries --timeout 2m"
     assert "requires a token" in plane.run(get.format("--unset KVORUM_TOKEN_FILE")).stderr
-    assert "no role of the user" in plane.run(get.format("KVORUM_NAMESPACE=default")).stderr
+    default = "KVORUM_TARGET=kvorum://kvorum.kvorum:7100"
+    assert "no role of the user" in plane.run(get.format(default)).stderr
 
 
 def test_an_upgrade_replaces_all_pods_and_keeps_the_ca(release: Release) -> None:
@@ -113,8 +121,10 @@ def test_a_rollback_returns_to_the_installation(plane: ControlPlane, release: Re
 def test_the_same_values_change_nothing(plane: ControlPlane, release: Release) -> None:
     def state() -> tuple[object, ...]:
         declared = [release.execute(f"kvorum {kind} list --json") for kind in ("user", "role")]
-        return plane.must("helm get manifest kvorum"), release.uids(), declared
+        manifest = re.sub(r"kvorum/revision: .*", "", plane.must("helm get manifest kvorum"))
+        return manifest, release.uids(), declared
 
+    release.upgrade(WAIT)  # From now on, the manifest has the finished Job with all its defaults.
     before = state()
     release.upgrade(WAIT)
     assert state() == before
@@ -132,6 +142,58 @@ def test_a_broken_upgrade_stops_and_is_rolled_back(
     plane.must(f"helm rollback kvorum {WAIT}")
     assert release.until_complete() == voters
     assert release.uids()[:2] == pods[:2]
+
+
+@pytest.mark.slow
+def test_a_mistyped_image_is_named_and_rolled_back(plane: ControlPlane, release: Release) -> None:
+    pods = release.uids()
+    plane.must_fail(f"helm upgrade kvorum {CHART} --reuse-values --set image.tag=no --timeout 10s")
+    wait_for(lambda: "localhost/kvorum:no" in plane.must(documented("--types Warning")))
+    plane.must(f"helm rollback kvorum {WAIT}")
+    assert release.uids() == pods
+
+
+@pytest.mark.slow
+def test_the_newest_declaration_wins_while_a_pod_is_down(
+    plane: ControlPlane, release: Release, application: Application
+) -> None:
+    def new_token(secret: str) -> str:
+        token = secrets.token_hex(32)
+        plane.must(f"""kubectl create secret generic {secret} --from-literal token={token} \
+            --dry-run=client --output yaml | kubectl apply -f -""")
+        return token
+
+    mailer = "--set users.mailer.roles[0]=web,users.mailer.tokenSecrets[0].name"
+    first, second = new_token("first"), new_token("second")
+    with release.without_first_node():
+        # Helm gives up waiting for the pod.
+        options = f"{mailer}=first,namespaces.billing.quota=1GiB --wait --timeout 1m"
+        plane.must_fail(f"helm upgrade kvorum {CHART} --reuse-values {options}")
+        release.until_applied()
+        assert application.accepts(first)
+        release.execute("kvorum put invoice 1 --namespace billing", 1)
+
+        release.upgrade(f"{mailer}=second")
+        release.until_applied()
+        assert application.accepts(second)
+        assert not application.accepts(first)
+
+        third = new_token("second")
+        wait_for(lambda: not application.accepts(second))
+    assert [*map(application.accepts, (first, second, third))] == [False, False, True]
+
+    fourth = new_token("second")
+    release.upgrade(WAIT)
+    assert [*map(application.accepts, (third, fourth))] == [False, True]
+
+
+@pytest.mark.slow
+def test_the_documented_port_forward_leads_to_a_write(
+    plane: ControlPlane, release: Release
+) -> None:
+    forward, put = documented("kubectl port-forward").splitlines()
+    plane.must(f"{documented('cat /certs/ca.crt')}{forward}\ntrap 'kill $!' EXIT\n{put}")
+    assert '"hello"' in release.execute("kvorum get greeting --namespace shop")
 
 
 @pytest.mark.slow
@@ -159,14 +221,17 @@ def test_the_cluster_grows_and_shrinks(
     plane: ControlPlane, release: Release, application: Application
 ) -> None:
     three, pods = release.until_complete(), release.uids()
+    revision = json.loads(plane.must("helm status kvorum --output json"))["version"]
     release.upgrade(f"--set replicas=5 {WAIT}")
     five = release.until_complete(5)
     application.assert_unharmed()
 
     # Helm refuses to stop members. kubectl does not, but that mistake can be reverted.
-    refused = plane.run(f"helm upgrade kvorum {CHART} --reuse-values --set replicas=2")
-    assert refused.returncode != 0
-    assert "scale-down.sh 2" in refused.stdout + refused.stderr
+    upgrade = f"helm upgrade kvorum {CHART} --reuse-values --set replicas=2"
+    assert "scale-down.sh 2" in plane.must_fail(upgrade)
+    assert "pending-rollback" in plane.must_fail(f"helm rollback kvorum {revision}")
+    plane.must(f"helm rollback kvorum {revision + 1}")
+    release.upgrade(WAIT)
     assert release.until_complete(5) == five
     plane.must("kubectl scale statefulset kvorum --replicas 2")
     wait_for(lambda: len(release.pods()) == 2)
@@ -189,10 +254,7 @@ def test_a_second_release_restores_a_backup_from_s3(
     options = ("--addr=198.51.100.1:9000", "--auth-key=operator,password", "--config=/dev/null")
     plane.start("s3", program("rclone"), "serve", "s3", str(bucket.parent), *options)
     voters, saved = release.until_complete(), application.acknowledged()
-    plane.must("""
-        kubectl create job now --from cronjob/kvorum-backup
-        kubectl wait job/now --for condition=Complete --timeout 5m
-    """)
+    plane.must(documented("--from cronjob/kvorum-backup"))
     backup = max(bucket.glob("nightly/*.snapshot"))
 
     copy = Release(plane, "kvorum-copy")
@@ -207,11 +269,12 @@ def test_a_second_release_restores_a_backup_from_s3(
         {template} | kubectl apply -f -
         kubectl wait jobs --selector app.kubernetes.io/instance={copy.name} \
             --for condition=Complete --timeout 10m
-        {template} | kubectl diff --selector 'app.kubernetes.io/component notin (check, apply)' -f -
+        {template} | kubectl diff --selector 'app.kubernetes.io/component != check' -f -
     """)
     copy.until_complete()
+    copy.until_applied()
     application.assert_stored(
-        saved, f"KVORUM_TARGET=kvorum://{service}:7100 KVORUM_TLS_CA=/tmp/ca.crt"
+        saved, f"KVORUM_TARGET=kvorum://{service}:7100/shop KVORUM_TLS_CA=/tmp/ca.crt"
     )
     # If this write reached the first release, the application would fail.
     copy.execute("kvorum put entries 0 --namespace shop")
@@ -227,3 +290,74 @@ def test_the_commands_of_the_readme_lead_to_a_first_write(plane: ControlPlane) -
     plane.must(commands.replace("--namespace kvorum", "--namespace readme"))
     assert '"hello"' in plane.must("kubectl exec -n readme kvorum-2 -- kvorum get greeting")
     plane.must("helm uninstall kvorum --namespace readme")
+
+
+@pytest.mark.slow
+def test_a_subchart_is_installed_and_restored_after_the_loss_of_all_volumes(
+    plane: ControlPlane,
+) -> None:
+    chart = shutil.copytree(Path(__file__).with_name("store"), plane.directory / "store")
+    shutil.copytree(plane.directory / CHART, chart / "charts/kvorum")
+    upgrade = f"helm upgrade --install store ./store -n store --create-namespace {WAIT}"
+    saved = plane.must(f"""
+        {upgrade}
+        kubectl -n store create job now --from cronjob/store-kvorum-backup
+        kubectl -n store wait job/now --for condition=Complete --timeout 5m
+        kubectl -n store logs job/now
+        kubectl -n store delete pvc/data-store-kvorum-0 pod/store-kvorum-0
+        kubectl -n store rollout status statefulset/store-kvorum --timeout 5m
+    """)
+    in_application = "kubectl -n store exec store -- kvorum"
+    wait_for(lambda: plane.run(f"{in_application} put started 2").returncode == 0)
+
+    [file] = re.findall(r"^saved (\S+)$", saved, re.M)
+    upgrade += f" --set kvorum.restore.claim=store-kvorum-backups,kvorum.restore.file={file}"
+    commands = re.findall(r"kubectl delete [^\n\\]+", plane.must_fail(upgrade))
+    plane.must("\n".join([*commands, upgrade]))
+    assert plane.must(f"{in_application} get started --timeout 2m") == "1"
+    assert "has NOT restored" in plane.must(f"{upgrade} --render-subchart-notes")
+    plane.must("helm uninstall store -n store")
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not has_commit(FIRST_CHART), reason="git does not have the first chart")
+def test_an_installation_of_the_first_chart_is_upgraded(plane: ControlPlane) -> None:
+    run("git", "-C", ROOT, "archive", f"--output={plane.directory}/first.tar", FIRST_CHART, CHART)
+    release = Release(plane, "kvorum-first")
+    values = f"--values values.yaml --set image.tag={kvorum.__version__}"
+    plane.must(f"""
+        tar --extract --file first.tar --one-top-level
+        helm install {release.name} first/{CHART} {values} {WAIT}
+    """)
+    release.execute("kvorum put greeting 1 --namespace shop")
+
+    def state() -> tuple[object, ...]:
+        commands = ("kvorum get greeting --namespace shop", "kvorum user list", "cat /certs/ca.crt")
+        return release.until_complete(), release.uids(), *map(release.execute, commands)
+
+    before = state()
+    release.upgrade(WAIT)
+    assert state() == before
+    plane.must(f"helm rollback {release.name} {WAIT}")
+    plane.must(f"helm upgrade {release.name} {CHART} {values} {WAIT}")
+    assert state() == before
+    plane.must(f"helm uninstall {release.name}")
+
+
+@pytest.mark.slow
+def test_the_ca_is_replaced_as_documented(
+    plane: ControlPlane, release: Release, application: Application
+) -> None:
+    def step(secret: str, trusted: str) -> str:
+        tls = f"tls.caConfigMap=kvorum-ca,tls.existingSecret={secret}"
+        notes = release.upgrade(f"--set {tls} --set-file tls.caCertificate={trusted} {WAIT}")
+        application.assert_unharmed()
+        return notes
+
+    plane.must(documented("kvorum-chart-ca"))
+    notes = step("tls-1", "both.crt")
+    plane.must("kubectl get configmap -n shop ca.kvorum.kvorum")
+    application.start(notes)
+    step("tls-2", "both.crt")
+    step("tls-3", "new/ca.crt")
+    assert release.execute("cat /certs/ca.crt") == (plane.directory / "new/ca.crt").read_text()

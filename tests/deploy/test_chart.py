@@ -3,6 +3,7 @@
 import base64
 import json
 import re
+import shutil
 import subprocess
 from pathlib import Path
 from typing import Any
@@ -116,8 +117,101 @@ def test_the_output_is_the_same_each_time(tls: Object) -> None:
 def test_a_changed_job_has_another_name() -> None:
     """Kubernetes would refuse the change, or would not run the Job again."""
     assert not job_names(ALL_FEATURES) & job_names(ALL_FEATURES | {"image": {"tag": "next"}})
-    [new] = job_names({"namespaces": {"shop": {}}}) - job_names({})
-    assert new.startswith("kvorum-apply-")
+
+
+def test_argo_cd_needs_no_pruning_and_only_issuers_come_first() -> None:
+    hooks, waves = [], {}
+    for item in render_chart(ALL_FEATURES | CERT_MANAGER):
+        name, notes = item["metadata"]["name"], item["metadata"].get("annotations", {})
+        if "helm.sh/hook" in notes:
+            hooks.append(name.rpartition("-")[0])
+        elif item["kind"] == "Job":
+            assert notes["argocd.argoproj.io/compare-options"] == "IgnoreExtraneous"
+        if wave := notes.get("argocd.argoproj.io/sync-wave"):
+            waves[f"{item['kind']}/{name}"] = int(wave)
+    assert hooks == ["kvorum-check"]
+    assert waves == {"Issuer/kvorum-root": -3, "Certificate/kvorum-ca": -2, "Issuer/kvorum-ca": -1}
+
+
+def test_istio_passes_tls_through() -> None:
+    for item in render_chart({}) + render("prod-etcd"):
+        for port in item["spec"]["ports"] if item["kind"] == "Service" else ():
+            assert port["appProtocol"] == ("http" if port["name"] == "admin" else "tcp")
+
+
+def test_the_values_for_a_platform_reach_all_pods_and_containers() -> None:
+    variable, mount = {"name": "A", "value": "b"}, {"name": "extra", "mountPath": "/extra"}
+    required, apart = "requiredDuringSchedulingIgnoredDuringExecution", {"topologyKey": "rack"}
+    machines = {required: {"nodeSelectorTerms": [{}]}}
+    values = {
+        "resources": {"limits": {"cpu": 2, "memory": "2Gi"}},
+        "toolResources": {"limits": {"cpu": 2}, "requests": {"memory": "2Gi"}},
+        "podSecurityContext": {"supplementalGroups": [1000680000]},
+        "containerSecurityContext": {"readOnlyRootFilesystem": False},
+        "affinity": {"nodeAffinity": machines, "podAntiAffinity": {required: [apart]}},
+        "serviceAccountName": "own",
+        "serviceAnnotations": {"a": "b"},
+        "extraEnv": [variable],
+        "extraVolumes": [{"name": "extra"}],
+        "extraVolumeMounts": [mount],
+    }
+    objects = render_chart(ALL_FEATURES | values)
+    for name, _, pod in pod_specs(objects):
+        assert pod["securityContext"].keys().isdisjoint({"runAsUser", "runAsGroup", "fsGroup"})
+        assert pod["securityContext"]["supplementalGroups"] == [1000680000]
+        assert pod["affinity"]["nodeAffinity"] == machines
+        assert ("podAntiAffinity" in pod["affinity"]) == (name == "StatefulSet/kvorum")
+        assert pod["serviceAccountName"] == ("s3" if re.search("backup|restore", name) else "own")
+        assert {"name": "extra"} in pod["volumes"]
+        for container in pod.get("initContainers", []) + pod["containers"]:
+            assert container["resources"]["limits"] == {"cpu": 2, "memory": "2Gi"}
+            assert container["resources"]["requests"]["memory"] == "2Gi"
+            assert container["securityContext"]["readOnlyRootFilesystem"] is False
+            assert (container["env"][-1], container["volumeMounts"][-1]) == (variable, mount)
+    rules = node_pod(objects)["affinity"]["podAntiAffinity"][required]
+    assert [rule["topologyKey"] for rule in rules] == ["rack", "kubernetes.io/hostname"]
+    assert find(objects, "Service", "kvorum")["metadata"]["annotations"] == {"a": "b"}
+
+
+def test_zones_can_be_required() -> None:
+    [rule] = node_pod(render_chart({"requiredZones": 3}))["topologySpreadConstraints"]
+    assert (rule["whenUnsatisfiable"], rule["minDomains"]) == ("DoNotSchedule", 3)
+    own = render_chart({"topologySpreadConstraints": [without(rule, "labelSelector")]})
+    assert node_pod(own)["topologySpreadConstraints"] == [rule]
+
+
+def test_a_second_alias_needs_its_own_name(tmp_path: Path) -> None:
+    shutil.copytree(CHART, tmp_path / "charts/kvorum")
+    aliases = [{"name": "kvorum", "version": "*", "alias": name} for name in ("cache", "orders")]
+    parent = {"apiVersion": "v2", "name": "shop", "version": "1.0.0", "dependencies": aliases}
+    (tmp_path / "Chart.yaml").write_text(yaml.safe_dump(parent))
+    for taken in ("", "shop", "shop-kvorum"):
+        with pytest.raises(ValueError, match="its own fullnameOverride"):
+            render_chart({"cache": {"fullnameOverride": taken}}, "shop", tmp_path)
+    objects = render_chart({"cache": {"fullnameOverride": "cache"}}, "shop", tmp_path)
+    assert len({(item["kind"], item["metadata"]["name"]) for item in objects}) == len(objects)
+    first, second = (find(objects, "Service", name) for name in ("cache", "shop-kvorum"))
+    assert first["spec"]["selector"] != second["spec"]["selector"]
+
+
+@pytest.mark.parametrize("role", ["operator", "undeclared"])
+def test_the_printed_pod_has_its_namespace_and_is_no_administrator(
+    role: str, tmp_path: Path
+) -> None:
+    """`helm template` prints no notes, so a copy of the chart has them in an object."""
+    web = {"namespaces": {"default": {"read": [""]}, "orders": {"write": [""]}}}
+    users = {
+        name: {"roles": roles, "tokenSecrets": [{"name": f"{name}-token"}]}
+        for name, roles in {"ann": ["web", role], "shop": ["web"], "sre": [role, "web"]}.items()
+    }
+    values = {"roles": {"web": web, "operator": {"admin": True}}, "users": users}
+    chart = shutil.copytree(CHART, tmp_path / "kvorum")
+    (chart / "templates/notes.yaml").write_text(
+        'notes: {{ include "kvorum/templates/NOTES.txt" . | toJson }}'
+    )
+    [notes] = [item["notes"] for item in render_chart(values, chart=chart) if "notes" in item]
+    assert re.findall(r"\w+-token", notes) == ["shop-token"]
+    assert ':7100/orders"' in notes
 
 
 def test_the_check_looks_up_a_name_that_only_ready_nodes_have() -> None:
@@ -126,6 +220,16 @@ def test_the_check_looks_up_a_name_that_only_ready_nodes_have() -> None:
     assert ready == clients | {"clusterIP": "None"}
     arguments = [pod["containers"][0].get("args") for _, _, pod in pod_specs(objects)]
     assert ["kvorum-peers.kvorum.svc", "kvorum-ready.kvorum.svc", "3"] in arguments
+
+
+@pytest.mark.parametrize(
+    ("values", "restarts"),
+    [({"replicas": 5, "users": ALL_FEATURES["users"]}, False), ({"image": {"tag": "next"}}, True)],
+)
+def test_the_check_knows_whether_the_nodes_restart(values: Object, *, restarts: bool) -> None:
+    [check] = [pod for name, _, pod in pod_specs(render_chart(values)) if "check" in name]
+    variables = started(render_chart({}), check["containers"][0], pod="check").environment
+    assert (variables["NEW_CHECKSUM"] != variables["CURRENT_CHECKSUM"]) == restarts
 
 
 def test_more_nodes_and_users_restart_no_pod() -> None:

@@ -1,15 +1,18 @@
-"""The scripts in the Jobs of the Helm chart."""
+"""The scripts in the pods of the Helm chart."""
 
+import hashlib
 import os
 import socket
 import ssl
+import subprocess
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext, suppress
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from deploy.helm.kvorum.files import check, restore
+from deploy.helm.kvorum.files import check, reconcile, restore
 from kvorum.security.certificates import CertificateDirectory, Kind
 
 
@@ -30,7 +33,9 @@ def test_a_change_must_keep_the_members_and_the_majority(
     monkeypatch.setattr(check, "read_members", lambda: answers)
     monkeypatch.setattr(check, "WAIT_SECONDS", 0)
     with pytest.raises(SystemExit, match=told) if told else nullcontext():
-        check.check_members("ready", replicas)
+        check.check_members("ready", replicas, restarts=True)
+    with pytest.raises(SystemExit, match=told) if replicas < members else nullcontext():
+        check.check_members("ready", replicas, restarts=False)
 
 
 @pytest.mark.parametrize(
@@ -51,7 +56,58 @@ def test_silence_is_accepted_only_if_no_node_is_ready(
     monkeypatch.setattr(check, "WAIT_SECONDS", wait)
     monkeypatch.setattr(check, "PAUSE_SECONDS", 0)
     with pytest.raises(SystemExit, match=told) if told else nullcontext():
-        check.check_members("ready", 1)
+        check.check_members("ready", 1, restarts=True)
+
+
+@pytest.mark.parametrize(
+    ("file", "cluster_id", "told"),
+    [
+        ("new", "c", "new cannot be restored .*\ncommands"),
+        ("new", "", ""),
+        ("new", "c.restored", ""),
+        ("current", "c", ""),
+        ("", "c", ""),
+    ],
+)
+def test_a_restore_that_would_be_ignored_is_refused(
+    monkeypatch: pytest.MonkeyPatch, file: str, cluster_id: str, told: str
+) -> None:
+    cluster = {"cluster_id": cluster_id} if cluster_id else {}
+    monkeypatch.setattr(check, "read_cluster", lambda: cluster)
+    monkeypatch.setenv("RESTORE_HELP", "commands")
+    with pytest.raises(SystemExit, match=told) if told else nullcontext():
+        check.check_restore(file, "current")
+
+
+@pytest.mark.parametrize(("content", "status"), [("own", 0), ("own", 1), ("older", 0)])
+def test_a_pod_applies_only_its_own_declaration_and_is_ready_afterward(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, content: str, status: int
+) -> None:
+    (file := tmp_path / "cluster.json").write_text(content)
+    (applied := tmp_path / "applied").touch()
+    monkeypatch.setattr(reconcile, "APPLIED", applied)
+    monkeypatch.setattr(reconcile, "RETRY_SECONDS", 0)
+    monkeypatch.setattr(reconcile, "wait_for_change", Mock())
+    monkeypatch.setattr(subprocess, "call", apply := Mock(return_value=status))
+    reconcile.reconcile(file, hashlib.sha256(b"own").hexdigest())
+    assert apply.called == (content == "own")
+    assert applied.exists() == (apply.called and status == 0)
+
+
+def test_only_another_cluster_or_token_needs_another_run(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    (file := tmp_path / "cluster.json").touch()
+    (token := tmp_path / "tokens/user/secret/token").parent.mkdir(parents=True)
+    token.write_text("old")
+    applied, ids = reconcile.read_files(file), Mock(side_effect=["c", None, "c", "c.1", "c.1"])
+    monkeypatch.setattr(reconcile, "read_cluster_id", ids)
+    monkeypatch.setattr(reconcile, "FILES_SECONDS", 0)
+    monkeypatch.setattr(reconcile, "CLUSTER_SECONDS", 0)
+    reconcile.wait_for_change(file, applied)
+    assert ids.call_count == 4
+    token.write_text("new")
+    reconcile.wait_for_change(file, applied)
 
 
 @pytest.mark.parametrize(

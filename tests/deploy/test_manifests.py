@@ -140,7 +140,8 @@ def test_the_network_policy_admits_only_the_necessary_connections(prod: list[Obj
         ("peer", [member]),
         ("admin", [{"namespaceSelector": monitoring}]),
     ]
-    assert peers("egress", "to") == [("grpc", [member]), ("peer", [member]), (53, None), (53, None)]
+    dns = [(53, None), (53, None), (5353, None), (5353, None)]
+    assert peers("egress", "to") == [("grpc", [member]), ("peer", [member]), *dns]
 
 
 def test_the_backup_job_has_access_and_room(prod: list[Object]) -> None:

@@ -149,6 +149,12 @@ class ControlPlane:
         assert ran.returncode == 0, f"{script}\n{ran.stdout}{ran.stderr}"
         return ran.stdout + ran.stderr
 
+    def must_fail(self, script: str) -> str:
+        """Run commands of which one must fail. Returns stdout, followed by stderr."""
+        ran = self.run(script)
+        assert ran.returncode != 0, f"{script}\n{ran.stdout}{ran.stderr}"
+        return ran.stdout + ran.stderr
+
 
 @contextmanager
 def control_plane(

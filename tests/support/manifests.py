@@ -29,6 +29,8 @@ ALL_FEATURES: Final[Object] = {
     "s3": {"existingSecret": "s3", "endpoint": "http://s3:9000", "serviceAccountName": "s3"},
     "monitoring": {"enabled": True, "dashboard": True, "labels": {"release": "prometheus"}},
     "oneNodePerMachine": True,
+    "requiredZones": 3,
+    "platformAssignsUser": True,
     "tolerations": [{"operator": "Exists"}],
     "podAnnotations": {"note": "a: b"},
 }
@@ -60,9 +62,9 @@ def render(overlay: str | Path) -> list[Object]:
     return list(yaml.safe_load_all(subprocess.check_output(command)))
 
 
-def render_chart(values: Object, release: str = "kvorum") -> list[Object]:
+def render_chart(values: Object, release: str = "kvorum", chart: Path = CHART) -> list[Object]:
     """All objects of the Helm chart in the namespace kvorum. Raises ValueError if Helm refuses."""
-    command = [program("helm"), "template", release, str(CHART), "--namespace=kvorum", "--values=-"]
+    command = [program("helm"), "template", release, str(chart), "--namespace=kvorum", "--values=-"]
     ran = subprocess.run(
         command, input=json.dumps(values), capture_output=True, text=True, check=False
     )

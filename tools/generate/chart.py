@@ -1,4 +1,4 @@
-"""Generates the schema of the Helm chart, and the files that it shares with deploy/kubernetes.
+"""Generates the Helm chart's schema, its table of values, and its copies from deploy/kubernetes.
 
     python tools/generate/chart.py            write the files
     python tools/generate/chart.py --check    exit with status 1 if one is out of date
@@ -9,6 +9,8 @@ Helm and Kustomize each read only files below their own directory, so the chart 
 import json
 import re
 import sys
+from collections.abc import Iterator
+from itertools import takewhile
 from pathlib import Path
 from typing import Any, Final, TypeAlias
 
@@ -50,20 +52,29 @@ SWITCH: Final[Schema] = {"type": "boolean"}
 COUNT: Final[Schema] = {"type": "integer", "minimum": 1}
 AMOUNT: Final[Schema] = {"type": ["string", "number"]}
 SETTING: Final[Schema] = {"type": ["string", "number", "boolean"]}
+OBJECT: Final[Schema] = {"type": "object"}
+NATURAL: Final[Schema] = {"type": "integer", "minimum": 0}
+MEMORY: Final = matching(r"[0-9]+(\.[0-9]+)?[MG]i?")
+RESOURCES: Final = table(AMOUNT) | {"properties": {"memory": MEMORY}}
 TEXTS: Final = array(TEXT)
 VOLUME_SIZE: Final = matching("[1-9][0-9]*[GT]i?")
 S3_PATH: Final = matching("([^:/]+(/.*)?)?")
 PERMISSIONS: Final = fields(read=TEXTS, write=TEXTS, patterns=TEXTS, read_patterns=TEXTS)
 
 SPECIAL: Final[dict[str, Schema]] = {
+    "fullnameOverride": matching("([a-z]([a-z0-9-]{0,38}[a-z0-9])?)?"),
     "image.repository": matching("(.+/)?[^:/]+"),
     "image.tag": {"type": ["string", "integer"]},
     "image.pullPolicy": {"enum": ["Always", "IfNotPresent", "Never"]},
     "imagePullSecrets": array(fields("name", name=TEXT)),
-    "minReadySeconds": {"type": "integer", "minimum": 0},
+    "requiredZones": NATURAL,
+    "minReadySeconds": NATURAL,
     "storage.size": VOLUME_SIZE,
     "resources.cpu": AMOUNT,
-    "resources.memory": matching(r"[0-9]+(\.[0-9]+)?[MG]i?"),
+    "resources.memory": MEMORY,
+    "resources.requests": RESOURCES,
+    "resources.limits": RESOURCES,
+    "toolResources": fields(requests=RESOURCES, limits=RESOURCES),
     "settings": fields(
         **{
             name: SETTING
@@ -88,7 +99,10 @@ SPECIAL: Final[dict[str, Schema]] = {
     "backup.storage.size": VOLUME_SIZE,
     "backup.s3Path": S3_PATH,
     "restore.s3Path": S3_PATH,
-    "tolerations": array({"type": "object"}),
+    "s3.options": table(SETTING) | {"propertyNames": matching("[a-z0-9_]+")},
+    "affinity": fields(nodeAffinity=OBJECT, podAffinity=OBJECT, podAntiAffinity=OBJECT),
+    "podSecurityContext": OBJECT,
+    "containerSecurityContext": OBJECT,
 }
 """The values whose schema does not follow from their default."""
 
@@ -101,15 +115,38 @@ def schema_of(default: object, *path: str) -> Schema:
         required = [name for name, value in default.items() if value]
         inner = {name: schema_of(value, *path, name) for name, value in default.items()}
         return fields(*required, **inner)
-    return {str: TEXT, bool: SWITCH, int: COUNT, dict: table(TEXT)}[type(default)]
+    by_type = {str: TEXT, bool: SWITCH, int: COUNT, dict: table(TEXT), list: array(OBJECT)}
+    return by_type[type(default)]
 
 
 def render_schema() -> str:
     schema = schema_of(yaml.safe_load((CHART / "values.yaml").read_text("utf-8")))
     # A chart that depends on this one passes them.
-    schema["properties"] |= {"global": {"type": "object"}, "enabled": SWITCH}
+    schema["properties"] |= {"global": OBJECT, "enabled": SWITCH}
     header = {"$schema": "http://json-schema.org/draft-07/schema#", "$comment": NOTICE}
     return json.dumps(header | schema, indent=2) + "\n"
+
+
+def render_readme() -> str:
+    """The README with a new table. The comment above a value in values.yaml describes it."""
+    text = (CHART / "values.yaml").read_text("utf-8")
+
+    def rows(node: yaml.Node, defaults: dict[str, Any], prefix: str) -> Iterator[str]:
+        for key, inner in node.value:
+            name, default = prefix + key.value, defaults[key.value]
+            above = map(str.strip, reversed(text.splitlines()[: key.start_mark.line]))
+            if comment := [*takewhile(lambda line: line.startswith("# "), above)]:
+                description = " ".join(line[2:] for line in reversed(comment))
+                yield f"| `{name}` | `{json.dumps(default)}` | {description} |\n"
+            elif isinstance(default, dict) and default:
+                yield from rows(inner, default, f"{name}.")
+            else:
+                raise ValueError(f"{name} needs a comment in values.yaml")
+
+    introduction, heading, _ = (CHART / "README.md").read_text("utf-8").partition("## Values\n")
+    header = f"\n<!-- {NOTICE} -->\n\n| value | default | description |\n|---|---|---|\n"
+    body = "".join(rows(yaml.compose(text), yaml.safe_load(text), ""))
+    return introduction + heading + header + body
 
 
 def render_alerts() -> str:
@@ -136,6 +173,7 @@ def main(arguments: list[str]) -> int:
     dashboard = json.loads((COMPONENTS / "monitoring/dashboard.json").read_text("utf-8"))
     files = {
         CHART / "values.schema.json": render_schema(),
+        CHART / "README.md": render_readme(),
         CHART / "generated/alerts.yaml": render_alerts(),
         CHART / "generated/dashboard.json": json.dumps({"__comment": NOTICE} | dashboard) + "\n",
         CHART / "generated/backup.sh": script.replace("\n", f"\n# {NOTICE}\n", 1),

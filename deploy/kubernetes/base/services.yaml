@@ -17,9 +17,12 @@ spec:
     - name: grpc
       port: 7100
       targetPort: grpc
+      # Otherwise, Istio takes a port with this name for HTTP/2 without TLS.
+      appProtocol: tcp
     - name: peer
       port: 7101
       targetPort: peer
+      appProtocol: tcp
     - name: admin
       port: 7180
       targetPort: admin
@@ -42,3 +45,4 @@ spec:
     - name: grpc
       port: 7100
       targetPort: grpc
+      appProtocol: tcp

@@ -4,6 +4,9 @@ It runs with the new image and the new settings, before Helm changes anything. K
 the pods from the last to the first, even if an earlier pod is down. So only the last members may
 be down, as after a failed upgrade. A cluster without a majority may need the change as a repair.
 The name READY exists while a node is ready. Only without it may the members remain unknown.
+
+The variables NEW_* describe the change, and CURRENT_* the release before it. The latter are missing
+before the installation, and with the chart 0.4.0.
 """
 
 # ruff: noqa: S603 - the arguments come from the chart
@@ -14,10 +17,19 @@ import socket
 import subprocess
 import sys
 import time
+from typing import Any, NoReturn
 
 WAIT_SECONDS = 90
 """How long to wait for a member that may only be restarting."""
 PAUSE_SECONDS = 5
+
+
+def refuse(reason: str) -> NoReturn:
+    sys.exit(
+        f"Nothing is changed: {reason}\n"
+        "If this was a rollback, `helm history` now shows pending-rollback, which blocks upgrades."
+        " To end that state, roll back to the last revision that was not refused."
+    )
 
 
 def check_settings(peers: str) -> None:
@@ -25,18 +37,32 @@ def check_settings(peers: str) -> None:
     settings = {name: value for name, value in os.environ.items() if "KVORUM_TLS" not in name}
     node = ["kvorum", "node", f"--join={peers}:7100", f"--advertise={peers}:7100"]
     if subprocess.call([*node, "--check-config"], env=settings) != 0:
-        sys.exit("Nothing is changed: correct the value `settings`.")
+        refuse("correct the value `settings`.")
+
+
+def read_cluster() -> dict[str, Any]:
+    """Return the ID and the members of the cluster, or nothing if no node answers."""
+    command = ["kvorum", "member", "list", "--json"]
+    ran = subprocess.run(command, stdout=subprocess.PIPE, check=False)
+    return dict(json.loads(ran.stdout or "{}"))
+
+
+def check_restore(file: str, current_file: str) -> None:
+    """Refuse a new value `restore` that the nodes would ignore.
+
+    The ID of a restored cluster has a dot. It may roll back to the revision that has restored it.
+    """
+    if file in ("", current_file):
+        return
+    if (cluster := read_cluster()) and "." not in cluster["cluster_id"]:
+        refuse(f"{file} cannot be restored while a cluster exists.\n{os.environ['RESTORE_HELP']}")
 
 
 def read_members() -> dict[str, bool]:
     """Return for the pod of each member whether it is a voter that answers."""
-    command = ["kvorum", "member", "list", "--json"]
-    listing = json.loads(
-        subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout or "{}"
-    )
     return {
         member["address"].partition(".")[0]: bool(member["role"]) and member["kind"] == "voter"
-        for member in listing.get("members", ())
+        for member in read_cluster().get("members", ())
     }
 
 
@@ -56,14 +82,14 @@ def ordinal(pod: str) -> int:
     return int(pod.rpartition("-")[2])
 
 
-def check_members(ready: str, replicas: int) -> None:
+def check_members(ready: str, replicas: int, *, restarts: bool) -> None:
     deadline = time.monotonic() + WAIT_SECONDS
     while True:
         answers = read_members()
         pods = sorted(answers, key=ordinal)
         if stopped := [pod for pod in pods if ordinal(pod) >= replicas]:
-            sys.exit(
-                f"Nothing is changed: replicas={replicas} would stop members: {', '.join(stopped)}."
+            refuse(
+                f"replicas={replicas} would stop members: {', '.join(stopped)}."
                 f" First run `deploy/kubernetes/scale-down.sh {replicas} --release NAME`."
             )
         working = [pod for pod in pods if answers[pod]]
@@ -71,16 +97,19 @@ def check_members(ready: str, replicas: int) -> None:
             if no_node_is_ready(ready):
                 return
             danger = "the members are unknown: check DNS, network policies and the values `tls`"
-        elif working == pods[: len(working)] or 2 * len(working) <= len(pods):
+        elif not restarts or working == pods[: len(working)] or 2 * len(working) <= len(pods):
             return
         else:
             down = ", ".join(pod for pod in pods if not answers[pod])
             danger = f"{down} cannot vote, so a restart of {working[-1]} could cost the majority"
         if time.monotonic() >= deadline:
-            sys.exit(f"Nothing is changed: {danger}. To accept an interruption, use --no-hooks.")
+            refuse(f"{danger}. To accept an interruption, use --no-hooks.")
         time.sleep(PAUSE_SECONDS)
 
 
 if __name__ == "__main__":
     check_settings(sys.argv[1])
-    check_members(sys.argv[2], int(sys.argv[3]))
+    restore = os.environ["NEW_RESTORE"]
+    check_restore(restore, os.environ.get("CURRENT_RESTORE", restore))
+    restarts = os.environ["NEW_CHECKSUM"] != os.environ.get("CURRENT_CHECKSUM")
+    check_members(sys.argv[2], int(sys.argv[3]), restarts=restarts)

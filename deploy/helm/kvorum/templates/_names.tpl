@@ -2,11 +2,30 @@
 and leave room for the suffixes of Jobs and pods. */}}
 {{- define "kvorum.name" -}}
 {{- $name := ternary .Release.Name (print .Release.Name "-kvorum") (contains "kvorum" .Release.Name) -}}
-{{- if regexMatch "^[a-z][a-z0-9-]{0,39}$" $name -}}
+{{- if .Values.fullnameOverride -}}
+{{ .Values.fullnameOverride }}
+{{- else if regexMatch "^[a-z][a-z0-9-]{0,39}$" $name -}}
 {{ $name }}
 {{- else -}}
 kvorum-{{ .Release.Name | replace "." "-" | trunc 24 }}-{{ sha256sum .Release.Name | trunc 8 }}
 {{- end -}}
+{{- end }}
+
+{{/* The label that distinguishes the clusters of a Kubernetes namespace. */}}
+{{- define "kvorum.instance" -}}
+{{ .Values.fullnameOverride | default .Release.Name }}
+{{- end }}
+
+{{/* Fails if two aliases of this chart would share objects or pods. The alias is not part of the names,
+because installed clusters must keep theirs. Subcharts share only .Release, so the names are noted there. */}}
+{{- define "kvorum.reserveNames" -}}
+{{- range $kind := list "kvorum.name" "kvorum.instance" }}
+{{- $key := print $kind "=" (include $kind $) }}
+{{- with get $.Release $key }}
+{{- fail (printf "%s and %s would be one cluster: give the new one its own fullnameOverride" . $.Chart.Name) }}
+{{- end }}
+{{- $_ := set $.Release $key $.Chart.Name }}
+{{- end }}
 {{- end }}
 
 {{- define "kvorum.peers" -}}
@@ -19,7 +38,7 @@ kvorum-{{ .Release.Name | replace "." "-" | trunc 24 }}-{{ sha256sum .Release.Na
 
 {{/* The ConfigMap with the CA. An application can use releases of several Kubernetes namespaces. */}}
 {{- define "kvorum.caConfigMap" -}}
-ca.{{ include "kvorum.name" . }}.{{ .Release.Namespace }}
+{{ .Values.tls.caConfigMap | default (printf "ca.%s.%s" (include "kvorum.name" .) .Release.Namespace) }}
 {{- end }}
 
 {{/* The Secret with the certificate of the nodes. Empty if the chart has its own CA. */}}
@@ -40,7 +59,7 @@ ca.{{ include "kvorum.name" . }}.{{ .Release.Namespace }}
 {{/* Arguments: the context and the component. Without a component, it selects the whole release. */}}
 {{- define "kvorum.selector" -}}
 app.kubernetes.io/name: kvorum
-app.kubernetes.io/instance: {{ (first .).Release.Name | quote }}
+app.kubernetes.io/instance: {{ include "kvorum.instance" (first .) | quote }}
 {{- range rest . }}
 app.kubernetes.io/component: {{ . }}
 {{- end }}

@@ -1,5 +1,21 @@
-{{- /* Creates the namespaces, roles and users. It is a hook, because `helm --wait` waits for no other Job. */ -}}
-{{ include "kvorum.job" (list . "apply" "post-install,post-upgrade,post-rollback") }}
+{{- /* Runs files/reconcile.py. It is no hook, because a hook would wait until all pods of the release are
+ready. Its pod is ready when the namespaces, roles and users exist, so `helm --wait` waits for them. */ -}}
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  {{- include "kvorum.metadata" (list . "apply" "-apply") | nindent 2 }}
+spec:
+  replicas: 1
+  # The pod with the old declaration must end first.
+  strategy: {type: Recreate}
+  revisionHistoryLimit: 0
+  # The pod also waits for a restore.
+  progressDeadlineSeconds: 7200
+  selector:
+    matchLabels:
+      {{- include "kvorum.selector" (list . "apply") | nindent 6 }}
+  template:
+    {{- include "kvorum.pod" (list . "apply") | nindent 4 }}
 ---
 apiVersion: v1
 kind: ConfigMap
@@ -24,39 +40,49 @@ data:
 {{ dict "owner" "helm" "namespaces" .Values.namespaces "roles" .Values.roles "users" $users | toJson }}
 {{- end }}
 
-{{- define "kvorum.job.apply" -}}
-# Another declaration needs another Job: {{ include "kvorum.declaration" . | sha256sum }}
-backoffLimit: 3
-# Ends a Job whose pod cannot start, for example without its Secret.
-activeDeadlineSeconds: 7200
-# `kubectl apply` knows no hooks, and runs the same Job again only after this time.
-ttlSecondsAfterFinished: 120
-template:
-  {{- include "kvorum.pod" (list . "apply") | nindent 2 }}
-    initContainers:
-      {{- include "kvorum.issueCertificate" . | nindent 6 }}
-    containers:
-      - name: apply
-        {{- include "kvorum.tool" . | nindent 8 }}
-        args: [apply, /apply/cluster.json, --wait=30m, --nodes={{ min .Values.replicas 3 }}]
-        env:
-          {{- include "kvorum.access" . | nindent 10 }}
-        volumeMounts:
-          - {name: apply, mountPath: /apply, readOnly: true}
-          - {name: certificates, mountPath: /certs, readOnly: true}
-    volumes:
-      {{- include "kvorum.certificateVolumes" (list . false) | nindent 6 }}
-      - name: apply
-        projected:
-          sources:
-            - configMap: {name: {{ include "kvorum.name" . }}-apply}
-            {{- range $name, $user := .Values.users }}
-            {{- range $user.tokenSecrets }}
-            {{- $key := .key | default "token" }}
-            - secret:
-                name: {{ quote .name }}
-                items:
-                  - {key: {{ quote $key }}, path: {{ printf "tokens/%s/%s/%s" $name .name $key | quote }}}
-            {{- end }}
-            {{- end }}
+{{- define "kvorum.pod.apply" -}}
+metadata:
+  annotations:
+    kubectl.kubernetes.io/default-container: apply
+    # Each upgrade starts a new pod, which sees the current Secrets at once.
+    kvorum/revision: {{ quote .Release.Revision }}
+spec:
+  # With a grace period, a pod on a lost machine would stay, and prevent the start of the next one.
+  terminationGracePeriodSeconds: 0
+  initContainers:
+    {{- include "kvorum.issueCertificate" . | nindent 4 }}
+  containers:
+    - name: apply
+      command: [python, -uc, {{ include "kvorum.literal" (.Files.Get "files/reconcile.py") }}]
+      args:
+        - /apply/cluster.json
+        - {{ include "kvorum.declaration" . | sha256sum | quote }}
+        # The first write to a new namespace must reach two disks, but one of three nodes may be down.
+        - --nodes={{ min .Values.replicas 2 }}
+      readinessProbe:
+        exec: {command: [test, -e, /dev/shm/applied]}
+        periodSeconds: 5
+        timeoutSeconds: 5
+      env:
+        {{- include "kvorum.access" . | nindent 8 }}
+      volumeMounts:
+        - {name: apply, mountPath: /apply, readOnly: true}
+        - {name: certificates, mountPath: /certs, readOnly: true}
+  volumes:
+    {{- include "kvorum.certificateVolumes" (list . false) | nindent 4 }}
+    - name: apply
+      projected:
+        sources:
+          - configMap: {name: {{ include "kvorum.name" . }}-apply}
+          {{- range $name, $user := .Values.users }}
+          {{- range $user.tokenSecrets }}
+          {{- $key := .key | default "token" }}
+          - secret:
+              name: {{ quote .name }}
+              # The log then names the user whose Secret is missing.
+              optional: true
+              items:
+                - {key: {{ quote $key }}, path: {{ printf "tokens/%s/%s/%s" $name .name $key | quote }}}
+          {{- end }}
+          {{- end }}
 {{- end }}

@@ -23,28 +23,6 @@ spec:
       {{- end }}
       template:
         {{- include "kvorum.pod" (list . "backup") | nindent 8 }}
-          {{- with .Values.s3.serviceAccountName }}
-          serviceAccountName: {{ quote . }}
-          {{- end }}
-          initContainers:
-            {{- include "kvorum.issueCertificate" . | nindent 12 }}
-          {{- if .Values.backup.s3Path }}
-            {{- include "kvorum.saveBackup" . | nindent 12 }}
-          containers:
-            - name: upload
-              {{- include "kvorum.rclone" . | nindent 14 }}
-              command: [rclone, copy, --verbose, --transfers=1, "--include=/*.snapshot", --max-depth=1]
-              args: [/backups, {{ include "kvorum.literal" (print ":s3:" .Values.backup.s3Path) }}]
-              volumeMounts:
-                - {name: backups, mountPath: /backups, readOnly: true}
-          {{- else }}
-          containers:
-            {{- include "kvorum.saveBackup" . | nindent 12 }}
-          {{- end }}
-          volumes:
-            {{- include "kvorum.certificateVolumes" (list . false) | nindent 12 }}
-            - name: backups
-              persistentVolumeClaim: {claimName: {{ include "kvorum.name" . }}-backups}
 ---
 apiVersion: v1
 kind: PersistentVolumeClaim
@@ -55,14 +33,43 @@ metadata:
     argocd.argoproj.io/sync-options: Delete=false,Prune=false
 spec:
   {{- include "kvorum.claim" .Values.backup.storage | nindent 2 }}
+{{- /* With WaitForFirstConsumer, the claim would be Pending until the first backup, and Helm would wait for it. */}}
+{{- with include "kvorum.finishedJob" (list . "bind") }}
+{{- . }}
+{{- else }}
 ---
-# With WaitForFirstConsumer, the claim would be Pending until the first backup, and Helm would wait for it.
 {{ include "kvorum.job" (list . "bind" "") }}
+{{- end }}
+{{- end }}
+
+{{- define "kvorum.pod.backup" -}}
+{{ include "kvorum.runOnce" . }}
+  {{- with .Values.s3.serviceAccountName }}
+  serviceAccountName: {{ quote . }}
+  {{- end }}
+  initContainers:
+    {{- include "kvorum.issueCertificate" . | nindent 4 }}
+  {{- if .Values.backup.s3Path }}
+    {{- include "kvorum.saveBackup" . | nindent 4 }}
+  containers:
+    - name: upload
+      {{- include "kvorum.rclone" . | nindent 6 }}
+      command: [rclone, copy, --verbose, --transfers=1, "--include=/*.snapshot", --max-depth=1]
+      args: [/backups, {{ include "kvorum.literal" (print ":s3:" .Values.backup.s3Path) }}]
+      volumeMounts:
+        - {name: backups, mountPath: /backups, readOnly: true}
+  {{- else }}
+  containers:
+    {{- include "kvorum.saveBackup" . | nindent 4 }}
+  {{- end }}
+  volumes:
+    {{- include "kvorum.certificateVolumes" (list . false) | nindent 4 }}
+    - name: backups
+      persistentVolumeClaim: {claimName: {{ include "kvorum.name" . }}-backups}
 {{- end }}
 
 {{- define "kvorum.saveBackup" -}}
 - name: backup
-  {{- include "kvorum.tool" . | nindent 2 }}
   command: [sh, -c, {{ include "kvorum.literal" (.Files.Get "generated/backup.sh") }}]
   env:
     {{- include "kvorum.access" . | nindent 4 }}
@@ -73,16 +80,14 @@ spec:
     - {name: certificates, mountPath: /certs, readOnly: true}
 {{- end }}
 
-{{- define "kvorum.job.bind" -}}
-template:
-  {{- include "kvorum.pod" (list . "bind") | nindent 2 }}
-    containers:
-      - name: bind
-        {{- include "kvorum.tool" . | nindent 8 }}
-        command: [ls, /backups]
-        volumeMounts:
-          - {name: backups, mountPath: /backups}
-    volumes:
-      - name: backups
-        persistentVolumeClaim: {claimName: {{ include "kvorum.name" . }}-backups}
+{{- define "kvorum.pod.bind" -}}
+{{ include "kvorum.runOnce" . }}
+  containers:
+    - name: bind
+      command: [ls, /backups]
+      volumeMounts:
+        - {name: backups, mountPath: /backups}
+  volumes:
+    - name: backups
+      persistentVolumeClaim: {claimName: {{ include "kvorum.name" . }}-backups}
 {{- end }}

@@ -20,10 +20,12 @@ spec:
   issuerRef: {{ .Values.tls.certManager.issuerRef | default (dict "kind" "Issuer" "name" (print $name "-ca")) | toJson }}
 {{- if not .Values.tls.certManager.issuerRef }}
 ---
+# The waves order these objects for Argo CD, whose sync fails if an Issuer has no Secret yet.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   {{- include "kvorum.metadata" (list . "ca" "-ca") | nindent 2 }}
+  annotations: {argocd.argoproj.io/sync-wave: "-1"}
 spec:
   ca: {secretName: {{ $name }}-ca}
 ---
@@ -31,6 +33,7 @@ apiVersion: cert-manager.io/v1
 kind: Certificate
 metadata:
   {{- include "kvorum.metadata" (list . "ca" "-ca") | nindent 2 }}
+  annotations: {argocd.argoproj.io/sync-wave: "-2"}
 spec:
   secretName: {{ $name }}-ca
   isCA: true
@@ -44,6 +47,7 @@ apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   {{- include "kvorum.metadata" (list . "ca" "-root") | nindent 2 }}
+  annotations: {argocd.argoproj.io/sync-wave: "-3"}
 spec:
   selfSigned: {}
 {{- end }}

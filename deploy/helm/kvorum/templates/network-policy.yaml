@@ -1,6 +1,6 @@
 {{- if .Values.networkPolicy.enabled -}}
 {{- $nodes := include "kvorum.selector" (list . "node") | fromYaml | toJson -}}
-{{- $nodesAndJobs := include "kvorum.selector" (list .) | fromYaml | toJson -}}
+{{- $allPods := include "kvorum.selector" (list .) | fromYaml | toJson -}}
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -14,7 +14,7 @@ spec:
         - podSelector:
             matchLabels: {kvorum-client: "true"}
         - podSelector:
-            matchLabels: {{ $nodesAndJobs }}
+            matchLabels: {{ $allPods }}
         {{- range .Values.clientNamespaces }}
         - namespaceSelector:
             matchLabels: {kubernetes.io/metadata.name: {{ quote . }}}
@@ -23,10 +23,10 @@ spec:
         {{- end }}
       ports:
         - {port: grpc, protocol: TCP}
-    # The Jobs identify themselves with a certificate, which only the peer port asks for.
+    # The other pods identify themselves with a certificate, which only the peer port asks for.
     - from:
         - podSelector:
-            matchLabels: {{ $nodesAndJobs }}
+            matchLabels: {{ $allPods }}
       ports:
         - {port: peer, protocol: TCP}
         {{- if .Values.restore.file }}
@@ -47,4 +47,7 @@ spec:
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
+        # The DNS pods of OpenShift.
+        - {port: 5353, protocol: UDP}
+        - {port: 5353, protocol: TCP}
 {{- end }}

@@ -1,4 +1,5 @@
 {{- /* deploy/kubernetes/base and overlays/prod give the reasons for the fields that they share with this file. */ -}}
+{{- include "kvorum.reserveNames" . -}}
 {{- $name := include "kvorum.name" . -}}
 {{- $peers := include "kvorum.peers" . -}}
 {{- $nodes := include "kvorum.selector" (list . "node") | fromYaml | toJson -}}
@@ -17,93 +18,6 @@ spec:
     matchLabels: {{ $nodes }}
   template:
     {{- include "kvorum.pod" (list . "node") | nindent 4 }}
-      terminationGracePeriodSeconds: 60
-      topologySpreadConstraints:
-        - maxSkew: 1
-          topologyKey: topology.kubernetes.io/zone
-          whenUnsatisfiable: ScheduleAnyway
-          labelSelector:
-            matchLabels: {{ $nodes }}
-      affinity:
-        podAntiAffinity:
-          {{- if .Values.oneNodePerMachine }}
-          requiredDuringSchedulingIgnoredDuringExecution:
-            - topologyKey: kubernetes.io/hostname
-              labelSelector:
-                matchLabels: {{ $nodes }}
-          {{- else }}
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels: {{ $nodes }}
-          {{- end }}
-      initContainers:
-        {{- include "kvorum.issueCertificate" . | nindent 8 }}
-        {{- if .Values.restore.file }}
-        - name: restore
-          {{- include "kvorum.restoreStep" (list . "receive" "/restore/snapshot") | nindent 10 }}
-            - {name: data, mountPath: /var/lib/kvorum}
-        {{- end }}
-      containers:
-        - name: kvorum
-          {{- include "kvorum.container" . | nindent 10 }}
-          args: [node, "--join={{ $peers }}:7100"]
-          env:
-            - name: POD_NAME
-              valueFrom: {fieldRef: {fieldPath: metadata.name}}
-            - name: KVORUM_ADVERTISE
-              value: $(POD_NAME).{{ $peers }}:7100
-            - name: KUBERNETES_NODE_NAME
-              valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
-            - name: KUBERNETES_ZONE
-              valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
-            - name: KVORUM_MEMORY_BYTES
-              valueFrom: {resourceFieldRef: {containerName: kvorum, resource: limits.memory}}
-            - name: KVORUM_BOOTSTRAP_NODES
-              valueFrom: {configMapKeyRef: {name: {{ $name }}-nodes, key: addresses}}
-            - {name: KVORUM_BOOTSTRAP_ACCESS_CONTROL, value: "true"}
-            {{- if .Values.restore.file }}
-            - {name: KVORUM_BOOTSTRAP_SNAPSHOT, value: /restore/snapshot}
-            {{- end }}
-            {{- include "kvorum.access" . | nindent 12 }}
-            {{- include "kvorum.settings" . | nindent 12 }}
-          ports:
-            - {name: grpc, containerPort: 7100}
-            - {name: peer, containerPort: 7101}
-            - {name: admin, containerPort: 7180}
-          startupProbe:
-            httpGet: {path: /livez, port: admin}
-            periodSeconds: 5
-            timeoutSeconds: 5
-            failureThreshold: 120
-          readinessProbe:
-            httpGet: {path: /readyz, port: admin}
-            periodSeconds: 5
-            timeoutSeconds: 5
-            failureThreshold: 2
-          livenessProbe:
-            httpGet: {path: /livez, port: admin}
-            periodSeconds: 15
-            timeoutSeconds: 10
-            failureThreshold: 4
-          lifecycle:
-            preStop: {sleep: {seconds: 5}}
-          resources:
-            requests: {cpu: {{ quote .Values.resources.cpu }}, memory: {{ .Values.resources.memory }}}
-            limits: {memory: {{ .Values.resources.memory }}}
-          volumeMounts:
-            - {name: data, mountPath: /var/lib/kvorum}
-            - {name: certificates, mountPath: /certs, readOnly: true}
-            {{- if .Values.restore.file }}
-            - {name: restore, mountPath: /restore, readOnly: true}
-            {{- end }}
-      volumes:
-        {{- include "kvorum.certificateVolumes" (list . false) | nindent 8 }}
-        {{- if .Values.restore.file }}
-        - {name: restore, emptyDir: {}}
-        {{- end }}
   volumeClaimTemplates:
     - metadata:
         name: data
@@ -117,6 +31,9 @@ metadata:
   {{- include "kvorum.metadata" (list . "node" "-nodes") | nindent 2 }}
 data:
   addresses: {{ range until (int .Values.replicas) }}{{ if . }},{{ end }}{{ $name }}-{{ . }}.{{ $peers }}:7100{{ end }}
+  # The check compares the next revision with these. Unlike `lookup`, this works in rollbacks and in Argo CD.
+  checksum: {{ include "kvorum.nodeChecksum" . }}
+  restore: {{ default "" .Values.restore.file | toJson }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -127,3 +44,108 @@ spec:
   unhealthyPodEvictionPolicy: IfHealthyBudget
   selector:
     matchLabels: {{ $nodes }}
+
+{{- /* It changes if the nodes must restart. It includes the volumes, because Kubernetes refuses the whole
+StatefulSet if they change, but accepts the ConfigMap. */}}
+{{- define "kvorum.nodeChecksum" -}}
+{{ print (include "kvorum.pod" (list . "node")) (toJson .Values.storage) | sha256sum | quote }}
+{{- end }}
+
+{{- define "kvorum.pod.node" -}}
+{{- $name := include "kvorum.name" . -}}
+{{- $peers := include "kvorum.peers" . -}}
+{{- $nodes := include "kvorum.selector" (list . "node") | fromYaml | toJson -}}
+metadata:
+  annotations: {kubectl.kubernetes.io/default-container: kvorum}
+spec:
+  terminationGracePeriodSeconds: 60
+  topologySpreadConstraints:
+    {{- with .Values.topologySpreadConstraints }}
+    {{- if $.Values.requiredZones }}{{ fail "set only one of requiredZones and topologySpreadConstraints" }}{{ end }}
+    {{- range . }}
+    - {{ set (deepCopy .) "labelSelector" (.labelSelector | default (dict "matchLabels" (fromJson $nodes))) | toJson }}
+    {{- end }}
+    {{- else }}
+    - maxSkew: 1
+      topologyKey: topology.kubernetes.io/zone
+      {{- with .Values.requiredZones }}
+      whenUnsatisfiable: DoNotSchedule
+      minDomains: {{ . }}
+      {{- else }}
+      whenUnsatisfiable: ScheduleAnyway
+      {{- end }}
+      labelSelector:
+        matchLabels: {{ $nodes }}
+    {{- end }}
+  {{- $kind := "requiredDuringSchedulingIgnoredDuringExecution" }}
+  {{- $rule := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (fromJson $nodes)) }}
+  {{- if not .Values.oneNodePerMachine }}
+  {{- $kind = "preferredDuringSchedulingIgnoredDuringExecution" }}
+  {{- $rule = dict "weight" 100 "podAffinityTerm" $rule }}
+  {{- end }}
+  {{- $rules := (.Values.affinity).podAntiAffinity | default dict | deepCopy }}
+  affinity:
+    podAntiAffinity: {{ set $rules $kind (append (get $rules $kind | default list) $rule) | toJson }}
+  initContainers:
+    {{- include "kvorum.issueCertificate" . | nindent 4 }}
+    {{- if .Values.restore.file }}
+    - name: restore
+      {{- include "kvorum.restoreStep" (list . "receive" "/restore/snapshot") | nindent 6 }}
+        - {name: data, mountPath: /var/lib/kvorum}
+    {{- end }}
+  containers:
+    - name: kvorum
+      args: [node, "--join={{ $peers }}:7100"]
+      env:
+        - name: POD_NAME
+          valueFrom: {fieldRef: {fieldPath: metadata.name}}
+        - name: KVORUM_ADVERTISE
+          value: $(POD_NAME).{{ $peers }}:7100
+        - name: KUBERNETES_NODE_NAME
+          valueFrom: {fieldRef: {fieldPath: spec.nodeName}}
+        - name: KUBERNETES_ZONE
+          valueFrom: {fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}}
+        - name: KVORUM_MEMORY_BYTES
+          valueFrom: {resourceFieldRef: {containerName: kvorum, resource: limits.memory}}
+        - name: KVORUM_BOOTSTRAP_NODES
+          valueFrom: {configMapKeyRef: {name: {{ $name }}-nodes, key: addresses}}
+        - {name: KVORUM_BOOTSTRAP_ACCESS_CONTROL, value: "true"}
+        {{- if .Values.restore.file }}
+        - {name: KVORUM_BOOTSTRAP_SNAPSHOT, value: /restore/snapshot}
+        {{- end }}
+        {{- include "kvorum.access" . | nindent 8 }}
+        {{- include "kvorum.settings" . | nindent 8 }}
+      ports:
+        - {name: grpc, containerPort: 7100}
+        - {name: peer, containerPort: 7101}
+        - {name: admin, containerPort: 7180}
+      startupProbe:
+        httpGet: {path: /livez, port: admin}
+        periodSeconds: 5
+        timeoutSeconds: 5
+        failureThreshold: 120
+      readinessProbe:
+        httpGet: {path: /readyz, port: admin}
+        periodSeconds: 5
+        timeoutSeconds: 5
+        failureThreshold: 2
+      livenessProbe:
+        httpGet: {path: /livez, port: admin}
+        periodSeconds: 15
+        timeoutSeconds: 10
+        failureThreshold: 4
+      lifecycle:
+        preStop: {sleep: {seconds: 5}}
+      resources: {{ include "kvorum.resources" .Values.resources }}
+      volumeMounts:
+        - {name: data, mountPath: /var/lib/kvorum}
+        - {name: certificates, mountPath: /certs, readOnly: true}
+        {{- if .Values.restore.file }}
+        - {name: restore, mountPath: /restore, readOnly: true}
+        {{- end }}
+  volumes:
+    {{- include "kvorum.certificateVolumes" (list . false) | nindent 4 }}
+    {{- if .Values.restore.file }}
+    - {name: restore, emptyDir: {}}
+    {{- end }}
+{{- end }}

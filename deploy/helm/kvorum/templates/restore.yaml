@@ -4,16 +4,17 @@
 {{- if or (not $restore.file) (eq (empty $restore.claim) (empty $restore.s3Path)) }}
 {{- fail "a restore needs restore.file, and either restore.claim or restore.s3Path" }}
 {{- end }}
-{{- /* A running cluster needs no Job, whose claim or Secret may be gone. Without `lookup`, the Job still needs them to start. */}}
+{{- /* A running cluster needs no new Job, whose claim or Secret may be gone. Without `lookup`, the Job still needs them to start. */}}
 {{- if not (lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kvorum.name" .) | dig "status" "readyReplicas" 0) }}
 {{ include "kvorum.job" (list . "restore" "") }}
+{{- else }}
+{{- include "kvorum.finishedJob" (list . "restore") }}
 {{- end }}
 {{- end }}
 
 {{- /* A container, which ends inside `volumeMounts`. Arguments: the context, the step and its file. */}}
 {{- define "kvorum.restoreStep" -}}
 {{- $root := first . -}}
-{{ include "kvorum.tool" $root }}
 command: [python, -uc, {{ include "kvorum.literal" ($root.Files.Get "files/restore.py") }}]
 args:
   - {{ index . 1 }}
@@ -25,36 +26,46 @@ volumeMounts:
   - {name: restore, mountPath: /restore}
 {{- end }}
 
-{{- define "kvorum.job.restore" -}}
+{{- define "kvorum.pod.restore" -}}
 {{- $restore := .Values.restore -}}
-template:
-  {{- include "kvorum.pod" (list . "restore") | nindent 2 }}
-    {{- with .Values.s3.serviceAccountName }}
-    serviceAccountName: {{ quote . }}
+metadata:
+  # An upgrade repeats the restore if no node is ready, even if an earlier Job has ended.
+  annotations: {kvorum/revision: {{ quote .Release.Revision }}}
+{{ include "kvorum.runOnce" . }}
+  {{- with .Values.s3.serviceAccountName }}
+  serviceAccountName: {{ quote . }}
+  {{- end }}
+  initContainers:
+    {{- include "kvorum.issueCertificate" . | nindent 4 }}
+    {{- if $restore.s3Path }}
+    - name: look
+      {{- include "kvorum.restoreStep" (list . "look" "/restore/.cluster-runs") | nindent 6 }}
+    - name: download
+      {{- include "kvorum.rclone" . | nindent 6 }}
+      command: [sh, -c, '[ -e /restore/.cluster-runs ] || rclone copyto --verbose "$@"', sh]
+      args:
+        - {{ include "kvorum.literal" (print ":s3:" (trimSuffix "/" $restore.s3Path) "/" $restore.file) }}
+        - {{ include "kvorum.literal" (print "/restore/" $restore.file) }}
+      volumeMounts:
+        - {name: restore, mountPath: /restore}
     {{- end }}
-    initContainers:
-      {{- include "kvorum.issueCertificate" . | nindent 6 }}
-      {{- if $restore.s3Path }}
-      - name: look
-        {{- include "kvorum.restoreStep" (list . "look" "/restore/.cluster-runs") | nindent 8 }}
-      - name: download
-        {{- include "kvorum.rclone" . | nindent 8 }}
-        command: [sh, -c, '[ -e /restore/.cluster-runs ] || rclone copyto --verbose "$@"', sh]
-        args:
-          - {{ include "kvorum.literal" (print ":s3:" (trimSuffix "/" $restore.s3Path) "/" $restore.file) }}
-          - {{ include "kvorum.literal" (print "/restore/" $restore.file) }}
-        volumeMounts:
-          - {name: restore, mountPath: /restore}
+  containers:
+    - name: send
+      {{- include "kvorum.restoreStep" (list . "send" (print "/restore/" $restore.file)) | nindent 6 }}
+  volumes:
+    {{- include "kvorum.certificateVolumes" (list . false) | nindent 4 }}
+    - name: restore
+      {{- with $restore.claim }}
+      persistentVolumeClaim: {claimName: {{ quote . }}}
+      {{- else }}
+      emptyDir: {}
       {{- end }}
-    containers:
-      - name: send
-        {{- include "kvorum.restoreStep" (list . "send" (print "/restore/" $restore.file)) | nindent 8 }}
-    volumes:
-      {{- include "kvorum.certificateVolumes" (list . false) | nindent 6 }}
-      - name: restore
-        {{- with $restore.claim }}
-        persistentVolumeClaim: {claimName: {{ quote . }}}
-        {{- else }}
-        emptyDir: {}
-        {{- end }}
 {{- end }}
+
+{{- define "kvorum.restoreHelp" -}}
+To replace the cluster with the backup, delete the nodes and ALL THEIR DATA, and upgrade with `restore`
+again. These commands keep the claim with the backups:
+
+    kubectl delete statefulset {{ include "kvorum.name" . }} --namespace {{ .Release.Namespace }} --cascade=foreground
+    kubectl delete persistentvolumeclaims,jobs --namespace {{ .Release.Namespace }} --selector 'app.kubernetes.io/name=kvorum,app.kubernetes.io/instance={{ include "kvorum.instance" . }},app.kubernetes.io/component in (node, restore)'
+{{ end }}

@@ -1,10 +1,13 @@
 # A CA that exists only in this namespace, and one certificate for all nodes. cert-manager renews both.
+# The waves order these objects for Argo CD, whose sync fails if an Issuer has no Secret yet.
 apiVersion: cert-manager.io/v1
 kind: Issuer
 metadata:
   name: kvorum-root
   labels:
     app.kubernetes.io/name: kvorum
+  annotations:
+    argocd.argoproj.io/sync-wave: "-3"
 spec:
   selfSigned: {}
 ---
@@ -14,6 +17,8 @@ metadata:
   name: kvorum-ca
   labels:
     app.kubernetes.io/name: kvorum
+  annotations:
+    argocd.argoproj.io/sync-wave: "-2"
 spec:
   secretName: kvorum-ca
   isCA: true
@@ -35,6 +40,8 @@ metadata:
   name: kvorum-ca
   labels:
     app.kubernetes.io/name: kvorum
+  annotations:
+    argocd.argoproj.io/sync-wave: "-1"
 spec:
   ca:
     secretName: kvorum-ca

@@ -14,9 +14,12 @@ spec:
     - name: grpc
       port: 2379
       targetPort: grpc
+      # Otherwise, Istio takes a port with this name for HTTP/2 without TLS.
+      appProtocol: tcp
     - name: json
       port: 2381
       targetPort: json
+      appProtocol: tcp
     - name: admin
       port: 7180
       targetPort: admin

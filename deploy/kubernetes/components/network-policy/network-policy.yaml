@@ -63,3 +63,8 @@ spec:
           protocol: UDP
         - port: 53
           protocol: TCP
+        # The DNS pods of OpenShift.
+        - port: 5353
+          protocol: UDP
+        - port: 5353
+          protocol: TCP
