@@ -59,7 +59,7 @@ from kvorum_node.requests.direct_reads import DirectReads
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.level_gate import LevelGate
 from kvorum_node.requests.space import Quota, SpaceMonitor, quota_exceeded
-from kvorum_node.requests.spreading import Spreader
+from kvorum_node.requests.spreading import BUSY_LOAD, Spreader
 from kvorum_node.stats import Stats
 from kvorum_node.storage.checkpoint import Throttle
 from kvorum_node.storage.data_directory import Storage
@@ -412,6 +412,10 @@ class Replica:
     def on_members_changed(self) -> None:
         self._owner.on_members_changed(self)
         self._listeners.notify()
+
+    def is_leader_busy(self) -> bool:
+        leader = self.group.raft.leader
+        return leader is not None and self._owner.load(leader) > BUSY_LOAD
 
     def has_watches(self) -> bool:
         return self.watches.count > 0

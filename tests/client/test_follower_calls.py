@@ -1,6 +1,7 @@
 """The client sends calls to the follower that a busy leader names, and returns to the leader."""
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
@@ -36,6 +37,19 @@ async def spread(kv: KV, leader: FakeNode, follower: FakeNode) -> None:
 @pytest.fixture(autouse=True)
 def lasting_advice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(advice, "ADVICE_SECONDS", 3600)
+    monkeypatch.setattr(advice, "FIRST_AVOID_SECONDS", advice.AVOID_SECONDS)
+
+
+def test_a_follower_is_avoided_longer_after_each_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(advice, "FIRST_AVOID_SECONDS", 1)
+    monkeypatch.setattr(advice, "time", SimpleNamespace(monotonic=lambda: now))
+    given, failures = advice.Advice(), []
+    for now in (*range(30), *range(100, 103)):
+        given.advise("n2")
+        if given.address():
+            given.avoid("n2")
+            failures.append(now)
+    assert failures == [0, 1, 3, 7, 15, 25, 100, 101]
 
 
 async def test_an_older_follower_gets_linearizable_reads_until_the_advice_expires(

@@ -100,6 +100,10 @@ class GroupListener(Protocol):
         """Whether clients wait for each change of the state."""
         return False
 
+    def is_leader_busy(self) -> bool:
+        """Whether the leader is short of CPU time. This is also called between turns."""
+        return False
+
 
 class Group:
     def __init__(
@@ -200,7 +204,7 @@ class Group:
             return self.read(deadline=deadline, lease=lease)
         if not once:
             self.note_reader()
-        return self._reads.add_on_follower(deadline)
+        return self._reads.add_on_follower(deadline, is_leader_busy=self._listener.is_leader_busy())
 
     def advance_time(self, *, deadline: float, attempt: int = 1) -> Read:
         """Continue a read that needs a newer log time. A follower may have to repeat this."""

@@ -16,7 +16,8 @@ Rules:
   know its keys, so it advances log time if anything is overdue, but does not delay its answer. A
   follower that needs the new time asks again.
 - A follower that cannot answer soon refuses its reads, so that the leader answers them. It refuses
-  further reads at once until it has caught up.
+  further reads at once until it has caught up. It waits longer if the leader is busy, which is then
+  the likely cause: the refused reads would keep the leader overloaded.
 - A future that its caller has cancelled is left unchanged.
 """
 
@@ -113,12 +114,13 @@ class ReadQueue:
                 return future
         return self._add(_Reader(deadline, future, lease))
 
-    def add_on_follower(self, deadline: float) -> Read:
+    def add_on_follower(self, deadline: float, *, is_leader_busy: bool) -> Read:
         """Like `add`. Raises the error of `not_leader` if this node cannot answer soon."""
         if not self._raft.can_ask_leader or self._is_behind():
             raise self._not_leader()
-        loop = asyncio.get_running_loop()
-        refuse_at = loop.time() + self._raft.settings.follower_read_ticks * self._tick_seconds
+        loop, settings = asyncio.get_running_loop(), self._raft.settings
+        ticks = settings.election_ticks if is_leader_busy else settings.follower_read_ticks
+        refuse_at = loop.time() + ticks * self._tick_seconds
         if self._timer is None:
             self._timer = loop.call_at(refuse_at, self._check_waiting, refuse_at)
         return self._add(_Reader(deadline, loop.create_future(), lease=False, refuse_at=refuse_at))

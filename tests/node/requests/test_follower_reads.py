@@ -176,6 +176,19 @@ async def test_a_follower_that_lags_refuses_reads_until_it_has_caught_up() -> No
         await reading
 
 
+async def test_a_follower_waits_longer_for_a_busy_leader(
+    follower: Follower, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(follower, "is_leader_busy", lambda: True)
+    reading = await follower.get()
+    queue = follower.group._reads
+    queue._check_waiting(
+        follower.now + follower.raft.settings.follower_read_ticks * queue._tick_seconds
+    )
+    await follower.reply(0)
+    assert (await reading)[0].HasField("get")
+
+
 async def test_heartbeats_prove_the_newest_state_only_if_the_leader_cannot_be_asked(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

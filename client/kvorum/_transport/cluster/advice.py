@@ -8,8 +8,10 @@ import time
 from typing import Final
 
 ADVICE_SECONDS: Final = 2.0
+FIRST_AVOID_SECONDS: Final = 1.0
 AVOID_SECONDS: Final = 10.0
-"""How long advice for a follower is ignored after the follower has failed."""
+"""How long advice for a follower is ignored after it has failed: at first, and at most. The time
+doubles with each failure. It begins short, because an overloaded leader makes followers slow."""
 
 
 class Advice:
@@ -19,6 +21,7 @@ class Advice:
         self._advised = ("", -math.inf)
         self._avoided = ("", -math.inf)
         """Each has an address, and the time until which it applies."""
+        self._avoid_seconds = 0.0
 
     def address(self) -> str:
         """Return the address of the follower that should get a call now. Empty: the leader."""
@@ -37,6 +40,10 @@ class Advice:
 
     def avoid(self, address: str) -> None:
         """The follower cannot be reached, is silent, or has refused a call."""
-        self._avoided = (address, time.monotonic() + AVOID_SECONDS)
+        now, (avoided, until) = time.monotonic(), self._avoided
+        is_repeated = address == avoided and now < until + AVOID_SECONDS
+        seconds = 2 * self._avoid_seconds if is_repeated else FIRST_AVOID_SECONDS
+        self._avoid_seconds = min(seconds, AVOID_SECONDS)
+        self._avoided = (address, now + self._avoid_seconds)
         if address == self._advised[0]:
             self._advised = ("", -math.inf)
