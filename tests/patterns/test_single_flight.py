@@ -69,4 +69,4 @@ async def test_a_lease_is_not_acquired_after_an_outdated_read(memory: KV) -> Non
     seen = await records.look("a", (), None)
     await records.set(plan, 1, None)
     with pytest.raises(Conflict, match="cache:pages:e:a"):
-        await records.acquire(plan, seen, None)
+        await records.acquire(plan, seen, "token", None)
