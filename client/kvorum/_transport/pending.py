@@ -24,6 +24,7 @@ from kvorum.errors import (
     NamespaceNotFound,
     NoNodeReachable,
     OutcomeUnknown,
+    PermissionDenied,
     TooStale,
 )
 from kvorumpb.v1.kv_pb2 import LEASE, STALE, Call, Origin, Reply
@@ -132,6 +133,11 @@ class PendingCall:
         origin.sequence = window.take()
         self.window, self.origin = window, origin
 
+    def abandon(self) -> None:
+        """Note that the caller has given up without an answer."""
+        if self.window is not None and self.origin is not None:
+            self.window.abandoned = max(self.window.abandoned, self.origin.sequence)
+
     def settle(self) -> None:
         """Release the number of a write, because the write will not be sent again."""
         if self.window is not None and self.origin is not None:
@@ -177,7 +183,7 @@ class PendingCall:
         if is_old and self.request in OF_THE_CATALOGUE and isinstance(error, InvalidArgument):
             text = f"the version of the node at {address} has no namespaces: update all nodes"
             self.fail(FeatureUnavailable(text))
-        elif isinstance(error, NamespaceNotFound):
+        elif isinstance(error, NamespaceNotFound | PermissionDenied):
             self.reject(error)
         else:
             self.fail(error)

@@ -86,7 +86,8 @@ class ByteBudget:
             self._waiting.popleft()
 
     def _expire(self, future: "asyncio.Future[Reservation]") -> None:
-        future.set_exception(self._overloaded())
+        if not future.done():
+            future.set_exception(self._overloaded())
         self.admit()
 
     def _has_room(self, size_bytes: int) -> bool:

@@ -2,7 +2,7 @@
 
 The calls of one user to one node share a stream (forwarding_stream.py), whatever their namespaces
 are. The stream has the credentials of this user, so the leader checks permissions as for any other
-session. Only large calls, and calls to older versions, have a unary RPC of their own.
+session. Large calls, calls about namespaces and calls to older versions have their own unary RPCs.
 
 Rules:
 

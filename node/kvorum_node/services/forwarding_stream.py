@@ -21,6 +21,7 @@ import grpc.aio
 
 from kvorum import limits
 from kvorum._shared.framing import ReplyAssembly, element_header
+from kvorum._shared.namespaces import OF_THE_CATALOGUE
 from kvorum._shared.network.cluster_view import Route
 from kvorum._shared.status import describe, to_status
 from kvorum.errors import KvorumError, OutcomeUnknown, Unavailable
@@ -47,6 +48,12 @@ class Forwarded:
     is_sent: bool = False
     abandon_at: float = math.inf
     """Set while another node is known to lead the group."""
+
+    @property
+    def needs_own_rpc(self) -> bool:
+        """The audit log takes the origin of calls about namespaces from their RPC."""
+        is_large = self.size_bytes > limits.MAX_BATCH_BYTES
+        return is_large or self.call.WhichOneof("request") in OF_THE_CATALOGUE
 
     def answer(self, reply: Reply) -> None:
         if not self.reply.done():
@@ -154,7 +161,7 @@ class ForwardingStream:
             forwarded = self._unsent.popleft()
             if forwarded.reply.done():
                 continue
-            if not takes_batches or forwarded.size_bytes > limits.MAX_BATCH_BYTES:
+            if not takes_batches or forwarded.needs_own_rpc:
                 self._send_single(forwarded)
                 continue
             call = forwarded.call

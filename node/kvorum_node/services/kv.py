@@ -76,6 +76,8 @@ class KvService:
 
         unsubscribe = self._node.announcer.follow(group, announce)
         announce()
+        if is_of_peer:
+            self.running.peer_sessions.add(session)
         error: BaseException | None = None
         try:
             async with asyncio.TaskGroup() as tasks:
@@ -97,6 +99,7 @@ class KvService:
         except* NamespaceNotFound as ended:
             error = ended.exceptions[0]
         finally:
+            self.running.peer_sessions.discard(session)
             unsubscribe()
             session.close()
         if isinstance(error, KvorumError):

@@ -8,6 +8,8 @@ peer that has forwarded such a write cannot know that it was not applied.
 import asyncio
 from typing import Final
 
+from kvorum_node.services.session import ServerSession
+
 _PAUSE_SECONDS: Final = 0.005
 _QUIET_PAUSES: Final = 20
 """After so many pauses without a forwarded call, the peers are assumed to know the new leaders. On
@@ -18,6 +20,8 @@ class RunningCalls:
     def __init__(self) -> None:
         self.timeouts: Final = set[asyncio.Timeout]()
         """One for each call. It has no deadline until the node shuts down."""
+        self.peer_sessions: Final = set[ServerSession]()
+        """They carry the unary calls that other nodes forward."""
         self.is_called_by_peers = False
         """Set for each forwarded call that arrives. Only `finish` resets it."""
 
@@ -35,3 +39,4 @@ class RunningCalls:
             self.is_called_by_peers = False
             for _ in range(_QUIET_PAUSES):
                 await asyncio.sleep(_PAUSE_SECONDS)
+            self.is_called_by_peers |= any(one.has_calls for one in self.peer_sessions)

@@ -101,6 +101,10 @@ class ServerSession:
         self._drained = asyncio.Event()
         self._drained.set()
 
+    @property
+    def has_calls(self) -> bool:
+        return self._pending > 0
+
     def announce(self, leadership: Leadership) -> None:
         """Send the client the leader and the addresses of the members, unless it has them."""
         if leadership != self._announced:
@@ -128,7 +132,9 @@ class ServerSession:
             if not known:
                 request = SessionRequest.FromString(message)
             self._start(request.calls, self._emit, known=known)
-            if len(request.calls) <= FEW_CALLS and not request.calls[0].source:
+            if request.calls[0].source:
+                self._replies.may_wait = False
+            elif len(request.calls) <= FEW_CALLS:
                 self._advise()
         # Otherwise, large calls would stay in memory while this method waits.
         del message, request
@@ -397,6 +403,9 @@ class _Replies:
         """`wake` is called when `fill` may have something to send again."""
         self._budget = budget
         self._wake = wake
+        self.may_wait = True
+        """Whether a large reply waits for memory. On the stream of a forwarding node, it would hold
+        up the replies for other clients, so it is refused like that of a unary call."""
         self._built: deque[Iterator[Answer]] = deque()
         """Replies that already use memory. They are sent before further reads begin."""
         self._small: deque[Iterator[Answer]] = deque()
@@ -499,7 +508,8 @@ class _Replies:
     def _has_memory(self, large: _LargeReply) -> bool:
         """Whether memory for the reply is reserved. If not, `wake` is called when it is."""
         if self._memory is None:
-            self._memory = self._budget.wait(large.size_bytes, timeout_seconds=PART_TIMEOUT_SECONDS)
+            seconds = PART_TIMEOUT_SECONDS if self.may_wait else 0
+            self._memory = self._budget.wait(large.size_bytes, timeout_seconds=seconds)
             self._memory.add_done_callback(lambda _: self._wake())
         return self._memory.done()
 

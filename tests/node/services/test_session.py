@@ -21,6 +21,7 @@ from kvorum.limits import MIB
 from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.services import session as session_module
+from kvorum_node.services.running_calls import RunningCalls
 from kvorum_node.services.session import ServerSession
 from kvorumpb.v1.command_pb2 import Transaction
 from kvorumpb.v1.kv_pb2 import (
@@ -453,6 +454,32 @@ async def test_a_broken_stream_no_longer_waits_for_memory(n1: DrivenNode, stream
         other.die()
         held.release()
         assert len((await stream.reply(1)).get.record.value) == LARGE
+
+
+async def test_a_forwarded_read_does_not_wait_for_memory(
+    stream: Stream, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum_node.services.session.PART_TIMEOUT_SECONDS", 3600)
+    await store(stream, large=bytes(LARGE))
+    with stream.admission.replies.reserve(stream.admission.replies.maximum_bytes):
+        await stream.send(Call(id=1, get={"key": b"large"}, source="ipv4:10.0.0.7"))
+        assert (await stream.error(1)).reason == "OVERLOADED"
+
+
+async def test_a_shutdown_waits_for_the_calls_of_a_peer(
+    stream: Stream, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum_node.services.running_calls._PAUSE_SECONDS", 0)
+    running = RunningCalls()
+    running.peer_sessions.add(stream.session)
+    stream.may_write.clear()
+    await stream.send(put(1, b"k"))
+    finishing = asyncio.create_task(running.finish(3600))
+    for _ in range(100):
+        await asyncio.sleep(0)
+    assert not finishing.done()
+    stream.may_write.set()
+    await finishing
 
 
 async def test_long_reads_do_not_block_other_streams(

@@ -161,6 +161,9 @@ class ClusterBackend(RootBackend):
             self._on_pace_timer()
         try:
             return await pending.future
+        except (asyncio.CancelledError, DeadlineExceeded):
+            pending.abandon()
+            raise
         finally:
             self._deadlines.calls.discard(pending)
             pending.move(None)

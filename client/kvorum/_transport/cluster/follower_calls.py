@@ -85,6 +85,9 @@ class FollowerCalls:
         session = self.session
         if session is not None and not session.leadership.can_forward:  # It may be older.
             return not (writes or is_weak(call, request))
+        window = self._numbering.window
+        if writes and window is not None and window.acknowledged < window.abandoned:
+            return False  # The release of a lock must not overtake its cancelled acquisition.
         return not writes or (is_forwardable_write(call) and call.ByteSize() <= _MAX_WRITE_BYTES)
 
     def advised_session(self) -> SessionStream | None:

@@ -13,7 +13,7 @@ from kvorum import limits
 class Window:
     """The numbers of one client ID, from 1."""
 
-    __slots__ = ("_settled", "acknowledged", "client_id", "last")
+    __slots__ = ("_settled", "abandoned", "acknowledged", "client_id", "last")
 
     def __init__(self, client_id: int) -> None:
         self.client_id = client_id
@@ -21,6 +21,9 @@ class Window:
         """The last number that was assigned."""
         self.acknowledged = 0
         """All writes up to this number are settled."""
+        self.abandoned = 0
+        """The last write that was given up without an answer. Until a later write acknowledges it,
+        the cluster may still apply it."""
         self._settled: set[int] = set()
         """The settled numbers above `acknowledged`."""
 
