@@ -101,12 +101,13 @@ class Proxies:
         self, place: Place, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         local, remote = writer.get_extra_info("sockname")[1], writer.get_extra_info("peername")[1]
-        sender = self._owner(remote, local)
         port = int(place.listen.rpartition(":")[2])
         try:
             there, back = await asyncio.open_connection("127.0.0.1", port)
         except OSError:
             return  # the node does not listen
+        # This is slow, and peers connect to a node that does not listen many times a second.
+        sender = self._owner(remote, local)
         try:
             async with asyncio.TaskGroup() as directions:
                 directions.create_task(self._pump(sender, place.name, reader, back))
