@@ -202,10 +202,13 @@ async def cost_of(scenario: Callable[[KV], Awaitable[None]], keys: int, writes: 
     async with kvorum.open("memory:") as kv:
         await store_unrelated_keys(kv, keys)
         cost, one_at_a_time = Cost(), asyncio.Lock()
-        carry, log = kv._backend.call, node_of(kv).replica.group.raft.log
+        carry, group = kv._backend.call, node_of(kv).replica.group
+        log = group.raft.log
 
         async def call(call: Call, *, timeout_seconds: float) -> Reply:
             async with one_at_a_time:
+                # A TTL that is renewed within the same millisecond would save a row.
+                group.clock.observe(group.now_ms() + 2)
                 puts = (Call(put=PutRequest(key=b"z:%d" % key)) for key in range(writes))
                 await asyncio.gather(*(carry(put, timeout_seconds=60) for put in puts))
                 last_index = log.last_index
