@@ -552,7 +552,7 @@ class Cache(Generic[T]):
             self._counts["refused"] += not stored
             return _Computed(value, for_calls_before=computed_at if stored else started_at)
         finally:
-            if must_release and not await records.release(plan.key, token, timeout):
+            if must_release and not await records.release(plan.key, lease.revision, timeout):
                 self._release_in_background(plan.key, token)
 
     def _release_in_background(self, key: str, token: str) -> None:

@@ -5,7 +5,8 @@
                         expires
     cache:NAME:f:KEY    null. Such an entry is fresh while this record exists
     cache:NAME:t:TAG    null. The revision of this record is the generation of the tag, 0 if absent
-    cache:NAME:l:KEY    a lease: a caller is computing the value. Its value is a random token
+    cache:NAME:l:KEY    null, which protects it from eviction. A lease: a caller is computing the
+                        value. Its metadata is a random token
 
 KEY and TAG are escaped. Rules of this file:
 
@@ -281,7 +282,13 @@ class Records(Generic[T]):
         changed."""
         taking = self._kv.atomic().check(self._entry(plan.key), revision=seen.entry_revision)
         taking.check(self._lease(plan.key), revision=seen.lease_revision)
-        taking.put(self._lease(plan.key), token, ttl=self._lease_seconds, type="json")
+        taking.put(
+            self._lease(plan.key),
+            None,
+            ttl=self._lease_seconds,
+            metadata=token.encode(),
+            type="json",
+        )
         result = await self._read_tags(taking, plan.tags).commit(timeout=timeout)
         generations = _generations(plan.tags, result.results[1:])
         if not self._evicts() or all(generations.values()):
@@ -304,21 +311,31 @@ class Records(Generic[T]):
             self.forget(plan.key, plan.tags)
         return True
 
-    async def release(self, key: str, token: str, timeout: float | None) -> bool:
-        """Release the lease if it has this token. Return False if the store has not answered."""
-        releasing = self._kv.atomic().check(self._lease(key), value=token, type="json")
+    async def release(self, key: str, revision: int, timeout: float | None) -> bool:
+        """Release the lease of this revision. Return False if the store has not answered."""
         try:
-            await releasing.delete(self._lease(key)).commit(timeout=timeout)
+            await self._kv.delete(self._lease(key), revision=revision, timeout=timeout)
         except KvorumError as error:
             return not isinstance(error, NO_ANSWER)
         return True
 
     async def release_after_outage(self, key: str, token: str) -> None:
-        """Repeat `release` until the store answers, or until the lease has expired."""
+        """Release the lease if it has this token, when the store answers again."""
         with suppress(TimeoutError):
             async with asyncio.timeout(self._lease_seconds):
-                while not await self.release(key, token, None):  # noqa: ASYNC110 - there is no event
+                while not await self._release_by_token(key, token):  # noqa: ASYNC110 - there is no event
                     await asyncio.sleep(_PAUSE_SECONDS)
+
+    async def _release_by_token(self, key: str, token: str) -> bool:
+        # Deleting an absent key makes this a write. A read could overtake an unanswered `acquire`.
+        reading = self._kv.atomic().delete(f"{self._lease(key)}:{token}")
+        try:
+            _, lease = (await reading.get(self._lease(key), type="bytes").commit()).results
+        except KvorumError as error:
+            return not isinstance(error, NO_ANSWER)
+        if lease is None or lease.metadata != token.encode():
+            return True
+        return await self.release(key, lease.revision, None)
 
     async def await_release(self, key: str, since: int, seconds: float) -> None:
         """Return when the lease may be over. The caller then has to read the store again."""
