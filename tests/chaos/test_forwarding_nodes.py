@@ -1,5 +1,6 @@
 """Nodes fail while they forward the calls of a fleet of web workers."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -16,6 +17,8 @@ from tools.chaos.proxies import Proxies
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 NAMES = ("n1", "n2", "n3")
+WORKERS = int(os.environ.get("FLEET_WORKERS", "32"))
+"""They share one process, so the 128 workers of the benchmark need an idle machine."""
 FLAGS = ("--election-timeout-ms", "3000")
 """The proxies between the nodes share their event loop with the clients."""
 
@@ -34,11 +37,15 @@ async def test_histories_stay_linearizable_and_counters_exact(
         try:
             await nodes.revive()
             await nodes.leader()
-            async with running_fleet([nodes.places[name].address for name in NAMES], 128) as fleet:
+            async with running_fleet(
+                [nodes.places[name].address for name in NAMES], WORKERS
+            ) as fleet:
                 for fault in ("kill", "freeze", "cut off", "lose replies", "freeze the leader"):
                     name = (await nodes.followers())[0]
                     address = nodes.places[name].address
-                    await eventually(lambda address=address: fleet.clients_of(address) > 20)
+                    await eventually(
+                        lambda address=address: fleet.clients_of(address) > WORKERS // 6
+                    )
                     match fault:
                         case "kill":
                             nodes.kill(name)

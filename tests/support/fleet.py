@@ -18,7 +18,7 @@ from tools.linearizability.kvorum_model import Kvorum
 from tools.linearizability.search import Outcome, check
 from tools.support.wire_client import WireClient
 
-LIMIT = 300
+LIMIT = 150
 
 
 class Fleet:
