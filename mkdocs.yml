@@ -133,6 +133,7 @@ nav:
           - architecture/etcd.md
           - architecture/testing.md
   - Look something up:
+      - glossary.md
       - limits.md
       - reference/cli.md
       - reference/settings.md

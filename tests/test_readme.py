@@ -37,6 +37,7 @@ def keeps(line: str, promise: str) -> bool:
 WITHOUT_PROGRAMS = {
     *("docs/chaos.md", "docs/install.md", "docs/limits.md", "docs/performance.md"),
     *("docs/console.md", "docs/etcd.md", "docs/other-languages.md", "docs/patterns/protocol.md"),
+    "docs/glossary.md",
     "docs/django.md",  # tests/e2e/test_install.py runs its files
     *(
         page
