@@ -90,6 +90,7 @@ nav:
   - Run a cluster:
       - operations/index.md
       - operations/local.md
+      - operations/sizing.md
       - operations/machines.md
       - operations/container.md
       - operations/kubernetes.md

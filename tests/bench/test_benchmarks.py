@@ -1,4 +1,4 @@
-"""Each benchmark runs, and prints the results that docs/performance.md explains.
+"""Each benchmark runs, and prints the results that the manual explains.
 
 `snapshot` has no test, because it takes long. `peers` and `fleet` run without their programs in Go,
 whose build takes minutes.
