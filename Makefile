@@ -190,7 +190,7 @@ sim-mutants: $(call with,test)  ## Remove single safety checks, and verify that 
 	$(BIN)/python -m tools.sim.mutants
 
 model: $(call with,test)  ## Compare the state machine with a model in EXAMPLES=20000 random runs
-	KVORUM_MODEL_EXAMPLES=$(or $(EXAMPLES),20000) $(BIN)/python -m pytest -q -m slow tests/machine/test_model.py
+	KVORUM_MODEL_EXAMPLES=$(or $(EXAMPLES),20000) $(BIN)/python -m pytest -q -m slow tests/node/machine/test_model.py
 
 # `make --silent bench JSON=1` prints one JSON object for each benchmark.
 BENCH_OPTIONS := $(if $(JSON),--json)

@@ -356,9 +356,9 @@ HERE: Final[dict[str, Callable[..., object]]] = {
     "MAX_REPLY_BYTES_UNDER_WAY": test_a_budget_of_a_node_is_that_of_the_page,
 }
 
-_WORK: Final = "tests.machine.test_bounded_work"
-_LEASES: Final = "tests.machine.test_key_leases"
-_CLIENTS: Final = "tests.machine.test_clients.TestForgotten"
+_WORK: Final = "tests.node.machine.test_bounded_work"
+_LEASES: Final = "tests.node.machine.test_key_leases"
+_CLIENTS: Final = "tests.node.machine.test_clients.TestForgotten"
 
 ELSEWHERE: Final = {
     **dict.fromkeys(
@@ -379,7 +379,7 @@ ELSEWHERE: Final = {
     "MAX_LEASES": f"{_LEASES}.test_the_number_of_leases_is_limited",
     "MAX_LEASE_KEYS": f"{_LEASES}.test_a_full_lease_expires_at_one_revision",
     "MAX_EXPIRING_LEASE_KEYS": f"{_LEASES}.test_an_entry_ends_a_limited_number_of_leases",
-    "MAX_RECENT_TOUCH_BYTES": "tests.machine.test_touches.test_old_touches_are_forgotten",
+    "MAX_RECENT_TOUCH_BYTES": "tests.node.machine.test_touches.test_old_touches_are_forgotten",
     "MAX_RESULT_BYTES": f"{_WORK}.test_the_overhead_of_a_record_counts_towards_the_result",
     "MAX_TRANSACTION_RECORDS": f"{_WORK}.test_ranges_count_together",
     "MAX_ABSENT_KEYS": (
@@ -395,7 +395,9 @@ ELSEWHERE: Final = {
     "MAX_SNAPSHOTS_BEING_SAVED": (
         "tests.node.group.test_snapshot_export.test_the_number_of_concurrent_exports_is_limited"
     ),
-    "MAX_PAGE_BYTES": "tests.machine.test_listing.test_a_record_larger_than_a_page_is_a_page_alone",
+    "MAX_PAGE_BYTES": (
+        "tests.node.machine.test_listing.test_a_record_larger_than_a_page_is_a_page_alone"
+    ),
     "MAX_LONG_LISTS": (
         "tests.node.requests.test_long_reads.test_concurrent_long_lists_are_limited"
     ),
@@ -403,18 +405,18 @@ ELSEWHERE: Final = {
     "MAX_REMEMBERED_RESULT_BYTES": (f"{_CLIENTS}.test_a_large_result_is_remembered_as_run"),
     "MAX_CLIENT_RESULT_BYTES": f"{_CLIENTS}.test_the_results_of_one_client_are_bounded",
     "MAX_CLIENTS_BYTES": f"{_CLIENTS}.test_the_memory_for_all_clients_is_limited",
-    "MAX_SWEEP_BYTES": "tests.machine.test_expiry.test_a_sweep_ends_after_so_many_bytes",
-    "MAX_WATCHES": "tests.watches.test_updates.test_there_is_a_limit_to_watches",
+    "MAX_SWEEP_BYTES": "tests.node.machine.test_expiry.test_a_sweep_ends_after_so_many_bytes",
+    "MAX_WATCHES": "tests.node.watches.test_updates.test_there_is_a_limit_to_watches",
     "MAX_WATCH_PENDING_REVISIONS": (
-        "tests.watches.test_bounds.test_a_watch_that_does_not_read_only_stores_revision_numbers"
+        "tests.node.watches.test_bounds.test_a_watch_that_does_not_read_only_stores_revision_numbers"
     ),
-    "MAX_WATCH_CACHE_BYTES": "tests.watches.test_bounds.test_the_cache_is_bounded",
+    "MAX_WATCH_CACHE_BYTES": "tests.node.watches.test_bounds.test_the_cache_is_bounded",
     "MAX_WATCH_MESSAGE_BYTES": (
-        "tests.watches.test_bounds.test_a_large_revision_is_several_updates"
+        "tests.node.watches.test_bounds.test_a_large_revision_is_several_updates"
     ),
-    "MAX_WATCH_PART_BYTES": "tests.watches.test_bounds.test_a_large_change_comes_in_parts",
+    "MAX_WATCH_PART_BYTES": "tests.node.watches.test_bounds.test_a_large_change_comes_in_parts",
     "MAX_WATCH_SCAN_EVENTS": (
-        "tests.watches.test_bounds.test_a_small_revision_in_a_large_one_is_found"
+        "tests.node.watches.test_bounds.test_a_small_revision_in_a_large_one_is_found"
     ),
     "MAX_MESSAGE_BYTES": "tests.node.services.test_session.test_a_call_must_fit_a_message",
     "MAX_ERROR_BYTES": (
@@ -427,7 +429,7 @@ ELSEWHERE: Final = {
     "MAX_PART_BYTES": "tests.client.test_parts.test_a_large_call_travels_in_parts",
     "MAX_LARGE_CALLS": "tests.client.test_parts.test_concurrent_large_calls_are_limited",
     "MAX_SNAPSHOT_CHUNK_BYTES": (
-        "tests.machine.test_snapshot.test_the_stream_is_the_same_in_chunks_of_any_size"
+        "tests.node.machine.test_snapshot.test_the_stream_is_the_same_in_chunks_of_any_size"
     ),
     "MAX_UNCOMMITTED_BYTES": (
         "tests.node.group.test_group.test_the_queue_is_limited_during_a_sync"
@@ -441,10 +443,10 @@ ELSEWHERE: Final = {
         ".test_incomplete_unary_calls_are_limited_and_do_not_delay_others"
     ),
     "MAX_PENDING_REVISIONS": (
-        "tests.watches.test_bounds.test_the_revision_numbers_of_all_watches_are_limited"
+        "tests.node.watches.test_bounds.test_the_revision_numbers_of_all_watches_are_limited"
     ),
     "MIN_WATCH_PENDING_REVISIONS": (
-        "tests.watches.test_bounds.test_the_revision_numbers_of_all_watches_are_limited"
+        "tests.node.watches.test_bounds.test_the_revision_numbers_of_all_watches_are_limited"
     ),
     **dict.fromkeys(
         ("MAX_USERS", "MAX_ROLES", "MAX_ROLE_PERMISSIONS", "MAX_USER_TOKENS", "MAX_ACCESS_BYTES"),

@@ -96,7 +96,7 @@ If a run fails, the simulator simplifies its plan as long as the same rule is vi
 command that repeats the run. Add --trace to see all events.
 
 The simulator does not include clients that are forgotten because there are too many
-(tests/machine), gRPC connections (tests/node), RocksDB and incomplete batches (tests/storage),
-access control, restores and recoveries, or real processes (tests/e2e). No disk reports a sync that
-did not happen, because no node could survive this.
+(tests/node/machine), gRPC connections (tests/node/peers), RocksDB and incomplete batches
+(tests/node/storage), access control, restores and recoveries, or real processes (tests/e2e). No
+disk reports a sync that did not happen, because no node could survive this.
 """

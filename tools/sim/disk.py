@@ -6,7 +6,7 @@
 The simulation follows the contract of the engine: a batch is atomic, reads see every write, and a
 sync makes all earlier writes durable. After a crash, the disk has everything that was synced and
 the first few of the later batches. Incomplete batches are not simulated. The real engine must drop
-them, and tests/storage checks this.
+them, and tests/node/storage checks this.
 """
 
 from collections import deque

@@ -11,7 +11,7 @@ Engines have one of two roles, which follow the rule of engine.py in different w
 One column family contains all families of an engine. The first byte of the key, the tag,
 distinguishes them. rocksdict flushes one column family at a time, even with atomic flush, and a
 crash between two flushes would leave records without their applied index. A single column family is
-flushed atomically, in the order of the writes (tests/storage/test_rocksdict_facts.py).
+flushed atomically, in the order of the writes (tests/node/storage/test_rocksdict_facts.py).
 
 When RocksDB opens a damaged WAL, it recovers all writes before the first unreadable one
 (point_in_time). The SyncMark then shows whether all synced writes were recovered. If not, the

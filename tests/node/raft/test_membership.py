@@ -1,6 +1,6 @@
 """Membership changes at the leader: which are refused, which entries are appended, and promotions.
 
-tests/scripts/membership/ shows changes in whole groups. This file also computes for all small
+scenarios/membership/ shows changes in whole groups. This file also computes for all small
 groups that quorums before and after a change overlap.
 """
 

@@ -4,7 +4,7 @@ from collections.abc import Callable
 
 from kvorum_node.raft.configuration import AddLearner, AddVoter, Change, Remove
 from kvorum_node.raft.types import NodeId
-from tests.scripts.golden import ScriptError
+from tests.node.raft.scenarios.golden import ScriptError
 
 CHANGES: dict[str, Callable[[NodeId], Change]] = {
     "voter": AddVoter,

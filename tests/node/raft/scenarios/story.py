@@ -19,9 +19,9 @@ from kvorum_node.raft.types import (
     Term,
     node_name,
 )
-from tests.scripts import wording
-from tests.scripts.arguments import Arguments
-from tests.scripts.golden import ScriptError
+from tests.node.raft.scenarios import wording
+from tests.node.raft.scenarios.arguments import Arguments
+from tests.node.raft.scenarios.golden import ScriptError
 from tests.support.raft_group import Group, Host
 
 MAX_ROUNDS = 200

@@ -20,7 +20,7 @@ from kvorum_node.storage import layout
 from kvorum_node.storage.engine import Batch
 from kvorum_node.storage.memory import MemoryEngine
 from kvorum_node.storage.raft_log import RaftLogStore
-from tests.storage.receiver import (
+from tests.node.storage.receiver import (
     ENTRIES,
     GROUP,
     LAST,
@@ -35,7 +35,7 @@ from tests.storage.receiver import (
 )
 from tests.support.snapshots import hash_of, snapshot_of, stage
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 
 @cache
@@ -136,7 +136,7 @@ def test_the_staged_state_must_be_synced_before_the_log_begins_after_it() -> Non
 
 
 def test_the_state_is_complete_after_a_kill_at_each_step(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "tests.storage.receiver", str(tmp_path)]
+    command = [sys.executable, "-m", "tests.node.storage.receiver", str(tmp_path)]
     subprocess.run(command, cwd=ROOT, timeout=60, check=True)
     for step, start in product(STEPS, range(2)):
         receiver = open_receiver(tmp_path / step)

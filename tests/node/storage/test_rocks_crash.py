@@ -19,7 +19,7 @@ from kvorum_node.raft.types import Index, NodeId, Term
 from kvorum_node.storage.engine import Batch, Family
 from kvorum_node.storage.raft_log import RaftLogStore
 from kvorum_node.storage.rocks import RocksEngine, Role
-from tests.storage.writer import GROUP, record
+from tests.node.storage.writer import GROUP, record
 
 WRITER = Path(__file__).with_name("writer.py")
 WRITES, SYNCED = 200, 150

@@ -14,9 +14,9 @@ A block has one or more commands, one per line. `---` and the output follow, up 
 `nothing` stands for no output. A script starts with a comment that describes it. Every other line
 must be a comment, a command or output. The output may only depend on the commands.
 
-A test compares the whole text, so additional output is also an error. `pytest tests/scripts
---rewrite` replaces the expected output by the actual output. Check the difference before you commit
-it.
+A test compares the whole text, so additional output is also an error.
+`pytest tests/node/raft/scenarios --rewrite` replaces the expected output by the actual output.
+Check the difference before you commit it.
 """
 
 import difflib

@@ -13,12 +13,6 @@ from kvorum_node.watches import WatchHub
 from tests.support.watched_machine import GROUP, Vouching, hub_of
 
 
-@pytest.fixture(autouse=True)
-def _endless_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise, the load of the machine would decide where work pauses."""
-    monkeypatch.setattr("kvorum_node.pacing.SLICE_SECONDS", 3600.0)
-
-
 @pytest.fixture(params=["memory", pytest.param("rocks", marks=pytest.mark.slow)])
 def engine(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Engine]:
     engine: Engine = (

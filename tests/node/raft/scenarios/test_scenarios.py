@@ -4,8 +4,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.scripts.commands import new_script
-from tests.scripts.golden import ScriptError, difference, told
+from tests.node.raft.scenarios.commands import new_script
+from tests.node.raft.scenarios.golden import ScriptError, difference, told
 
 HERE = Path(__file__).parent
 SCRIPTS = sorted(HERE.glob("*/*.txt"))

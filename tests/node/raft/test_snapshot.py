@@ -1,6 +1,6 @@
 """Snapshots in the Raft core: when the core requests one, and how a follower handles it.
 
-tests/scripts/snapshots/ shows snapshots in whole groups. The state itself never passes through the
+scenarios/snapshots/ shows snapshots in whole groups. The state itself never passes through the
 core: the host stores, sends and receives it.
 """
 

@@ -24,7 +24,7 @@ def test_no_member_changes_before_an_entry_of_the_leaders_own_term_is_committed(
     """Two successive leaders each change the members without knowing the other's change.
 
     A minority has the first leader's change. The second leader does not know it. Both can then
-    commit with majorities that do not overlap. tests/scripts/membership/two_leaders_change.txt has
+    commit with majorities that do not overlap. scenarios/membership/two_leaders_change.txt has
     the whole scenario.
 
     Known from: Ongaro, "bug in single-server membership changes", raft-dev, 2015.

@@ -46,10 +46,10 @@ from kvorum_node.raft.types import (
     Settings,
     node_name,
 )
-from tests.scripts import wording
-from tests.scripts.arguments import Arguments
-from tests.scripts.golden import ScriptError
-from tests.scripts.story import Story
+from tests.node.raft.scenarios import wording
+from tests.node.raft.scenarios.arguments import Arguments
+from tests.node.raft.scenarios.golden import ScriptError
+from tests.node.raft.scenarios.story import Story
 from tests.support.raft_group import Host
 
 

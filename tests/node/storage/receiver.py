@@ -1,6 +1,6 @@
 """Receives a snapshot step by step, so that a test can crash the node between any two steps.
 
-    python -m tests.storage.receiver DIRECTORY
+    python -m tests.node.storage.receiver DIRECTORY
 
 For each step, a child process uses RocksDB in DIRECTORY/STEP, and dies by SIGKILL after the step.
 The node has the entries 1 to 40. It receives the state at 200, and the entries after it.

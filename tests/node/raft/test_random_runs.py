@@ -6,7 +6,7 @@ and fsync, lose unsynced data, and restart; logs are compacted; leadership is tr
 write and read. After each event, the `Checker` checks the changes. Then all faults end. The group
 must elect a leader, and every member must apply a new entry within LIVELY_TICKS.
 
-    RAFT_SEEDS=20000 pytest tests/raft/test_random_runs.py    # more runs than usual
+    RAFT_SEEDS=20000 pytest tests/node/raft/test_random_runs.py    # more runs than usual
     RAFT_SEEDS=4711:4712 pytest ...                           # one run again, by its seed
 """
 
