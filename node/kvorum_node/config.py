@@ -113,9 +113,11 @@ class NodeConfig(BaseModel):
     lost its directories forms a new, empty cluster while the other nodes are down."""
 
     join: Annotated[tuple[str, ...], Metavar("host:port,...")] = ()
-    """Join the cluster of these nodes, after `kvorum member add`.
+    """Join the cluster of these nodes.
 
-    Some members of the running cluster are enough. Only the first start needs this setting."""
+    Some members of the running cluster are enough. A node with a name must first be added with
+    `kvorum member add`, while a node without a name adds itself. Only the first start needs this
+    setting."""
 
     bootstrap_nodes: Annotated[tuple[str, ...], Metavar("host:port,...")] = ()
     """With --join: create the cluster if all these nodes are empty.
@@ -172,20 +174,20 @@ class NodeConfig(BaseModel):
     The node counts the time for heartbeats and elections in ticks."""
 
     election_timeout_ms: Milliseconds = Field(default=1000, ge=10, le=600_000)
-    """Elect a new leader after this time without one.
+    """Start an election if the leader is silent for this time.
 
     It must be at least 6 ticks. Smaller values shorten the interruption after a failure, but a slow
     network or disk can then cause elections."""
 
     log_max_bytes: Bytes = Field(default=256 << 20, ge=1 << 16)
-    """Above this size, the older half of the log is deleted.
+    """The size of the Raft log at which log compaction begins.
 
-    A follower that needs deleted entries gets a snapshot of the whole state instead. While a
-    follower is catching up, the log may have four times the size. Larger values need more disk
-    space, but avoid snapshots after longer outages."""
+    Log compaction deletes the older half of the log. A follower that needs deleted entries gets a
+    snapshot of the whole state instead. While a follower is catching up, the log may have four
+    times the size. Larger values need more disk space, but avoid snapshots after longer outages."""
 
     log_max_entries: Annotated[int, Metavar("n")] = Field(default=1_000_000, ge=1 << 10)
-    """The same limit as a number of entries.
+    """The number of entries at which log compaction begins.
 
     Each entry needs about 8 bytes of memory."""
 
@@ -205,14 +207,15 @@ class NodeConfig(BaseModel):
     verify_interval_seconds: Seconds = Field(default=86_400.0, ge=0, le=366 * 86_400.0)
     """How often members compare their data. 0 is never.
 
-    For this, each member reads its whole state, in at most a quarter of its time
+    For this, each member reads its whole state. It spends at most a quarter of its time on that
     (docs/operations/replacing-a-node.md#damaged-data)."""
 
     history_seconds: Seconds = Field(default=limits.DEFAULT_HISTORY_SECONDS, ge=1, le=10**9)
     """How long old revisions remain readable.
 
-    This also applies to watches. Larger values need more disk space. The setting of the leader
-    applies, so all nodes should have the same one (docs/operations/disk-space.md#history)."""
+    History compaction deletes older MVCC revisions, so reads and watches can no longer begin there.
+    Larger values need more disk space. The setting of the leader applies, so all nodes should have
+    the same one (docs/operations/disk-space.md#history)."""
 
     quota_bytes: Bytes = Field(default=0, ge=0)
     """Refuse writes above this size of all data. 0 is no limit.
@@ -222,7 +225,7 @@ class NodeConfig(BaseModel):
     (docs/operations/disk-space.md)."""
 
     min_free_bytes: Bytes = Field(default=MIN_FREE_BYTES, ge=0)
-    """Refuse writes if less disk space is free.
+    """Refuse writes if the free disk space is below this size.
 
     This applies to the file system of the data directory. With a small value, a disk that fills
     quickly can stop the node before it refuses writes. 0 disables the check."""

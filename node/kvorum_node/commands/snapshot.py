@@ -122,7 +122,7 @@ def restore(
     *,
     embedded: Annotated[
         bool,
-        typer.Option("--embedded", help="Create a store that programs open, instead of a cluster."),
+        typer.Option("--embedded", help="Create an embedded store instead of a cluster."),
     ] = False,
     name: NameOption = "n1",
     as_json: JsonOption = False,

@@ -90,7 +90,8 @@ class _NodeCollector(Collector):
         )
         yield _gauge(
             "server_load_ratio",
-            "The used part of the CPU time that the node can get: one core, or its CPU limit.",
+            "The CPU utilization from 0 to 1: that of the event loop relative to one core, or that"
+            " of the process relative to its CPU limit, whichever is higher.",
             self._node.load(self._node.id),
         )
         yield _gauge(
@@ -180,7 +181,8 @@ class _NodeCollector(Collector):
         )
         yield _counter(
             "server_proposals_failed",
-            "Entries that this node could not propose, or has proposed and not seen applied.",
+            "Log entries that this node could not propose, or that it has proposed but has not seen"
+            " applied, for example because it lost the leadership.",
             stats.proposals_failed,
         )
         yield _histogram(
@@ -252,7 +254,11 @@ class _NodeCollector(Collector):
 
     def _store(self) -> Iterator[Metric]:
         machine = self._node.replica.group.machine
-        yield _gauge("cluster_feature_level", "The feature level.", machine.feature_level)
+        yield _gauge(
+            "cluster_feature_level",
+            "The feature level of the cluster, which says which commands its log may contain.",
+            machine.feature_level,
+        )
         yield _gauge("debugging_mvcc_current_revision", "The newest revision.", machine.revision)
         yield _gauge(
             "debugging_mvcc_compact_revision",
@@ -321,8 +327,9 @@ class _NodeCollector(Collector):
         )
         seconds = HistogramMetricFamily(
             "kvorum_server_call_duration_seconds",
-            "The time from the arrival of a read or a write to its reply. Of several reads in a"
-            " message, the last one counts. Calls that are rejected immediately do not count.",
+            "The time from the arrival of a read or a write to its reply. If a message contains"
+            " several reads, the time of the last reply counts. Calls that are rejected immediately"
+            " do not count.",
             labels=["kind"],
         )
         kinds: dict[str, Calls] = {"read": self._stats.reads, "write": self._stats.writes}
@@ -335,14 +342,14 @@ class _NodeCollector(Collector):
         yield seconds
         yield _counter(
             "server_read_index_requests",
-            "Requests that this node has sent to the leader as a follower, each for all its waiting"
-            " reads.",
+            "ReadIndex requests that this node has sent to the leader to serve linearizable reads"
+            " as a follower. One request covers all reads that are waiting.",
             self._stats.read_index_requests,
         )
         yield _counter(
             "server_follower_read_timeouts",
-            "How often this follower has left its waiting reads to the leader, because it lags or"
-            " the leader has not answered.",
+            "How often this follower has given up its waiting reads, because it lags or the leader"
+            " has not answered. These reads then go to the leader.",
             self._stats.follower_read_timeouts,
         )
 

@@ -55,7 +55,10 @@ class NamespaceCollector(Collector):
             "1 if this node knows a leader of the group. Nodes without a replica only report 0.",
         )
         leads = _gauge("is_leader", "1 if this node leads the group.")
-        changes = _counter("leader_changes_seen", "Leaders that this replica has seen.")
+        changes = _counter(
+            "leader_changes_seen",
+            "Leader changes that this replica has seen, including the first leader.",
+        )
         for group, replica in self._replicas.items():
             labels = self._labels(group)
             known.add_metric(labels, self._node.router.leader_of(group)[1] is not None)
@@ -69,7 +72,10 @@ class NamespaceCollector(Collector):
     def _data(self) -> Iterator[Metric]:
         revision = _gauge("revision", "The newest revision of this replica.")
         size = _gauge("size_bytes", "The size of the data, as the leader has last reported it.")
-        quota = _gauge("quota_bytes", "The share of the group in the quota; 0 is no limit.")
+        quota = _gauge(
+            "quota_bytes",
+            "The part of the namespace's quota that this group may use; 0 is no limit.",
+        )
         evicted = _counter(
             "evicted_records",
             "Records that this replica has evicted as the leader. Only for namespaces that evict.",
@@ -87,13 +93,13 @@ class NamespaceCollector(Collector):
     def _cleanup(self) -> Iterator[Metric]:
         expiry = _gauge(
             "expiry_lag_seconds",
-            "The time since the oldest record, rate limit or key lease expired that is not deleted"
-            " yet. Watches report expiries this late.",
+            "How far the deletion of expired records, rate limits and key leases is behind: the"
+            " time since the oldest remaining one expired. Watches report expiries this late.",
         )
         compaction = _gauge(
             "compaction_lag_seconds",
-            "By how much the oldest change that waits for its deletion is older than the"
-            " configured history. Up to about a minute is normal.",
+            "How far history compaction is behind: the time for which the oldest change has been"
+            " due for deletion. Up to about a minute is normal.",
         )
         for group, replica in self._replicas.items():
             labels = self._labels(group)

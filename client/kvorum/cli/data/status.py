@@ -1,4 +1,4 @@
-"""`kvorum status`: shows the status of every node, or the owner of a directory."""
+"""`kvorum status`: shows the status of every node, or the owner of an embedded store."""
 
 import json
 from typing import TYPE_CHECKING, Annotated, Any
@@ -37,7 +37,7 @@ def status(
         ),
     ] = 2.0,
 ) -> None:
-    """Show the status of every node of the cluster, or the owner of a directory.
+    """Show the status of every node of the cluster, or the owner of an embedded store.
 
     Roles and log positions are those of the namespace `default`, or of the group that --namespace
     names. For a partitioned namespace, that is its first partition. If there are other namespaces,

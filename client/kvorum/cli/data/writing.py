@@ -43,7 +43,9 @@ def put(
     ttl: TtlOption = None,
     if_revision: Annotated[
         int | None,
-        typer.Option(metavar="REVISION", help="Write only if the key has this revision."),
+        typer.Option(
+            metavar="REVISION", help="Write only if the key has this revision (compare-and-swap)."
+        ),
     ] = None,
     if_absent: Annotated[
         bool, typer.Option("--if-absent", help="Write only if the key is missing.")

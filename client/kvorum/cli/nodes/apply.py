@@ -34,8 +34,8 @@ def apply(
 ) -> None:
     """Create or update the namespaces, roles and users that a file declares.
 
-    The command checks the whole file first, and prints each change. Running it again changes
-    nothing. It never drops a namespace. docs/operations/apply.md describes the file.
+    The command checks the whole file first, and prints each change. It is idempotent: running it
+    again changes nothing. It never drops a namespace. docs/operations/apply.md describes the file.
     """
     from kvorum.cli.nodes import declaration, reconciliation  # noqa: PLC0415 - imports grpc
 

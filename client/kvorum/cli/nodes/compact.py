@@ -31,8 +31,9 @@ def compact(
 ) -> None:
     """Delete the history before a revision, to free disk space.
 
-    Nodes automatically delete history that is older than --history-seconds. The disk space becomes
-    available a little later. In a partitioned namespace, name one partition: --namespace cache/3.
+    Nodes run this history compaction automatically for MVCC revisions that are older than
+    --history-seconds. The disk space becomes available a little later. In a partitioned namespace,
+    name one partition: --namespace cache/3.
     """
     name = choose_namespace(choose_target(target), namespace)
     oldest = with_admin(

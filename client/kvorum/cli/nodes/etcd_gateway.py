@@ -42,11 +42,17 @@ HttpListen = Annotated[str, _option("The address for JSON, probes and metrics. '
 AdminListen = Annotated[str, _option("An address for only probes and metrics, without TLS.")]
 Advertise = Annotated[
     list[str] | None,
-    _option("The member for gRPC clients. Repeat it for other gateways. Default: --listen."),
+    _option(
+        "The address that gRPC clients get in the member list. Repeat it for other gateways."
+        " Default: --listen."
+    ),
 ]
 HttpAdvertise = Annotated[
     list[str] | None,
-    _option("The same for JSON clients. Default: the address that the client has used."),
+    _option(
+        "The address that JSON clients get in the member list."
+        " Default: the address that the client has used."
+    ),
 ]
 AllowHost = Annotated[
     list[str] | None,

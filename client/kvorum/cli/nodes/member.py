@@ -184,9 +184,10 @@ def remove(
     The removal is refused if moves are paused, or if no running node can take a replica. If fewer
     nodes remain than a namespace has replicas, it keeps one on each node.
 
-    A namespace of the node that has no running majority needs --force. With --force, the command
-    waits only for namespaces that would lose their majority. The others have one copy less until it
-    is rebuilt, which a pause prevents. A node that joins automatically after the loss of its disk
+    If the node has a replica of a namespace without a running majority, the removal needs --force.
+    With --force, the command waits only for the moves of namespaces that would otherwise lose their
+    majority. The other namespaces have one replica less until the cluster has rebuilt it, which it
+    does not do while moves are paused. A node that joins automatically after the loss of its disk
     removes its former member in the same way.
 
     Commands and clients of versions without namespaces do not wait for the moves. They report that
@@ -223,11 +224,12 @@ def move_leader(
     namespace: NamespaceOption = None,
     timeout: TimeoutOption = TIMEOUT_SECONDS,
 ) -> None:
-    """Make another voter the leader of `default`, or of the group that --namespace names.
+    """Transfer the leadership of `default`, or of the group that --namespace names.
 
-    In a partitioned namespace, name one partition: --namespace cache/3. The leader of a namespace
-    other than `default` moves back after ten seconds, unless you run `kvorum namespace pause`. A
-    node with a slow disk or damaged data passes the leadership on.
+    In a partitioned namespace, name one partition: --namespace cache/3. In a namespace other than
+    `default`, the cluster reverts the leadership transfer after ten seconds, unless you run
+    `kvorum namespace pause`. If the new leader is degraded by a slow disk or damaged data, it
+    transfers the leadership to another voter.
     """
     group = choose_namespace(choose_target(target), namespace)
 

@@ -82,9 +82,10 @@ def save(
     FILE.part until it is complete. Only its owner can read it.
 
     The command prefers a follower. A node creates up to two snapshots at a time, and meanwhile
-    keeps overwritten data on its disk. It sends at most `snapshot_rate_bytes`, and reads in at most
-    two thirds of its time. A damaged database file fails the backup. The node uses format 1 below
-    feature level 4, with less than 128 MiB of free space, or without hard links.
+    keeps overwritten data on its disk. It sends at most `snapshot_rate_bytes` per second, and
+    spends at most two thirds of its time on reading. The backup fails if a database file is
+    damaged. The node falls back to format 1 if the feature level is below 4, if it has less than
+    128 MiB of free space, or if its file system has no hard links.
 
     KVORUM_NAMESPACE does not apply, and --node applies only to the namespaces that this node has. A
     namespace that is created during the backup is left out, and so is one that is dropped before it

@@ -251,7 +251,9 @@ def list_(
     kind: KindOption = None,
     limit: Annotated[
         int,
-        typer.Option("--limit", "-n", metavar="N", min=1, help="The most names of each kind."),
+        typer.Option(
+            "--limit", "-n", metavar="N", min=1, help="The maximum number of names of each kind."
+        ),
     ] = 100,
     as_json: JsonOption = False,
     target: TargetOption = None,

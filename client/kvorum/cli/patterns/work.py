@@ -43,7 +43,9 @@ if TYPE_CHECKING:
 
 TypeOption = Annotated[
     Literal["json", "text", "bytes", "msgpack"],
-    typer.Option("--type", metavar="TYPE", help="Of the values: json, text, bytes or msgpack."),
+    typer.Option(
+        "--type", metavar="TYPE", help="The type of the values: json, text, bytes or msgpack."
+    ),
 ]
 
 _TIME_LIMIT_HELP: Final = (
@@ -79,15 +81,19 @@ def work(
         bool, typer.Option("--reload", help="Restart when a Python file in this directory changes.")
     ] = False,
     time_limit: Annotated[float | None, _duration(_TIME_LIMIT_HELP)] = None,
-    grace: Annotated[float, _duration("How long running jobs have at a stop.", 0)] = 25,
+    grace: Annotated[float, _duration("How long a shutdown waits for running jobs.", 0)] = 25,
     until_empty: Annotated[
         bool, typer.Option("--until-empty", help="Stop when no job is waiting or running here.")
     ] = False,
-    lease: Annotated[float, _duration("After this time, a job of a dead worker is free.")] = 60,
+    lease: Annotated[
+        float, _duration("After this time, the job of a dead worker can run again.")
+    ] = 60,
     max_attempts: Annotated[
         int, typer.Option(metavar="N", min=1, help="After so many failures, a job is dead.")
     ] = 10,
-    backoff: Annotated[float, _duration("The first pause after a failure. It doubles.")] = 10,
+    backoff: Annotated[
+        float, _duration("The delay before the first retry. It doubles with each failure.")
+    ] = 10,
     value_type: TypeOption = "json",
     as_json: Annotated[bool, typer.Option("--json", help="Print each attempt as JSON.")] = False,
     target: TargetOption = None,
