@@ -69,7 +69,6 @@ nav:
           - patterns/pagination.md
           - patterns/rate_limiter.md
           - patterns/cache.md
-          - patterns/near_cache.md
           - patterns/batch.md
           - patterns/sessions.md
           - patterns/flags.md
@@ -77,6 +76,7 @@ nav:
           - patterns/election.md
           - patterns/queue.md
           - patterns/workers.md
+          - patterns/near_cache.md
           - patterns/chunked.md
       - values.md
       - client.md

@@ -200,6 +200,7 @@ def test_the_commands_of_the_readme(with_node: Path, tmp_path: Path) -> None:
 @pytest.mark.cluster
 def test_the_commands_of_the_quick_start(with_node: Path, tmp_path: Path) -> None:
     commands = commands_below("A cluster on your machine", "docs/quick-start.md")
+    commands += commands_below("Failover and new members", "docs/quick-start.md")
     watch = "    kvorum watch --since 0 "
     assert watch in commands
     # It would run until Ctrl-C.
