@@ -24,7 +24,7 @@ from kvorum_node.catalogue.hosting import Hosting
 from kvorum_node.catalogue.mover import Mover
 from kvorum_node.catalogue.nodes import PlacementSettings
 from kvorum_node.catalogue.removal import Removal
-from kvorum_node.catalogue.reports import Reports, Sickness
+from kvorum_node.catalogue.reports import Degradation, Reports
 from kvorum_node.catalogue.restores import Restores
 from kvorum_node.catalogue.router import Router
 from kvorum_node.catalogue.store import CatalogueStore
@@ -293,8 +293,8 @@ class Node:
     def _on_log_sync(self, sync: Measurement, written_bytes: int) -> None:
         self._disk_monitor.on_log_sync(sync, written_bytes)
 
-    def sickness(self, member: NodeId, group: GroupId) -> Sickness:
-        return self.reports.sickness(member, group)
+    def degradation(self, member: NodeId, group: GroupId) -> Degradation:
+        return self.reports.degradation(member, group)
 
     def load(self, member: NodeId) -> float:
         return self.reports.load(member)

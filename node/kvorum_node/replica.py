@@ -24,7 +24,7 @@ from kvorum.errors import (
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.authorizer import Authorizer
 from kvorum_node.background import BackgroundTasks
-from kvorum_node.catalogue.reports import Sickness
+from kvorum_node.catalogue.reports import Degradation
 from kvorum_node.group import eviction
 from kvorum_node.group.driver import Driver
 from kvorum_node.group.feature_level import FeatureLevel, Report
@@ -125,7 +125,7 @@ class Owner(Protocol):
     def on_damage(self, replica: "Replica") -> bool:
         """The state is damaged. Returns whether another node can serve the reads instead."""
 
-    def sickness(self, member: NodeId, group: GroupId) -> Sickness: ...
+    def degradation(self, member: NodeId, group: GroupId) -> Degradation: ...
 
     def load(self, member: NodeId) -> float: ...
 
@@ -199,7 +199,7 @@ class Replica:
             group.raft,
             group.members,
             load=owner.load,
-            is_sick=lambda member: bool(owner.sickness(member, group_id)),
+            is_degraded=lambda member: bool(owner.degradation(member, group_id)),
         )
         self.verifier = Verifier(
             group,
@@ -298,7 +298,7 @@ class Replica:
                 progress.keys() & raft.configuration.voters - {*avoiding},
                 key=lambda member: (
                     progress[member].recently_active,
-                    -self._owner.sickness(member, self.group.id),
+                    -self._owner.degradation(member, self.group.id),
                     progress[member].match,
                 ),
                 default=None,

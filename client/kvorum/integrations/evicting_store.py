@@ -54,8 +54,8 @@ def find(parent: SyncKV, cache: str) -> SyncKV:
     """Return the store for the cache with this name, beside `parent`. Prepare it before a call."""
     stores = _stores.get(parent) or _stores.setdefault(parent, {})
     if (store := stores.get(cache)) is None:
-        beside = "" if parent.namespace_name == "default" else f"{parent.namespace_name}-"
-        store = stores.setdefault(cache, parent.namespace(f"{beside}{cache}-cache"))
+        prefix = "" if parent.namespace_name == "default" else f"{parent.namespace_name}-"
+        store = stores.setdefault(cache, parent.namespace(f"{prefix}{cache}-cache"))
     return store
 
 

@@ -107,7 +107,7 @@ class Mover:
                         given[group.id] = min(
                             successors,
                             key=lambda one: (
-                                self._reports.sickness(one, group.id),
+                                self._reports.degradation(one, group.id),
                                 not has_caught_up(group, one),
                                 counts[node_of(one)],
                             ),
@@ -140,16 +140,16 @@ class Mover:
         successors = [
             one for one in successors_of(group, role, self._reports) if one in entry.active
         ]
-        is_sick = self._reports.sickness(NodeId(entry.preferred_leader), group.id)
+        is_degraded = self._reports.degradation(NodeId(entry.preferred_leader), group.id)
         preferred = [
-            one for one in successors if node_of(one) == entry.preferred_leader and not is_sick
+            one for one in successors if node_of(one) == entry.preferred_leader and not is_degraded
         ]
         times, now = self._leaderships[group.id], asyncio.get_running_loop().time()
         if group.raft.node in entry.leaving:
             successors, due_at = preferred + successors, times.leave_at
         elif (
             entry.preferred_leader == self._node
-            or is_sick
+            or is_degraded
             or self._catalogue.current.message.moves_paused
             or entry.joining  # a new leader would begin the snapshot again
             or not self._reports.is_available(NodeId(entry.preferred_leader))
@@ -170,7 +170,7 @@ class Mover:
 def successors_of(group: Group, role: Leader, reports: Reports) -> list[NodeId]:
     """The other voters that answer and are not shutting down, the healthiest first."""
     voters = {
-        member: reports.sickness(member, group.id)
+        member: reports.degradation(member, group.id)
         for member, progress in role.progress.items()
         if member in group.raft.configuration.voters
         and progress.recently_active

@@ -139,7 +139,7 @@ async def take_over(storage: Storage, driver: Driver, entry: CatalogueGroup) -> 
     alone, batch = Configuration.of({heir: ""}), Batch()
     log.append(batch, [Entry(last, term, EntryKind.CONFIGURATION, alone.encode())])
     log.save_hard_state(batch, HardState(term, None, last))
-    await driver.write_beside_turns(batch)
+    await driver.write_outside_turns(batch)
 
     while machine.applied < last:
         entries = log.entries(Index(machine.applied + 1), Index(last + 1), limits.MIB)
@@ -152,5 +152,5 @@ async def take_over(storage: Storage, driver: Driver, entry: CatalogueGroup) -> 
     batch, key = Batch(), layout.member_key(group)
     log.cut(batch, last)
     batch.put(Family.LOG, key, layout.encode_number(key, heir))
-    await driver.write_beside_turns(batch)
+    await driver.write_outside_turns(batch)
     return True

@@ -38,7 +38,7 @@ class Send(Protocol):
         """Send a report to all peers. With `hold`, it leaves with the heartbeats that are due."""
 
 
-class Sickness(IntEnum):
+class Degradation(IntEnum):
     """Why a node should not lead a group, from good to bad (health/)."""
 
     NONE = 0
@@ -82,7 +82,7 @@ class Reports:
         """The last known size of state and log. It remains while a group elects a leader."""
         self.changes: Final = Listeners()
         """Called after the leader, the term or the members of a group have changed, and after a
-        node has come up, begun to stop, become sick or recovered."""
+        node has come up, begun to stop, become degraded or recovered."""
         self.rules_version = 0
         """The version of the access rules of this node, which gate.py sets."""
         self.newest_rules_version = 0
@@ -122,17 +122,17 @@ class Reports:
         """Whether the node can take replicas and leaders."""
         return self.is_up(node) and not self.is_stopping(node) and not self.hangs(node)
 
-    def sickness(self, member: NodeId, group: GroupId) -> Sickness:
+    def degradation(self, member: NodeId, group: GroupId) -> Degradation:
         """According to the last report of the member's node. Older versions report none."""
         disk = self._disk_of(node_of(member))
         if disk.hangs:
-            return Sickness.HUNG
+            return Degradation.HUNG
         if group in disk.damaged_groups:
-            return Sickness.DAMAGED
-        return Sickness.SLOW if disk.is_slow else Sickness.NONE
+            return Degradation.DAMAGED
+        return Degradation.SLOW if disk.is_slow else Degradation.NONE
 
     def ignores_disks(self, member: NodeId) -> bool:
-        """Whether the member's node may have a version before 0.4.0, which knows no sickness."""
+        """Whether the member's node may be older than 0.4.0, and so ignores degraded disks."""
         heard = self.heard.get(node_of(member))
         return heard is None or not heard.report.HasField("disk")
 

@@ -155,7 +155,7 @@ class Restores:
         self._store_bytes += state.trailer.content_bytes
         batch = Batch()
         begin_log(batch, RaftLogStore(self._storage.log, group), state.header, self._node)
-        await self._driver.write_beside_turns(batch)
+        await self._driver.write_outside_turns(batch)
 
     def _admit(self, size: int) -> None:
         """Raise an error unless the restore may continue, and `size` further bytes fit."""

@@ -144,8 +144,8 @@ def start_command(name: str, data_dir: Path, address: str, rules: "AccessRules")
     if uses_tls(rules):
         command += ["--tls-ca", "ca.crt", "--tls-cert", f"{name}.crt", "--tls-key", f"{name}.key"]
         port = int(address.rpartition(":")[2])
-        beside = port + 1 if port < _LAST_PORT else port - 1
-        command += ["--peer-port", os.environ.get("KVORUM_PEER_PORT") or str(beside)]
+        peer_port = port + 1 if port < _LAST_PORT else port - 1
+        command += ["--peer-port", os.environ.get("KVORUM_PEER_PORT") or str(peer_port)]
     return shlex.join(command)
 
 

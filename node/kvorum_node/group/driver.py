@@ -178,7 +178,7 @@ class Driver:
             if first is not None:
                 RaftLogStore(self._storage.log, group).bootstrap(batch, first)
         if not batch.is_empty:
-            await self.write_beside_turns(batch)
+            await self.write_outside_turns(batch)
 
     async def delete_group(self, group: GroupId) -> None:
         """Delete the databases and then the log of a group that is not served."""
@@ -187,7 +187,7 @@ class Driver:
         await self.files.delete_group(group)
         batch = Batch()
         batch.delete_range(Family.LOG, *layout.log_range(group))
-        await self.write_beside_turns(batch)
+        await self.write_outside_turns(batch)
 
     def wake(self, group: GroupId | None = None) -> None:
         """Schedule a turn, because a group has new input. None: any group may have some."""
@@ -542,10 +542,10 @@ class Driver:
         batch = Batch()
         group.log.cut(batch, through)
         # The log engine frees disk space after a sync, and an idle log has no other sync.
-        await self.write_beside_turns(batch)
+        await self.write_outside_turns(batch)
         group.logger.info("has cut the log through %d", through)
 
-    async def write_beside_turns(self, batch: Batch) -> None:
+    async def write_outside_turns(self, batch: Batch) -> None:
         """Write to the log, and sync it in the thread of the state: that of the log may be busy.
 
         Other modules may only write the log of a group that the driver does not serve.

@@ -9,8 +9,8 @@ from kvorum_node.catalogue.reports import REPORT_SECONDS, Reports
 from kvorum_node.group.group import Group
 from kvorum_node.group.sync_timer import Measurement
 from kvorum_node.health.diagnosis import HANG_SECONDS, Check, Diagnosis
-from kvorum_node.health.handover import Handover
 from kvorum_node.health.probe import begin_probe
+from kvorum_node.health.transfers import LeadershipTransfers
 from kvorum_node.problems import Problems
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_name
 from kvorumpb.v1.namespace_pb2 import DiskReport
@@ -35,7 +35,7 @@ class DiskMonitor:
         self._reports = reports
         self._problems = problems
         self._directory = directory
-        self._handover = Handover(groups, reports)
+        self._transfers = LeadershipTransfers(groups, reports)
         self._diagnosis = Diagnosis()
         self._check: Check | None = None
         """None until `run`, which an embedded store never calls."""
@@ -63,7 +63,7 @@ class DiskMonitor:
     def on_damage(self, group: Group) -> bool:
         """React at once to a damaged state. Returns whether another node can serve its reads."""
         self._react()
-        return not group.leads or bool(self._handover.healthier_voters(group))
+        return not group.leads or bool(self._transfers.healthier_voters(group))
 
     def on_log_sync(self, sync: Measurement, written_bytes: int) -> None:
         if self._check is not None:
@@ -86,7 +86,7 @@ class DiskMonitor:
         disk.damaged_groups.extend(one.id for one in self._groups.values() if one.state.is_damaged)
         self._report_problems(disk)
         self._reports.announce_disk(disk)
-        self._handover.begin_transfers()
+        self._transfers.begin()
 
     def _report_problems(self, disk: DiskReport) -> None:
         name = node_name(self._node)

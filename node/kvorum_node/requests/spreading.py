@@ -59,13 +59,13 @@ class Spreader:
         members: Members | None = None,
         *,
         load: Callable[[NodeId], float],
-        is_sick: Callable[[NodeId], bool] = lambda _: False,
+        is_degraded: Callable[[NodeId], bool] = lambda _: False,
     ) -> None:
         """`members` has the addresses, if the configuration of the group does not."""
         self._members = members
         self._raft = raft
         self._load = load
-        self._is_sick = is_sick
+        self._is_degraded = is_degraded
         self._active: set[Client] = set()
         self._adjusted_at = -math.inf
         self._share = 0.0
@@ -115,5 +115,5 @@ class Spreader:
             and progress.is_alive
             and progress.state is ProgressState.REPLICATE
             and not progress.paused
-            and not self._is_sick(member)
+            and not self._is_degraded(member)
         }

@@ -69,7 +69,7 @@ async def test_an_interrupted_takeover_is_repeated_and_needs_data(
             written.append(batch)
             node.storage.log.write(batch)
 
-        monkeypatch.setattr(node.driver, "write_beside_turns", fail_at_the_end)
+        monkeypatch.setattr(node.driver, "write_outside_turns", fail_at_the_end)
         await node.catalogue.update(
             lambda catalogue: name_heir(catalogue.namespaces[0].groups[0], node.id),
             deadline=float("inf"),

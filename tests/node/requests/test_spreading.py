@@ -13,12 +13,12 @@ from tests.support.raft_group import Host
 class Sessions:
     """Sessions that call the leader n1 once a second."""
 
-    def __init__(self, host: Host, count: int = 60, sick: int = 0) -> None:
+    def __init__(self, host: Host, count: int = 60, degraded: int = 0) -> None:
         self._clients, self._now = [Client() for _ in range(count)], 0.0
         self._spreader = Spreader(
             host.raft,
             load=lambda member: self._loads[member != 1],
-            is_sick=lambda member: member == sick,
+            is_degraded=lambda member: member == degraded,
         )
 
     def call(self, leader: float, followers: float, seconds: int = 3) -> Counter[str]:
@@ -56,8 +56,8 @@ def test_the_share_follows_the_loads(host: Host) -> None:
     assert sessions.call(0.2, 0.2, seconds=10) == {"n1": 60}
 
 
-def test_sick_and_unreachable_followers_are_not_named(host: Host) -> None:
-    sessions = Sessions(host, sick=2)
+def test_degraded_and_unreachable_followers_are_not_named(host: Host) -> None:
+    sessions = Sessions(host, degraded=2)
     assert sessions.call(1.0, 0.25) == {"n3": 60}
     host.raft.report_unreachable(NodeId(3))
     assert sessions.call(1.0, 0.25, seconds=1) == {"n1": 60}

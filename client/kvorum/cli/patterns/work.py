@@ -138,7 +138,7 @@ def work(
     with stop_or_signals(None) as stop, _shared_with_handler(target, namespace):
         function = _import(handler)
         _show_log()
-        place = _beside_store if is_async(function) and not processes else _in_store
+        place = _in_this_thread if is_async(function) and not processes else _in_store
         with_store(target, namespace, timeout, run, create=not until_empty, run=place)
 
 
@@ -148,7 +148,7 @@ def _in_store(store: "Opening", work: "Callable[[KV], Awaitable[None]]") -> None
         kv.run(work)
 
 
-def _beside_store(store: "Opening", work: "Callable[[KV], Awaitable[None]]") -> None:
+def _in_this_thread(store: "Opening", work: "Callable[[KV], Awaitable[None]]") -> None:
     """Run the worker in this thread, because its handler can fork in the worker's event loop."""
 
     async def session() -> None:

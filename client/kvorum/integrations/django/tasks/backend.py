@@ -171,7 +171,7 @@ class KvorumBackend(BaseTaskBackend):  # type: ignore[misc]  # Django has no typ
         if job.state == "running":
             return run.result(job_id, "RUNNING", self.alias)
         status = "FAILED" if job.state == "dead" else "READY"
-        return run.beside(job).result(job_id, status, self.alias)
+        return run.completed_from(job).result(job_id, status, self.alias)
 
     def cancel(self, result_id: str) -> bool:
         """Delete a task that is READY, and return True. It then has no result.

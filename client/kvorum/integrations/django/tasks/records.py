@@ -142,7 +142,7 @@ class Run:
         kind, text = type(error), _traceback(error)
         return self._ended(f"{kind.__module__}.{kind.__qualname__}", text, now())
 
-    def beside(self, job: JobInfo[Any]) -> Self:
+    def completed_from(self, job: JobInfo[Any]) -> Self:
         """Add the end of an attempt that only the job knows of. The job is not running."""
         if self.is_open or (job.state == "dead" and self.ended_at is None):
             return self.aborted(job.errors, job.died_at)

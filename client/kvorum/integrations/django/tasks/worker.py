@@ -215,7 +215,7 @@ def report_abort(alias: str, result_id: str, reason: str | None) -> None:
             return
         if run.is_reported or run.is_successful:
             return
-        run = replace(run.beside(job), is_reported=True)
+        run = replace(run.completed_from(job), is_reported=True)
         with suppress(Conflict):
             _put_unfinished(backend, key, run, revision)
             break

@@ -1,7 +1,8 @@
-"""Gives the groups that a sick node leads to healthier voters.
+"""Transfers the leadership of groups from a degraded node to healthier voters.
 
-Leadership only moves to a node with a lower `Sickness`, so two sick nodes never pass it back and
-forth. catalogue/mover.py returns no group to a sick node.
+The new leader must have a lower `Degradation`, so two degraded nodes never transfer a group back
+and forth. catalogue/mover.py does not return a group to its preferred leader while that node is
+degraded.
 """
 
 import asyncio
@@ -10,7 +11,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from kvorum_node.catalogue.mover import has_caught_up, successors_of
-from kvorum_node.catalogue.reports import Reports, Sickness
+from kvorum_node.catalogue.reports import Degradation, Reports
 from kvorum_node.group.group import Group
 from kvorum_node.health.diagnosis import is_slower
 from kvorum_node.raft.leader import Leader
@@ -21,13 +22,13 @@ _RETRY_SECONDS: Final = 5.0
 timeout."""
 
 
-class Handover:
+class LeadershipTransfers:
     def __init__(self, groups: Mapping[GroupId, Group], reports: Reports) -> None:
         self._groups = groups
         self._reports = reports
         self._retry_at: dict[tuple[GroupId, Term], float] = {}
 
-    def begin_transfers(self) -> None:
+    def begin(self) -> None:
         """Spread the groups over the healthiest voters that have caught up."""
         now, given = asyncio.get_running_loop().time(), Counter[NodeId]()
         self._retry_at = {key: at for key, at in self._retry_at.items() if at > now}
@@ -41,7 +42,7 @@ class Handover:
                 continue
             ready = [
                 (
-                    self._reports.sickness(member, group.id),
+                    self._reports.degradation(member, group.id),
                     self._reports.ignores_disks(member),  # It would give the group back.
                     given[node_of(member)],
                     member,
@@ -59,15 +60,15 @@ class Handover:
     def healthier_voters(self, group: Group) -> list[NodeId]:
         """The voters that should lead the group instead of this node."""
         reports, role, own = self._reports, group.raft.role, group.raft.node
-        sickness = reports.sickness(own, group.id)
-        if not sickness or not isinstance(role, Leader):
+        degradation = reports.degradation(own, group.id)
+        if not degradation or not isinstance(role, Leader):
             return []
         return [
             member
             for member in successors_of(group, role, reports)
-            if reports.sickness(member, group.id) < sickness
+            if reports.degradation(member, group.id) < degradation
             and (
-                sickness is Sickness.DAMAGED
+                degradation is Degradation.DAMAGED
                 or is_slower(reports.current_disk(own), reports.current_disk(member))
             )
         ]
