@@ -1,7 +1,7 @@
 """kvorum: a replicated, strongly consistent key-value store.
 
-    kv = await kvorum.open("memory:")                            # in process, nothing on disk
-    kv = await kvorum.open("./data")                             # in process, durable
+    kv = await kvorum.open("memory:")                            # embedded, nothing on disk
+    kv = await kvorum.open("./data")                             # embedded, durable
     kv = await kvorum.open("kvorum://h1:7100,h2:7100,h3:7100")   # a cluster
 
     await kv.put("user:1", {"name": "alice"})

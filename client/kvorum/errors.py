@@ -131,7 +131,10 @@ class InvalidArgument(KvorumError, ValueError):
 
 
 class LimitExceeded(InvalidArgument):
-    """Metadata: `limit` (its name in `kvorum.limits`), `maximum` and `actual`."""
+    """A size or a count exceeds its limit.
+
+    Metadata: `limit` (its name in `kvorum.limits`), `maximum` and `actual`.
+    """
 
     reason = "LIMIT_EXCEEDED"
 
@@ -169,13 +172,16 @@ class NamespaceExists(InvalidArgument):
 
 
 class CrossPartition(InvalidArgument):
-    """The call could only keep its guarantee within one partition, and needs several."""
+    """The keys of the call can be in several partitions, but its guarantee needs a single one."""
 
     reason = "CROSS_PARTITION"
 
 
 class Compacted(InvalidArgument):
-    """Metadata: `revision`, and `oldest_revision`, the oldest revision that can still be read."""
+    """The revision cannot be read any more, because history compaction has deleted it.
+
+    Metadata: `revision`, and `oldest_revision`, the oldest revision that can still be read.
+    """
 
     reason = "COMPACTED"
     code = Code.OUT_OF_RANGE
@@ -186,14 +192,20 @@ class Compacted(InvalidArgument):
 
 
 class FutureRevision(InvalidArgument):
-    """Metadata: `revision`, and `newest_revision`, the present revision of the store."""
+    """The store has not reached the requested revision.
+
+    Metadata: `revision`, and `newest_revision`, the present revision of the store.
+    """
 
     reason = "FUTURE_REVISION"
     code = Code.OUT_OF_RANGE
 
 
 class OperationFailed(KvorumError):
-    """Metadata: `operation`, the position of the failed operation in its transaction, from 0."""
+    """An operation has failed, so its transaction has written nothing.
+
+    Metadata: `operation`, the position of the failed operation in its transaction, from 0.
+    """
 
     reason = "OPERATION_FAILED"
     code = Code.FAILED_PRECONDITION
@@ -209,7 +221,10 @@ class IntegerOverflow(OperationFailed, OverflowError):
 
 
 class OutOfBounds(OperationFailed):
-    """Additional metadata: `value`, the integer, which has not changed."""
+    """The sum of an `add` would be outside its bounds.
+
+    Additional metadata: `value`, the integer, which has not changed.
+    """
 
     reason = "OUT_OF_BOUNDS"
     code = Code.OUT_OF_RANGE
@@ -221,7 +236,9 @@ class OutOfBounds(OperationFailed):
 
 
 class UniqueViolation(OperationFailed):
-    """Additional metadata: `index`, `value`, and `owner`, the key of the record with the value.
+    """Another record has the same value in a unique index.
+
+    Additional metadata: `index`, `value`, and `owner`, the key of the record with the value.
 
     Bytes that are not UTF-8 are written as `\\xff`, like with Python's `backslashreplace`.
     """
@@ -310,7 +327,7 @@ class IndexIncomplete(KvorumError):
 
 
 class UnknownFlag(KvorumError, LookupError):
-    """Metadata: `flag`."""
+    """There is no feature flag with this name. Metadata: `flag`."""
 
     reason = "UNKNOWN_FLAG"
     code = Code.NOT_FOUND
@@ -358,7 +375,10 @@ class Unavailable(KvorumError):
 
 
 class NotLeader(Unavailable):
-    """Metadata: `leader` and `address` of the leader, if they are known."""
+    """The call needs the leader, but has reached another node.
+
+    Metadata: `leader` and `address` of the leader, if they are known.
+    """
 
     reason = "NOT_LEADER"
 

@@ -55,7 +55,8 @@ class KV(Reader):
     majority of the nodes. Only a store in memory loses its data when it is closed.
 
     A write is applied exactly once, even if the connection or the leader is lost: the client
-    retries it until it gets an answer, and the store recognizes the retry.
+    retries it until it gets an answer, and the store recognizes the retry. These retries are
+    therefore idempotent.
 
     Calls accept a `timeout` in seconds, which includes all retries. They raise:
 
@@ -138,15 +139,15 @@ class KV(Reader):
     def partition(self, key: Key) -> "KV":
         """Return a store for the partition that has the key, like `namespace`.
 
-        All calls of this store go to that partition, whatever their keys are. If this store has
-        only one group, the result uses the same one.
+        All calls of this store go to that partition, whatever their keys are. If this store is not
+        partitioned, or already selects one partition, the result has the same data as this store.
         """
         return self._derive(self._backend.partition(encode_key(key)))
 
     async def partitions(self, *, timeout: float | None = None) -> Sequence["KV"]:
         """Return a store for each partition in their order, like `partition`.
 
-        If this store has only one group, it is the only item.
+        If this store is not partitioned, or already selects one partition, it is the only item.
         """
         total = await self._partition_count(timeout)
         if total <= 1:
@@ -182,8 +183,8 @@ class KV(Reader):
             keep_ttl: if the key exists, keep its expiry time and ignore `ttl`. Also keep its
                 lease, unless `lease` is given.
             lease: attach the key to this lease, so that it is deleted when the lease ends.
-            revision: write only if the key was last written at this revision. 0: only if it is
-                absent.
+            revision: write only if the key was last written at this revision (compare-and-swap).
+                With 0, write only if the key is absent.
             exists: write only if the key exists (True) or is absent (False).
 
         Raises:
@@ -391,8 +392,9 @@ class KV(Reader):
         """Iterate over the entries of a key that are still in the history, the newest one first.
 
         The first one is the current entry, unless the key is absent. Entries that were deleted or
-        have expired are included: the key was absent before each entry whose `version` is 1. With
-        nodes of older versions, the history ends there.
+        have expired are included: the key was absent before each entry whose `version` is 1. Nodes
+        of older versions cannot return deleted entries, so the history then ends where the key was
+        absent.
 
         Each entry needs one round trip, or two if it was deleted.
 
@@ -409,8 +411,9 @@ class KV(Reader):
     async def revision(self, *, at_least_one: bool = False, timeout: float | None = None) -> int:
         """Return the newest revision. Any permission in the namespace allows this.
 
-        An empty store is at revision 0. With `at_least_one`, it takes the revision 1 without a
-        change, which is a write. This is for programs to which 0 has a special meaning.
+        An empty store is at revision 0. With `at_least_one`, this call advances an empty store to
+        revision 1. That counts as a write, although no key changes. This is for programs to which 0
+        has a special meaning.
         """
         call = Call()
         call.list.range.CopyFrom(NO_KEYS)

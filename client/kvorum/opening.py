@@ -171,7 +171,7 @@ def open(
             async with kv:
                 yield
 
-    Opening a cluster does not connect to it. The first call does. A store in a directory refuses
+    Opening a cluster does not connect to it. The first call does. An embedded store on disk refuses
     writes with `QuotaExceeded` while its disk has less than 256 MiB of free space.
 
     Args:
@@ -191,12 +191,12 @@ def open(
             deleted. Clusters ignore this argument: their nodes have the setting `history_seconds`.
             In a shared directory, the longest history of all processes applies.
             `math.inf` keeps the history until `KV.compact` deletes it.
-        exclusive: only for directories: refuse other processes. By default, all processes of a
-            machine can use the same directory.
-        helper: only for directories: let a helper process own the directory, so that other
-            processes do not depend on this one. Use it in servers and workers. Writes and first
-            reads then need a round trip. The environment variable `KVORUM_HELPER`, 1 or 0, replaces
-            this argument.
+        exclusive: only for an embedded store on disk: refuse other processes. By default, all
+            processes of a machine can use the same directory.
+        helper: only for an embedded store on disk: let a helper process own the directory, so that
+            other processes do not depend on this one. Use it in servers and workers. Writes and
+            first reads then need a round trip. The environment variable `KVORUM_HELPER`, 1 or 0,
+            replaces this argument.
 
     If `tls` and `token` are None, environment variables such as `KVORUM_TLS_CA` and
     `KVORUM_TOKEN_FILE` apply.
@@ -239,7 +239,8 @@ def open_sync(
         with kvorum.open_sync("memory:") as kv: ...
 
     Unlike `open`, this opens the store at once. A forked process can go on using it: it gets its
-    own connection to a cluster or a directory, or its own empty store for "memory:".
+    own connection to a cluster or to an embedded store on disk, or its own empty store for
+    "memory:".
     """
     return SyncKV.open(
         open(

@@ -91,8 +91,9 @@ class SyncKV(BlockingKV):
         threads. It must not block.
 
         With `start_here`, the function begins in the calling thread, which is faster. There, it may
-        await single calls of the `KV` and commits of an `Atomic`, beside other threads. Before it
-        uses tasks, watches or anything else of asyncio, it must await `toolkit.enter_event_loop`.
+        await single calls of the `KV` and commits of an `Atomic`, concurrently with other threads.
+        Before it uses tasks, watches or anything else of asyncio, it must await
+        `toolkit.enter_event_loop`.
         """
         if start_here and not self._thread.is_current:
             return start_in_caller(work(self._inner), lambda rest: self.run(lambda _: rest))

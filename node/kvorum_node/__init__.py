@@ -13,12 +13,12 @@ The layers, from the top. Each one imports only from those below it:
     sharing/           lets several processes use one embedded node
     services/          the gRPC services
     observability/     probes, metrics and the admin port
-    embedded.py        a node without a network, inside the process of its only client
+    embedded.py        embedded mode: a node without a network, in the process of its client
     node.py            the parts that a process has once: storage, transport and driver
     replica.py         the parts that a node has for each group
     config.py          the settings
     peers/             connections to the other nodes
-    health/            notices a slow, hanging or damaged disk, and hands over leadership
+    health/            notices a slow, hanging or damaged disk, and transfers leadership
     catalogue/         the namespaces: their placement, their replicas on this node, and routing
     requests/          admission control; translates calls into commands
     group/             one Raft group: queues, membership and snapshots; the driver of all groups

@@ -1,7 +1,7 @@
-"""A store inside the process of its only client: in memory, or in a directory.
+"""Embedded mode: a store inside the process of its only client, in memory or on disk.
 
 Each of its groups has one voter. It has the same log and the same state machine as a cluster, but
-no network. In memory, the data lasts as long as the process. In a directory, acknowledged writes
+no network. In memory, the data lasts as long as the process. On disk, acknowledged writes
 are durable, and writes are refused before the disk is full. There is no quota unless a namespace
 has one: the program decides how much disk space its store may use.
 """
@@ -183,7 +183,7 @@ class EmbeddedNode(EmbeddedGroup):
         await asyncio.shield(self._begin_closing())
 
     async def _leave_if_displaced(self) -> None:
-        """Release a directory that has left its path, so that other processes can open it."""
+        """Release a moved or deleted directory, so that other processes can open it."""
         with suppress(Exception):  # the calls report it
             await self._node.wait_failed()
         try:

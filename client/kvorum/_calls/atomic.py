@@ -26,7 +26,8 @@ class Atomic:
     """
 
     _before_commit: tuple[Callable[[float | None], Awaitable[None]], ...] = ()
-    """A pattern that has added operations can refuse the store. The function gets the timeout."""
+    """Lets a pattern that has added operations refuse an unsuitable namespace before the commit.
+    The function gets the timeout."""
 
     def __init__(
         self,
@@ -73,7 +74,7 @@ class Atomic:
                 check also fails if the store cannot tell, because the revision is no longer in the
                 history or too many changes have followed it.
             created_revision: the key was created at this revision. 0: the key is absent.
-            lease: the key is attached to this lease. 0: to none, or the key is absent.
+            lease: the key is attached to this lease. 0: the key has no lease, or is absent.
             compare: "!=", "<" or ">" instead of equality. `version=3, compare=">"` holds from
                 version 4 on. Values are ordered by their bytes. If the key is absent, no
                 comparison of its value holds. Not for `exists` and `unchanged_since`.
@@ -114,8 +115,9 @@ class Atomic:
 
         `exists` says whether the range has any record. `unchanged_since` applies to the whole
         range: no key was added, changed or deleted. The other conditions have to hold for every
-        record. The range can have up to `limits.MAX_RANGE_RECORDS` records. If it has none, they
-        hold, unless `empty_as_absent` checks it like an absent key.
+        record. The range can have up to `limits.MAX_RANGE_RECORDS` records. For an empty range,
+        these conditions hold. With `empty_as_absent`, an empty range is instead checked like one
+        absent key.
         """
         return self._append_check(
             checks.check_range(

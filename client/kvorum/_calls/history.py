@@ -11,7 +11,7 @@ Send = Callable[[Call], Awaitable[Reply]]
 
 
 async def read_history(send: Send, key: bytes, revision: int) -> AsyncIterator[Record]:
-    """Each record is the last one before the revision that wrote the previous result."""
+    """Yield the records of a key, newest first. Each read goes back before the previous record."""
     record = await _last_record(send, key, revision)
     while record is not None:
         yield record

@@ -24,7 +24,7 @@ class ReplicaInfo:
     node: str
     """The name of its node, such as "n1"."""
     address: str
-    """host:port of the node. Empty for a store in memory or in a directory."""
+    """host:port of the node. Empty for an embedded store."""
     state: ReplicaState
     """"active", unless the replica is being added to its node or removed from it."""
 
@@ -68,7 +68,8 @@ class NamespaceInfo:
     groups: tuple[GroupInfo, ...]
     """In the order of the partitions."""
     evict: bool = False
-    """Near its quota, it deletes records instead of refusing writes."""
+    """Whether the namespace is a cache: near its quota, it deletes records instead of refusing
+    writes."""
 
     def __setstate__(self, state: list[Any]) -> None:
         """Apply the default to pickles of versions without `evict`."""
@@ -92,7 +93,7 @@ class NodeInfo:
     draining: bool
     """Its replicas are moved away, because it is being removed."""
     broken_link: bool = False
-    """It is not `up` for the node that has answered, but other nodes hear from it."""
+    """True if other nodes hear from this node, although the node that has answered does not."""
 
     def __setstate__(self, state: list[Any]) -> None:
         """Apply the default to pickles of versions without `broken_link`."""

@@ -23,7 +23,7 @@ from kvorumpb.v1.namespace_pb2 import NamespaceSettings
 
 
 class Namespaces:
-    """The namespaces of a cluster, a directory or a store in memory. `KV.namespaces` returns it.
+    """The namespaces of a cluster or an embedded store. `KV.namespaces` returns it.
 
     Changes need an administrator. They are retried until their `timeout`, and are applied once.
     All methods raise `FeatureUnavailable` if the nodes need an update first.
@@ -63,7 +63,7 @@ class Namespaces:
             NamespaceExists: there is a namespace with this name.
             LimitExceeded: there would be too many namespaces, partitions or replicas.
         """
-        if name == DEFAULT:  # Even a refused request would raise the feature level of a directory.
+        if name == DEFAULT:  # In embedded mode, even a refused request raises the feature level.
             raise NamespaceExists(f"the namespace {name!r} exists already", namespace=name)
         call = Call()
         request = call.change_namespaces.create

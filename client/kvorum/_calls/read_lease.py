@@ -10,7 +10,8 @@ from kvorum.errors import InvalidArgument
 from kvorumpb.v1.kv_pb2 import Call, Reply
 
 _LINEARIZABLE_COMMITS: Final = 1_000
-"""After so many commits, the store tries again whether the nodes support the consistency."""
+"""After a node has refused the consistency "lease", this many commits are sent as linearizable
+ones. The store then tries "lease" again, because the nodes may have been upgraded."""
 
 
 class ReadLeaseCommits:

@@ -31,7 +31,8 @@ class RenewedLease:
         self._expires = self._due = 0.0
         self._blocks: set[asyncio.Timeout] = set()
         self._is_uninterrupted = self._renews_after_expiry = False
-        # Timers and short tasks, not one long task: closing a `SyncKV` waits for all tasks.
+        # This class uses timers and short tasks. One long task would block the closing of a
+        # `SyncKV`, which waits for all tasks.
         self._pending: asyncio.TimerHandle | asyncio.Task[None] | None = None
 
     @property
@@ -66,7 +67,7 @@ class RenewedLease:
         self._pending = self._loop.call_at(self._due, self._begin_renewal, renew)
 
     def stop(self) -> None:
-        """Renew the lease no longer."""
+        """Stop renewing the lease."""
         if self._pending is not None:
             self._pending.cancel()
 
@@ -78,7 +79,7 @@ class RenewedLease:
         return was_held
 
     def finish(self) -> None:
-        """Stop, and let the blocks of `until_lost` go on: the work needs the lease no longer."""
+        """Stop renewing without cancelling the blocks of `until_lost`, which need no lease now."""
         self.stop()
         self._cancel_blocks_at(None)
 

@@ -96,7 +96,7 @@ class _GreenletMailbox:
 
 
 def starter(name: str) -> Callable[[Callable[[], None]], None]:
-    """Return a function with which any thread can start work beside the present caller.
+    """Return a function that lets any thread start work concurrently with the present caller.
 
     The work runs in a new thread, or in a new greenlet of the caller's thread.
     """

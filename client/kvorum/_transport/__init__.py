@@ -3,11 +3,11 @@
     backend.py         the interface
     namespace.py       the backend of one store: it selects the namespace and the partition
     connection.py      what the stores of one `open` share: the opened backend and its thread
-    resolver.py        finds the groups that have a name now
+    resolver.py        resolves the name of a namespace to its Raft groups
     partitioned.py     passes each call to the group of its partition
     cluster/           a group of a cluster
-    embedded/          a group of a store in this process
-    shared_directory/  a group in a directory that another process owns
+    embedded/          a group of an embedded store that this process owns
+    shared_directory/  a group of an embedded store that another process owns
     pending.py         unanswered calls and their deadlines
     assembly.py        joins the parts of large changes
 

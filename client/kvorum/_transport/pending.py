@@ -178,7 +178,7 @@ class PendingCall:
             self.future.set_exception(error)
 
     def refuse(self, error: KvorumError, address: str, *, is_old: bool) -> None:
-        """End the call with the answer of a node. `is_old`: it does not know namespaces."""
+        """Fail the call with a node's error. `is_old` says that the node predates namespaces."""
         self.sent = False
         if is_old and self.request in OF_THE_CATALOGUE and isinstance(error, InvalidArgument):
             text = f"the version of the node at {address} has no namespaces: update all nodes"
@@ -189,7 +189,7 @@ class PendingCall:
             self.fail(error)
 
     def reject(self, error: KvorumError) -> None:
-        """End the call, because no further attempt can succeed. An earlier one may have."""
+        """Fail the call, because no retry can succeed. An earlier attempt may have been applied."""
         if not self.maybe_applied:
             self.fail(error)
         elif isinstance(error, NamespaceNotFound):

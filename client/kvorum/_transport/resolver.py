@@ -1,4 +1,4 @@
-"""Finds the groups that have a name now, and keeps their backends for all stores of this name.
+"""Resolves the name of a namespace to its Raft groups, and caches their backends.
 
 An entry stays until a call or a later answer shows that its namespace was dropped. The stores that
 `KV.namespace` derives from an opened store can therefore share one round trip.
@@ -21,7 +21,7 @@ from kvorumpb.v1.kv_pb2 import Call
 from kvorumpb.v1.namespace_pb2 import GetNamespacesRequest, NamespaceInfo
 
 _SHARING_SECONDS: Final = 1.0
-"""How long callers wait for the answer to another caller's question, before one asks again."""
+"""Concurrent callers share one lookup. If it takes longer than this, one of them repeats it."""
 
 
 class ResolvedNamespace:
@@ -133,7 +133,7 @@ class Resolver:
                 del self._asking[name]
 
     async def _wait_for_others(self, name: str, *, until: float) -> None:
-        """Return when a question has ended, or if this caller should repeat it.
+        """Wait until the lookup of another caller has ended, or until this caller should repeat it.
 
         Otherwise, thousands of waiting calls would flood a node that is slow already.
         """

@@ -95,8 +95,9 @@ class CacheStore:
     is stored. The log says when that begins and ends.
 
     With `max_size`, the entries are in an evicting namespace of this size. Its name is
-    `prefix` with "-cache" behind it. Beside another namespace than `default`, the name begins
-    with that one: "shop-django-cache". Caches that share it get the largest of their sizes.
+    `prefix` with "-cache" behind it. If the store uses another namespace than `default`, the name
+    begins with that namespace: "shop-django-cache". Caches that share it get the largest of their
+    sizes.
 
     A `ttl` is in seconds. None means forever, and a value with a `ttl` of 0 or less has already
     expired.

@@ -51,7 +51,10 @@ def declare(place: Place, size: int) -> set[int]:
 
 
 def find(parent: SyncKV, cache: str) -> SyncKV:
-    """Return the store for the cache with this name, beside `parent`. Prepare it before a call."""
+    """Return the store for the cache with this name. Prepare it before a call.
+
+    It uses a namespace of its own in the cluster or embedded store of `parent`.
+    """
     stores = _stores.get(parent) or _stores.setdefault(parent, {})
     if (store := stores.get(cache)) is None:
         prefix = "" if parent.namespace_name == "default" else f"{parent.namespace_name}-"

@@ -2,7 +2,8 @@
 
 Frameworks create backends in large numbers: Django creates a cache object for each thread, and
 closes it after each request. A store for each of them would have its own connection and its own
-thread. A web worker can be busy or suspended, so it leaves a directory to a helper process.
+thread. A web worker can be busy or suspended, so it lets a helper process own the data directory of
+an embedded store.
 
     shared_store("kvorum://h1,h2,h3").get("key", timeout=5)
 
@@ -46,7 +47,7 @@ def shared_store(
     The arguments are those of `kvorum.open_sync`, and so are the errors. Clusters are shared by
     callers with the same `tls` and `token`. `history` counts for the first caller of an embedded
     store. Give each call its own `timeout`: the store has the default one. The namespaces of
-    a cluster or a directory share its connections and its thread.
+    a cluster or an embedded store share its connections and its thread.
     """
     identity = _identify(target, tls, token, namespace)  # type: ignore[arg-type]  # paths are hashable
     store = _stores.get(identity)

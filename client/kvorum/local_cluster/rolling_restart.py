@@ -25,7 +25,7 @@ class NotReady(LocalClusterError):
 async def rolling_restart(cluster: LocalCluster, report: Callable[[str, bool], None]) -> None:
     """Restart the nodes one after the other, the leader last.
 
-    In this order, leadership moves only once, by a leadership transfer.
+    In this order, only one leadership transfer is needed.
 
     Args:
         report: is called twice for each node: with False when it is stopped, and with True when all

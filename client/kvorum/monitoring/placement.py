@@ -90,7 +90,7 @@ def group_of(key: bytes, namespace: "NamespaceInfo") -> "GroupInfo":
 
 
 def is_embedded(overview: "Overview") -> bool:
-    """The only node of a store in a directory or in memory has no address."""
+    """The only node of an embedded store has no address."""
     return [node.address for node in overview.nodes] == [""]
 
 

@@ -48,7 +48,10 @@ def keep_open(kv: KV) -> AbstractAsyncContextManager[None]:
 
 
 def check_open(kv: KV) -> None:
-    """Raise `Closed` if the store is only open for blocks of `keep_open`: begin no more work."""
+    """Raise `Closed` if the store is closing, and only waits for the blocks of `keep_open`.
+
+    Call this before you begin new work.
+    """
     if kv._is_closing:  # noqa: SLF001 - as above
         raise Closed("the store is closed")
 

@@ -16,8 +16,8 @@ node as its only member.
    still has the old members, so this node cannot commit anything alone.
 2. Copy the replicas of namespaces that other survivors have and this node lacks, or has only with
    an older log (survivors.py).
-3. Apply and cut the log, and skip the revisions of the lost writes. A node that is already the only
-   voter has lost no writes, and keeps its history.
+3. Apply and compact the log, and skip the revisions of the lost writes. A node that is already the
+   only voter has lost no writes, and keeps its history.
 4. Write one batch to the log and sync it: a configuration with this node as the only voter, in a
    new term, and no vote. From now on, this node leads alone. A second entry makes this node the
    heir of every group that it has (catalogue/recovery.py). The other groups get no member, so they
@@ -197,7 +197,10 @@ def force_new_cluster(path: Path, *, address: str = "", others: Sequence[Path] =
 
 
 def _skip_lost_revisions(storage: Storage, log: RaftLogStore) -> None:
-    """No entry has the skipped revisions, so the log is cut first: new members get a snapshot."""
+    """Compact the log, and then skip the revisions that the lost writes may have used.
+
+    No log entry records the skip, so new members must get a snapshot instead of the log.
+    """
     last, batch, before = log.last_index(), Batch(), log.hard_state()
     machine = _apply_log(storage, log, last)
     log.save_hard_state(batch, HardState(before.term, before.vote, last))

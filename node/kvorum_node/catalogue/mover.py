@@ -85,7 +85,7 @@ class Mover:
             await self._events.wait(_RETRY_SECONDS if is_waiting else None)
 
     async def hand_over(self) -> None:
-        """Announce the shutdown, and give away all groups except the default group.
+        """Announce the shutdown, and transfer the leadership of all groups except `default`.
 
         Returns when they have other leaders, or no other voter that could take over. The caller
         limits the time.

@@ -4,7 +4,7 @@
     init.py          `kvorum init`, and the output of all commands that create a cluster
     recover.py       `kvorum recover`
     set_address.py   `kvorum member set-address`
-    snapshot.py      `kvorum snapshot verify | restore`, and the snapshot of a directory
+    snapshot.py      `kvorum snapshot verify | restore`, and backups of embedded stores
 
     settings.py      collects the settings of a node, and explains errors in them
     generated/       the options of `kvorum node`, from config.py

@@ -1,4 +1,4 @@
-"""`kvorum snapshot verify | restore`, and the data for `kvorum snapshot save` of a directory.
+"""`kvorum snapshot verify | restore`, and the data for backups of an embedded store.
 
 kvorum/_shared/snapshot_file.py describes the file format. bootstrap/new_cluster.py restores a file.
 """

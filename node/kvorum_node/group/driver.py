@@ -1,7 +1,9 @@
 """The driver: executes the effects of the Raft cores, in turns.
 
-One turn serves all groups of the node that have input. A tick is input unless a group rests. The
-messages of all groups to one peer leave together:
+A *turn* is one pass of the driver over all Raft groups of the node that have input. A tick of the
+clock counts as input, except for an idle group that *rests* between its heartbeats
+(`Raft.rests_until`). The messages of all groups to one peer are sent together. A turn has four
+phases:
 
     take in   messages, unreachable peers, ticks and queued requests are passed to the cores
     send      messages that depend on no unsynced data
@@ -10,20 +12,27 @@ messages of all groups to one peer leave together:
 
 Turns continue during a sync. The entries that arrive meanwhile share the next one (group commit).
 After a sync, `_promise` sends the votes and acknowledgements that were taken with its write, and
-tells the cores what is durable. `_write` and `_promise` follow the rules of raft/effects.py. They
-are the only place where a running node decides about durability.
+tells the cores what is durable. `_write` and `_promise` follow the rules of raft/effects.py.
+
+Only this module writes and syncs the log of a running node. It does so in three places:
+
+- `_write` stores the entries, terms and votes of a turn, as described above.
+- `commit_alone` is a shortcut for one write of an embedded store. It follows the same rules, but
+  waits for the sync in the event loop.
+- `write_outside_turns` is for changes that no Raft message waits for: log compaction, and the
+  creation, restore, recovery or deletion of a replica.
 
 A group *pauses* while its term, its vote or a snapshot is not durable: it gets no ticks and has no
 effects. All groups pause when a sync has lasted for an election timeout, because a leader whose
 disk hangs must be replaced. They also pause during the last sync of a node that has failed.
 
 Turns are callbacks of the event loop, because a task would cost each call one more iteration.
-`commit_alone` is a shortcut for one write of an embedded store. It follows the same rules.
 `_short_turn` is a shortcut for the messages of reads, which usually need no disk.
 
 The driver stops when the disk fails. After a failed fsync, the next one may succeed although data
 was lost, so the node cannot know what is on the disk. The driver also stops when the data directory
-has left its path, because no restart would find what it acknowledges from then on.
+was moved, deleted or replaced, because a restarted node would not find the writes that are
+acknowledged from then on.
 """
 
 import asyncio
@@ -66,7 +75,8 @@ SNAPSHOT_BYTES_PER_SECOND = 100 << 20
 """The default rate for the files of snapshots and backups. It leaves room on a link of 1 Gbit/s."""
 
 SLOW_SYNC_SECONDS = 0.01
-"""After a sync that took longer, `commit_alone` declines: it would gain little, and block much."""
+"""`commit_alone` declines if the last sync took longer than this. On a slow disk, the shortcut
+would save only a small share of the time, and would block the event loop during the whole sync."""
 
 _CROWDED_SECONDS = 2.0
 _CROWDED_SHARE = 0.25
@@ -159,7 +169,7 @@ class Driver:
         self._share_cache()
 
     async def remove_group(self, group: Group) -> None:
-        """Stop to serve the group after the current sync, and end its work on the disk."""
+        """Stop serving the group after the current sync, and end its work on the disk."""
         removed = self._removing[group] = self._loop.create_future()
         self.wake()
         await asyncio.shield(removed)
@@ -170,7 +180,11 @@ class Driver:
     async def create_groups(
         self, groups: Iterable[tuple[GroupId, NodeId, Configuration | None]]
     ) -> None:
-        """Durably begin logs, each with the member ID of this node and perhaps first members."""
+        """Create the logs of new replicas, and sync them.
+
+        Each item has the group, the member ID of this node in it, and the initial configuration.
+        The configuration is None if the replica will receive it from its leader.
+        """
         batch = Batch()
         for group, member, first in groups:
             key = layout.member_key(group)
@@ -190,7 +204,7 @@ class Driver:
         await self.write_outside_turns(batch)
 
     def wake(self, group: GroupId | None = None) -> None:
-        """Schedule a turn, because a group has new input. None: any group may have some."""
+        """Schedule a turn, because a group has new input. With None, the turn visits all groups."""
         if group is None:
             self._are_all_awake = True
         elif group in self.groups:
@@ -201,7 +215,11 @@ class Driver:
             self._loop.call_soon(self._execute, self._turn)
 
     def receive(self, group: GroupId, message: Message, *, is_last: bool = True) -> None:
-        """Take a message from a peer. Replies wait for the last one of those that came together."""
+        """Take a message from a peer.
+
+        If several messages arrive together, only the last one has `is_last`. Replies are held back
+        until then, so that they are also sent together.
+        """
         if not self._busy and isinstance(message, _OF_READS) and group in self.groups:
             self._execute(partial(self._short_turn, self.groups[group], message))
         else:
@@ -211,7 +229,11 @@ class Driver:
             self._flush()
 
     def deliver(self, group: GroupId, message: Message) -> asyncio.Future[bool]:
-        """Like `receive`. The result is true after its effects, false if the node stops before."""
+        """Like `receive`, but return a future that completes when the message has been handled.
+
+        The result is True after the effects of the message were executed, and False if the node has
+        stopped before that.
+        """
         delivered: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         self._delivered[delivered] = group
         self.receive(group, message)
@@ -236,7 +258,7 @@ class Driver:
 
         Raises:
             OutcomeUnknown: the disk has failed, which ends the driver.
-            StorageError: the data directory has left its path. Nothing was done.
+            StorageError: the data directory was moved, deleted or replaced. Nothing was done.
         """
         self._storage.check_place()
         raft, disk = group.raft, self._log_disk
@@ -307,7 +329,7 @@ class Driver:
         try:
             if isinstance(error, StorageError):
                 self._storage.check_place()
-        except StorageError as cause:  # it explains a missing file
+        except StorageError as cause:  # A moved or deleted directory is the clearer error.
             error = cause
         if not self._ended.done():
             self._ended.set_exception(error)
@@ -513,7 +535,8 @@ class Driver:
     def _share_of_applying(self, work: Mapping[Group, Ready]) -> float:
         """The part of the time for applying that each group gets in this turn.
 
-        A write needs several turns. They are shorter while another group may be waiting for them.
+        A write needs several turns, so long turns of a busy group would delay the writes of all
+        other groups. The time is therefore reduced if several groups have applied entries recently.
         """
         now, applying = self._loop.time(), 0
         for group, ready in work.items():
@@ -524,7 +547,7 @@ class Driver:
         return _CROWDED_SHARE / max(applying, 1) if now < self._is_crowded_until else 1.0
 
     def _cut_logs(self) -> None:
-        """Start to truncate a log that exceeds its limits. A background task does it."""
+        """Start log compaction in a background task if a log exceeds its limits."""
         if self._cutting is not None:
             if not self._cutting.done():
                 return
@@ -546,7 +569,11 @@ class Driver:
         group.logger.info("has cut the log through %d", through)
 
     async def write_outside_turns(self, batch: Batch) -> None:
-        """Write to the log, and sync it in the thread of the state: that of the log may be busy.
+        """Write a batch to the log engine and sync it, independently of the turns.
+
+        The sync runs in the thread that flushes the states, because the thread of the log may be
+        busy with the sync of a turn. The Raft cores are not told about it, so it releases no votes
+        or acknowledgements.
 
         Other modules may only write the log of a group that the driver does not serve.
         """

@@ -43,7 +43,8 @@ MIN_HISTORY_MS: Final = 200
 
 STEP_SHARE: Final = 64
 MAX_STEP_BYTES: Final = 256 * limits.KIB
-"""A round frees a further step, a 64th of the quota, so that not every write causes a round."""
+"""In addition to the excess, a round frees one *step*: a 64th of the quota, up to this size.
+Without this margin, every write would cause another round."""
 
 RECLAIM_SHARE: Final = 16
 """The size of the files is checked whenever a 16th of the quota has been deleted."""
@@ -213,7 +214,7 @@ class Evictor:
         return [self._submit(batch)]
 
     def _count(self, write: Write) -> None:
-        """Only a delete whose check has held has a result of an operation."""
+        """Count the evicted records. A delete whose check has failed has no operation result."""
         if not write.cancelled() and write.exception() is None:
             self._group.evicted += sum(len(result.results) for result in write.result())
 

@@ -8,8 +8,8 @@
 Rules:
 
 - Learners count like voters, because they apply the log too.
-- A learner with an older version waits until the leader has applied its addition. An earlier leader
-  may have put a raise before it into the log.
+- A learner with an older version waits until the leader has applied its addition. The log before
+  that entry may contain a command of an earlier leader that raises the level.
 - A report counts only while its member answers. A member that is down may return with an older
   version than it has reported.
 - Nodes below the level NEGOTIATED report nothing, so their level is BASIC or ACCESS. They prevent
@@ -106,7 +106,8 @@ class FeatureLevel:
         heard_at = now() + self._group.raft.settings.election_ticks * self._tick_seconds
         while self.current < level:
             await self._group.read(deadline=deadline)  # an earlier leader may have raised the level
-            # A directory stays usable for the versions with level 6 as long as possible.
+            # Go beyond level 6 only if the caller needs it, so that older versions can still open
+            # the data directory of an embedded store.
             await self._raise(deadline, up_to=max(level, levels.KEY_LEASES))
             obstacles = self._obstacles_below(level)
             if obstacles and now() < heard_at:

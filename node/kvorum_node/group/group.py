@@ -199,7 +199,11 @@ class Group:
         return self._reads.add(deadline, lease=lease)
 
     def read_on_any_node(self, *, deadline: float, lease: bool = False, once: bool = False) -> Read:
-        """Like `read`, also on a follower that can answer soon. `once`: no further reads follow."""
+        """Like `read`, but a follower may also answer if it can do so soon.
+
+        After a read, a follower applies new entries without delay for some time, because it expects
+        further reads. `once` prevents this.
+        """
         if self.leads or self._closed_because is not None:
             return self.read(deadline=deadline, lease=lease)
         if not once:

@@ -38,14 +38,17 @@ CATCH_UP_FACTOR: Final = 2
 PERIOD_SECONDS: Final = 0.1
 """How often to check for work."""
 QUIET_PERIOD_SECONDS: Final = 0.5
-"""The same on a follower of the default group, which has no urgent work once it has stored its
-clock, and on the leader of another group without writes, if work is due within CLOCK_SECONDS.
-Otherwise, the members of other groups wait for CLOCK_SECONDS."""
+"""How often a replica without urgent work checks for work.
+
+This applies to a follower of the default group that has stored its clock. It also applies to the
+leader of another group that has no writes, if work is due within CLOCK_SECONDS. All other idle
+replicas of those groups check only every CLOCK_SECONDS.
+"""
 PAUSES: Final = 8.0
 """How many times longer a pause is than the work before it. Each node then spends a ninth of its
 time on this work; several nodes may share a machine."""
 LATE_PAUSES: Final = 2.0
-"""The same while deletions are late: a third of the time is work."""
+"""Replaces PAUSES while deletions are late. A node then spends a third of its time on them."""
 LATE_SECONDS: Final = 10.0
 """Deletions are late if a record expired this long ago, if an expired key lease still has its keys,
 or if the next compaction is due while the last one is not complete."""
@@ -98,7 +101,7 @@ class Housekeeper:
         self._guests_history_seconds = guests_history_seconds
         self._flush = flush
         self.events: Final = Listeners()
-        """They end a long pause: the leader has changed, or it has applied entries."""
+        """The events that end a long pause: the leader has changed, or it has applied entries."""
         self._history_ms, self._is_history_fixed = 0, False
         self._compaction_seconds = self._next_compaction = 0.0
         self.set_history(history_seconds)
@@ -281,7 +284,7 @@ class Housekeeper:
             await self._flush()
 
     def _work_seconds(self) -> float:
-        """A sum that grows by the time in which each applied entry could be applied again."""
+        """Estimate the time for replaying all applied entries. Only differences are meaningful."""
         return self._stats.apply.total + self._group.machine.applied * ENTRY_SECONDS
 
     async def _free_disk_space(self, now: float) -> None:

@@ -1,7 +1,8 @@
-"""Decides how much of each log to delete. The limits apply to the logs of all groups together.
+"""Log compaction: decides how many old entries to delete from each log.
 
-A group may use the room that the others leave, and always its equal share. A busy group therefore
-has a long log beside many quiet ones.
+The limits apply to the logs of all groups together. A group may always use an equal share of them,
+and also the room that the other groups do not use. One busy group among many quiet ones can
+therefore have a long log.
 """
 
 from collections.abc import Callable, Collection
@@ -22,7 +23,7 @@ class LogSize(NamedTuple):
 def next_cut(
     groups: Collection[Group], limit: LogSize, needed_after: Callable[[Group], Index]
 ) -> tuple[Group, Index] | None:
-    """A group, and the last entry to delete from its log. None: delete nothing.
+    """Return a group and the last entry to delete from its log, or None if no compaction is due.
 
     Args:
         needed_after: the log after this index is needed by followers that receive a snapshot.
@@ -64,6 +65,6 @@ def _cut_through(
     through = min(wanted, group.machine.applied)
     if not log.exceeds(*(_OVERRUN_FACTOR * bound for bound in room)):
         through = min(through, needed_after(group), group.needed_after())
-    # Each truncation costs a flush of the state, so it must delete at least half of the surplus.
+    # Each compaction costs a flush of the state, so it must delete at least half of the surplus.
     worthwhile = (through + 1 - log.first_index()) * 2 >= wanted + 1 - log.first_index()
     return through if worthwhile else None

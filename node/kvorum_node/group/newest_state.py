@@ -58,7 +58,10 @@ async def wait_for_newest_state(group: Group) -> None:
 
 
 def _require_fresh_from_old_leader(group: Group, seconds: float) -> None:
-    """Rely on heartbeats only if the leader cannot be asked: a replaced leader sends them too."""
+    """Judge the state by heartbeats, for a leader that cannot be asked for a read index.
+
+    This is only a fallback, because a leader that has been replaced also sends heartbeats.
+    """
     group.require_fresh(max(1, int(seconds * 1000)))
     if group.raft.can_ask_leader:
         raise TooStale(f"no majority has confirmed the leader of {node_name(group.raft.node)}")

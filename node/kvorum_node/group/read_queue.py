@@ -97,7 +97,8 @@ class ReadQueue:
         """Whether the next turn must propose an entry, to advance log time."""
         self._before_time_entry: list[_Reader] = []
         self._timer: asyncio.TimerHandle | None = None
-        """Limits the waiting on a follower. Ticks cannot, because they stop if the disk hangs."""
+        """Ends reads that wait too long on a follower. Ticks cannot do this, because they stop if
+        the disk hangs."""
         self._gave_up_at: float | None = None
 
     def add(self, deadline: float, *, lease: bool) -> Read:

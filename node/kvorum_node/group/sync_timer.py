@@ -1,10 +1,12 @@
 """Measures a sync that runs in a thread, without blaming the disk for a busy process.
 
 The clock gives only an upper bound, because the thread needs the GIL to read it after the sync. On
-a leader that sends large values, this takes hundreds of milliseconds, as it would on the next one.
+a leader that sends large values, waiting for the GIL takes hundreds of milliseconds. A leadership
+transfer would not help, because the next leader would have the same load.
 
-For a lower bound, the event loop counts the pauses that it completes during the sync. A call that
-holds the GIL stops this count too, and each pause offers the GIL to the thread.
+For a lower bound, the event loop repeats a timer of 10 ms, a *pause*, and counts how often it fires
+during the sync. While a long call holds the GIL, the timer cannot fire, so this time is not
+counted. Each pause also offers the GIL to the thread, so the count ends soon after the sync.
 """
 
 import asyncio

@@ -1,13 +1,16 @@
 """Decides once a second whether the disk is slow or hangs. It does no I/O.
 
-A disk is slow if that of a peer is clearly faster in one of these comparisons:
+A *probe* is the sync of a small file (probe.py). A *stall* measures the slowest syncs of a few
+seconds (sync_times.py). A disk is slow if the disk of a peer is clearly faster in one of these
+comparisons:
 
-- The last probes, or the wait for a disk that hangs.
-- The stalls of the probes.
-- The stalls of the log. Only they show a volume at its limit for throughput. They depend on the
-  load, so the peer must have written at least half as much.
+- The duration of the last probes. If the disk hangs, the time of waiting counts instead.
+- The stalls of the probes. They reveal a disk that is usually fast, but pauses repeatedly.
+- The stalls of the log. Only these reveal a volume that has reached its throughput limit. They
+  depend on the load, so the peer must have written at least half as much.
 
-Time is counted in checks. A process that was suspended therefore does not blame its disk.
+This module counts its checks instead of reading a clock. Time in which the process was suspended is
+therefore not mistaken for a slow disk.
 """
 
 import math
@@ -21,11 +24,11 @@ from kvorum_node.health.sync_times import WINDOW_SECONDS, LastSyncs, Stalls, is_
 from kvorumpb.v1.namespace_pb2 import DiskReport
 
 HANG_SECONDS: Final = 5
-"""A disk hangs after a wait of this length, and until a sync takes less."""
+"""A disk counts as hanging once a sync has taken this long, and until a later sync is faster."""
 
 _RECOVERY_SECONDS: Final = 10
 """A slow disk has recovered when it has not been clearly slower for this time. Each relapse doubles
-the time, because it delays writes until the groups have moved away again."""
+the time, because it delays writes until the leadership is transferred again."""
 _MAX_RECOVERY_SECONDS: Final = 640
 _RELAPSE_SECONDS: Final = 3600
 """A disk has a relapse if it becomes slow within this time after its recovery."""
@@ -78,7 +81,8 @@ class Diagnosis:
                 self._recovery_seconds = min(2 * self._recovery_seconds, _MAX_RECOVERY_SECONDS)
             self._slow_until = self._now + self._recovery_seconds
         elif was_slow and _has_slower_syncs(self._last_probes.at_most or 0.0, peers):
-            # The recovery is not certain. A doubt must not start a long wait again, though.
+            # The upper bound says that the disk may still be slow. This is not certain, so the disk
+            # stays degraded only for the shortest recovery time, not for a doubled one.
             self._slow_until = max(self._slow_until, self._now + _RECOVERY_SECONDS)
 
     def _record(self, check: Check) -> None:

@@ -11,7 +11,10 @@ from kvorum_node.group.sync_timer import Measurement, SyncTimer
 
 
 def begin_probe(directory: Path, thread: Executor) -> asyncio.Future[Measurement | None]:
-    """The result is None after an error, such as a full disk. Only real data may stop a node."""
+    """Start a probe. Its result is None after an error, such as a full disk.
+
+    A failed probe has lost no data, so it must not stop the node.
+    """
     loop = asyncio.get_running_loop()
     timer = SyncTimer(loop)
 

@@ -1,9 +1,9 @@
 """Summarizes recent syncs in two ways, so that a node can compare its disk with those of its peers.
 
 Each summary has a lower bound, by which a node judges its own disk, and an upper bound, which it
-reports to its peers. If a process is too busy to measure exactly, no leader therefore moves. The
-upper bound also rises sooner. If all disks become slow together, the peers have reported that
-before a node finds its own disk slow.
+reports to its peers. If a process is too busy to measure exactly, its bounds are far apart, so the
+inexact measurement causes no leadership transfer. The upper bound also rises sooner. If all disks
+become slow together, the peers have reported that before a node finds its own disk slow.
 """
 
 from collections import deque
@@ -29,7 +29,7 @@ def is_clearly_slower(seconds: float, other_seconds: float) -> bool:
 
 
 class LastSyncs:
-    """Shows within seconds that all syncs are slow."""
+    """The durations of the last few syncs. They quickly reveal a disk on which all are slow."""
 
     def __init__(self) -> None:
         self._syncs = deque[Measurement](maxlen=_LAST_SYNCS)
@@ -72,7 +72,10 @@ class Stalls:
 
     @property
     def at_most(self) -> float | None:
-        """The longest stall. None after a start, when the disk may just be between two stalls."""
+        """The longest stall, or None shortly after the start of the node.
+
+        The first periods may all lie between two stalls, and would make the disk look healthy.
+        """
         if len(self._stalls) <= _STALLED_PERIODS:
             return None
         return max(one.at_most for one in self._stalls)
@@ -83,7 +86,8 @@ class Stalls:
         self._seconds += 1
         if self._seconds % _PERIOD_SECONDS == 0:
             at_least = _stall((one.at_least for one in self._syncs), _STALLED_SECONDS)
-            # A disk that is only a little faster needs less time for the same syncs.
+            # The upper bound uses a lower total. Otherwise, a disk that is only a little faster
+            # could stay below the total, report no stall, and so look much faster than its peers.
             at_most = _stall((one.at_most for one in self._syncs), _STALLED_SECONDS / _SLOW_FACTOR)
             self._stalls.append(Measurement(at_least, at_most))
             self._syncs.clear()

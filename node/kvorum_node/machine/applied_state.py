@@ -45,7 +45,8 @@ class AppliedState(NamedTuple):
     feature_level: int = 0
     """The level of the last SetFeatureLevel. See Machine.feature_level."""
     kept_revision: int = 0
-    """The last revision whose changes a compaction has kept. It counts while it is the oldest."""
+    """The revision of the last history compaction with `keep_changes`. Its changes can be watched
+    for as long as it equals `oldest_revision`."""
 
     @property
     def oldest_watch_revision(self) -> int:

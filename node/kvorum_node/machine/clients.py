@@ -1,4 +1,4 @@
-"""Exactly-once writes: the stored results of each client's writes.
+"""Exactly-once writes: stores the results of each client's writes, to make retries idempotent.
 
 Rules (Raft dissertation, section 6.3):
 

@@ -173,7 +173,10 @@ def _before(view: View, key: bytes, history_key: bytes) -> bytes:
 def _limited(
     rows: Iterator[tuple[bytes, bytes]], keys: int
 ) -> Iterator[tuple[bytes, bytes] | None]:
-    """The rows, and None after each step. Raises _TooManyRows above about one for each key."""
+    """Yield the rows, and None after each step.
+
+    Raises _TooManyRows if there are more rows than about one for each key of the range.
+    """
     for count, row in enumerate(rows, start=1):
         if count > keys + STEP_ROWS:
             raise _TooManyRows

@@ -1,4 +1,4 @@
-"""Reads records at an earlier revision.
+"""Reads records at an earlier revision (multi-version concurrency control, MVCC).
 
 For each change of a key, KEYS has the record before the change. The record at a revision is
 therefore in the first row of the key after that revision. Without such a row, it is the current

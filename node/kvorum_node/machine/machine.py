@@ -114,10 +114,10 @@ class Machine:
         self._applied_state = _load_supported(engine, space)
         self._engine, self._space = engine, space
         self._tables = Tables(engine, space)
-        """For reads. They never have unsaved changes."""
+        """The tables that reads use. They never have unsaved changes."""
         self._tables.leases.first_expiry_ms()
         self._changing = Tables(engine, space)
-        """For the current run."""
+        """The tables in which the current run collects its changes."""
         self._paused: Steps[Applied] | None = None
         self._readers.cancel()
         self._counts = Counts()
@@ -386,7 +386,7 @@ class Machine:
         return None if held is None else layout.decode_clock(held)
 
     def store_clock(self, reading: ClockReading) -> None:
-        """Store the clocks of this node beside the state. A crash may lose the newest values."""
+        """Store this node's clocks in the state's engine. A crash may lose the newest values."""
         batch = Batch()
         key = layout.clock_key(self._space.group)
         batch.put(Family.META, key, layout.encode_clock(reading))

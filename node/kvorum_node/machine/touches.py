@@ -22,7 +22,7 @@ _TOUCH_BYTES: Final = 128
 
 class _Touch(NamedTuple):
     applied: Index
-    """Not before the index of the entry that has touched the key."""
+    """The index of the entry that has touched the key, or of a later entry."""
     key: bytes
 
 

@@ -102,7 +102,8 @@ class Usage:
         """Count the batch of a run, and add the new numbers to it."""
         self.record_bytes += growth
         if after.revision > before.revision:
-            # A write deletes nothing large: what it adds and the records do not gain is history.
+            # A replaced record moves to the history instead of being deleted. The history therefore
+            # grows by about the written bytes minus the growth of the current records.
             written = sum(len(key) + len(value) for _, key, value in batch.puts)
             self._add_history(after, max(written - growth, _ROW_BYTES))
         spans, trimmed = self._spans, after.trimmed_revision

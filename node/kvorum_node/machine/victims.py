@@ -21,11 +21,12 @@ from kvorum_node.machine.tables import Tables
 from kvorum_node.machine.usage import size_of
 
 SEARCH_ROWS: Final = 1_000_000
-"""Limits the reads for each victim. The next search continues behind these rows, so the order is
-only approximate in a larger group."""
+"""The maximum number of rows that one search reads, which limits the cost of finding a victim. The
+next search continues behind these rows, so the order is only approximate in a larger group."""
 
 STEP_ROWS: Final = 2_000
-"""Far more than the writes between two steps, because nothing is evicted during a search."""
+"""The rows that one step reads. Nothing is evicted during a search, so a step must read far more
+rows than clients can write between two steps."""
 
 _MEMORY_SHARE: Final = 16
 _MIN_MEMORY_BYTES: Final = 64 * KIB
@@ -57,7 +58,7 @@ class VictimSearch:
         self._rows_left = SEARCH_ROWS
         self._max_revision = revision
         self._found: list[tuple[int, bytes]] = []
-        """The negative revisions and the keys. The newest record is the first one."""
+        """The candidates as (negated revision, key), so that the newest record comes first."""
         # The result must cover the excess even with the smallest records, or the excess would grow.
         memory_bytes = max(quota_bytes // _MEMORY_SHARE + 2 * excess_bytes, _MIN_MEMORY_BYTES)
         self._free_bytes = min(memory_bytes, _MAX_MEMORY_BYTES)
@@ -93,7 +94,7 @@ class VictimSearch:
             self._spared.clear()
 
     def take(self, tables: Tables) -> Iterator[Victim | None]:
-        """Use up the result, the oldest record first. None stands for one that has changed."""
+        """Remove and yield the victims, oldest first. Yields None for a record that has changed."""
         while self._found:
             negative, key = self._found.pop()
             data = tables.data.get(key)

@@ -125,7 +125,7 @@ class Ports:
             await server.start()
 
     async def stop(self) -> None:
-        """Close the ports. After an orderly handover, answer the running unary calls first."""
+        """Close the ports. In a graceful shutdown, answer the running unary calls first."""
         if self._router.is_draining:
             await self._kv.running.finish(GRACE_SECONDS)
         servers = (*self._servers, *self._peers)

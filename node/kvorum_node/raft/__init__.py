@@ -54,8 +54,9 @@ The core extends figure 2 of the paper:
   effective as soon as the entry is appended (dissertation, sections 4.1 and 4.3). The leader
   promotes learners that have caught up. Node ids are never reused, so that a removed member can be
   distinguished from a member that is not known yet.
-- Snapshots for followers that need deleted log entries. The core asks the host to send a snapshot,
-  continues its work, and is told the result. The host decides how to transfer the snapshot.
+- Snapshots for followers that need entries which log compaction has deleted. The core asks the host
+  to send a snapshot, continues its work, and is told the result. The host decides how to transfer
+  the snapshot.
 
 Priorities among candidates are not implemented.
 """

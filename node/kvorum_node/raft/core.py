@@ -47,7 +47,8 @@ from kvorum_node.raft.types import (
 
 _MAX_DOUBLINGS = 3
 _RESTED_HEARTBEATS = 3
-"""A follower of a quiet group gets a whole tick after this many heartbeats."""
+"""A follower of a quiet group needs a call of `tick` instead of `rest` after this many heartbeat
+intervals."""
 
 
 class Raft:
@@ -174,9 +175,11 @@ class Raft:
                 leader.tick(self, self.role)
 
     def rests_until(self) -> int:
-        """Until the clock has this value, or until the next Ready, `rest` may replace `tick`.
+        """Return the clock value until which the host may call `rest` instead of `tick`.
 
-        Returns 0 unless the member only waits for the next heartbeats of a quiet group.
+        This makes the idle groups of a multi-Raft node cheap. The result is valid until the next
+        Ready. It is 0 if the member has anything else to do than to wait for the next heartbeats of
+        a quiet group (`Settings.quiet_heartbeat_ticks`).
         """
         ticks, role = self.settings.quiet_heartbeat_ticks, self.role
         if not ticks or self.log.applied != self.log.last_index:
@@ -188,7 +191,10 @@ class Raft:
         return (self.clock // ticks + 1) * ticks
 
     def rest(self) -> bool:
-        """Count a tick, which costs much less than `tick` and a Ready. False: call `tick`."""
+        """Count a tick without any effects, which costs much less than `tick` and a Ready.
+
+        Returns False, and counts nothing, if the host has to call `tick` instead.
+        """
         role = self.role
         if isinstance(role, Follower) and (
             self.has_readers or role.elapsed >= self.settings.election_ticks // 2
@@ -220,7 +226,8 @@ class Raft:
             self._reply_to_older_term(message)
             return
         elif isinstance(message, RequestVote) and not message.pre and self._ignores(message):
-            # Another message has brought this term, and the promise to the leader is still valid.
+            # This member has already entered the term through another message. Its promise to the
+            # previous leader not to vote for an election timeout is still valid.
             return
         handler = HANDLERS.get((type(self.role), type(message)))
         if handler is not None:

@@ -219,7 +219,8 @@ def advance_commit(raft: Raft, role: Leader) -> None:
     raft.log.commit_to(index)
     role.established = True
     if index == raft.log.last_index:
-        # No entry follows that could carry the news, and watches should not wait for a heartbeat.
+        # No further entry will carry the new commit index to the followers, and their watches
+        # should not have to wait for the next heartbeat.
         for progress in role.progress.values():
             progress.due |= progress.state is ProgressState.REPLICATE and progress.has_watches
     while role.uncommitted and role.uncommitted[0][0] <= index:

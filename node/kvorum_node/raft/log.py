@@ -28,7 +28,7 @@ class Compacted(Exception):
 
 
 class LogReader(Protocol):
-    """The index of the first entry, or last_index() + 1 if there are no entries."""
+    """Read access to the stored log. The host provides it (storage/raft_log.py)."""
 
     def first_index(self) -> Index:
         """The index of the first entry. If there are no entries, last_index() + 1."""

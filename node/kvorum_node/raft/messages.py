@@ -71,7 +71,7 @@ class AppendEntriesReply(Message):
 
 @immutable
 class InstallSnapshot(Message):
-    """The node has received the state after the entry `last`, and stores it beside its own state.
+    """The node has received the state after the entry `last`, but has not installed it yet.
 
     The host of the recipient creates this message when it has received a whole snapshot (section
     7). The host decides how a snapshot is transferred. The follower replies as it does to entries
@@ -101,7 +101,7 @@ class Heartbeat(Message):
     """Whether the leader answers a ReadIndexRequest. False for older versions."""
 
     is_quiet: bool = False
-    """The leader waits for nothing, so it needs the reply only within an interval of heartbeats."""
+    """The reply is not urgent: the leader only needs it within one heartbeat interval."""
 
 
 @immutable
@@ -117,7 +117,8 @@ class HeartbeatReply(Message):
     """The sender wants to learn of each commit at once."""
 
     may_wait: bool = field(default=False, compare=False, repr=False)
-    """For the host of the sender: the reply may leave with its own next quiet heartbeats."""
+    """Tells the host of the sender that it may hold this reply back, and send it together with the
+    next heartbeats of the quiet groups that it leads."""
 
 
 @immutable

@@ -201,7 +201,7 @@ class Progress:
             self.probing = True
 
     def resume(self, last_index: Index) -> None:
-        """The follower has replied to a heartbeat, so a stalled one is sent a message again."""
+        """Handle a heartbeat reply. If replication to the follower has stalled, send again."""
         self.probing = False
         if self.inflight.full:
             self.inflight.forget_oldest()

@@ -128,9 +128,12 @@ class Settings:
     heartbeat_ticks: int = 2
 
     quiet_heartbeat_ticks: int = 0
-    """For the many groups of one node. If it is set, heartbeats are due at multiples of their
-    interval on the host's clock, so that those of all groups leave together. While no follower has
-    readers, the interval is this one."""
+    """The heartbeat interval of a *quiet* group, which is one whose followers have no readers.
+
+    It saves messages on a node with many groups (multi-Raft). If it is set, all heartbeats are due
+    at multiples of their interval on the host's clock, so that the heartbeats of all groups can be
+    sent together.
+    """
 
     max_append_bytes: int = 1 << 20
     """The maximum size of the entries in one message. A larger entry is sent alone."""

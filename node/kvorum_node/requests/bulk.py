@@ -1,4 +1,4 @@
-"""Lets few bulk writes into the logs at a time, while clients also make single calls.
+"""Throttles bulk writes, such as the chunks of an import, so that single calls stay fast.
 
 A call waits for all entries before it in its log, and for the event loops that apply the entries of
 other groups. A bulk write therefore waits here, where other calls can overtake it.
@@ -24,11 +24,13 @@ from kvorum_node.requests.translation import PendingWrite
 from kvorumpb.v1.command_pb2 import Transaction
 
 MIN_WEIGHT: Final = 32
-"""A lighter transaction is no bulk write."""
+"""A transaction is a bulk write if it has at least this weight (see `weight_of`)."""
 MAX_RUNNING_WEIGHT: Final = 512
-"""No further write starts at this weight, which is that of one chunk of `batch_put`."""
+"""No further bulk write starts while the running ones have this total weight. It is the weight of
+one chunk of `batch_put`."""
 MAX_WAITING_WEIGHT: Final = 32 * MAX_RUNNING_WEIGHT
-"""Above this weight, writes start anyway. This limits their memory and their delay."""
+"""If the waiting writes exceed this total weight, the next ones start anyway. This limits their
+memory and their delay."""
 PAUSE_FACTOR: Final = 1.5
 """After its answer, a write counts as running for this multiple of its duration. The followers
 apply it in that time. Without the pause, each single call would arrive just after a new chunk."""
@@ -45,9 +47,9 @@ _Lane = tuple[int, int]
 def weight_of(transaction: Transaction) -> int:
     """The number of operations or of KiB, whichever is higher. 0 for a single call.
 
-    A few plain puts or deletes are no single call: they may be the first or last chunk of a load.
-    The size of their largest operation does not count: one large value is no bulk write, also
-    if small changes accompany it, as in `Cache.set`.
+    A transaction with a few plain puts or deletes does not count as a single call, because it may
+    be the first or last chunk of a bulk load. The size of its largest operation is ignored. One
+    large value is therefore not a bulk write, even together with small changes, as in `Cache.set`.
     """
     operations = transaction.operations
     if len(operations) < MIN_WEIGHT and (

@@ -154,7 +154,10 @@ class Dispatcher:
         caller: Caller | None,
         is_confirmed: bool = False,
     ) -> Steps[None]:
-        """`is_confirmed`: a read round has confirmed this leader since the calls arrived."""
+        """Admit the calls, one in each step, and start their reads and writes.
+
+        `is_confirmed` says that a read round has confirmed this leader since the calls arrived.
+        """
         if caller is not None and not caller.is_settled:
             self._start_when_confirmed(tuple(calls), emit, began, known=known, caller=caller)
             return

@@ -47,7 +47,7 @@ class LevelGate:
             return False
         if self._group.is_embedded and is_read_only(call.txn.transaction):
             return False
-        validated_read(call, "txn")  # An invalid call must not raise the level of a directory.
+        validated_read(call, "txn")  # An invalid call must not raise the feature level.
         return True
 
     def wait(self, call: Call, then: Callable[[KvorumError | None], None]) -> None:
@@ -71,7 +71,8 @@ class LevelGate:
         except FeatureUnavailable as error:
             self._notify(level, error)
         except KvorumError as error:
-            # Not the error itself: it can be about the raise, or name the leader of another group.
+            # The calls do not get the original error. It may describe the command that raises the
+            # level instead of their own outcome, or name the leader of another group.
             unknown = Unavailable(f"the feature level is unknown now ({error.message}): retry")
             self._notify(level, unknown if self._group.leads else self._group.not_leader())
         else:

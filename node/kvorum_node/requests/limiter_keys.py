@@ -12,9 +12,11 @@ plain key, as it does with older nodes.
 Rules:
 
 - A limit keeps its key until its state is deleted.
-- The choice depends on all earlier writes. Those of this leader have *reservations* until they are
-  answered, and a new leader first applies those of earlier leaders. A write that has timed out has
-  no reservation and may not be counted, but it has not allowed anything.
+- The choice of a key depends on all earlier writes, including those that are not applied yet. The
+  writes of this leader therefore hold *reservations* for their keys until they are answered, and a
+  new leader first applies the writes of earlier leaders. A write that has timed out loses its
+  reservation, so its event may not be counted. This is safe, because its caller was never told that
+  the event is allowed.
 """
 
 from collections.abc import Iterator

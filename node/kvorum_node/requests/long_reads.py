@@ -70,7 +70,10 @@ class LongReads:
             await asyncio.wait(tasks)
 
     async def _admit(self) -> None:
-        """Retry one read per iteration while there is room. A read whose client left takes none."""
+        """Retry one waiting read per iteration of the event loop, as long as there is room.
+
+        A read whose client has disconnected uses no room, so the next read follows it.
+        """
         now = asyncio.get_running_loop().time
         while self._postponed:
             deadline, retry = self._postponed[0]

@@ -135,7 +135,8 @@ class SpaceMonitor:
         self._changed = changed
         self._thread = WorkerThread("kvorum-space")
         self._reclaiming = WorkerThread("kvorum-reclaim")
-        """For `reclaim`, which is frequent and must not delay the measurements."""
+        """A separate thread for `reclaim`, which is frequent and must not delay the
+        measurements."""
         self._next_reclaim = 0.0
         self._log_bytes = self._state_bytes = self._idle_periods = 0
 
@@ -161,7 +162,7 @@ class SpaceMonitor:
             await asyncio.get_running_loop().run_in_executor(self._reclaiming, engine.reclaim)
 
     def report(self) -> RoomReport:
-        """The room for further replicas. A disk has none until it is measured."""
+        """Report the room for further replicas, which is none before the disk was measured."""
         is_known = self.space != Space() or self._storage.path is None
         report = RoomReport(
             spare_bytes=self.bounds.spare_bytes(self.space) if is_known else 0,

@@ -26,7 +26,7 @@ WINDOW_SECONDS: Final = 0.5
 """The leader adjusts the share, and advises a session, at most once in this time."""
 BUSY_LOAD: Final = 0.7
 CALM_LOAD: Final = 0.5
-"""Above the first load, the leader sends sessions away. Below the second, it takes them back."""
+"""Above BUSY_LOAD, the leader sends sessions to followers. Below CALM_LOAD, it takes them back."""
 FEW_SESSIONS: Final = 8
 FEW_CALLS: Final = 8
 """A message with more calls gets no advice."""
@@ -38,7 +38,7 @@ _RETURN_SECONDS: Final = 10.0
 _ACTIVE_SECONDS: Final = 3.0
 """A session counts for this time after its last message, which is longer than advice lasts."""
 _GOLDEN_RATIO: Final = (1 + math.sqrt(5)) / 2
-"""The fractions of its multiples are evenly distributed, however many there are."""
+"""The fractional parts of its multiples are evenly distributed, however many there are."""
 
 
 @dataclass(slots=True, eq=False)
@@ -46,7 +46,8 @@ class Client:
     """What the leader remembers of a session."""
 
     turn: int | None = None
-    """Selects its node. It stays the same, so that the client can keep its connection."""
+    """The number that selects the node for this session. It never changes, so that the client can
+    keep its connection."""
     seen_at: float = -math.inf
 
 

@@ -41,7 +41,7 @@ class PendingWrite:
     weight: int = 0
     """See `bulk.weight_of`."""
     reservations: Sequence[Reservation] = ()
-    """They end when this object is released."""
+    """The reserved keys of rate limits (limiter_keys.py). Freeing this object releases them."""
 
 
 @dataclass(slots=True)

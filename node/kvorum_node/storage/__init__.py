@@ -20,7 +20,7 @@ The modules, in the order to read them:
     sync_mark.py       detects that RocksDB has lost synced writes
     memory_budget.py   how much memory RocksDB may use
     file_budget.py     how many files the databases and the connections may keep open
-    directory_lock.py  creates and locks a directory, and notices if it leaves its path
+    directory_lock.py  creates and locks a directory, and notices if it is moved or deleted
     pinned_folder.py   a path that keeps leading to the same folder
     file_owner.py      gives the files of root to the user of the store
     lock_owner.py      describes the process that has a directory open

@@ -285,7 +285,7 @@ class Storage:
         return None if self.directory is None else self.directory.path
 
     def check_place(self, max_age_seconds: float = 0.0) -> None:
-        """Raise StorageError if the directory has left its path. See DirectoryLock.check."""
+        """Raise StorageError if the directory was moved or deleted. See DirectoryLock.check."""
         if self.directory is not None:
             self.directory.lock.check(max_age_seconds)
 

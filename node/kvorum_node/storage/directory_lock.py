@@ -59,7 +59,7 @@ class DirectoryLock:
         """Whether `check` has failed. This never changes back."""
 
     def check(self, max_age_seconds: float = 0.0) -> None:
-        """Raise StorageError if the directory has left its path. For any thread.
+        """Raise StorageError if the directory was moved, deleted or replaced. Thread-safe.
 
         Args:
             max_age_seconds: how long the result of an earlier check may be used.
@@ -111,7 +111,8 @@ def _lock_file(file: Path, path: Path) -> int:
         error.filename = str(path / LOCK)
         raise
     try:
-        # A file that its previous holder has deleted in the meantime excludes nobody.
+        # The previous holder may have deleted the file in the meantime. A lock on a deleted file
+        # would not keep other processes out.
         if not try_lock(descriptor) or os.fstat(descriptor).st_nlink == 0:
             from kvorum_node.storage.lock_owner import explain_owner  # noqa: PLC0415 - imports psutil
 

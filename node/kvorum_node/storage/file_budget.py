@@ -68,7 +68,7 @@ class FileBudget:
 
     @property
     def main_database_files(self) -> int:
-        """For the log, and again for the state of `default`."""
+        """How many files the log may keep open. The state of `default` gets the same number."""
         return _for_database(self.limit // 8)
 
     @property
@@ -81,7 +81,7 @@ class FileBudget:
 
     @property
     def replica_files(self) -> int:
-        """For each replica besides that of `default`."""
+        """How many files each replica may keep open, except for the replica of `default`."""
         return _for_database(self._remainder // 4 // limits.MAX_NODE_REPLICAS)
 
     @property
@@ -98,7 +98,7 @@ class FileBudget:
         return self.limit // MIN_DATABASE_FILES
 
     def connections(self, replicas: int) -> int:
-        """For the ports of clients and peers together, on a node that starts with the replicas."""
+        """How many connections of clients and peers fit, if the node starts with these replicas."""
         files = max(replicas, self.replicas) * self.replica_files
         return max(self._remainder - files, self.limit // 32)
 

@@ -64,10 +64,10 @@ of every snapshot. The exceptions are 'clock', 'space', 'staged' and 'usage': th
 node.
 
 The start of a log is the position `index@term` of the entry before its first one. It is 0@0, and
-may be missing, until the log is truncated. A missing hard state is that of a new node, and the vote
-0 means no vote. The configuration at the start has the index of the entry with that configuration,
-which is not after the start. A missing configuration has no members. A missing number of the state
-database (state_database.py) is 0.
+may be missing, until the first log compaction. A missing hard state is that of a new node, and the
+vote 0 means no vote. The configuration at the start has the index of the entry with that
+configuration, which is not after the start. A missing configuration has no members. A missing
+number of the state database (state_database.py) is 0.
 
 Every value in LOG begins with a CRC32 (u32) of its key and the rest of the value. A record that was
 altered, or is stored under the wrong key, is refused with StorageError.

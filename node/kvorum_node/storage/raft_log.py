@@ -183,7 +183,7 @@ class RaftLogStore:
         self._hard_state = hard_state
 
     def cut(self, batch: Batch, through: Index) -> None:
-        """Delete the entries up to and including `through`, which becomes the start.
+        """Compact the log: delete entries up to and including `through`, the new start.
 
         The state with their effects must be durable before. Delete many entries at a time, because
         each time, the engine must flush its memory to free the disk space.

@@ -108,7 +108,10 @@ class StateDatabase:
         """Whether a read has found damage in the current database, also before a restart."""
 
     def mark_damaged(self, *, is_lasting: bool) -> None:
-        """Only lasting damage leaves a file. If that is lost, the next such read creates it."""
+        """Mark the database as damaged. Only permanent damage is also recorded in a file.
+
+        If this file is lost, the next read that finds the damage creates it again.
+        """
         self.is_damaged = True
         with suppress(OSError, StorageError):
             if is_lasting and (mark := self.databases.damage_mark(self.id)) is not None:

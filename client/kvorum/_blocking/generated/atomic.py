@@ -48,7 +48,7 @@ class SyncAtomic(Blocking):
                 check also fails if the store cannot tell, because the revision is no longer in the
                 history or too many changes have followed it.
             created_revision: the key was created at this revision. 0: the key is absent.
-            lease: the key is attached to this lease. 0: to none, or the key is absent.
+            lease: the key is attached to this lease. 0: the key has no lease, or is absent.
             compare: "!=", "<" or ">" instead of equality. `version=3, compare=">"` holds from
                 version 4 on. Values are ordered by their bytes. If the key is absent, no
                 comparison of its value holds. Not for `exists` and `unchanged_since`.
@@ -88,8 +88,9 @@ class SyncAtomic(Blocking):
 
         `exists` says whether the range has any record. `unchanged_since` applies to the whole
         range: no key was added, changed or deleted. The other conditions have to hold for every
-        record. The range can have up to `limits.MAX_RANGE_RECORDS` records. If it has none, they
-        hold, unless `empty_as_absent` checks it like an absent key.
+        record. The range can have up to `limits.MAX_RANGE_RECORDS` records. For an empty range,
+        these conditions hold. With `empty_as_absent`, an empty range is instead checked like one
+        absent key.
         """
         self._inner.check_range(
             prefix,

@@ -73,8 +73,8 @@ class BlockingKV(BlockingReader):
             keep_ttl: if the key exists, keep its expiry time and ignore `ttl`. Also keep its
                 lease, unless `lease` is given.
             lease: attach the key to this lease, so that it is deleted when the lease ends.
-            revision: write only if the key was last written at this revision. 0: only if it is
-                absent.
+            revision: write only if the key was last written at this revision (compare-and-swap).
+                With 0, write only if the key is absent.
             exists: write only if the key exists (True) or is absent (False).
 
         Raises:
@@ -268,8 +268,9 @@ class BlockingKV(BlockingReader):
         """Iterate over the entries of a key that are still in the history, the newest one first.
 
         The first one is the current entry, unless the key is absent. Entries that were deleted or
-        have expired are included: the key was absent before each entry whose `version` is 1. With
-        nodes of older versions, the history ends there.
+        have expired are included: the key was absent before each entry whose `version` is 1. Nodes
+        of older versions cannot return deleted entries, so the history then ends where the key was
+        absent.
 
         Each entry needs one round trip, or two if it was deleted.
 
@@ -281,8 +282,9 @@ class BlockingKV(BlockingReader):
     def revision(self, *, at_least_one: bool = False, timeout: float | None = None) -> int:
         """Return the newest revision. Any permission in the namespace allows this.
 
-        An empty store is at revision 0. With `at_least_one`, it takes the revision 1 without a
-        change, which is a write. This is for programs to which 0 has a special meaning.
+        An empty store is at revision 0. With `at_least_one`, this call advances an empty store to
+        revision 1. That counts as a write, although no key changes. This is for programs to which 0
+        has a special meaning.
         """
         return self._run_here(self._inner.revision(at_least_one=at_least_one, timeout=timeout))
 

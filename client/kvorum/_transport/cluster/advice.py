@@ -20,7 +20,7 @@ class Advice:
     def __init__(self) -> None:
         self._advised = ("", -math.inf)
         self._avoided = ("", -math.inf)
-        """Each has an address, and the time until which it applies."""
+        """The advised and the avoided follower, each as its address and an expiry time."""
         self._avoid_seconds = 0.0
 
     def address(self) -> str:

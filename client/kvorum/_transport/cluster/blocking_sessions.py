@@ -2,7 +2,8 @@
 
 The way through the event loop costs a blocking call several thread switches. They are worth it for
 concurrent calls, which share messages. If a store gets many calls one after the other, it therefore
-opens a second session beside that of the event loop, and the calling thread uses this one itself.
+opens a second session in addition to that of the event loop. The calling thread reads and writes
+this *blocking session* itself.
 
 A blocking session makes only the first attempt of a call. If the answer is not final, the session
 ends, and the event loop retries the call (backend.py). The event loop also opens the sessions,
@@ -45,13 +46,16 @@ from kvorumpb.v1.kv_pb2 import Call, Reply, SessionResponse
 
 OPENING_CALLS: Final = 50
 OPENING_SECONDS: Final = 1.0
-"""So many calls within this time are worth a further connection."""
+"""A blocking session needs another connection, so it is opened only after OPENING_CALLS calls
+within this time."""
 IDLE_SECONDS: Final = 5.0
 """A session ends before its first keepalive ping, because no thread would wait for the answer."""
 MIN_TIMEOUT_SECONDS: Final = 2 * PACE_SECONDS
-"""The event loop looks at the sessions too rarely for shorter timeouts."""
+"""A call with a shorter timeout uses no blocking session, because the event loop checks these
+sessions too rarely to end the call in time."""
 _CLOSING_SECONDS: Final = 1.0
-"""How long closing waits for a caller, which the closing signal handler may have interrupted."""
+"""How long `close` waits for a running call. The wait must be limited: a signal handler that closes
+the store may have interrupted this very call."""
 
 logger = logging.getLogger("kvorum.client")
 
@@ -78,7 +82,8 @@ class BlockingSessions:
         self._leader = leader
         self._reconcile = reconcile
         self._sessions: dict[SessionStream, _Session] = {}
-        """By their *way*: the session of the event loop that leads to the same node."""
+        """The blocking sessions. The key of each one is its *way*: the session of the event loop
+        that leads to the same node."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_supported = True
 
@@ -192,7 +197,8 @@ class _Session:
         self.is_open = False
         """True after the first message of the node. Calls are not sent before."""
         self.is_late = False
-        """True if an answer was overdue. The session of the event loop must then hear the node."""
+        """True if an answer was overdue. Further calls then go through the event loop, whose
+        session finds out whether the node still answers."""
         self.is_writing = False
         """True while a write waits for its answer."""
         self.began_at = time.monotonic()

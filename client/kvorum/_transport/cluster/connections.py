@@ -31,7 +31,10 @@ class SharedChannels(Channels):
             del streams[group]
 
     def release(self, address: str, group: int) -> None:
-        """Like `forget`, unless other groups use the connection: there would then be two."""
+        """Like `forget`, but keep a connection that other groups still use.
+
+        Otherwise, the next stream would open a second connection to the same node.
+        """
         if self._streams.get(address, Counter()).keys() <= {group}:
             self.forget(address)
 

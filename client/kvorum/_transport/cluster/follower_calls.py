@@ -35,7 +35,8 @@ from kvorumpb.v1.kv_pb2 import Call, Leadership, Reply
 IDLE_SECONDS: Final = 10.0
 """The stream is closed if it has carried nothing for this time."""
 _MAX_WRITE_BYTES: Final = 64 * limits.KIB
-"""For a larger write, a further copy costs more than a message of its own to the leader."""
+"""Larger writes go directly to the leader, because copying them through a follower would cost more
+than the message that it saves."""
 
 logger = logging.getLogger("kvorum.client")
 
@@ -66,7 +67,7 @@ class FollowerCalls:
         self._tasks: set[asyncio.Task[None]] = set()
 
     def submit(self, pending: PendingCall) -> bool:
-        """Send a new call to the follower if this is advised and possible. Returns whether."""
+        """Send a new call to the follower if advised and possible. Returns whether it was sent."""
         address = self.advice.address()
         if not address or not self.accepts(pending.call, pending.request, writes=pending.is_write):
             return False

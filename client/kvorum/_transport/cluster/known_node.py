@@ -27,8 +27,9 @@ RELAY_RETRY_SECONDS: Final = 0.5
 """How often the client retries a relay. When a leader has died, all clients try relays to it, and
 the followers need their time for the election."""
 HANGING_SECONDS: Final = FAILING_SECONDS + 0.5
-"""The timeout for the first message through an entrance. The timeout of gRPC does not apply if a
-proxy has accepted the connection."""
+"""The timeout for the first message through an *entrance*: an address that belongs to no member,
+such as that of a load balancer. The timeout of gRPC does not apply if a proxy has accepted the
+connection."""
 PATIENCE_SECONDS: Final = 0.5
 """How long a leader may take to connect or to answer before the client asks other nodes."""
 DIRECT_RETRY_SECONDS: Final = 5.0
@@ -36,7 +37,7 @@ DIRECT_RETRY_SECONDS: Final = 5.0
 
 
 class KnownNode:
-    """One way to a node, with its open stream and the results of earlier attempts."""
+    """A direct or relayed route to a node, with its stream and the results of earlier attempts."""
 
     def __init__(self, address: str, endpoint: Endpoint, member: str = "") -> None:
         self.address: Final = address
@@ -95,7 +96,7 @@ class KnownNodes:
 
     @property
     def direct(self) -> dict[str, KnownNode]:
-        """The ways without a relay, including those to nodes that other groups have heard of."""
+        """The routes without a relay, including those to nodes that other groups have heard of."""
         if len(self._direct) < len(self._cluster.endpoints):
             for address, endpoint in self._cluster.endpoints.items():
                 self._direct.setdefault(address, KnownNode(address, endpoint))

@@ -223,7 +223,7 @@ class LeaderSearch:
             self.leader.submit(pending)
 
     def _review(self) -> None:
-        """No leader was found for a while. Believe only what the nodes say now.
+        """After a while without a leader, rebuild the view from the latest messages of the nodes.
 
         The known term can be too high, after outdated redirects or in a cluster that was restored.
         The client would then ignore the leader forever.

@@ -48,10 +48,12 @@ MIN_BUSY_CALLS: Final = 8
 MAX_BUSY_INTERVAL_SECONDS: Final = 2.0
 
 _LONG_MESSAGE_BYTES: Final = 32 * limits.KIB
-"""At 100 kbit/s, a ping behind a longer message can time out."""
+"""Before a longer message, the session asks for empty responses, which prevent pings. At 100
+kbit/s, a ping that waits behind such a message could time out."""
 _KEEP_ALIVE: Final = SessionRequest(keep_alive=True).SerializeToString()
 _KEEP_ALIVE_REPEAT_SECONDS: Final = 30.0
-"""The node follows the request for at least twice as long."""
+"""How often the request for empty responses is repeated. After each request, the node sends them
+for at least twice this time."""
 PATH_CHECK_SECONDS: Final = 0.5
 """The pause between the empty messages to a silent node."""
 
@@ -123,10 +125,11 @@ class SessionStream:
         self.heard_at = 0.0
         """When the node last sent a message, by the clock of the event loop."""
         self.used_at = self._loop.time()
-        """When the session was opened, or a call has used the blocking session beside it."""
-        self._owed_since: float | None = None
-        """When calls were sent that this session does not have. None after the next message of the
+        """When the session was opened, or a call last used the blocking session to the same
         node."""
+        self._owed_since: float | None = None
+        """Since when the node owes an answer to calls that this session does not track, such as
+        stale reads that went to another node. None after the next message of the node."""
         self._awaited: set[int] = set()
         """The unanswered calls of the last message."""
         self._must_write = False
@@ -171,7 +174,7 @@ class SessionStream:
             self._wake.set()
 
     def note_owed(self, since: float) -> None:
-        """The node has not answered a call of this time, which the session does not have."""
+        """Record that the node has owed an answer since this time, to a call tracked elsewhere."""
         if self._owed_since is None:
             self._owed_since = since
 

@@ -1,1 +1,1 @@
-"""The backend of a store in this process."""
+"""The backend of an embedded store that this process owns."""

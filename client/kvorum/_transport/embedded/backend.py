@@ -1,13 +1,13 @@
-"""A store in this process. It runs the same state machine as a node, without a network.
+"""An embedded store. It runs the same state machine as a node, without a network.
 
 Short reads are answered at once, in the thread of the caller (requests/direct_reads.py of the
 node). A blocking write that is alone needs no batch either (handover.py).
 
 Other calls that arrive while a batch runs form the next batch, and share its fsync. A list that
-counts takes long, so it is a batch of its own and runs beside the others. Batches begin and end in
-callbacks, because a task would add iterations of the event loop to each call. No answer can be lost
-in a process. Writes are therefore never retried after they were applied, and need no origin and no
-registered client.
+counts takes long, so it is a batch of its own and runs concurrently with the others. Batches begin
+and end in callbacks, because a task would add iterations of the event loop to each call. No answer
+can be lost in a process. Writes are therefore never retried after they were applied, and need no
+origin and no registered client.
 
 Each group has a backend of its own. That of `default` owns the node and the other backends.
 """
@@ -48,7 +48,7 @@ RETRY_SECONDS: Final = 0.005
 
 DIRECT_SECONDS: Final = 0.003
 """After direct reads of tasks and greenlets have taken this time in total, their reads wait for a
-batch. One of them that only reads would otherwise never let the others run."""
+batch. A task or greenlet that only reads would otherwise never let the others run."""
 
 _CONTENDED_READS: Final = 8
 _UNCONTENDED_READS: Final = 256

@@ -27,7 +27,8 @@ from kvorum.errors import Closed, DeadlineExceeded, KvorumError
 from kvorumpb.v1.kv_pb2 import Call, Reply
 
 _GRACE_SECONDS: Final = 2 * RESOLUTION_SECONDS
-"""The timer of the backend comes first, because it knows whether a write has begun."""
+"""A thread waits this much longer than its timeout. The timer of the backend should end the call
+first, because only the backend knows whether a write has begun."""
 
 
 class _BlockedCall:
@@ -110,7 +111,8 @@ class Handover:
 
     def _take(self) -> None:
         arrived = self._arrived
-        # Not `while`: other threads could keep this callback running, and no batch would begin.
+        # Take only the calls that are waiting now. Otherwise, other threads could keep this
+        # callback running with new calls, and no batch would begin.
         count = 0 if self._closed else len(arrived)
         for _ in range(count):
             blocked = arrived.popleft()

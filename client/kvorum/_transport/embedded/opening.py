@@ -1,4 +1,4 @@
-"""Opens a store in memory or in a directory: as its owner, or as the guest of another process."""
+"""Opens an embedded store, as its owner, or as the guest of another process."""
 
 # ruff: noqa: PLC0415 - clients of a cluster work without the node, and an owner without gRPC
 

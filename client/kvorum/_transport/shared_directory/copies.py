@@ -4,14 +4,16 @@ These reads are linearizable. A copy is used only while all of this holds:
 
 - The version of its key (_shared/change_table.py) is the one from *before* its read was sent. The
   owner announces a change and applies it without a pause, so a later read sees the change.
-- The owner that has passed the table still serves this guest. Another one does not update it.
+- The owner that created the table still serves this guest. A later owner does not update this
+  table.
 - Its TTL is not over, counted from the moment at which its read was sent.
 
 A record with a key lease gets no copy, because the guest does not know when that lease ends.
 
-Without ordered memory, a guest can see a new revision in the table before the new version of a key,
-and Python has no memory barrier. The owner then answers all reads of transactions, because their
-records must belong to one revision. A plain get does not return this revision to its caller.
+On a processor with weak memory ordering, such as ARM, a guest can see a new revision in the table
+before the new version of a key, and Python has no memory barrier. The owner then answers all reads
+of transactions, because their records must belong to one revision. A plain get does not return this
+revision to its caller.
 
 Any thread may use the copies, and a signal handler may interrupt it, so there is no lock. Each
 change is one operation on a dict. A race can only lose a copy, or miscount some bytes.

@@ -1,4 +1,4 @@
-"""A store in a directory that another process owns (kvorum_node/sharing).
+"""An embedded store whose data directory another process owns (kvorum_node/sharing).
 
 A guest has the backend of a cluster, whose only node is the present owner. A new owner is then like
 a restarted node: writes are retried and applied once, and watches continue. This also holds for a

@@ -178,7 +178,7 @@ def _require_store(target: str, namespace: str) -> None:
 class OpenStore:
     """A store that stays open for many commands of this process.
 
-    Data in memory would be lost between two commands, and a store in a directory takes long to
+    Data in memory would be lost between two commands, and an embedded store on disk takes long to
     open.
     """
 

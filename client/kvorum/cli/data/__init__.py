@@ -10,7 +10,7 @@
     shell.py         `kvorum shell`
     web_console.py   `kvorum console`
 
-    directory_status.py  `kvorum status` for a directory
+    directory_status.py  `kvorum status` for an embedded store
     entry_view.py    formats entries for terminals and JSON
     importing/       reads records from files in many formats
     bulk.py          writes many records, also during a failover

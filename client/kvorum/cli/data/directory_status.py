@@ -1,4 +1,7 @@
-"""`kvorum status` for a directory. It does not open the store, so a stopped owner is shown too."""
+"""`kvorum status` for an embedded store.
+
+The command does not open the store, so it can also show an owner that is stopped.
+"""
 
 import json
 from pathlib import Path

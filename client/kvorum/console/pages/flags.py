@@ -144,7 +144,7 @@ async def _read_rows(place: Place) -> list[_Row]:
 
 
 async def _flag_page(request: Request, edits: flag_form.Edits, error: str = "") -> Response:
-    """After an error, the form keeps the edits, and shows the stored value beside a conflict."""
+    """After an error, the form keeps the edits. A conflict also shows the stored value."""
     name = _name(request)
     flag = await (await _flags(request)).get(name)
     if flag is None:

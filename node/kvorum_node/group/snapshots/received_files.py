@@ -1,4 +1,4 @@
-"""Turns the files of a snapshot into a state database beside the current one, and deletes old ones.
+"""Turns the files of a snapshot into a second state database, and deletes replaced databases.
 
     write the files, and sync them  ->  open them  ->  read all rows  ->  remove the sender's rows
 

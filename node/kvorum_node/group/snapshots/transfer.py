@@ -61,7 +61,8 @@ RETRY_SECONDS: Final = 1.0
 soon as the follower answers a heartbeat, which happens many times a second."""
 
 CANNOT_STORE_RETRY_SECONDS: Final = 10.0
-"""The same if the follower has no room. Each attempt costs the leader a flush and a checkpoint."""
+"""Replaces RETRY_SECONDS if the disk of the follower has no room. Each attempt costs the leader a
+flush and a checkpoint."""
 
 _MIN_CHECKED_BYTES_PER_SECOND: Final = 4 * MIB
 """After the last chunk, the follower reads all files. The leader waits as long as this may take."""

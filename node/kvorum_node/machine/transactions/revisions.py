@@ -24,7 +24,7 @@ def scan_at(
         )
     past = PastRange(Span(start, end), revision, reverse=reverse, newest=view.revision - 1)
     for key, data in past.scan(view.tables, only_by_key=not view.has_short_searches):
-        # Commands delete the history, so all nodes skip the same keys.
+        # This count is the same on all nodes, because only log commands delete history.
         view.absent_keys += not data
         if view.absent_keys > limits.MAX_ABSENT_KEYS and view.command is not None:
             raise OperationFailed(

@@ -22,7 +22,7 @@ _LISTS: Final = {
     "kvs": ({"header"}, {"count", "more"}),
     "entries": ({"cursor", "complete", "revision"}, {"count"}),
 }
-"""The fields with a list of records, and the required and the optional fields beside them."""
+"""The fields with a list of records, and their required and optional sibling fields."""
 
 
 class ListUnpacker:
@@ -40,7 +40,7 @@ class ListUnpacker:
         return name == "kvs" and self._given is not Format.OBJECT and _is_etcd_header(dict(before))
 
     def check_other_fields(self, name: str, rest: Item) -> None:
-        """Check the fields beside a list of records."""
+        """Check the sibling fields of a list of records."""
         required, optional = _LISTS[name]
         fields = rest.fields
         is_whole = not fields or required <= fields.keys() <= required | optional

@@ -64,7 +64,7 @@ class _Deployment:
 
 @contextmanager
 def scheduling(backend: KvorumBackend, *, lease: float, once: bool) -> Iterator[None]:
-    """Run the scheduler beside the block. With `once`, only enqueue the runs that are due now."""
+    """Run the scheduler during the block. With `once`, only enqueue the runs that are due now."""
     scheduler, stop = Scheduler(backend, lease), Event()
     running = get_store().submit(partial(scheduler.run, stop=stop, once=once))
     try:
