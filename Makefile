@@ -13,8 +13,11 @@ TYPED := client node deploy examples tests/typing
 .DEFAULT_GOAL := help
 .PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-expiry docs lock clean
 
+# `make help` prints each line that begins with "##@" as a heading, and each target with "##".
+##@ Getting started
+
 help:  ## Show this list
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-17s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
+	@awk -F ':.*## ' '/^##@ / { printf "\n%s\n", substr($$0, 5) } /^[a-z0-9-]+:.*## / { printf "  make %-19s%s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 # The rocksdict of constraints.txt has wheels for these versions of Python, and no source package.
 HAS_WHEELS := (3, 11) <= sys.version_info < (3, 15) and "t" not in sys.abiflags
@@ -42,18 +45,29 @@ setup: $(VENV)/.installed-dev  ## Create the complete environment, for all targe
 demo: $(call with,node)  ## Import 140,000 records into three nodes, kill the leader, and check that nothing is lost
 	$(BIN)/python examples/demo.py
 
-demo-picture: $(call with,node)  ## Run the demo, and draw its output for the README; use an idle machine
-	$(BIN)/python tools/generate/demo_picture.py
-
-console-picture: $(call with,test-all)  ## Take the screenshot of the console for the README; needs Chromium
-	$(BIN)/python tools/generate/console_picture.py
-
-performance-chart: $(VENV)/.installed-chart  ## Draw the chart of the manual from RESULTS, the JSON of `make bench-peers`
-	$(BIN)/python tools/generate/performance_chart.py $(RESULTS)
-
 PORT := 8000
 shop: $(call with,test)  ## Start the example, a bookshop, with a worker and the console [PORT=8000]
 	$(BIN)/python -m examples.shop --port $(PORT) --console
+
+##@ Checks and tests
+
+check: setup  ## Check format, lint rules, types, architecture, generated code and documentation
+	$(BIN)/ruff format --check $(SOURCES)
+	$(BIN)/ruff check $(SOURCES)
+	$(BIN)/mypy $(TYPED)
+	$(BIN)/basedpyright
+	$(BIN)/python -m pytest --quiet tests/test_layers.py tests/test_tidy.py tests/test_tests_tidy.py
+	$(BIN)/python tools/generate/proto.py --check
+	$(BIN)/python tools/generate/sync.py --check
+	$(BIN)/python tools/generate/settings.py --check
+	$(BIN)/python tools/generate/chart.py --check
+	$(BIN)/python tools/generate/cli_reference.py --check
+	$(BIN)/python tools/generate/metrics_reference.py --check
+	$(BIN)/zensical build --strict >/dev/null
+
+format: setup  ## Format the sources
+	$(BIN)/ruff format $(SOURCES)
+	$(BIN)/ruff check --fix $(SOURCES)
 
 # One worker runs all tests of a file, because they may share a cluster. The tests often wait, so
 # three workers are needed to use two cores. The fast tests wait even more, so they get four.
@@ -69,6 +83,15 @@ test-slow: $(call with,test-all)  ## Run the tests that are marked as slow
 
 test-all: $(call with,test-all)  ## Run all tests
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS)
+
+coverage: setup  ## Measure the branch coverage of the client library, and fail below 95 %
+	# pytest would import the plugin of kvorum before the measurement begins, so it is disabled.
+	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --quiet -p no:kvorum --cov --cov-report=term --cov-report=json:.coverage.json \
+		tests/conformance tests/client tests/patterns tests/integrations
+	@$(BIN)/python -c 'import json; covered = json.load(open(".coverage.json"))["totals"]["percent_branches_covered"]; \
+		print(f"branches alone: {covered:.1f} %"); raise SystemExit(covered < 95)'
+
+##@ Tests with other programs and versions
 
 test-container: $(call with,test)  ## Build the image and run it with podman (root on Debian)
 	$(BIN)/python -m pytest tests/container/test_image.py
@@ -90,13 +113,6 @@ $(BIN)/etcd-%: tools/support/go.py | $(call with,test-all)
 test-outside: $(call with,test-all) $(BIN)/etcd-server $(BIN)/etcd-etcdctl  ## Run programs for etcd with the gateway; needs Go, PostgreSQL and Kubernetes
 	ETCD_PROGRAM=$(abspath $(BIN)/etcd-server) ETCDCTL=$(abspath $(BIN)/etcd-etcdctl) $(BIN)/python -m pytest tests/outside \
 		tests/etcd/test_differential.py tests/etcd/server/test_etcdctl.py tests/kubernetes/test_on_kvorum.py
-
-coverage: setup  ## Measure the branch coverage of the client library, and fail below 95 %
-	# pytest would import the plugin of kvorum before the measurement begins, so it is disabled.
-	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --quiet -p no:kvorum --cov --cov-report=term --cov-report=json:.coverage.json \
-		tests/conformance tests/client tests/patterns tests/integrations
-	@$(BIN)/python -c 'import json; covered = json.load(open(".coverage.json"))["totals"]["percent_branches_covered"]; \
-		print(f"branches alone: {covered:.1f} %"); raise SystemExit(covered < 95)'
 
 test-newest:  ## Run all tests with the newest versions of all packages, in a separate environment
 	$(PYTHON) -m venv --clear .venv-newest
@@ -144,6 +160,8 @@ test-django-6:  ## Run the tasks and the project of docs/django.md with Django 6
 	$(DJANGO_6)/bin/python -m pytest $(PYTEST_OPTIONS) tests/integrations/test_django_tasks.py \
 		tests/e2e/test_django_project.py::test_the_project_of_the_manual
 
+##@ Fault injection and random tests
+
 # All variables: make chaos MINUTES=10 NODES=5 SEED=7 FAULTS=kill-leader,partition DIRECTORY=...
 chaos: MINUTES = 2
 chaos: NODES = 6
@@ -151,37 +169,6 @@ chaos: DIRECTORY = .kvorum/chaos
 chaos: $(call with,test)  ## Inject faults into real nodes for MINUTES, and check the results of their clients
 	$(BIN)/python -m tools.chaos --minutes $(MINUTES) --nodes $(NODES) --directory $(DIRECTORY) \
 		$(if $(FAULTS),--faults $(FAULTS)) $(if $(SEED),--seed $(SEED))
-
-check: setup  ## Check format, lint rules, types, architecture, generated code and documentation
-	$(BIN)/ruff format --check $(SOURCES)
-	$(BIN)/ruff check $(SOURCES)
-	$(BIN)/mypy $(TYPED)
-	$(BIN)/basedpyright
-	$(BIN)/python -m pytest --quiet tests/test_layers.py tests/test_tidy.py tests/test_tests_tidy.py
-	$(BIN)/python tools/generate/proto.py --check
-	$(BIN)/python tools/generate/sync.py --check
-	$(BIN)/python tools/generate/settings.py --check
-	$(BIN)/python tools/generate/chart.py --check
-	$(BIN)/python tools/generate/cli_reference.py --check
-	$(BIN)/python tools/generate/metrics_reference.py --check
-	$(BIN)/zensical build --strict >/dev/null
-
-docs: setup  ## Generate the reference pages, and build the documentation in .site
-	$(BIN)/python tools/generate/settings.py
-	$(BIN)/python tools/generate/chart.py
-	$(BIN)/python tools/generate/cli_reference.py
-	$(BIN)/python tools/generate/metrics_reference.py
-	$(BIN)/zensical build --strict
-
-format: setup  ## Format the sources
-	$(BIN)/ruff format $(SOURCES)
-	$(BIN)/ruff check --fix $(SOURCES)
-
-proto: setup  ## Generate the Python code of the protocol
-	$(BIN)/python tools/generate/proto.py
-
-sync: setup  ## Generate the synchronous API of the store and the patterns
-	$(BIN)/python tools/generate/sync.py
 
 sim: $(call with,test)  ## Simulate clusters with faults: SEEDS=A:B (default: random), EVENTS=5000, BUDGET=120 seconds
 	$(BIN)/python -m tools.sim $(if $(SEEDS),--seeds $(SEEDS)) --events $(or $(EVENTS),5000) --budget-seconds $(or $(BUDGET),120)
@@ -191,6 +178,8 @@ sim-mutants: $(call with,test)  ## Remove single safety checks, and verify that 
 
 model: $(call with,test)  ## Compare the state machine with a model in EXAMPLES=20000 random runs
 	KVORUM_MODEL_EXAMPLES=$(or $(EXAMPLES),20000) $(BIN)/python -m pytest -q -m slow tests/node/machine/test_model.py
+
+##@ Benchmarks
 
 # `make --silent bench JSON=1` prints one JSON object for each benchmark.
 BENCH_OPTIONS := $(if $(JSON),--json)
@@ -215,6 +204,32 @@ bench-fleet: $(BIN)/etcd-server $(BIN)/fleetload  ## Compare with etcd for 128 w
 bench-expiry: $(call with,test)  ## Measure a mass expiry, and then sessions that expire all the time [MINUTES=15]
 	$(BIN)/python -m tools.bench.expiry.mass $(BENCH_OPTIONS)
 	$(BIN)/python -m tools.bench.expiry.steady $(MINUTES:%=--minutes %) $(BENCH_OPTIONS)
+
+##@ Generated files
+
+proto: setup  ## Generate the Python code of the protocol
+	$(BIN)/python tools/generate/proto.py
+
+sync: setup  ## Generate the synchronous API of the store and the patterns
+	$(BIN)/python tools/generate/sync.py
+
+docs: setup  ## Generate the reference pages, and build the documentation in .site
+	$(BIN)/python tools/generate/settings.py
+	$(BIN)/python tools/generate/chart.py
+	$(BIN)/python tools/generate/cli_reference.py
+	$(BIN)/python tools/generate/metrics_reference.py
+	$(BIN)/zensical build --strict
+
+demo-picture: $(call with,node)  ## Run the demo, and draw its output for the README; use an idle machine
+	$(BIN)/python tools/generate/demo_picture.py
+
+console-picture: $(call with,test-all)  ## Take the screenshot of the console for the README; needs Chromium
+	$(BIN)/python tools/generate/console_picture.py
+
+performance-chart: $(VENV)/.installed-chart  ## Draw the chart of the manual from RESULTS, the JSON of `make bench-peers`
+	$(BIN)/python tools/generate/performance_chart.py $(RESULTS)
+
+##@ Maintenance
 
 # The newest cryptography has no wheel for Macs with Intel processors, so pip chooses one there.
 NOT_INTEL_MAC := sys_platform != "darwin" or platform_machine != "x86_64"

@@ -222,6 +222,15 @@ def test_the_targets_of_the_readme_exist() -> None:
     assert {name for name in targets if not re.search(rf"^{name}:", makefile, re.M)} == set()
 
 
+def test_make_help_lists_every_target_under_a_heading() -> None:
+    makefile = (ROOT / "Makefile").read_text()
+    targets = set(re.findall(r"^([\w-]+):", makefile, re.M))
+    command = ["make", "--no-print-directory", "help"]
+    shown = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    assert set(re.findall(r"^  make (\S+)  +\S", shown, re.M)) == targets
+    assert re.fullmatch(r"(\n\w.*\n(  make .*\n)+)+", shown)
+
+
 @cache
 def root_command() -> Any:
     return typer.main.get_command(app)
