@@ -125,7 +125,10 @@ class AccessAdmin(ClusterAdmin):
         return token
 
     async def revoke_token(self, token_id: str) -> None:
-        """Revoke a token. `rules` has all IDs, and `add_token` returns `kvorum_ID_SECRET`."""
+        """Revoke a token.
+
+        The ID is the middle part of the token, `kvorum_ID_SECRET`. `rules` lists all IDs.
+        """
         await self.change(AccessChange(revoke_token=token_id))
 
     async def change(self, change: AccessChange) -> None:

@@ -1,4 +1,8 @@
-"""Errors of the library advise programs. Commands and pages advise what their users can do."""
+"""Adapts the advice in error messages for the command line and the console.
+
+The errors of the library say what a program can do. A user of a command or of a page needs other
+instructions.
+"""
 
 import re
 from typing import Final, NamedTuple

@@ -37,7 +37,7 @@ class LeaseInfo:
     """The seconds until it expires, unless it is renewed."""
 
     expires_at: datetime
-    """The same as a log time."""
+    """The log time at which the lease expires, unless it is renewed."""
 
     keys: tuple[str, ...] | None
     """The attached keys that the user may read, in their order. None unless they were requested."""
@@ -116,7 +116,7 @@ class RateLimitState:
 
 @dataclass(frozen=True, slots=True)
 class RateLimitResult:
-    """The result of `rate_limit`. It is true if all limits had room, or else nothing was taken."""
+    """The result of `rate_limit`. It is true if all limits had room. If not, nothing was taken."""
 
     allowed: bool
     """True if every limit had room."""

@@ -233,7 +233,10 @@ class Node:
         return [one.group.state.engine for one in self.replicas.values() if one.quota.refusal()]
 
     def _complete_groups(self) -> list[GroupId]:
-        """A new member has applied the data of its group before it applies its own promotion."""
+        """Return the groups whose replicas on this node have received all their data.
+
+        A new member has applied the data of its group before it applies its own promotion.
+        """
         return [
             group.id
             for group in self.driver.groups.values()
@@ -341,7 +344,7 @@ class Node:
         )
 
     def _join_heartbeats(self, clock: int) -> None:
-        """When quiet heartbeats are due, send with them the replies that wait, and the report."""
+        """Send the held replies and the report together with the heartbeats of quiet groups."""
         interval = clock // self._shared.timing.quiet_ticks
         if interval != self._quiet_interval:
             self._quiet_interval = interval

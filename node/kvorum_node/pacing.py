@@ -16,11 +16,13 @@ from weakref import WeakKeyDictionary
 SLICE_SECONDS: Final = 0.01
 
 _NEGLIGIBLE_SECONDS: Final = 0.001
-"""A Pacer carries less time than this over to later iterations, which saves a callback."""
+"""If a Pacer has used less time than this, it counts this time towards later iterations instead of
+resetting it, which saves a callback."""
 
 
 _MAX_SLICES: Final = 4
-"""More busy pacers, such as those of many groups, share the time of this many slices."""
+"""The maximum number of full slices in one iteration of the event loop. If more pacers are busy, as
+on a node with many groups, their slices become shorter."""
 
 
 @dataclass(slots=True)

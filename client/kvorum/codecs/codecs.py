@@ -38,8 +38,9 @@ class Codec(Generic[T]):
     decode: Callable[[bytes], T]
 
     errors: tuple[type[Exception], ...] = (Exception,)
-    """The exceptions that are converted. Name them if a signal handler of the program raises
-    others, for example for a time limit: these then pass unchanged."""
+    """The exceptions of `encode` and `decode` that become errors of kvorum. All others pass
+    unchanged. Set this if a signal handler of the program raises an exception, for example for a
+    time limit, so that it is not mistaken for an invalid value."""
 
 
 _ERRORS: Final = (

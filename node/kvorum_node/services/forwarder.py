@@ -92,7 +92,10 @@ class Forwarder:
         route: Route,
         caller: Caller | None,
     ) -> asyncio.Future[Reply]:
-        """Send the call, which this changes. Errors are in the reply. Cancelling is allowed."""
+        """Forward the call, and modify it for that purpose.
+
+        An error is returned in the reply instead of being raised. The caller may cancel the wait.
+        """
         deadline = self._loop.time() + timeout_seconds(call.timeout_ms)
         reply: asyncio.Future[Reply] = self._loop.create_future()
         forwarded = Forwarded(call, size_bytes, writes, group, route, deadline, reply)
@@ -221,7 +224,10 @@ class Forwarder:
 
 
 def _emit_copy(emit: Emit, call: int, replying: asyncio.Future[Reply]) -> None:
-    """The original reply would keep its whole batch in memory until a slow client reads it."""
+    """Pass on a copy of the reply.
+
+    The original would keep its whole batch in memory until a slow client reads it.
+    """
     reply = Reply()
     reply.CopyFrom(replying.result())
     reply.id = call

@@ -12,8 +12,9 @@ from kvorum_node.services.session import ServerSession
 
 _PAUSE_SECONDS: Final = 0.005
 _QUIET_PAUSES: Final = 20
-"""After so many pauses without a forwarded call, the peers are assumed to know the new leaders. On
-a busy machine, one long pause could pass without the event loop accepting a waiting call."""
+"""After this many pauses without a forwarded call, the peers are assumed to know the new leaders.
+There are several short pauses because, on a busy machine, one long pause could pass without the
+event loop accepting a waiting call."""
 
 
 class RunningCalls:

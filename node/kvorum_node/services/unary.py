@@ -258,7 +258,7 @@ class UnaryCalls:
     def _attempt(
         self, group: GroupId, request: _Request, route: Route | None
     ) -> asyncio.Future[Reply]:
-        """Without a route, this node executes the call."""
+        """Make one attempt: forward the call along the route, or execute it here without one."""
         call, size, caller = request.take_call(group), len(request.data), current_caller()
         if route is None:
             return self._batches.add(call, size, known=request.is_known, caller=caller)
