@@ -4,8 +4,9 @@ import asyncio
 import os
 import re
 import subprocess
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from datetime import datetime
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -36,7 +37,7 @@ from kvorum.security.connection import Security
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.secured import Certificates, SecuredNode, create_users, secured_node
 from tests.support.sources import ROOT
-from tests.support.typescript import README, Thrown, TypeScript, build, connected
+from tests.support.typescript import README, Thrown, TypeScript, build, connected, install
 from tools.support.wire_client import WireClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -78,6 +79,11 @@ USERS = """(await Collection.open(kv, '{user}', {
     email: {fields: ['email'], unique: true, values: (user) => [user.email]},
     place: {fields: ['email', 'floor'], unique: false, values: (u) => [[u.email, u.floor]]},
 }))"""
+
+
+def bookings(value: str) -> str:
+    index = f"{{fields: null, unique: true, values: (one) => [{value}]}}"
+    return f"(await Collection.open(kv, 'booking', {{at: {index}}}))"
 
 
 async def counters(kv: KV, ts: TypeScript, text: str) -> None:
@@ -160,6 +166,14 @@ async def invalidations(kv: KV, ts: TypeScript, text: str) -> None:
     assert await ours.get(text) == "ts"
     await ours.invalidate(text)
     assert await ts(f"{CACHE}.get(text)", text=text) is None
+    assert await ts(f"{CACHE}.set(text, 'untagged')", text=text)
+    assert await ours.get(text) == "untagged"
+    assert await ts(f"{CACHE}.delete(text)", text=text)
+    assert await ours.get(text) is None
+    assert await ts(f"{CACHE}.set(text, 'set', [text])", text=text)
+    assert await ours.get(text) == "set"
+    await ours.invalidate(text)
+    assert await ours.get(text) is None
 
 
 async def expiring_values(kv: KV, ts: TypeScript, text: str) -> None:
@@ -169,6 +183,21 @@ async def expiring_values(kv: KV, ts: TypeScript, text: str) -> None:
     await ours.put(text, 2)
     assert await ts(f"await {theirs}.touch(text) && {theirs}.get(text)", text=text) == 2
     assert 0 < (await ours.ttl(text) or 0) <= 900
+    assert await ts(f"{theirs}.delete(text)", text=text)
+    assert await ours.get(text) is None
+
+
+async def plain_values(kv: KV, ts: TypeScript, text: str) -> None:
+    await ts("kv.putJson(text, 1, {ttlMs: 900_000})", text=text)
+    revision = await ts("kv.putJson(text, [text], {keepTtl: true})", text=text)
+    entry = await kv.get(text)
+    assert entry is not None
+    assert (entry.value, entry.revision) == ([text], int(revision))
+    assert 0 < (await kv.ttl(text) or 0) <= 900
+    await kv.put(text, {text: 0.1})
+    assert await ts("kv.getJson(text)", text=text) == {text: 0.1}
+    assert [await ts("kv.delete(text)", text=text) for _ in range(2)] == [True, False]
+    assert await ts("await kv.getJson(text) === undefined", text=text)
 
 
 async def flags(kv: KV, ts: TypeScript, text: str) -> None:
@@ -185,7 +214,7 @@ async def flags(kv: KV, ts: TypeScript, text: str) -> None:
     assert set(theirs) == {None, *weights.values()}
 
 
-WITH_EVICTION = (counters, rate_limits, cursors, invalidations, expiring_values)
+WITH_EVICTION = (counters, rate_limits, cursors, invalidations, expiring_values, plain_values)
 SCENARIOS = (*WITH_EVICTION, unique_values, sessions, flags)
 
 
@@ -298,6 +327,111 @@ async def test_what_has_ended_is_not_returned(example: Path, node: SecuredNode) 
         assert await ts(refresh, token=token) is None
 
 
+async def test_a_computation_does_not_undo_a_set_or_a_delete(
+    example: Path, node: SecuredNode
+) -> None:
+    async with both(example, node) as (kv, ts):
+        cache = Cache(kv, "{pages}", ttl=900)
+        await cache.get_or_compute("a", partial(ts, f"{CACHE}.set('a', 'newer', ['t'])"))
+        await cache.get_or_compute("b", partial(ts, f"{CACHE}.delete('b')"))
+        assert (await cache.get("a"), await cache.get("b")) == ("newer", None)
+
+
+async def test_an_update_keeps_a_time_in_its_index(example: Path, node: SecuredNode) -> None:
+    at, precise = "2030-01-02T09:00:00Z", "2030-01-02T09:00:00.000001Z"
+    as_text, as_time = bookings("one.at"), bookings("new Date(one.at)")
+    async with both(example, node) as (kv, ts):
+        index = Unique(lambda one: datetime.fromisoformat(one["at"]))
+        ours = Collection(kv, "booking", indexes={"at": index})
+        await ours.put("ann", {"at": at})
+        await ours.put("eve", {"at": precise})
+        assert await ts(f"{as_time}.put('ann', {{at, paid: true}})", at=at)
+        for code, message in {
+            f"{as_text}.put('ann', {{at}})": "would lose its time",
+            f"{as_time}.put('eve', {{at: precise}})": "microseconds",
+            f"{as_text}.put('ann', {{at: new Date(at)}})": '"at" has the type Date',
+            f"{as_time}.put('bob', {{at}})": "UNIQUE_VIOLATION",
+        }.items():
+            with pytest.raises(Thrown, match=message):
+                await ts(code, at=at, precise=precise)
+
+
+async def test_the_ttls_and_the_list_of_a_collection(example: Path, node: SecuredNode) -> None:
+    theirs = "(await Collection.open(kv, 'note', {}))"
+    async with both(example, node) as (kv, ts):
+        for options in ({"ttlMs": 900_000}, {"keepTtl": True}, {}):
+            await ts(f"{theirs}.put('a:b', 1, undefined, options)", options=options)
+            [entry] = await kv.list("note:")
+            assert (entry.expires_at is not None) == bool(options)
+        await batch_put(kv, {f"note:{name}": 1 for name in (*range(120), "1:draft")})
+        first = await ts(f"{theirs}.list()")
+        last = await ts(f"{theirs}.list(cursor)", cursor=first["cursor"])
+        ours = await Collection(kv, "note", indexes={}).list(limit=200)
+        assert [one["id"] for one in first["entries"] + last["entries"]] == [
+            one.key for one in ours
+        ]
+        assert last["cursor"] == ""
+
+
+async def test_the_sessions_of_a_user(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        ours = SessionStore(kv, ttl=900, lifetime=1800, name="{session}")
+        await asyncio.gather(*(ours.create(TEXT, data={"n": n}) for n in range(102)))
+        other, _ = await ours.create(f"{TEXT}:2")
+        ended, *alive = await ours.of_user(TEXT)
+        await kv.delete(f"{{session}}:{ended.id}:end")
+        call = partial(ts, user=TEXT)
+        first = await call(f"{SESSIONS}.ofUser(user)")
+        assert first["sessions"] == [{"id": s.id, "user": TEXT, "data": s.data} for s in alive]
+        last = await call(f"{SESSIONS}.ofUser(user, cursor)", cursor=first["cursor"])
+        assert (len(last["sessions"]), last["cursor"]) == (2, "")
+        assert not await call(f"{SESSIONS}.destroyOne(user, id)", id=other[:16])
+        assert await call(f"{SESSIONS}.destroyOne(user, id)", id=alive[0].id)
+        assert await call(f"{SESSIONS}.destroyAll(user)") == 101
+        assert {entry.key.split(":")[1] for entry in await kv.list("{session}:")} == {other[:16]}
+
+
+async def test_an_update_of_a_session_loses_nothing(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        ours = SessionStore(kv, ttl=900, name="{session}")
+        for number, change, message in [
+            (2**53 + 1, "() => ({seen: true})", '"n" is NaN or beyond'),
+            (1, "async () => ({seen: true})", "Promise"),
+        ]:
+            token, _ = await ours.create("ann", data={"n": number})
+            with pytest.raises(Thrown, match=message):
+                await ts(f"{SESSIONS}.update(token, {change})", token=token)
+
+
+async def test_both_write_a_flag_alike(example: Path, node: SecuredNode) -> None:
+    rules: dict[str, Any] = {"percentage": 12.5, "users": ["42"], "where": {"country": ["NL"]}}
+    async with both(example, node) as (kv, ts), FeatureFlags(kv) as ours:
+        for given in ({}, rules):
+            await ours.set("new", **given)
+            expected = [entry.value for entry in await kv.list("flag:")]
+            assert await ts("deleteFlag(kv, 'new')")
+            assert await ours.get("new") is None
+            await ts("setFlag(kv, 'new', {...given, salt: undefined})", given=given)
+            assert [entry.value for entry in await kv.list("flag:")] == expected
+
+
+async def test_batches_above_one_transaction(example: Path, node: SecuredNode) -> None:
+    rows = {f"row:{n:04}": n for n in range(1025)}
+    async with both(example, node) as (kv, ts):
+        call = partial(ts, rows=rows, keys=list(rows))
+        await call("batchPut(kv, new Map(Object.entries(rows)), {ttlMs: 900_000})")
+        assert {one.key: one.value async for one in kv.scan("row:") if one.expires_at} == rows
+        assert await call("batchGet(kv, [...keys, 'absent'])") == [*rows.values(), None]
+        await call("batchDelete(kv, keys)")
+        with pytest.raises(Thrown, match="LIMIT_EXCEEDED"):
+            await call("batchPut(kv, rows, {atomic: true})")
+        assert not (await kv.list("row:")).entries
+        await call("batchPut(kv, new Map(Object.entries(rows).slice(1)))")
+        assert len({one.revision async for one in kv.scan("row:")}) == 1
+        with pytest.raises(Thrown, match=r"mayBeApplied: true.* after 1024 items"):
+            await call("batchPut(kv, {...rows, ['k'.repeat(9000)]: 1})")
+
+
 async def test_mistakes_are_refused(example: Path, node: SecuredNode) -> None:
     async with both(example, node) as (kv, ts):
         await Collection(kv, "old", indexes={"email": Unique("email")}).put("1", {})
@@ -312,6 +446,9 @@ async def test_mistakes_are_refused(example: Path, node: SecuredNode) -> None:
             "new Counter(kv, 'a').add(-1n, {min: 0n})": "OUT_OF_BOUNDS, mayBeApplied: false",
             "Collection.open(kv, 'old', {})": 'needs the index "email"',
             f"{USERS}.find('email', 'ann')": "reindex",
+            "setFlag(kv, 'new', {percentage: 101})": "from 0 to 100",
+            "setFlag(kv, 'new', {percent: 1})": "a flag has exactly",
+            f"{bookings('one.at')}.put('1', new class {{ get at() {{ return 1 }} }})": "getter",
             "readFlag(kv, 'wrong')": "flag:wrong is not a feature flag",
         }.items():
             with pytest.raises(Thrown, match=message):
@@ -356,15 +493,23 @@ async def test_a_forgotten_client_registers_again(example: Path, node: SecuredNo
         assert sorted(await ts(add)) == ["1", "2", "3"]
 
 
-async def test_a_write_whose_answer_is_lost_counts_once(example: Path, node: SecuredNode) -> None:
-    """A crash hits this moment only by chance, so a proxy replaces the first answers by errors."""
-    errors = [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.ABORTED]
+ADD = "kv.txn({operations: [{add: {key: Buffer.from('a:'), amount: 1n}}]})"
+
+
+@asynccontextmanager
+async def behind_proxy(
+    example: Path,
+    node: SecuredNode,
+    before_answer: Callable[[Any], Awaitable[None]],
+    **options: Any,
+) -> AsyncIterator[TypeScript]:
+    """`before_answer` gets the gRPC context of each transaction that the node has applied."""
 
     async def forward(method: str, request: bytes, context: Any) -> Any:
         call: Any = wire.channel.unary_unary(f"/kvorumpb.v1.KV/{method}")
         answer = await call(request)
-        if method == "Txn" and errors:
-            context.set_code(errors.pop())
+        if method == "Txn":
+            await before_answer(context)
         return answer
 
     methods: dict[str, Any] = {
@@ -379,12 +524,99 @@ async def test_a_write_whose_answer_is_lost_counts_once(example: Path, node: Sec
     try:
         async with (
             WireClient(node.address, node.security("writer")) as wire,
-            connected(example, addresses=[address]) as ts,
+            connected(example, addresses=[address], **options) as ts,
         ):
-            added = await ts("kv.txn({operations: [{add: {key: Buffer.from('a:'), amount: 1n}}]})")
+            yield ts
     finally:
         await proxy.stop(None)
+
+
+async def test_a_write_whose_answer_is_lost_counts_once(example: Path, node: SecuredNode) -> None:
+    """A crash hits this moment only by chance, so a proxy replaces the first answers by errors."""
+    errors = [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.ABORTED]
+
+    async def fail(context: Any) -> None:
+        if errors:
+            context.set_code(errors.pop())
+
+    async with behind_proxy(example, node, fail) as ts:
+        added = await ts(ADD)
     assert (added["results"][0]["add"]["value"], errors) == ("1", [])
+
+
+async def test_a_connection_that_fails_is_replaced(example: Path, node: SecuredNode) -> None:
+    """Behind a Service, only a new connection leads away from a node that is cut off."""
+    peers: list[str] = []
+
+    async def fail_first_connection(context: Any) -> None:
+        peers.append(context.peer())
+        if peers[-1] == peers[0]:
+            context.set_code(grpc.StatusCode.UNAVAILABLE)
+
+    async with behind_proxy(example, node, fail_first_connection) as ts:
+        added = await asyncio.gather(*(ts(ADD) for _ in range(10)))
+    assert sorted(int(one["results"][0]["add"]["value"]) for one in added) == list(range(1, 11))
+
+
+async def test_a_burst_waits_in_the_client(example: Path, node: SecuredNode) -> None:
+    answering = asyncio.Event()
+
+    async def hold(_: Any) -> None:
+        await answering.wait()
+
+    attempt = f"{ADD}.then(() => 'done', (error) => error.mayBeApplied ? 'sent' : error.reason)"
+    burst = f"Promise.all(Array.from({{length: 100}}, () => {attempt}))"
+    async with behind_proxy(example, node, hold, timeoutMs=5000) as ts:
+        assert await ts(burst) == ["sent"] * 64 + ["RESOURCE_EXHAUSTED"] * 36
+        answering.set()
+        assert await ts(burst) == ["done"] * 100
+
+
+async def test_a_token_file_is_read_again(example: Path, node: SecuredNode, tmp_path: Path) -> None:
+    file, tls = tmp_path / "token", {"ca": node.certificates.tls().ca}
+    file.write_text(node.tokens["writer"])
+    async with connected(example, target=node.address, tls=tls, tokenFile=file) as ts:
+        with pytest.raises(Thrown, match="PERMISSION_DENIED"):
+            await ts("kv.putJson('secret', 1)")
+        file.write_text(node.tokens["administrator"])
+        assert await ts("kv.putJson('secret', 1)")
+
+
+async def test_the_package_works_in_an_empty_project(node: SecuredNode, tmp_path: Path) -> None:
+    project, checkout = tmp_path / "project", tmp_path / "checkout"
+    await asyncio.to_thread(install, project, checkout)
+    assert (project / f"kvorum-{kvorum.__version__}.tgz").exists(), "update package.json"
+    [program] = re.findall(r"```ts\n(.*?)```", README, re.S)
+    (project / "main.ts").write_text(program)
+    mistakes = (ROOT / "tests/examples/typescript/compile-errors.ts").read_text()
+    (project / "mistakes.ts").write_text(mistakes.replace("../client.js", "kvorum/client.js"))
+    (project / "token").write_text(node.tokens["administrator"] + "\n")
+    variables = {  # as the Helm chart prints them
+        "KVORUM_TARGET": f"kvorum://localhost:{node.address.rpartition(':')[2]}/shop",
+        "KVORUM_TLS_CA": str(node.certificates.tls().ca),
+        "KVORUM_TOKEN_FILE": str(project / "token"),
+    }
+
+    def run(*command: str | Path) -> str:
+        ended = subprocess.run(
+            command,
+            cwd=project,
+            env=os.environ | variables,
+            capture_output=True,
+            text=True,
+            timeout=300,
+            check=False,
+        )
+        assert ended.returncode == 0, ended.stdout + ended.stderr
+        return ended.stdout
+
+    tsc = checkout / "examples/typescript/node_modules/.bin/tsc"
+    flags = ("--strict", "--module", "nodenext", "--types", "node")
+    await asyncio.to_thread(run, tsc, *flags, "main.ts", "mistakes.ts")
+    async with node.store("administrator") as kv:
+        await kv.namespaces.create("shop")
+        assert await asyncio.to_thread(run, "node", "main.js") == "<h1>hello</h1>\n"
+        assert await Cache(kv.namespace("shop"), "pages", ttl=900).get("home") == "<h1>hello</h1>"
 
 
 def test_the_vectors(example: Path) -> None:

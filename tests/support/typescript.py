@@ -30,6 +30,18 @@ def build(directory: Path) -> None:
     subprocess.run(["bash", "-ec", script], cwd=directory, env=variables, timeout=600, check=True)
 
 
+def install(project: Path, checkout: Path) -> None:
+    """Create a project, and install the package as the README says, from a copy of its sources."""
+    built = shutil.ignore_patterns("node_modules", "dist", "generated")
+    for folder in ("proto", "examples/typescript"):
+        shutil.copytree(ROOT / folder, checkout / folder, ignore=built)
+    project.mkdir()
+    (project / "package.json").write_text('{"type": "module"}')
+    [script] = re.findall(r"^    npm ci --prefix.*\n.*\n", README, re.M)
+    variables = os.environ | {"KVORUM": str(checkout)}
+    subprocess.run(["bash", "-ec", script], cwd=project, env=variables, timeout=600, check=True)
+
+
 class Thrown(Exception):
     """An expression has thrown an error."""
 

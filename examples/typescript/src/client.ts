@@ -1,13 +1,14 @@
 // Reads and writes one namespace. Calls can run concurrently, and each write is applied once.
 import { randomBytes } from "node:crypto";
-import { Connection, type ConnectionOptions, KvorumError } from "./connection.js";
-import { checkName, prefixRange } from "./encoding.js";
+import { Connection, KvorumError } from "./connection.js";
+import { checkName, type Expiry, expiry, fromJson, prefixRange, toJson, utf8 } from "./encoding.js";
 import type {
   DeepPartial,
   Transaction,
   TransactionResult,
 } from "./generated/kvorumpb/v1/command.js";
 import { GetRequest, KVService, ListRequest, TxnRequest } from "./generated/kvorumpb/v1/kv.js";
+import { complete, type Options } from "./options.js";
 
 /** Forbids fields that the message lacks. TypeScript itself does this only in object literals. */
 type Known<T, Message> = T extends Buffer | string | number | bigint | boolean | undefined
@@ -30,7 +31,8 @@ export class Kvorum {
   ) {}
 
   /** Connect once, and share the result in the whole program. */
-  static async connect(options: ConnectionOptions & { namespace?: string }): Promise<Kvorum> {
+  static async connect(given: Options = {}): Promise<Kvorum> {
+    const options = complete(given);
     const connection = new Connection(options);
     const name = options.namespace || "default";
     try {
@@ -50,6 +52,25 @@ export class Kvorum {
     this.connection.close();
   }
 
+  /** Returns the value of a key, or undefined if the key is absent. */
+  async getJson<T>(key: string): Promise<T | undefined> {
+    const record = await this.get(utf8(key));
+    return record && fromJson<T>(record.value);
+  }
+
+  /** Creates or replaces a record, and returns its revision. */
+  async putJson(key: string, value: unknown, options: Expiry = {}): Promise<bigint> {
+    const put = { key: utf8(key), value: toJson(value), ...expiry(options) };
+    return (await this.txn({ operations: [{ put }] })).revision;
+  }
+
+  /** Returns whether the key existed. */
+  async delete(key: string): Promise<boolean> {
+    const { results } = await this.txn({ operations: [{ delete: { key: utf8(key) } }] });
+    return results[0].delete!.deleted;
+  }
+
+  /** Returns the whole record, with its value as bytes. */
   async get(key: Buffer) {
     const request = GetRequest.create({ namespace: this.namespace, key });
     return (await this.connection.call(KVService.get, () => request)).record;
@@ -69,7 +90,8 @@ export class Kvorum {
     if (steps.some(({ deleteRange }) => deleteRange && !deleteRange.range?.end?.length)) {
       throw new RangeError("deleteRange without an end could delete all keys: use deletePrefix");
     }
-    return steps.every((step) => step.get || step.list) ? this.send(request) : this.write(request);
+    const isRead = steps.every((step) => step.get || step.list);
+    return isRead ? this.send(() => request) : this.write(request);
   }
 
   /** Deletes the keys with the prefix, up to 1,000 in each transaction. Returns their number. */
@@ -97,12 +119,16 @@ export class Kvorum {
     for (;;) {
       const registration = (this.clientId ??= this.register());
       const clientId = await registration;
-      const sequence = ++this.sequence;
-      // A node refuses an acknowledged write. `sequence - 1` may still be on its way.
-      const [oldest] = this.pending.add(sequence);
-      const origin = { clientId, sequence, acknowledged: oldest - 1n };
+      // The write gets its number when it is first sent, because the cluster limits how many
+      // numbers a client has open.
+      let sequence = 0n;
       try {
-        return await this.send({ ...request, origin });
+        return await this.send(() => {
+          sequence ||= ++this.sequence;
+          // A node refuses an acknowledged write. `sequence - 1` may still be on its way.
+          const [oldest] = this.pending.add(sequence);
+          return { ...request, origin: { clientId, sequence, acknowledged: oldest - 1n } };
+        });
       } catch (error) {
         if (!(error instanceof KvorumError && error.reason === "CLIENT_FORGOTTEN")) throw error;
         if (this.clientId === registration) this.clientId = undefined;
@@ -127,7 +153,7 @@ export class Kvorum {
     }
   }
 
-  private async send(request: TxnRequest): Promise<TransactionResult> {
-    return (await this.connection.call(KVService.txn, () => request)).result!;
+  private async send(request: () => TxnRequest): Promise<TransactionResult> {
+    return (await this.connection.call(KVService.txn, request)).result!;
   }
 }

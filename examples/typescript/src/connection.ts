@@ -1,10 +1,12 @@
 // Sends a call to one node after the other, until it is answered or its deadline has passed.
 import { randomInt } from "node:crypto";
+import { readFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { Client, credentials, Metadata, status } from "@grpc/grpc-js";
 import type { MethodDefinition, ServiceError } from "@grpc/grpc-js";
 import { ErrorInfo, RetryInfo } from "./generated/google/rpc/error_details.js";
 import { Status } from "./generated/google/rpc/status.js";
+import { Semaphore } from "./semaphore.js";
 
 export interface ConnectionOptions {
   /** The `host:port` of each node, or of a service in front of them. */
@@ -14,12 +16,17 @@ export interface ConnectionOptions {
   /** A name in the certificates of all nodes. Set it for TLS with IP addresses. */
   serverName?: string;
   token?: string;
+  /** The path of a file with the token. Each call reads it, so the token can be rotated. */
+  tokenFile?: string;
   /** The time for a call with all its retries. The default is 30 seconds. */
   timeoutMs?: number;
 }
 
 const CHANNEL_OPTIONS = {
-  "grpc.service_config": '{"loadBalancingConfig": [{"round_robin": {}}]}',
+  // grpc-js has no health checks, so round_robin would keep sending calls to a node that is cut off.
+  "grpc.service_config": '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}',
+  // Otherwise, a new channel would share the connection of the channel that it replaces.
+  "grpc.use_local_subchannel_pool": 1,
   "grpc.keepalive_time_ms": 10_000,
   "grpc.keepalive_timeout_ms": 3_000,
   "grpc.max_reconnect_backoff_ms": 1_000,
@@ -28,6 +35,12 @@ const CHANNEL_OPTIONS = {
 };
 /** A frozen node must not use up the time of the whole call. */
 const ATTEMPT_MS = 6_000;
+/** Further calls wait here. On a node, they would time out, and their retries would add load. */
+const MAX_CONCURRENT_CALLS = 64;
+/** A call that has waited for this share of its time is not sent, because it could hardly finish. */
+const MAX_WAITING_SHARE = 0.8;
+/** This limits the rate of new connections during an outage. */
+const MIN_CHANNEL_AGE_MS = 1_000;
 const { ABORTED, CANCELLED, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, UNKNOWN } = status;
 const UNANSWERED = [ABORTED, CANCELLED, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, UNKNOWN];
 
@@ -37,7 +50,7 @@ export class KvorumError extends Error {
   readonly metadata: Record<string, string>;
   /** False if it is certain that no attempt of the write was applied. */
   readonly mayBeApplied: boolean;
-  /** Undefined if a retry cannot succeed. */
+  /** The pause before the next attempt. Undefined if the client does not retry this error. */
   readonly retryMs?: number;
 
   constructor(cause: ServiceError, earlier?: KvorumError) {
@@ -57,40 +70,76 @@ export class KvorumError extends Error {
   }
 }
 
+/** The error of a call that was never sent, because too many calls were ahead of it. */
+function notSent(): KvorumError {
+  const details = "the call was not sent, because it has waited too long for earlier calls";
+  const fields = { code: status.RESOURCE_EXHAUSTED, details, metadata: new Metadata() };
+  return new KvorumError(Object.assign(new Error(details), fields));
+}
+
+type Channel = { address: string; client: Client; openedAt: number };
+
 export class Connection {
-  private readonly nodes: Client[];
-  private readonly metadata = new Metadata();
+  private readonly channels: Channel[];
+  private readonly open: (address: string) => Channel;
+  private readonly readToken: () => string | undefined;
+  private readonly calls = new Semaphore(MAX_CONCURRENT_CALLS);
   private readonly timeoutMs: number;
   private current: number;
+  private isClosed = false;
 
-  constructor({ addresses, tls, serverName, token, timeoutMs = 30_000 }: ConnectionOptions) {
-    if (token && !tls) throw new Error("a token needs TLS, because others could read it");
-    if (token) this.metadata.set("authorization", `Bearer ${token.trim()}`);
+  constructor({ addresses, tls, serverName, token, tokenFile, timeoutMs }: ConnectionOptions) {
+    if ((token || tokenFile) && !tls) {
+      throw new Error("a token needs TLS, because others could read it");
+    }
+    this.readToken = () => token || (tokenFile && readFileSync(tokenFile, "utf8"));
     const security = tls
       ? credentials.createSsl(tls.ca, tls.key, tls.cert)
       : credentials.createInsecure();
     const name = serverName ? { "grpc.ssl_target_name_override": serverName } : {};
     const options = { ...CHANNEL_OPTIONS, ...name };
-    this.nodes = addresses.map((address) => new Client(address.trim(), security, options));
+    this.open = (address) => ({
+      address,
+      client: new Client(address.trim(), security, options),
+      openedAt: performance.now(),
+    });
+    this.channels = addresses.map(this.open);
     this.current = randomInt(addresses.length);
-    this.timeoutMs = timeoutMs;
+    this.timeoutMs = timeoutMs ?? 30_000;
   }
 
   /** `request` runs for each attempt. A write needs an origin, or it could be applied twice. */
   async call<In, Out>(method: MethodDefinition<In, Out>, request: () => In): Promise<Out> {
-    const end = performance.now() + this.timeoutMs;
+    const began = performance.now();
+    // Waiting needs no timer, because all calls ahead of this one have earlier deadlines.
+    return this.calls.run(() => {
+      if (performance.now() - began > this.timeoutMs * MAX_WAITING_SHARE) throw notSent();
+      return this.send(method, request, began + this.timeoutMs);
+    });
+  }
+
+  close(): void {
+    this.isClosed = true;
+    for (const { client } of this.channels) client.close();
+  }
+
+  private async send<In, Out>(method: MethodDefinition<In, Out>, request: () => In, end: number) {
+    const metadata = new Metadata();
+    const token = this.readToken()?.trim();
+    if (token) metadata.set("authorization", `Bearer ${token}`);
     for (let error: KvorumError | undefined; ;) {
-      const node = this.current;
+      if (this.isClosed) throw error ?? new Error("the client is closed");
+      const channel = this.channels[this.current];
       // gRPC would report an integer that is out of range as INTERNAL, which is retried.
       const bytes = method.requestSerialize(request());
       const deadline = Date.now() + Math.min(ATTEMPT_MS, end - performance.now());
       const [failure, response] = await new Promise<[ServiceError | null, Out?]>((resolve) =>
-        this.nodes[node].makeUnaryRequest(
+        channel.client.makeUnaryRequest(
           method.path,
           (same) => same,
           method.responseDeserialize,
           bytes,
-          this.metadata,
+          metadata,
           { deadline },
           (...answer) => resolve(answer),
         ),
@@ -98,14 +147,23 @@ export class Connection {
       if (!failure) return response!;
       error = new KvorumError(failure, error);
       if (error.retryMs === undefined) throw error;
-      if (this.current === node) this.current = (node + 1) % this.nodes.length;
+      this.leave(channel, error);
       const pause = error.retryMs + randomInt(50);
       if (performance.now() + pause >= end) throw error;
       await sleep(pause);
     }
   }
 
-  close(): void {
-    for (const node of this.nodes) node.close();
+  /**
+   * Moves on to the next address, and replaces the channel that has failed. A node that is cut off
+   * from the others keeps its connections, and a Service sends only new ones to a ready node.
+   */
+  private leave(channel: Channel, { reason }: KvorumError): void {
+    if (this.isClosed || channel !== this.channels[this.current]) return;
+    if (reason !== "OVERLOADED" && performance.now() - channel.openedAt >= MIN_CHANNEL_AGE_MS) {
+      channel.client.close(); // Attempts that were already sent still get their answers.
+      this.channels[this.current] = this.open(channel.address);
+    }
+    this.current = (this.current + 1) % this.channels.length;
   }
 }

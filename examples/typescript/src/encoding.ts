@@ -2,6 +2,8 @@
 import { createHash } from "node:crypto";
 import type { KeyRange } from "./generated/kvorumpb/v1/command.js";
 
+export { fromJson, toJson } from "./json.js";
+
 const MAX_KEY_BYTES = 8192;
 
 export function utf8(text: string): Buffer {
@@ -45,15 +47,10 @@ export function positive(number: number): bigint {
   throw new RangeError(`expected a positive integer, not ${number}`);
 }
 
-export const toJson = (value: unknown) => Buffer.from(JSON.stringify(value, refuseInexact));
-export const fromJson = <T>(data: Buffer): T => JSON.parse(data.toString(), refuseInexact);
+/** Without either field, a write removes the TTL of an existing record, as in Python. */
+export type Expiry = { ttlMs?: number; keepTtl?: boolean };
 
-function refuseInexact(field: string, value: unknown): unknown {
-  if (typeof value === "number" && !(Math.abs(value) <= Number.MAX_SAFE_INTEGER)) {
-    throw new RangeError(`the number in "${field}" is NaN or beyond 2^53: store it as text`);
-  }
-  if (!field.isWellFormed() || (typeof value === "string" && !value.isWellFormed())) {
-    throw new RangeError(`the text in "${field}" contains a lone surrogate`);
-  }
-  return value;
+/** Returns the fields of a put for these options. */
+export function expiry({ ttlMs, keepTtl = false }: Expiry) {
+  return { ttlMs: ttlMs === undefined ? 0n : positive(ttlMs), keepTtl };
 }

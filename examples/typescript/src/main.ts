@@ -1,26 +1,19 @@
 // Uses each pattern once. README.md explains how to run it.
-import { readFileSync } from "node:fs";
-import { Kvorum } from "./client.js";
-import { batchPut } from "./patterns/batch.js";
-import { Cache } from "./patterns/cache.js";
-import { Collection } from "./patterns/collection.js";
-import { Counter } from "./patterns/counter.js";
-import { Expiring } from "./patterns/expiring.js";
-import { evaluate, readFlag } from "./patterns/flags.js";
-import { page } from "./patterns/pagination.js";
-import { RateLimiter } from "./patterns/rate-limiter.js";
-import { SessionStore } from "./patterns/sessions.js";
+import {
+  batchPut,
+  Cache,
+  Collection,
+  Counter,
+  evaluate,
+  Expiring,
+  Kvorum,
+  page,
+  RateLimiter,
+  readFlag,
+  SessionStore,
+} from "./index.js";
 
-const [ca, cert, key] = ["CA", "CERT", "KEY"]
-  .map((name) => process.env[`KVORUM_TLS_${name}`])
-  .map((path) => (path ? readFileSync(path) : undefined));
-const kv = await Kvorum.connect({
-  addresses: process.argv[2].split(","),
-  namespace: process.argv[3],
-  tls: ca && { ca, cert, key },
-  serverName: process.env.KVORUM_TLS_SERVER_NAME,
-  token: process.env.KVORUM_TOKEN,
-});
+const kv = await Kvorum.connect({ target: process.argv[2], namespace: process.argv[3] });
 
 const members = await Collection.open<{ email: string }>(kv, "member", {
   email: { fields: ["email"], unique: true, values: (member) => [member.email] },

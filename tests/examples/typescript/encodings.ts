@@ -1,7 +1,8 @@
-// Checks the example against the test vectors, whose path is the argument.
+// Checks the example against the test vectors, whose path is the argument, and checks its parsers.
 import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { below, escapePart, fromJson, toJson, unescapePart } from "../encoding.js";
+import { complete } from "../options.js";
 import { storedTag } from "../patterns/cache.js";
 import { indexValue } from "../patterns/collection.js";
 import { evaluate } from "../patterns/flags.js";
@@ -41,4 +42,52 @@ assert.throws(() => fromJson(Buffer.from('{"id": 9007199254740993}')), /"id" is 
 for (const value of [NaN, Infinity, "\ud800"]) assert.throws(() => toJson([value]), RangeError);
 for (const value of [1.5, 2 ** 53, -(2 ** 53), 2n ** 63n, "\ud800"]) {
   assert.throws(() => indexValue(value), RangeError);
+}
+
+class Money {
+  toJSON = () => "1.50";
+}
+const changed = {
+  BigInt: 1n,
+  Date: new Date(),
+  Error: new Error(),
+  Function: () => 1,
+  Map: new Map(),
+  Money: new Money(),
+  Promise: Promise.resolve(),
+  Set: new Set(),
+  Symbol: Symbol(),
+  Uint8Array: Buffer.alloc(1),
+};
+for (const [type, value] of Object.entries(changed)) {
+  assert.throws(() => toJson(value), RegExp(`the value has the type ${type},`));
+  assert.throws(() => toJson([{ a: value }]), RegExp(`"a" has the type ${type},`));
+}
+for (const value of [undefined, [undefined], Array(1)]) {
+  assert.throws(() => toJson(value), /Undefined/);
+}
+assert.throws(() => fromJson(Buffer.from('"\xff"', "latin1")), /UTF-8/);
+class User {
+  name = "ann";
+  age = undefined;
+}
+assert.equal(`${toJson([new User(), Object.create(null), null])}`, '[{"name":"ann"},{},null]');
+
+const env = { KVORUM_TARGET: "kvorum://h1:1,h2,[::1]/shop\n", KVORUM_TLS: "on", KVORUM_TOKEN: "t" };
+const { addresses, namespace, tls, token } = complete({ tokenFile: "file" }, env);
+assert.deepEqual(addresses, ["h1:1", "h2:7100", "[::1]:7100"]);
+assert.deepEqual([namespace, Boolean(tls), token], ["shop", true, undefined]);
+assert.deepEqual(complete({ addresses }, env), { addresses });
+assert.throws(() => complete({ namespace: "other" }, env), /names the namespace "shop"/);
+assert.throws(() => complete({}, { ...env, KVORUM_TLS: "maybe" }), /on or off/);
+for (const target of [
+  "",
+  "memory:",
+  "data",
+  "./data",
+  "http://h:1",
+  "kvorum://",
+  "kvorum://h/a/3",
+]) {
+  assert.throws(() => complete({ target }, {}), /target/);
 }

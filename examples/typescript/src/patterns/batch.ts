@@ -1,22 +1,92 @@
-// Reads, writes or deletes up to 1,024 keys in one transaction.
+// Reads, writes or deletes many keys. A batch that fits into one transaction is atomic. A larger
+// one is divided into chunks, which are sent one after the other.
 import type { Kvorum } from "../client.js";
-import { fromJson, toJson, utf8 } from "../encoding.js";
+import { type Expiry, expiry, fromJson, toJson, utf8 } from "../encoding.js";
+
+type Item = { key: Buffer; value?: Buffer };
+/** With `atomic`, a batch that is too large for one transaction fails with LIMIT_EXCEEDED. */
+type BatchOptions = { atomic?: boolean };
+
+const TRANSACTION = { items: 1024, bytes: 32 << 20 };
+/** The cluster remembers the result of this many writes, which a retry needs. */
+const CHUNK = { items: 512, bytes: 512 << 10 };
+/** An upper bound for what an operation adds to the size of its key and its value. */
+const OVERHEAD_BYTES = 32;
+
+/** The first `done` items were written. `cause` is the error of the next chunk. */
+export class BatchInterrupted extends Error {
+  readonly mayBeApplied = true;
+
+  constructor(
+    readonly done: number,
+    cause: unknown,
+  ) {
+    super(`the batch was interrupted after ${done} items: ${cause}`, { cause });
+  }
+}
 
 /** Returns the values in the order of the keys, with undefined for an absent key. */
-export async function batchGet<T>(kv: Kvorum, keys: string[]): Promise<(T | undefined)[]> {
-  const operations = keys.map((key) => ({ get: { key: utf8(key) } }));
-  const results = keys.length ? (await kv.txn({ operations })).results : [];
-  return results.map(({ get }) => get?.record && fromJson<T>(get.record.value));
+export async function batchGet<T>(kv: Kvorum, keys: string[], options: BatchOptions = {}) {
+  const items = keys.map((key) => ({ key: utf8(key) }));
+  const values: (T | undefined)[] = [];
+  for (const chunk of chunks(items, options)) {
+    const { results } = await kv.txn({ operations: chunk.map((get) => ({ get })) });
+    values.push(...results.map(({ get }) => get?.record && fromJson<T>(get.record.value)));
+  }
+  return values;
 }
 
-export async function batchPut(kv: Kvorum, items: Record<string, unknown>): Promise<void> {
-  const operations = Object.entries(items).map(([key, value]) => ({
-    put: { key: utf8(key), value: toJson(value) },
-  }));
-  if (operations.length) await kv.txn({ operations });
+/** Nothing is written if one of the values is not valid as JSON. */
+export async function batchPut(
+  kv: Kvorum,
+  items: Record<string, unknown> | Map<string, unknown>,
+  options: BatchOptions & Expiry = {},
+): Promise<void> {
+  const pairs = items instanceof Map ? [...items] : Object.entries(items);
+  const ttl = expiry(options);
+  const puts = pairs.map(([key, value]) => ({ key: utf8(key), value: toJson(value), ...ttl }));
+  await write(kv, "put", chunks(puts, options));
 }
 
-export async function batchDelete(kv: Kvorum, keys: string[]): Promise<void> {
-  const operations = [...new Set(keys)].map((key) => ({ delete: { key: utf8(key) } }));
-  if (operations.length) await kv.txn({ operations });
+export async function batchDelete(kv: Kvorum, keys: string[], options: BatchOptions = {}) {
+  const items = [...new Set(keys)].map((key) => ({ key: utf8(key) }));
+  await write(kv, "delete", chunks(items, options));
+}
+
+async function write(kv: Kvorum, kind: "put" | "delete", all: Item[][]): Promise<void> {
+  let done = 0;
+  for (const chunk of all) {
+    const operations = chunk.map((item) =>
+      kind === "put" ? { put: item } : { delete: { key: item.key } },
+    );
+    try {
+      await kv.txn({ operations });
+    } catch (error) {
+      throw done ? new BatchInterrupted(done, error) : error;
+    }
+    done += chunk.length;
+  }
+}
+
+function chunks<T extends Item>(items: T[], { atomic }: BatchOptions): T[][] {
+  const transactions = divide(items, TRANSACTION);
+  if (transactions.length <= 1) return transactions;
+  return atomic ? [items] : divide(items, CHUNK);
+}
+
+function divide<T extends Item>(items: T[], limit: typeof CHUNK): T[][] {
+  const parts: T[][] = [];
+  let bytes = 0;
+  for (const item of items) {
+    const size = item.key.length + (item.value?.length ?? 0) + OVERHEAD_BYTES;
+    const last = parts.at(-1);
+    if (last && last.length < limit.items && bytes + size <= limit.bytes) {
+      last.push(item);
+      bytes += size;
+    } else {
+      parts.push([item]);
+      bytes = size;
+    }
+  }
+  return parts;
 }

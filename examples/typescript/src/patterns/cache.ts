@@ -2,6 +2,7 @@
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Kvorum } from "../client.js";
 import { below, fromJson, positive, sha256, toJson } from "../encoding.js";
+import { TransactionResult } from "../generated/kvorumpb/v1/command.js";
 
 type Metadata = { tags?: Record<string, number>; at?: number; stale?: boolean };
 
@@ -41,8 +42,6 @@ export class Cache<T> {
     const [entry, lease] = [this.key("e", id), this.key("l", id)];
     const names = [...new Set(tags.map(storedTag))];
     const keys = names.map((tag) => this.key("t", tag));
-    // With eviction, an entry is only valid while all its tags have records.
-    const required = this.kv.evicts ? keys : [];
     const awaited = new Set<bigint>();
     for (; ; await sleep(100)) {
       const seen = await this.read(id);
@@ -53,9 +52,7 @@ export class Cache<T> {
         if (awaited.add(taken.revision).size > MAX_FUTILE_WAITS) return compute();
         continue;
       }
-      for (const key of required) {
-        await this.kv.txn({ checks: [{ key, exists: false }], operations: [this.putTag(key)] });
-      }
+      await this.createTags(keys);
       const begun = await this.kv.txn({
         checks: [
           { key: entry, revision: seen.revision },
@@ -67,25 +64,45 @@ export class Cache<T> {
         ],
       });
       if (!begun.succeeded) continue;
-      const revisions = keys.map((_, i) => begun.results[i].get!.record?.revision ?? 0n);
       const held = { key: lease, revision: begun.revision };
       try {
         const value = await compute();
-        const captured = Object.fromEntries(names.map((tag, i) => [tag, Number(revisions[i])]));
-        const metadata = toJson({ tags: captured, at: Number(begun.logTimeMs) });
-        await this.kv.txn({
-          checks: [held, ...keys.map((key, i) => ({ key, revision: revisions[i] }))],
-          operations: [
-            ...required.map((key) => ({ touch: { key, ttlMs: this.maxTtlMs } })),
-            { put: { key: entry, value: toJson(value), metadata, ttlMs: this.ttlMs } },
-          ],
-        });
+        const { checks, operations } = this.putEntry(entry, value, names, begun);
+        await this.kv.txn({ checks: [held, ...checks], operations });
         return value;
       } finally {
         const release = this.kv.txn({ checks: [held], operations: [{ delete: { key: lease } }] });
         await release.catch(() => {}); // The lease then expires.
       }
     }
+  }
+
+  /**
+   * Stores a value, and keeps a running computation from storing its own. If one of the tags is
+   * invalidated during the call, the entry is deleted, and the result is false. An earlier
+   * invalidation is not detected, so use `getOrCompute` for a value that is derived from other data.
+   */
+  async set(id: string, value: T, tags: string[] = []): Promise<boolean> {
+    const [entry, lease] = [this.key("e", id), this.key("l", id)];
+    const names = [...new Set(tags.map(storedTag))];
+    const keys = names.map((tag) => this.key("t", tag));
+    await this.createTags(keys);
+    const gets = keys.map((key) => ({ get: { key } }));
+    const read = gets.length ? await this.kv.txn({ operations: gets }) : TransactionResult.create();
+    const { checks, operations } = this.putEntry(entry, value, names, read);
+    const { succeeded } = await this.kv.txn({
+      // A tag that was invalidated and has expired since the read has the revision 0 again.
+      checks: this.kv.evicts ? checks : keys.map((key) => ({ key, unchangedSince: read.revision })),
+      operations: [...operations, { delete: { key: lease } }],
+      otherwise: [entry, lease].map((key) => ({ delete: { key } })),
+    });
+    return succeeded;
+  }
+
+  /** Returns whether the entry existed. The result of a running computation will not be stored. */
+  async delete(id: string): Promise<boolean> {
+    const operations = [this.key("e", id), this.key("l", id)].map((key) => ({ delete: { key } }));
+    return (await this.kv.txn({ operations })).results[0].delete!.deleted;
   }
 
   async invalidate(tag: string): Promise<void> {
@@ -108,6 +125,27 @@ export class Cache<T> {
     };
     const isHit = succeeded && Object.values(tags).every(isCurrent);
     return { revision, value: isHit ? fromJson<T>(entry.value) : undefined };
+  }
+
+  /** With eviction, an entry is only valid while all its tags have records. */
+  private async createTags(keys: Buffer[]): Promise<void> {
+    if (!this.kv.evicts) return;
+    for (const key of keys) {
+      await this.kv.txn({ checks: [{ key, exists: false }], operations: [this.putTag(key)] });
+    }
+  }
+
+  /** Returns the transaction that stores an entry. The first results of `read` are its tags. */
+  private putEntry(entry: Buffer, value: T, tags: string[], read: TransactionResult) {
+    const checks = tags.map((tag, i) => ({
+      key: this.key("t", tag),
+      revision: read.results[i].get!.record?.revision ?? 0n,
+    }));
+    const captured = Object.fromEntries(tags.map((tag, i) => [tag, Number(checks[i].revision)]));
+    const metadata = toJson({ tags: captured, at: Number(read.logTimeMs) });
+    const touches = checks.map(({ key }) => ({ touch: { key, ttlMs: this.maxTtlMs } }));
+    const put = { key: entry, value: toJson(value), metadata, ttlMs: this.ttlMs };
+    return { checks, operations: [...(this.kv.evicts ? touches : []), { put }] };
   }
 
   private putTag(key: Buffer) {

@@ -5,6 +5,8 @@ import {
   below,
   checkName,
   escapePart,
+  type Expiry,
+  expiry,
   fromJson,
   prefixRange,
   toJson,
@@ -26,6 +28,10 @@ export interface Index<T> {
 
 type Definitions = Record<string, { fields: string[] | null; unique: boolean; complete?: boolean }>;
 type Catalog = { indexes: Definitions; reindexing: { indexes: Definitions } | null };
+
+const PAGE_SIZE = 100;
+/** Matches a time in an index value, whether it was a Date or text. */
+const TIME = /\d{4}-?\d\d-?\d\dT\d\d/;
 
 export function indexValue(value: IndexValue): Buffer {
   if (typeof value === "string" && !value.startsWith("\0")) return utf8(value);
@@ -76,19 +82,19 @@ export class Collection<T> {
   }
 
   /**
-   * Writes a record, or fails with the reason UNIQUE_VIOLATION. An existing record keeps its TTL.
+   * Writes a record, or fails with the reason UNIQUE_VIOLATION.
    * Returns false if the record does not have the given `revision`. An absent record has 0n.
    */
-  async put(id: string, record: T, revision?: bigint): Promise<boolean> {
+  async put(id: string, record: T, revision?: bigint, options: Expiry = {}): Promise<boolean> {
     const key = utf8(`${this.name}:${escapePart(id)}`);
-    const indexEntries = Object.entries(this.indexes).flatMap(([index, { values, unique }]) =>
-      values(record)
-        .flatMap((value) => (value == null ? [] : [indexValue(value)]))
-        .filter((value, i, all) => all.findIndex((other) => other.equals(value)) === i)
-        .map((value) => ({ index: `${this.name}:${index}`, value, unique })),
-    );
+    const value = toJson(record);
+    const indexEntries = this.indexEntries(record);
+    if (!isDeepStrictEqual(indexEntries, this.indexEntries(fromJson(value)))) {
+      throw new TypeError(`an index of "${this.name}" uses a getter or a field that is not stored`);
+    }
+    if (indexEntries.some((entry) => TIME.test(`${entry.value}`))) await this.checkTimes(key);
     const checks = revision === undefined ? [] : [{ key, revision }];
-    const put = { key, value: toJson(record), indexEntries, keepTtl: true };
+    const put = { key, value, indexEntries, ...expiry(options) };
     return (await this.kv.txn({ checks, operations: [{ put }] })).succeeded;
   }
 
@@ -106,8 +112,54 @@ export class Collection<T> {
     if (!this.stored[name]?.complete) await this.readCatalog();
     if (!this.stored[name]?.complete) throw new Error(`the index "${name}" needs Python's reindex`);
     const index = { index: `${this.name}:${name}`, value: indexValue(value) };
-    const found = await this.kv.list({ index, pageSize: 100, pageToken: cursor });
+    const found = await this.kv.list({ index, pageSize: PAGE_SIZE, pageToken: cursor });
     return { entries: found.records.map((one) => this.entry(one)), cursor: found.nextPageToken };
+  }
+
+  /** Returns a page of all records, ordered by their keys. Only the last has an empty cursor. */
+  async list(cursor = "") {
+    const prefix = `${this.name}:`;
+    const found = await this.kv.list({
+      prefix: utf8(prefix),
+      pageSize: PAGE_SIZE,
+      pageToken: cursor,
+    });
+    // A key such as `user:1:profile` is no record of the collection, unless it is in an index.
+    const records = found.records.filter(
+      ({ key, indexEntries }) =>
+        !`${key}`.includes(":", prefix.length) ||
+        indexEntries.some(({ index }) => index.startsWith(prefix)),
+    );
+    return { entries: records.map((one) => this.entry(one)), cursor: found.nextPageToken };
+  }
+
+  private indexEntries(record: T) {
+    return Object.entries(this.indexes).flatMap(([index, { values, unique }]) =>
+      values(record)
+        .flatMap((value) => (value == null ? [] : [indexValue(value)]))
+        .filter((value, i, all) => all.findIndex((other) => other.equals(value)) === i)
+        .map((value) => ({ index: `${this.name}:${index}`, value, unique })),
+    );
+  }
+
+  /**
+   * Throws if the writer of the stored record has indexed its times differently. JSON does not show
+   * whether text stands for a time, and replacing such an entry would free a unique value.
+   */
+  private async checkTimes(key: Buffer): Promise<void> {
+    const stored = await this.kv.get(key);
+    if (!stored) return;
+    for (const { index, value } of stored.indexEntries) {
+      const own = Object.keys(this.indexes).find((name) => index === `${this.name}:${name}`);
+      if (!own || !TIME.test(`${value}`)) continue;
+      const derived = this.indexes[own].values(fromJson(stored.value));
+      if (!derived.some((one) => one != null && indexValue(one).equals(value))) {
+        throw new TypeError(
+          `${key} would lose its time in the index "${own}": all programs must index it either ` +
+            "as text, or as a time without microseconds, which is new Date(text) here",
+        );
+      }
+    }
   }
 
   private entry({ key, value, revision }: { key: Buffer; value: Buffer; revision: bigint }) {

@@ -25,6 +25,11 @@ export class Expiring<T> {
     return record && fromJson<T>(record.value);
   }
 
+  /** Returns whether the value existed. */
+  async delete(id: string): Promise<boolean> {
+    return this.kv.delete(below(this.prefix, id).toString());
+  }
+
   /** Restarts the TTL. Returns false if the value is absent. */
   async touch(id: string): Promise<boolean> {
     const touch = { key: below(this.prefix, id), ttlMs: this.ttlMs };

@@ -1,6 +1,7 @@
-// Feature flags. Python or `kvorum flag` writes them, and each program evaluates them itself.
+// Feature flags. The cluster stores their rules, and each program evaluates them itself.
 import type { Kvorum } from "../client.js";
-import { checkName, fromJson, sha256, utf8 } from "../encoding.js";
+import { checkName, fromJson, sha256, toJson, utf8 } from "../encoding.js";
+import { typeOf } from "../json.js";
 
 type Scalar = string | number | boolean | null;
 
@@ -21,21 +22,48 @@ const FIELDS =
 
 /** Returns undefined for an unknown flag. Keep the result for some seconds to save round trips. */
 export async function readFlag(kv: Kvorum, name: string, set = "flag"): Promise<Flag | undefined> {
-  kv.checkPattern(set);
-  const record = await kv.get(utf8(`${set}:${checkName(name)}`));
-  if (!record) return undefined;
+  const record = await kv.get(utf8(keyOf(kv, name, set)));
   try {
-    const flag = fromJson<Flag>(record.value);
-    // An unknown field could be a rule of a newer version.
-    const typeOf = (value: unknown) => Object.prototype.toString.call(value).slice(8, -1);
-    const fields = Object.entries(flag).map(([field, value]) => `${field}: ${typeOf(value)}`);
-    if (fields.sort().join(", ") !== FIELDS) throw new Error(`it needs exactly ${FIELDS}`);
-    flag.users = flag.users.map((user) => (Number.isInteger(user) ? String(user) : user));
-    checkRules(flag);
-    return flag;
+    return record && decode(record.value);
   } catch (cause) {
-    throw new Error(`${record.key} is not a feature flag`, { cause });
+    throw new Error(`${record?.key} is not a feature flag`, { cause });
   }
+}
+
+/** Creates or replaces a flag, and returns its revision. Without rules, it is off for all users. */
+export async function setFlag(kv: Kvorum, name: string, rules: Partial<Flag>, set = "flag") {
+  const defaults: Flag = {
+    enabled: true,
+    percentage: 0,
+    salt: name,
+    users: [],
+    where: {},
+    variants: {},
+    weights: {},
+    description: "",
+  };
+  const given = fromJson<Partial<Flag>>(toJson(rules)); // This leaves out undefined fields.
+  return kv.putJson(keyOf(kv, name, set), decode(toJson({ ...defaults, ...given })));
+}
+
+/** Returns whether the flag existed. */
+export async function deleteFlag(kv: Kvorum, name: string, set = "flag"): Promise<boolean> {
+  return kv.delete(keyOf(kv, name, set));
+}
+
+function keyOf(kv: Kvorum, name: string, set: string): string {
+  kv.checkPattern(set);
+  return `${set}:${checkName(name)}`;
+}
+
+function decode(data: Buffer): Flag {
+  const flag = fromJson<Flag>(data);
+  // An unknown field could be a rule of a newer version.
+  const fields = Object.entries(flag).map(([field, value]) => `${field}: ${typeOf(value)}`);
+  if (fields.sort().join(", ") !== FIELDS) throw new Error(`a flag has exactly ${FIELDS}`);
+  flag.users = flag.users.map((user) => (Number.isInteger(user) ? String(user) : user));
+  checkRules(flag);
+  return flag;
 }
 
 /** Refuses what Python refuses, so that a wrong flag is not on in only one language. */

@@ -8,6 +8,7 @@ type Data = Record<string, unknown>;
 type Life = { user: string | null; idle_ms: number; ends: boolean };
 
 const MAX_DATA_BYTES = 256 * 1024;
+const PAGE_SIZE = 100;
 
 export function tokenOf(random: Buffer): string {
   const checksum = Buffer.alloc(4);
@@ -80,7 +81,9 @@ export class SessionStore {
     for (let found; (found = await this.read(token));) {
       const { key, value, revision } = found.data;
       const data = fromJson<Data>(value);
-      const put = { key, value: encode({ ...data, ...change(data) }), keepTtl: true };
+      const changed = change({ ...data });
+      toJson(changed ?? {}); // Spreading a Promise or a Map would silently change nothing.
+      const put = { key, value: encode({ ...data, ...changed }), keepTtl: true };
       const checks = [...found.checks, { key, revision }];
       if ((await this.kv.txn({ checks, operations: [{ put }] })).succeeded) return true;
     }
@@ -91,6 +94,57 @@ export class SessionStore {
     const { life, range } = keysOf(this.name, token);
     const checks = [{ key: life, exists: true }];
     return (await this.kv.txn({ checks, operations: [{ deleteRange: { range } }] })).succeeded;
+  }
+
+  /** Returns a page of the sessions of a user. Only the last page has an empty cursor. */
+  async ofUser(user: string, cursor = "") {
+    const { lives, next } = await this.lives({ prefix: utf8(`${escapePart(user)}:`) }, cursor);
+    const operations = lives.flatMap(({ id }) =>
+      ["data", "end"].map((part) => ({ get: { key: utf8(`${this.name}:${id}:${part}`) } })),
+    );
+    const results = lives.length ? (await this.kv.txn({ operations })).results : [];
+    const sessions = lives.flatMap(({ id, value }, i) => {
+      const [data, end] = results.slice(2 * i, 2 * i + 2).map(({ get }) => get!.record);
+      const hasEnded = !data || (fromJson<Life>(value).ends && !end);
+      return hasEnded ? [] : [{ id, user, data: fromJson<Data>(data.value) }];
+    });
+    return { sessions, cursor: next };
+  }
+
+  /** Ends the session with this ID if it belongs to the user. Returns whether it existed. */
+  async destroyOne(user: string, id: string): Promise<boolean> {
+    const { lives } = await this.lives({ value: utf8(`${escapePart(user)}:${id}`) });
+    return (await this.end(lives)) > 0;
+  }
+
+  /** Ends all sessions that the user has when the call begins. Returns their number. */
+  async destroyAll(user: string): Promise<number> {
+    let [count, cursor] = [0, ""];
+    do {
+      const { lives, next } = await this.lives({ prefix: utf8(`${escapePart(user)}:`) }, cursor);
+      count += await this.end(lives);
+      cursor = next;
+    } while (cursor);
+    return count;
+  }
+
+  /** Returns a page of the life records in the index of the users. */
+  private async lives(selection: { prefix?: Buffer; value?: Buffer }, pageToken = "") {
+    const index = { index: `${this.name}.user`, ...selection };
+    const found = await this.kv.list({ index, pageSize: PAGE_SIZE, pageToken });
+    const lives = found.records.flatMap(({ key, value }) => {
+      const [name, id, part] = key.toString().split(":");
+      return name === this.name && part === "life" ? [{ id, value }] : [];
+    });
+    return { lives, next: found.nextPageToken };
+  }
+
+  private async end(sessions: { id: string }[]): Promise<number> {
+    if (!sessions.length) return 0;
+    const ranges = sessions.map(({ id }) => prefixRange(`${this.name}:${id}:`));
+    const operations = ranges.map((range) => ({ deleteRange: { range } }));
+    const { results } = await this.kv.txn({ operations });
+    return results.filter(({ deleteRange }) => deleteRange!.deleted > 0).length;
   }
 
   private async read(token: string) {

@@ -1,0 +1,58 @@
+// The options of `Kvorum.connect`, and the environment variables that it shares with Python.
+import { readFileSync } from "node:fs";
+import type { ConnectionOptions } from "./connection.js";
+
+export interface Options extends Partial<ConnectionOptions> {
+  /** Such as "kvorum://h1:7100,h2:7100/shop". The default is the variable KVORUM_TARGET. */
+  target?: string;
+  namespace?: string;
+}
+
+const DEFAULT_PORT = 7100;
+const ADDRESS = /^(\w[\w.-]*|\[[^\]]+\])(:\d+)?$/;
+
+/** Completes the options from the target and the environment, unless they have `addresses`. */
+export function complete(options: Options, env = process.env): Options & ConnectionOptions {
+  if (options.addresses) {
+    if (options.target) throw new Error("give either a target or addresses");
+    return { ...options, addresses: options.addresses };
+  }
+  const { addresses, namespace } = parseTarget(options.target ?? env.KVORUM_TARGET);
+  if (namespace && options.namespace && namespace !== options.namespace) {
+    throw new Error(`the target names the namespace "${namespace}", not "${options.namespace}"`);
+  }
+  const hasToken = options.token || options.tokenFile;
+  return {
+    ...options,
+    ...(hasToken ? {} : { token: env.KVORUM_TOKEN, tokenFile: env.KVORUM_TOKEN_FILE }),
+    addresses,
+    namespace: namespace || options.namespace,
+    tls: options.tls ?? tlsOf(env),
+    serverName: options.serverName ?? env.KVORUM_TLS_SERVER_NAME,
+  };
+}
+
+function parseTarget(target?: string) {
+  if (!target) throw new Error("give a target, or set KVORUM_TARGET");
+  const [hosts, namespace, ...rest] = target.trim().replace("kvorum://", "").split("/");
+  const addresses = hosts.split(",").map((address) => {
+    const [, host, port] = ADDRESS.exec(address.trim()) ?? [];
+    // Without the scheme and a port, Python would open a data directory with this name.
+    if (!host || rest.length || !(port || target.startsWith("kvorum://"))) {
+      throw new Error('the target must have the form "kvorum://host:port,host:port/namespace"');
+    }
+    return host + (port ?? `:${DEFAULT_PORT}`);
+  });
+  return { addresses, namespace };
+}
+
+function tlsOf(env: NodeJS.ProcessEnv): ConnectionOptions["tls"] {
+  const mode = env.KVORUM_TLS?.trim().toLowerCase() ?? "";
+  if (["0", "false", "no", "off", "optional"].includes(mode)) return undefined;
+  if (!["", "1", "true", "yes", "on", "required"].includes(mode)) {
+    throw new Error(`KVORUM_TLS is "${mode}": use on or off`);
+  }
+  const paths = [env.KVORUM_TLS_CA, env.KVORUM_TLS_CERT, env.KVORUM_TLS_KEY];
+  const [ca, cert, key] = paths.map((path) => (path ? readFileSync(path) : undefined));
+  return mode || paths.some(Boolean) ? { ca, cert, key } : undefined;
+}
