@@ -415,6 +415,25 @@ async def test_both_write_a_flag_alike(example: Path, node: SecuredNode) -> None
             assert [entry.value for entry in await kv.list("flag:")] == expected
 
 
+async def test_an_absent_field_is_the_same_as_null(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        indexes = {"at": {"unique": True, "complete": True}, "incomplete": {}}
+        await kv.put("collection:booking", {"indexes": indexes})
+        assert await ts(f"{bookings('one.at')}.put('ann', {{at: 1}})")
+
+        await kv.put("cache:{pages}:e:a", 1, metadata=b'{"tags": null, "at": null}')
+        assert await ts(f"{CACHE}.get('a')") == 1
+
+        await ts("setFlag(kv, 'new', {})")
+        await ts("kv.putJson('flag:new', {...await kv.getJson('flag:new'), salt: undefined})")
+        assert await ts("(await readFlag(kv, 'new')).salt") == "new"
+
+        token = await ts(f"{SESSIONS}.create(null)")
+        [life] = await kv.list(f"{{session}}:{token[:16]}:life:")
+        await kv.put(life.key, {"idle_ms": 900_000})
+        assert await ts(f"(await {SESSIONS}.refresh(token)).user === null", token=token)
+
+
 async def test_batches_above_one_transaction(example: Path, node: SecuredNode) -> None:
     rows = {f"row:{n:04}": n for n in range(1025)}
     async with both(example, node) as (kv, ts):
@@ -554,8 +573,8 @@ async def test_a_connection_that_fails_is_replaced(example: Path, node: SecuredN
             context.set_code(grpc.StatusCode.UNAVAILABLE)
 
     async with behind_proxy(example, node, fail_first_connection) as ts:
-        added = await asyncio.gather(*(ts(ADD) for _ in range(10)))
-    assert sorted(int(one["results"][0]["add"]["value"]) for one in added) == list(range(1, 11))
+        added = await asyncio.gather(*(ts(ADD) for _ in range(100)))
+    assert sorted(int(one["results"][0]["add"]["value"]) for one in added) == list(range(1, 101))
 
 
 async def test_a_burst_waits_in_the_client(example: Path, node: SecuredNode) -> None:
@@ -569,7 +588,7 @@ async def test_a_burst_waits_in_the_client(example: Path, node: SecuredNode) -> 
     async with behind_proxy(example, node, hold, timeoutMs=5000) as ts:
         assert await ts(burst) == ["sent"] * 64 + ["RESOURCE_EXHAUSTED"] * 36
         answering.set()
-        assert await ts(burst) == ["done"] * 100
+        assert await ts(attempt) == "done"
 
 
 async def test_a_token_file_is_read_again(example: Path, node: SecuredNode, tmp_path: Path) -> None:

@@ -23,7 +23,7 @@ export interface ConnectionOptions {
 }
 
 const CHANNEL_OPTIONS = {
-  // grpc-js has no health checks, so round_robin would keep sending calls to a node that is cut off.
+  // grpc-js has no health checks, so round_robin would keep using a node that is cut off.
   "grpc.service_config": '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}',
   // Otherwise, a new channel would share the connection of the channel that it replaces.
   "grpc.use_local_subchannel_pool": 1,
@@ -37,7 +37,7 @@ const CHANNEL_OPTIONS = {
 const ATTEMPT_MS = 6_000;
 /** Further calls wait here. On a node, they would time out, and their retries would add load. */
 const MAX_CONCURRENT_CALLS = 64;
-/** A call that has waited for this share of its time is not sent, because it could hardly finish. */
+/** After this share of its time, a waiting call is not sent, because it could hardly finish. */
 const MAX_WAITING_SHARE = 0.8;
 /** This limits the rate of new connections during an outage. */
 const MIN_CHANNEL_AGE_MS = 1_000;

@@ -4,7 +4,7 @@ import type { Kvorum } from "../client.js";
 import { below, fromJson, positive, sha256, toJson } from "../encoding.js";
 import { TransactionResult } from "../generated/kvorumpb/v1/command.js";
 
-type Metadata = { tags?: Record<string, number>; at?: number; stale?: boolean };
+type Metadata = { tags?: Record<string, number> | null; at?: number | null; stale?: boolean };
 
 const NULL = toJson(null);
 const MAX_TAG_BYTES = 4052;
@@ -80,7 +80,7 @@ export class Cache<T> {
   /**
    * Stores a value, and keeps a running computation from storing its own. If one of the tags is
    * invalidated during the call, the entry is deleted, and the result is false. An earlier
-   * invalidation is not detected, so use `getOrCompute` for a value that is derived from other data.
+   * invalidation is not detected, so use `getOrCompute` for a value derived from other data.
    */
   async set(id: string, value: T, tags: string[] = []): Promise<boolean> {
     const [entry, lease] = [this.key("e", id), this.key("l", id)];
@@ -113,7 +113,8 @@ export class Cache<T> {
     const entry = await this.kv.get(this.key("e", id));
     if (!entry) return { revision: 0n };
     const { key, revision, metadata } = entry;
-    const { tags = {}, at = Infinity, stale } = metadata.length ? fromJson<Metadata>(metadata) : {};
+    const written = metadata.length ? fromJson<Metadata>(metadata) : {};
+    const [tags, at, stale] = [written.tags ?? {}, written.at ?? Infinity, written.stale];
     const { succeeded, results } = await this.kv.txn({
       checks: [{ key, revision }, ...(stale ? [{ key: this.key("f", id), exists: true }] : [])],
       operations: Object.keys(tags).map((tag) => ({ get: { key: this.key("t", tag) } })),

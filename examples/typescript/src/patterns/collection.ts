@@ -26,8 +26,9 @@ export interface Index<T> {
   values(record: T): (IndexValue | null | undefined)[];
 }
 
-type Definitions = Record<string, { fields: string[] | null; unique: boolean; complete?: boolean }>;
-type Catalog = { indexes: Definitions; reindexing: { indexes: Definitions } | null };
+type Definition = { fields?: string[] | null; unique?: boolean; complete?: boolean };
+type Definitions = Record<string, Definition>;
+type Catalog = { indexes?: Definitions | null; reindexing?: { indexes?: Definitions } | null };
 
 const PAGE_SIZE = 100;
 /** Matches a time in an index value, whether it was a Date or text. */
@@ -173,11 +174,12 @@ export class Collection<T> {
     const { indexes, reindexing } = fromJson<Catalog>(record.value);
     for (const [name, stored] of Object.entries({ ...indexes, ...reindexing?.indexes })) {
       const own = this.indexes[name];
-      const isSame = own?.unique === stored.unique && isDeepStrictEqual(own.fields, stored.fields);
-      if (!isSame && stored.complete !== false) {
+      const [unique, fields] = [stored.unique ?? false, stored.fields ?? null];
+      const isSame = own?.unique === unique && isDeepStrictEqual(own.fields, fields);
+      if (!isSame && (stored.complete || reindexing?.indexes?.[name])) {
         throw new Error(`"${this.name}" needs the index "${name}": ${JSON.stringify(stored)}`);
       }
     }
-    this.stored = indexes;
+    this.stored = indexes ?? {};
   }
 }

@@ -24,7 +24,7 @@ const FIELDS =
 export async function readFlag(kv: Kvorum, name: string, set = "flag"): Promise<Flag | undefined> {
   const record = await kv.get(utf8(keyOf(kv, name, set)));
   try {
-    return record && decode(record.value);
+    return record && decode(name, record.value);
   } catch (cause) {
     throw new Error(`${record?.key} is not a feature flag`, { cause });
   }
@@ -43,7 +43,7 @@ export async function setFlag(kv: Kvorum, name: string, rules: Partial<Flag>, se
     description: "",
   };
   const given = fromJson<Partial<Flag>>(toJson(rules)); // This leaves out undefined fields.
-  return kv.putJson(keyOf(kv, name, set), decode(toJson({ ...defaults, ...given })));
+  return kv.putJson(keyOf(kv, name, set), decode(name, toJson({ ...defaults, ...given })));
 }
 
 /** Returns whether the flag existed. */
@@ -56,8 +56,9 @@ function keyOf(kv: Kvorum, name: string, set: string): string {
   return `${set}:${checkName(name)}`;
 }
 
-function decode(data: Buffer): Flag {
+function decode(name: string, data: Buffer): Flag {
   const flag = fromJson<Flag>(data);
+  flag.salt ??= name;
   // An unknown field could be a rule of a newer version.
   const fields = Object.entries(flag).map(([field, value]) => `${field}: ${typeOf(value)}`);
   if (fields.sort().join(", ") !== FIELDS) throw new Error(`a flag has exactly ${FIELDS}`);

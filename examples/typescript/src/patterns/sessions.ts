@@ -5,7 +5,7 @@ import type { Kvorum } from "../client.js";
 import { escapePart, fromJson, positive, prefixRange, sha256, toJson, utf8 } from "../encoding.js";
 
 type Data = Record<string, unknown>;
-type Life = { user: string | null; idle_ms: number; ends: boolean };
+type Life = { user?: string | null; idle_ms: number; ends?: boolean };
 
 const MAX_DATA_BYTES = 256 * 1024;
 const PAGE_SIZE = 100;
@@ -73,7 +73,7 @@ export class SessionStore {
       const operations = [...touches, putMark(keys.refreshed, life.idle_ms / 10)];
       if (!(await this.kv.txn({ checks, operations })).succeeded) return undefined;
     }
-    return { id: keys.id, user: life.user, data: fromJson<Data>(data.value) };
+    return { id: keys.id, user: life.user ?? null, data: fromJson<Data>(data.value) };
   }
 
   /** Sets the fields that `change` returns. Returns false if there is no session. */
