@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from kvorum import KV, IndexEntry
-from kvorum.patterns import Cache, FeatureFlags, Flag, Job, Lock, Queue, SessionStore
+from kvorum.errors import DecodeError
+from kvorum.patterns import Cache, Collection, FeatureFlags, Flag, Job, Lock, Queue, SessionStore
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 
 Log = pytest.LogCaptureFixture
@@ -110,6 +111,13 @@ async def test_other_wrong_records_of_a_queue(kv: KV, caplog: Log) -> None:
     for key in (*stray[:4], "job:value", "job:time", "job:zone", "job:cron", "job:key"):
         assert f"'queue:q:{key}'" in caplog.text
     assert "'elsewhere'" in caplog.text
+
+
+async def test_a_wrong_catalog_is_named_in_the_error(memory: KV) -> None:
+    for value in (*NO_OBJECTS, encoded(indexes={"i": 1}), encoded(reindexing=1)):
+        await memory.put("collection:n", value, type="bytes")
+        with pytest.raises(DecodeError, match="collection:n"):
+            await Collection(memory, "n").put("1", {})
 
 
 async def test_wrong_flags(kv: KV, caplog: Log) -> None:

@@ -17,7 +17,7 @@ from kvorum.errors import DecodeError, InvalidArgument, InvalidCursor
 from kvorum.kv import KV
 from kvorum.patterns.lock import Caller, LineKind, NamedLine
 from kvorum.patterns.shared.arguments import check_text
-from kvorum.patterns.shared.wait_queue import LEADS, MAX_CALLERS, LockPartition
+from kvorum.patterns.shared.wait_queue import LEADS, MAX_CALLERS, LockPartition, owner_of
 from kvorum.toolkit import (
     NO_REVISION,  # noqa: F401 - released versions have this name here
     check_limit,
@@ -196,6 +196,6 @@ def _caller(entry: Entry[bytes]) -> Caller | None:
     except DecodeError:
         return None
     match value:
-        case {"owner": owner, "token": str()}:
-            return Caller(str(owner), entry.updated_at, entry.expires_at)
+        case {"token": str()}:
+            return Caller(str(owner_of(entry)), entry.updated_at, entry.expires_at)
     return None

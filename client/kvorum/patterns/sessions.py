@@ -614,7 +614,7 @@ def _found(
     try:
         fields = {**JSON.decode(data.value)}
         checked = life
-        facts = JSON.decode(life.value)
+        facts = {"user": None, "ends": None, **JSON.decode(life.value)}
         if end is None and facts["ends"]:
             return None
         to_milliseconds("idle_ms", to_seconds(facts["idle_ms"]))

@@ -174,8 +174,9 @@ class _Metadata(NamedTuple):
             return cls({}, turns_stale=False)
         with suppress(ValueError, TypeError, AttributeError, OverflowError, RecursionError):
             written = json.loads(entry.metadata)
-            tags, at = {**written.get("tags", {})}, written.get("at")
-            return cls(tags, written.get("stale", False), None if at is None else int(at))
+            tags, at = written.get("tags"), written.get("at")
+            captured = {} if tags is None else {**tags}
+            return cls(captured, bool(written.get("stale")), None if at is None else int(at))
         _logger.warning("%r counts as missing, because its metadata is invalid", entry.key)
         return cls({}, turns_stale=False, is_damaged=True)
 

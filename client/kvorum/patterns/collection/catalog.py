@@ -14,10 +14,11 @@ program that may only read cannot create the catalog, and reads it again as long
 
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
 from kvorum.entry import Entry
-from kvorum.errors import Conflict, IndexIncomplete, PermissionDenied
+from kvorum.errors import Conflict, DecodeError, IndexIncomplete, PermissionDenied
 from kvorum.patterns.collection.indexes import Schema
 from kvorum.patterns.collection.records import Records
 
@@ -45,7 +46,7 @@ class Catalog:
         """
         while not self._is_open:
             with self._naming_prefixes("--write"), suppress(Conflict):
-                entry = await self._read(timeout)
+                entry = await self._get_or_create(timeout)
                 if entry is not None and (kept := self._updated(entry.value)) != entry.value:
                     await self._put(kept, entry.revision, timeout)
                 self._is_open = True
@@ -55,11 +56,11 @@ class Catalog:
         if index in self._complete:
             return
         with self._naming_prefixes("--read"):
-            if await self._get(timeout) is None:
+            if await self.get(timeout) is None:
                 if await self._records.is_empty(timeout):
                     await self._create_if_allowed(timeout)
                     return
-                await self._get(timeout)  # the first record may have been written just now
+                await self.get(timeout)  # the first record may have been written just now
         if index not in self._complete:
             name = self._schema.name
             raise IndexIncomplete(
@@ -68,24 +69,27 @@ class Catalog:
                 index=index,
             )
 
+    async def get(self, timeout: float | None) -> Entry[Any] | None:
+        """Read the catalog, and remember its complete indexes. Raises `DecodeError`."""
+        entry = await self._kv.get(self._schema.catalog_key, type="json", timeout=timeout)
+        if entry is not None:
+            entry = replace(entry, value=_decode(entry))
+        self.remember({"indexes": {}, "reindexing": None} if entry is None else entry.value)
+        return entry
+
     def remember(self, catalog: dict[str, Any]) -> None:
         """Remember which indexes are complete."""
         indexes = self._updated(catalog)["indexes"]
         self._complete = {name for name, index in indexes.items() if index["complete"]}
 
-    async def _read(self, timeout: float | None) -> Entry[Any] | None:
+    async def _get_or_create(self, timeout: float | None) -> Entry[Any] | None:
         """Read the catalog. If it is absent and the collection is empty, create it."""
-        if (entry := await self._get(timeout)) is not None:
+        if (entry := await self.get(timeout)) is not None:
             return entry
         if await self._records.is_empty(timeout):
             await self._create(timeout)
             return None
-        return await self._get(timeout)  # the first record may have been written just now
-
-    async def _get(self, timeout: float | None) -> Entry[Any] | None:
-        entry = await self._kv.get(self._schema.catalog_key, type="json", timeout=timeout)
-        self.remember({"indexes": {}, "reindexing": None} if entry is None else entry.value)
-        return entry
+        return await self.get(timeout)  # the first record may have been written just now
 
     async def _create(self, timeout: float | None) -> None:
         """Raises `Conflict` if another program was faster."""
@@ -132,3 +136,26 @@ class Catalog:
         if reindexing is not None and reindexing["indexes"] != definition:
             reindexing = None
         return {"indexes": indexes, "reindexing": reindexing}
+
+
+def _decode(entry: Entry[Any]) -> dict[str, Any]:
+    """Return the catalog with all fields. Other languages may omit those that are null or false."""
+    try:
+        indexes = _indexes_in(entry.value, "unique", "complete")
+        if (progress := entry.value.get("reindexing")) is not None:
+            progress = {"cursor": None, **progress, "indexes": _indexes_in(progress, "unique")}
+    except (AttributeError, TypeError) as error:
+        raise DecodeError(
+            f"the value of {entry.key!r} is not the catalog of a collection: delete the key, and "
+            "call reindex",
+            key=entry.key,
+            type="catalog",
+        ) from error
+    return {"indexes": indexes, "reindexing": progress}
+
+
+def _indexes_in(record: dict[str, Any], *booleans: str) -> dict[str, Any]:
+    return {
+        name: {"fields": None, **index} | {field: bool(index.get(field)) for field in booleans}
+        for name, index in (record.get("indexes") or {}).items()
+    }

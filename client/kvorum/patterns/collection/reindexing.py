@@ -126,16 +126,15 @@ class Reindexing:
 
     async def _begin(self, *, restart: bool) -> None:
         """Continue an interrupted run if it had the same definition."""
-        kv, schema = self._kv, self._schema
         await self._catalog.open(self._timeout)
         with suppress(DeadlineExceeded, TimeoutError, Compacted):
             async with asyncio.timeout(check_timeout(self._timeout or DEFAULT_TIMEOUT_SECONDS)):
                 self._total = await self._records.count(self._timeout)
-        entry = await kv.get(schema.catalog_key, type="json", timeout=self._timeout)
+        entry = await self._catalog.get(self._timeout)
         if entry is not None:
             self._revision, self._indexes = entry.revision, entry.value["indexes"]
             left = entry.value["reindexing"]
-            if left is not None and left["indexes"] == schema.definition() and not restart:
+            if left is not None and left["indexes"] == self._schema.definition() and not restart:
                 self._cursor = left["cursor"]
                 self._seen, self._changed = left["seen"], left["changed"]
                 self._conflicted = set(left["conflicted"])

@@ -235,6 +235,7 @@ def decode(key: str, name: str, data: bytes, revision: int) -> Flag:
 def _check_fields(record: object) -> dict[str, Any]:
     if not isinstance(record, dict):
         raise InvalidArgument("it is not a JSON object")
+    record.setdefault("salt", None)  # It is the only field that may be null.
     if missing := ", ".join(name for name in _STORED_FIELDS if name not in record):
         raise InvalidArgument(
             f"it lacks the fields {missing}. Delete the key, and create the flag with "

@@ -263,6 +263,7 @@ async def read_callers(kv: KV, prefix: str, timeout: float | None) -> list[Entry
 def owner_of(caller: Entry[bytes]) -> str:
     """Return the owner in the record of a caller, or its key if another program has named none."""
     with suppress(DecodeError, LookupError, TypeError):
-        owner: str = decode_value(caller.value, JSON, caller.key)["owner"]
-        return owner
+        owner: str | None = decode_value(caller.value, JSON, caller.key)["owner"]
+        if owner is not None:
+            return owner
     return caller.key

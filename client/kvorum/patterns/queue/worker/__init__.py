@@ -1,7 +1,7 @@
 """The worker of `Queue.run`: it takes jobs, lets a handler run them, and stops gracefully.
 
     worker.py     the loop that takes jobs
-    handler.py    what runs beside a blocking handler, in its thread or child process
+    handler.py    the code that runs in the thread or child process of a blocking handler
     runners.py    where a handler runs: in the event loop, in a thread, or in a child process
     child.py      starts and ends a child process
     reporter.py   the thread that writes the log and reports outcomes

@@ -197,7 +197,7 @@ class _OffLoopRunner:
                 await _let_finish(host, attempt)
         except BaseException:
             host.abandon()
-            await self.close()  # The next attempt must not run beside the programs of this one.
+            await self.close()  # The next attempt must not overlap with programs of this one.
             raise
         if message.failure is not None:
             raise AttemptFailed(message.failure, message.cause)
