@@ -19,7 +19,6 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/resolver/manual"
@@ -30,21 +29,23 @@ import (
 	pb "example.com/shop/kvorumpb/v1"
 )
 
-// connect opens one channel to all nodes. Every node accepts every call.
-func connect(nodes []string) *grpc.ClientConn {
-	var state resolver.State
-	for _, node := range nodes {
-		state.Addresses = append(state.Addresses, resolver.Address{Addr: node})
-	}
-	names := manual.NewBuilderWithScheme("kvorum")
-	names.InitialState(state)
+// connect opens one channel to all nodes. The target is a DNS name with the addresses of all nodes,
+// or a list of addresses that are separated by commas.
+func connect(target string) *grpc.ClientConn {
 	writes := &origins{lock: make(chan struct{}, 1), windows: map[string]*window{}}
-	return must(grpc.NewClient("kvorum:///", append(security(),
-		grpc.WithResolvers(names),
-		grpc.WithDefaultServiceConfig(`{"loadBalancingConfig": [{"round_robin": {}}]}`),
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second}),
-		grpc.WithDefaultCallOptions(grpc.WaitForReady(true), grpc.MaxCallRecvMsgSize(40<<20)),
-		grpc.WithChainUnaryInterceptor(writes.number, retry))...))
+	// The interceptor retry replaces the retry policy of the service config. It can also retry a
+	// write after ABORTED, because every write has an origin.
+	options := append(security(), grpc.WithDisableRetry(), grpc.WithChainUnaryInterceptor(writes.number, retry))
+	if nodes := strings.Split(target, ","); len(nodes) > 1 {
+		var state resolver.State
+		for _, node := range nodes {
+			state.Addresses = append(state.Addresses, resolver.Address{Addr: node})
+		}
+		names := manual.NewBuilderWithScheme("kvorum")
+		names.InitialState(state)
+		target, options = "kvorum:///", append(options, grpc.WithResolvers(names))
+	}
+	return must(newChannel(target, options...))
 }
 
 // security returns the options for TLS and a token if KVORUM_TLS_CA is set.
@@ -255,7 +256,7 @@ func must[T any](value T, err error) T {
 }
 
 func main() {
-	conn := connect(strings.Split(os.Args[1], ","))
+	conn := connect(os.Args[1])
 	defer conn.Close()
 	kv := pb.NewKVClient(conn)
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)

@@ -212,6 +212,7 @@ def test_the_printed_pod_has_its_namespace_and_is_no_administrator(
     [notes] = [item["notes"] for item in render_chart(values, chart=chart) if "notes" in item]
     assert re.findall(r"\w+-token", notes) == ["shop-token"]
     assert ':7100/orders"' in notes
+    assert "dns:///kvorum-peers.kvorum.svc:7100" in notes
 
 
 def test_the_check_looks_up_a_name_that_only_ready_nodes_have() -> None:

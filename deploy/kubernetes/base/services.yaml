@@ -1,5 +1,5 @@
 # The names of the nodes, for each other. It includes nodes that are not ready, because a node needs
-# its peers to become ready.
+# its peers to become ready. Generated gRPC clients use it too, to connect to all nodes.
 apiVersion: v1
 kind: Service
 metadata:
