@@ -34,6 +34,7 @@ NODE_LAYERS = (
     "raft",
     "stats",
     "pacing",
+    "load",
     "background",
     "listeners",
     "problems",

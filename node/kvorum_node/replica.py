@@ -38,6 +38,7 @@ from kvorum_node.group.snapshots.reconciliation import reconcile
 from kvorum_node.group.timing import HEARTBEAT_TICKS, Timing
 from kvorum_node.group.verifier import Verifier
 from kvorum_node.listeners import Listeners
+from kvorum_node.load import cpu_limit
 from kvorum_node.machine import Applied, Machine
 from kvorum_node.machine.machine import Announce
 from kvorum_node.peers.client import PeerClient
@@ -59,7 +60,7 @@ from kvorum_node.requests.direct_reads import DirectReads
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.level_gate import LevelGate
 from kvorum_node.requests.space import Quota, SpaceMonitor, quota_exceeded
-from kvorum_node.requests.spreading import BUSY_LOAD, Spreader
+from kvorum_node.requests.spreading import CALM_LOAD, Spreader
 from kvorum_node.stats import Stats
 from kvorum_node.storage.checkpoint import Throttle
 from kvorum_node.storage.data_directory import Storage
@@ -199,6 +200,7 @@ class Replica:
             group.raft,
             group.members,
             load=owner.load,
+            cores=cpu_limit,
             is_degraded=lambda member: bool(owner.degradation(member, group_id)),
         )
         self.verifier = Verifier(
@@ -415,7 +417,10 @@ class Replica:
 
     def is_leader_busy(self) -> bool:
         leader = self.group.raft.leader
-        return leader is not None and self._owner.load(leader) > BUSY_LOAD
+        return leader is not None and self._owner.load(leader) > CALM_LOAD
+
+    def pause_seconds(self, now: float) -> float:
+        return self.spreader.pause_seconds(now)
 
     def has_watches(self) -> bool:
         return self.watches.count > 0

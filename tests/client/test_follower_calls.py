@@ -175,3 +175,19 @@ async def test_reads_on_a_follower_survive_a_fork_and_end_with_the_store(
     await kv.close()
     with pytest.raises(Closed):
         await reading
+
+
+async def test_a_follower_renews_the_advice(
+    nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n1, n2, _ = nodes
+    now = 0
+    monkeypatch.setattr(advice, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(follower_calls, "PATIENCE_SECONDS", 3600)
+    await spread(kv, n1, n2)
+    now += advice.ADVICE_SECONDS - 1
+    n2.say(SessionResponse(leadership=Leadership(address=n1.address, read_from=n2.address)))
+    await kv.get("k")
+    now += 2
+    await kv.get("k")
+    assert (len(n1.calls), len(n2.calls)) == (0, 2)

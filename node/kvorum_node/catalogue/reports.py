@@ -142,7 +142,7 @@ class Reports:
         return self._disk_of(node) if self.is_up(node) else DiskReport()
 
     def load(self, member: NodeId) -> float:
-        """The last known load of the member's node (process/load.py); 0 if it is unknown."""
+        """The last known load of the member's node (load.py); 0 if it is unknown."""
         if (node := node_of(member)) == self._node:
             return self._own.load
         return self.heard[node].report.load if node in self.heard else 0.0

@@ -8,6 +8,5 @@ shared_port.py     one port for connections with and without TLS
 copies.py          keeps a copied data directory away from the original cluster
 certificates.py    the certificate of the node
 exposure.py        security warnings
-load.py            measures how much of its CPU time the node uses
 logs.py            log lines as text or JSON
 """

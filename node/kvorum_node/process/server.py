@@ -47,6 +47,7 @@ from kvorum_node.bootstrap.joining import CannotJoin, identify
 from kvorum_node.catalogue.nodes import PlacementSettings
 from kvorum_node.config import NodeConfig
 from kvorum_node.group.timing import Timing
+from kvorum_node.load import measure_load
 from kvorum_node.node import Node
 from kvorum_node.observability import descriptors
 from kvorum_node.observability.admin_port import AdminPort
@@ -58,7 +59,6 @@ from kvorum_node.process.certificates import NotYetValid
 from kvorum_node.process.copies import CopyGuard
 from kvorum_node.process.empty_port import EmptyPort
 from kvorum_node.process.exposure import warn_daily
-from kvorum_node.process.load import measure_load
 from kvorum_node.process.ports import Ports, address_in_use
 from kvorum_node.process.termination import (
     DRAIN_SECONDS,

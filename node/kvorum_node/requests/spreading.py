@@ -1,13 +1,19 @@
-"""Decides when a busy leader asks clients to send their calls to followers.
+"""Relieves a busy leader: it sends clients to followers, and then makes its batches larger.
 
 Each message costs a node much more than a call in it. A follower answers the reads of its clients,
 and forwards their writes in batches, so the leader gets far fewer messages. The price is a further
 round trip. It does not help a few sessions, or sessions whose calls already share messages.
 
-The leader compares its load (process/load.py) with that of its followers, and adjusts the *share*
-of the sessions that it sends away. The share rises quickly, and falls slowly, because the load only
-follows after a few seconds. A client follows the advice for a short time
-(kvorum/_transport/cluster/advice.py), and then calls the leader again, which may repeat the advice.
+The leader compares its load (load.py) with that of its followers, and adjusts one number, the
+*pressure*. It rises quickly, and falls slowly, because the load only follows after a few seconds.
+
+- Up to 1, the pressure is the share of the sessions that the leader sends away.
+- Above 1, the leader is the bottleneck even without clients of its own, because each log entry and
+  each read round costs it messages to its followers. It then pauses between its batches, so that
+  more calls share these messages. At 2, the pause is longest.
+
+A client follows the advice for a short time (kvorum/_transport/cluster/advice.py). Its follower
+renews the advice while the leader is busy. Otherwise, the client calls the leader again.
 No guarantee depends on this module.
 """
 
@@ -31,6 +37,14 @@ FEW_SESSIONS: Final = 8
 FEW_CALLS: Final = 8
 """A message with more calls gets no advice."""
 
+_FULL_LOAD: Final = 0.9
+"""Below this load, the pause gets shorter, because the leader has time for more batches."""
+_FEW_FOLLOWERS: Final = 2
+_PAUSE_SECONDS: Final = 0.01
+"""The longest pause with a whole core, for each follower beyond two. A group of three gains nothing
+from a pause, because its followers are as busy as its leader."""
+MAX_PAUSE_SECONDS: Final = 0.08
+"""A read on a follower can wait for several pauses, and its client gives up after half a second."""
 _TOLERANCE: Final = 0.1
 """Loads that differ by less are equal."""
 _RETURN_SECONDS: Final = 10.0
@@ -43,7 +57,7 @@ _GOLDEN_RATIO: Final = (1 + math.sqrt(5)) / 2
 
 @dataclass(slots=True, eq=False)
 class Client:
-    """What the leader remembers of a session."""
+    """What a node remembers of a session."""
 
     turn: int | None = None
     """The number that selects the node for this session. It never changes, so that the client can
@@ -61,15 +75,18 @@ class Spreader:
         *,
         load: Callable[[NodeId], float],
         is_degraded: Callable[[NodeId], bool] = lambda _: False,
+        cores: Callable[[], float] = lambda: 1.0,
     ) -> None:
-        """`members` has the addresses, if the configuration of the group does not."""
+        """`members` has the addresses, if the configuration does not. `cores` is the CPU limit."""
         self._members = members
         self._raft = raft
         self._load = load
+        self._cores = cores
         self._is_degraded = is_degraded
         self._active: set[Client] = set()
         self._adjusted_at = -math.inf
-        self._share = 0.0
+        self._pressure = 0.0
+        self._pause_seconds = 0.0
         self._followers: list[str] = []
         self._turns = 0
 
@@ -77,30 +94,56 @@ class Spreader:
         """Take note of a message. Returns the address to name to its client, or nothing."""
         if now < client.seen_at + WINDOW_SECONDS:
             return ""
+        client.seen_at = now
+        if not isinstance(self._raft.role, Leader):
+            return self._renewal()
         if client.turn is None:
             client.turn, self._turns = self._turns, self._turns + 1
-        client.seen_at = now
         self._active.add(client)
-        if now >= self._adjusted_at + WINDOW_SECONDS:
-            self._adjust(now)
-        if client.turn * _GOLDEN_RATIO % 1 >= self._share:
+        self._adjust(now)
+        if client.turn * _GOLDEN_RATIO % 1 >= self._pressure:
             return ""
         return self._followers[client.turn % len(self._followers)]
 
+    def pause_seconds(self, now: float) -> float:
+        """How long the leader should collect calls between two batches. Usually 0."""
+        if self._pressure:
+            self._adjust(now)
+        return self._pause_seconds
+
+    def _renewal(self) -> str:
+        """The address of this follower, if it should keep its clients."""
+        raft = self._raft
+        if raft.leader is None or self._is_degraded(raft.node):
+            return ""
+        if self._load(raft.leader) <= max(BUSY_LOAD, self._load(raft.node) - _TOLERANCE):
+            return ""
+        return (self._members or raft.configuration).addresses.get(raft.node, "")
+
     def _adjust(self, now: float) -> None:
-        seconds, self._adjusted_at = now - self._adjusted_at, now
+        if (seconds := now - self._adjusted_at) < WINDOW_SECONDS:
+            return
+        self._adjusted_at, self._pause_seconds = now, 0.0
         self._active = {one for one in self._active if now < one.seen_at + _ACTIVE_SECONDS}
         followers = self._healthy_followers()
         self._followers = list(followers.values())
-        if not followers or len(self._active) <= FEW_SESSIONS:
-            self._share = 0.0
+        if not followers or (not self._pressure and len(self._active) <= FEW_SESSIONS):
+            self._pressure = 0.0
             return
         load = self._load(self._raft.node)
         excess = load - sum(map(self._load, followers)) / len(followers)
-        if load > BUSY_LOAD and excess > _TOLERANCE:
-            self._share = min(1.0, self._share + excess)
+        if self._pressure > 1 and load < _FULL_LOAD:
+            self._pressure = max(1.0, self._pressure - (_FULL_LOAD - load))
+        elif load > BUSY_LOAD and excess > _TOLERANCE:
+            may_pause = len(followers) > _FEW_FOLLOWERS and load >= _FULL_LOAD
+            self._pressure = min(2.0 if may_pause else 1.0, self._pressure + excess)
         elif load < CALM_LOAD or excess < -_TOLERANCE:
-            self._share = max(0.0, self._share - seconds / _RETURN_SECONDS)
+            self._pressure = max(0.0, self._pressure - seconds / _RETURN_SECONDS)
+        if self._pressure > 1:
+            longest = (
+                _PAUSE_SECONDS * max(0, len(followers) - _FEW_FOLLOWERS) / min(1.0, self._cores())
+            )
+            self._pause_seconds = (self._pressure - 1) * min(longest, MAX_PAUSE_SECONDS)
 
     def _healthy_followers(self) -> dict[NodeId, str]:
         """The addresses of the voters that keep up. A learner would need read rounds."""

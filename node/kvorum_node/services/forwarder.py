@@ -34,6 +34,7 @@ from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_name
 from kvorum_node.requests.auditing import Emit
 from kvorum_node.requests.message import timeout_seconds
+from kvorum_node.requests.spreading import BUSY_LOAD
 from kvorum_node.services.authentication import Metadata, forwarded_credentials, forwarding_metadata
 from kvorum_node.services.forwarding_stream import Forwarded, ForwardingStream
 from kvorumpb.v1.kv_pb2 import Call, Reply, SessionResponse
@@ -160,6 +161,7 @@ class Forwarder:
             rpc(metadata=self._metadata(route, credentials, SEVERAL_SOURCES)),
             f"the connection of {self._node} to the node at {route.address}",
             lambda one: self._start(one, self._send_single(one, channel, credentials)),
+            partial(self._is_busy, route.address),
         )
 
         async def run() -> None:
@@ -172,6 +174,10 @@ class Forwarder:
 
         self._start(stream, run())
         return stream
+
+    def _is_busy(self, address: str) -> bool:
+        nodes = self._node.replica.group.addresses.items()
+        return any(self._node.load(node) > BUSY_LOAD for node, known in nodes if known == address)
 
     async def _send_single(
         self, forwarded: Forwarded, channel: grpc.aio.Channel, credentials: Credentials

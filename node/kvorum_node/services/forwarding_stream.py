@@ -27,9 +27,12 @@ from kvorum._shared.status import describe, to_status
 from kvorum.errors import KvorumError, OutcomeUnknown, Unavailable
 from kvorum_node.raft.types import GroupId
 from kvorum_node.requests.batches import MAX_FEW_CALLS
+from kvorum_node.requests.spreading import MAX_PAUSE_SECONDS
 from kvorumpb.v1.kv_pb2 import Call, Reply, SessionResponse
 
 BATCH_SECONDS: Final = 0.02
+BUSY_BATCH_SECONDS: Final = 2 * MAX_PAUSE_SECONDS
+"""The limit if the leader is busy. Further messages would make it even slower."""
 _BATCH_BYTES: Final = limits.MAX_BATCH_BYTES // 2
 """With one more call, the message still needs no reservation on the other node (session.py)."""
 
@@ -75,6 +78,7 @@ class ForwardingStream:
         stream: "grpc.aio.StreamStreamCall[bytes, SessionResponse]",
         name: str,
         send_single: Callable[[Forwarded], None],
+        is_busy: Callable[[], bool],
     ) -> None:
         """`send_single` gets the calls that need a unary RPC. `name` is for error messages."""
         self._loop = asyncio.get_running_loop()
@@ -82,6 +86,7 @@ class ForwardingStream:
         self._stream = stream
         self._name = name
         self._send_single = send_single
+        self._is_busy = is_busy
         self._unsent = deque[Forwarded]()
         self._sent: dict[int, Forwarded] = {}
         self._last_id = 0
@@ -150,7 +155,8 @@ class ForwardingStream:
                 self._may_send.clear()
                 self._end_wait()  # If the batch was full, the next one follows at once.
                 if message:
-                    self._batch_timer = self._loop.call_later(BATCH_SECONDS, self._end_wait)
+                    seconds = BUSY_BATCH_SECONDS if self._is_busy() else BATCH_SECONDS
+                    self._batch_timer = self._loop.call_later(seconds, self._end_wait)
                     await self._stream.write(message)
 
     def _next_batch(self, *, takes_batches: bool) -> bytes:

@@ -131,11 +131,11 @@ class ServerSession:
             known = is_all_known(request, message)
             if not known:
                 request = SessionRequest.FromString(message)
-            self._start(request.calls, self._emit, known=known)
-            if request.calls[0].source:
+            if request.calls[0].source:  # Check this first, because forwarding sets it too.
                 self._replies.may_wait = False
             elif len(request.calls) <= FEW_CALLS:
                 self._advise()
+            self._start(request.calls, self._emit, known=known)
         # Otherwise, large calls would stay in memory while this method waits.
         del message, request
         if self._pending >= limits.MAX_SESSION_CALLS:
@@ -205,9 +205,9 @@ class ServerSession:
             self._node.router.dispatch(self._group, calls, emit, known=known, caller=self._caller)
 
     def _advise(self) -> None:
-        """Name a follower in the next message if this leader is busy."""
+        """Name a follower in the next message if the leader is busy."""
         replica, announced = self._node.replicas.get(self._group), self._announced
-        if replica is None or not replica.group.leads:
+        if replica is None or not (replica.group.leads or self._forwarder):
             return
         if announced is None or not announced.term:  # the caller may not see the leader
             return

@@ -8,17 +8,19 @@ from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.types import NodeId
 from kvorum_node.requests.spreading import Client, Spreader
 from tests.support.raft_group import Host
+from tests.support.raft_messages import heartbeat
 
 
 class Sessions:
     """Sessions that call the leader n1 once a second."""
 
-    def __init__(self, host: Host, count: int = 60, degraded: int = 0) -> None:
+    def __init__(self, host: Host, count: int = 60, degraded: int = 0, cores: float = 1) -> None:
         self._clients, self._now = [Client() for _ in range(count)], 0.0
         self._spreader = Spreader(
             host.raft,
             load=lambda member: self._loads[member != 1],
             is_degraded=lambda member: member == degraded,
+            cores=lambda: cores,
         )
 
     def call(self, leader: float, followers: float, seconds: int = 3) -> Counter[str]:
@@ -29,14 +31,26 @@ class Sessions:
             nodes = Counter(self._spreader.advise(one, self._now) or "n1" for one in self._clients)
         return nodes
 
+    def pause_ms(self, leader: float, followers: float, seconds: int = 5) -> int:
+        """The pause of the leader after a time in which all sessions have called followers."""
+        self._loads = leader, followers
+        for _ in range(seconds):
+            self._now += 1
+            pause = self._spreader.pause_seconds(self._now)
+        return round(1000 * pause)
+
+
+def leader_of(voters: int) -> Host:
+    host = Host(voters=voters)
+    host.lead_established()
+    addresses = {NodeId(node): f"n{node}" for node in range(1, voters + 1)}
+    host.raft.log._configurations = [(0, Configuration.of(addresses))]
+    return host
+
 
 @pytest.fixture
 def host() -> Host:
-    host = Host()
-    host.lead_established()
-    addresses = {NodeId(node): f"n{node}" for node in (1, 2, 3)}
-    host.raft.log._configurations = [(0, Configuration.of(addresses))]
-    return host
+    return leader_of(3)
 
 
 @pytest.mark.parametrize(
@@ -61,3 +75,29 @@ def test_degraded_and_unreachable_followers_are_not_named(host: Host) -> None:
     assert sessions.call(1.0, 0.25) == {"n3": 60}
     host.raft.report_unreachable(NodeId(3))
     assert sessions.call(1.0, 0.25, seconds=1) == {"n1": 60}
+
+
+@pytest.mark.parametrize(
+    ("voters", "cores", "pause_ms"), [(3, 1, 0), (5, 8, 20), (5, 0.5, 40), (7, 0.1, 80)]
+)
+def test_a_leader_of_many_followers_pauses_while_it_stays_the_bottleneck(
+    voters: int, cores: float, pause_ms: int
+) -> None:
+    sessions = Sessions(leader_of(voters), cores=cores)
+    assert sessions.pause_ms(1.0, 0.5) == 0, "the sessions are not the cause of this load"
+    sessions.call(1.0, 0.5)
+    assert sessions.pause_ms(1.0, 0.5) == pause_ms
+    assert sessions.pause_ms(0.8, 0.5) == pause_ms / 2
+    assert sessions.pause_ms(0.1, 0.1, seconds=1) == 0
+
+
+def test_a_healthy_follower_keeps_its_clients_while_the_leader_is_busy(host: Host) -> None:
+    host.step(heartbeat(2))
+
+    def advice(own: float, leader: float, *, is_degraded: bool = False) -> str:
+        loads = {1: own, 2: leader}
+        spreader = Spreader(host.raft, load=loads.get, is_degraded=lambda _: is_degraded)
+        return spreader.advise(Client(), 0)
+
+    assert advice(0.5, 0.9) == advice(1.0, 1.0) == "n1"
+    assert advice(0.1, 0.6) == advice(1.0, 0.8) == advice(0.5, 0.9, is_degraded=True) == ""

@@ -1,6 +1,7 @@
 """Which node should get the next call: the leader, or the follower that a busy leader has named.
 
-Advice expires, and the next call then goes to the leader. A leader that is still busy repeats it.
+The follower renews the advice while the leader is busy. Otherwise, the advice expires, and the next
+call goes to the leader, which may repeat it.
 """
 
 import math
@@ -29,7 +30,7 @@ class Advice:
         return address if address and time.monotonic() < until else ""
 
     def advise(self, address: str) -> None:
-        """The leader has sent `Leadership.read_from`, which may be empty.
+        """A node has sent `Leadership.read_from`, which may be empty.
 
         Each session of a store can get another address. The first one stays until it expires.
         """

@@ -315,6 +315,9 @@ class _Session:
         if data is None:
             return None
         response = SessionResponse.FromString(data)
-        if response.HasField("leadership") and response.leadership.address == self._address:
+        if response.HasField("leadership") and self._address in (
+            response.leadership.address,
+            response.leadership.read_from,  # A follower renews the advice.
+        ):
             self._advice.advise(response.leadership.read_from)
         return response

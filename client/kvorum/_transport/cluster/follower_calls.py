@@ -113,6 +113,7 @@ class FollowerCalls:
         )
         if self._group != DEFAULT_GROUP and self._generation != self._identity.generation:
             raise Unavailable("the cluster was created again, with other namespaces")
+        self.advice.advise(leadership.read_from)
 
     def on_reply(self, session: SessionStream, pending: PendingCall, reply: Reply) -> None:
         if not reply.HasField("error"):

@@ -1068,7 +1068,8 @@ class Leadership(_message.Message):
     read_from: _builtins.str
     """host:port of a follower, if the answering leader is busy with the calls of many sessions. The
     client may send its reads there for the next two seconds, and its writes if that follower
-    `can_forward`. If the follower fails, the client should repeat the call on the leader.
+    `can_forward`. If the follower fails, the client should repeat the call on the leader. A
+    follower that forwards the calls of this session sends its own address, to renew the advice.
     """
     group: _builtins.int
     """The group of the stream, whose term and leader these are. Older versions send 0. They ignore

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum_node.process.load import cpu_limit
+from kvorum_node.load import cpu_limit
 
 
 @pytest.mark.parametrize(
