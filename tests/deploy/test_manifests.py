@@ -25,7 +25,13 @@ from tests.support.manifests import (
     render,
 )
 from tests.support.pods import node_settings, quantity, read_variables, started
-from tests.support.releases import BEFORE_EVICTION, BEFORE_FEATURE_LEVELS, PREVIOUS, python_of
+from tests.support.releases import (
+    BEFORE_BOOTSTRAP_NODES,
+    BEFORE_EVICTION,
+    BEFORE_FEATURE_LEVELS,
+    PREVIOUS,
+    python_of,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -89,7 +95,9 @@ def test_the_settings_fit_the_pod(objects: list[Object]) -> None:
             assert port["port"] == ports[port["targetPort"]] == ports[port["name"]]
 
 
-@pytest.mark.parametrize("commit", [BEFORE_FEATURE_LEVELS, BEFORE_EVICTION, PREVIOUS])
+@pytest.mark.parametrize(
+    "commit", [BEFORE_FEATURE_LEVELS, BEFORE_EVICTION, BEFORE_BOOTSTRAP_NODES, PREVIOUS]
+)
 def test_an_older_image_accepts_the_settings_of_the_pod(commit: str, tmp_path: Path) -> None:
     """The manifests may be applied before the image changes, or stay during a rollback."""
     python = python_of(commit, tmp_path)

@@ -23,7 +23,7 @@ from kvorum_node.storage.data_directory import stored_identity
 from tests.support import command_line
 from tests.support.links import Link
 from tests.support.nameless import Nameless
-from tests.support.releases import PREVIOUS, python_of
+from tests.support.releases import BEFORE_BOOTSTRAP_NODES, python_of
 from tests.support.secured import Certificates
 from tests.support.workload import until
 
@@ -243,11 +243,9 @@ async def test_an_answer_from_another_node_does_not_count(make: Make) -> None:
     await until_blocked(first, f"but {third.address} leads to the node {second.address}")
 
 
-async def test_a_node_of_the_previous_release_never_counts_as_empty(
-    make: Make, tmp_path: Path
-) -> None:
+async def test_a_node_of_an_older_release_never_counts_as_empty(make: Make, tmp_path: Path) -> None:
     first, old = make(2)
-    old.python = python_of(PREVIOUS, tmp_path)
+    old.python = python_of(BEFORE_BOOTSTRAP_NODES, tmp_path)
     del old.settings["bootstrap_nodes"]
     old.start()
     await old.says("no node answers")

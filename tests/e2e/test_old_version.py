@@ -26,6 +26,7 @@ from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.fleet import running_fleet
 from tests.support.releases import (
     BEFORE_BATCHED_FORWARDING,
+    BEFORE_BOOTSTRAP_NODES,
     BEFORE_EVICTION,
     BEFORE_FEATURE_LEVELS,
     PREVIOUS,
@@ -220,11 +221,12 @@ async def test_no_call_fails_during_an_upgrade_with_namespaces(
 
 
 @pytest.mark.timeout(300)
-async def test_calls_and_rate_limits_outlast_an_upgrade_from_the_previous_release(
-    empty_cluster: LocalCluster, tmp_path: Path
+@pytest.mark.parametrize("commit", [BEFORE_BOOTSTRAP_NODES, PREVIOUS])
+async def test_calls_and_rate_limits_outlast_an_upgrade(
+    empty_cluster: LocalCluster, tmp_path: Path, commit: str
 ) -> None:
     cluster = empty_cluster
-    old_python = await start_old(cluster, PREVIOUS, tmp_path)
+    old_python = await start_old(cluster, commit, tmp_path)
     async with kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv:
         await kv.namespaces.create("cache", quota=1 << 30, evict=True)
         daily = RateLimiter(kv, "api", limit=3, window=86400)

@@ -16,11 +16,14 @@ BEFORE_FEATURE_LEVELS = "0fcd557"
 BEFORE_EVICTION = "22dd3bc"
 """The release 0.2.0."""
 
+BEFORE_BOOTSTRAP_NODES = "5e93520"
+"""The release 0.3.0."""
+
 BEFORE_BATCHED_FORWARDING = "4190609"
 """The release 0.4.0."""
 
-PREVIOUS = "5e93520"
-"""The previous release, 0.3.0."""
+PREVIOUS = BEFORE_BATCHED_FORWARDING
+"""The previous release."""
 
 
 def has_commit(commit: str) -> bool:

@@ -158,10 +158,10 @@ async def results(
         case Situation.MIXED:
             took = await measure("get", "put", "put", "put", "put")
             yield "put of four writers", fmean(took["put"])
-            yield "get beside four writers", fmean(took["get"])
+            yield "get during the puts of four writers", fmean(took["get"])
         case Situation.EXPIRY:
             took = await measure("cache hit", "put", "put")
-            yield "cache hit beside two writers", fmean(took["cache hit"])
+            yield "cache hit during the puts of two writers", fmean(took["cache hit"])
             took = await measure("cache hit", "put with TTL", "put with TTL", skipped=TTL_SECONDS)
             yield "cache hit while other keys expire", fmean(took["cache hit"])
         case Situation.FAILOVER:
@@ -178,9 +178,9 @@ async def results(
             took = await measure("load")
             yield f"bulk load of {LOAD_RECORDS:,} records alone", fmean(took["load"])
             took = await measure("load", "put", "get")
-            yield "bulk load beside puts and gets", fmean(took["load"])
+            yield "bulk load during puts and gets", fmean(took["load"])
             for call in ("put", "get"):
-                yield f"{call} beside a bulk load", fmean(took[call])
+                yield f"{call} during a bulk load", fmean(took[call])
         case Situation.SICK:
             cluster.disks[await cluster.leader()].set_delay(SICK_FSYNC_MS / 1000)
             await cluster.measure(SICK_SECONDS, "put")
@@ -230,7 +230,7 @@ def main(
     fsync_ms: Annotated[float, typer.Option(help="Is added to each fsync.", min=0)] = 3.0,
     as_json: AsJson = False,
 ) -> None:
-    """Measure blocking calls beside other clients and sick nodes. Without --etcd, only kvorum."""
+    """Measure blocking calls with other clients and degraded nodes. Without --etcd, only kvorum."""
     if netns.INSIDE not in os.environ:
         sys.exit(missing() or netns.run_inside("tools.bench.datacenter", sys.argv[1:], count=0))
     stores = [Kvorum()] if etcd is None else [Kvorum(), Etcd(etcd.absolute())]

@@ -1,4 +1,4 @@
-"""The etcd gateway with three nodes of kvorum, beside three nodes of etcd. Needs Go.
+"""The etcd gateway with three nodes of kvorum, compared with three nodes of etcd. Needs Go.
 
 etcdload.go calls both with etcd's Go client: the gateway, and the leader of etcd. The first table
 has the calls. The second one has the CPU time and the additional memory of all server processes
