@@ -192,7 +192,7 @@ bench: $(call with,test)  ## Measure calls, overload and TLS with three local no
 bench-peers: $(call with,peers)  ## Compare with diskcache, and with etcd, Redis and RQ if Go and redis-server are installed
 	$(BIN)/python -m tools.bench.peers $(BENCH_OPTIONS)
 
-bench-datacenter: $(BIN)/etcd-server  ## Compare with etcd on a slow network and slow disks; needs root, Go and cc [ROUNDS=3 ONLY='sick bulk']
+bench-datacenter: $(BIN)/etcd-server  ## Compare with etcd on a slow network and slow disks; needs root, Go and cc [ROUNDS=3 ONLY='alone bulk']
 	$(BIN)/python -m tools.bench.datacenter --etcd $< $(ROUNDS:%=--rounds %) $(ONLY:%=--only %) $(BENCH_OPTIONS)
 
 $(BIN)/fleetload: tools/bench/fleet/fleetload.go tools/bench/measure.go | $(VENV)/.installed-dev

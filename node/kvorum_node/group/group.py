@@ -105,7 +105,7 @@ class GroupListener(Protocol):
         return False
 
     def pause_seconds(self, now: float) -> float:
-        """How long this node collects writes and reads between two batches, if it is the leader."""
+        """How long this node collects writes and reads between two batches. 0 on a follower."""
         del now
         return 0.0
 
@@ -444,7 +444,7 @@ class Group:
         was_read = self._ticks_since_read < _READER_TICKS
         self.raft.has_watches = self._listener.has_watches()
         self.raft.has_readers = was_read or self.raft.has_watches
-        self._pause_seconds = self._listener.pause_seconds(now) if self.leads else 0.0
+        self._pause_seconds = self._listener.pause_seconds(now)
         self.raft.is_overloaded = self._pause_seconds > 0
         self.raft.tick()
         self.now_ms()

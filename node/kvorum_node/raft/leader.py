@@ -111,7 +111,7 @@ def tick(raft: Raft, role: Leader) -> None:
             return
         role.log_end_before, role.log_end = role.log_end, raft.log.last_index
     _promote_learners(raft, role)
-    if role.since_heartbeat < _saved_ticks(raft):
+    if raft.clock - role.heartbeat_clock < _saved_ticks(raft):
         return
     # A read round may have asked a member that does not answer, so ask all members.
     if role.reads.is_asking:

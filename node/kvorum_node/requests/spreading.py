@@ -89,6 +89,7 @@ class Spreader:
         self._pause_seconds = 0.0
         self._followers: list[str] = []
         self._turns = 0
+        self._last_index = raft.log.last_index
 
     def advise(self, client: Client, now: float) -> str:
         """Take note of a message. Returns the address to name to its client, or nothing."""
@@ -113,8 +114,10 @@ class Spreader:
 
     def _renewal(self) -> str:
         """The address of this follower, if it should keep its clients."""
-        raft = self._raft
-        if raft.leader is None or self._is_degraded(raft.node):
+        raft, as_of = self._raft, self._raft.freshness.as_of
+        lags = as_of is None or raft.clock - as_of > 2 * raft.settings.election_ticks
+        is_voter = raft.node in raft.configuration.voters
+        if raft.leader is None or lags or not is_voter or self._is_degraded(raft.node):
             return ""
         if self._load(raft.leader) <= max(BUSY_LOAD, self._load(raft.node) - _TOLERANCE):
             return ""
@@ -127,7 +130,10 @@ class Spreader:
         self._active = {one for one in self._active if now < one.seen_at + _ACTIVE_SECONDS}
         followers = self._healthy_followers()
         self._followers = list(followers.values())
-        if not followers or (not self._pressure and len(self._active) <= FEW_SESSIONS):
+        # The leader no longer sees the sessions that it has sent away, but it sees their writes.
+        before, self._last_index = self._last_index, self._raft.log.last_index
+        may_have_more = self._pressure > 0 and self._last_index > before
+        if not followers or (len(self._active) <= FEW_SESSIONS and not may_have_more):
             self._pressure = 0.0
             return
         load = self._load(self._raft.node)

@@ -4,7 +4,7 @@ A message costs the leader much more than a call in it, so calls are sent in bat
 
 - While only a few calls are unanswered, a new call waits for nothing.
 - Otherwise, new calls wait for the first reply to the last batch. They wait at most for
-  BATCH_SECONDS, so that a slow call does not hold up the others.
+  BATCH_SECONDS or BUSY_BATCH_SECONDS, so that a slow call does not hold up the others.
 
 Replies are read as they arrive, also if their clients are slow.
 """

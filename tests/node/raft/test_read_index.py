@@ -263,6 +263,7 @@ def test_an_overloaded_leader_repeats_an_unanswered_round_four_times_per_electio
     assert rounds_asked(host) == [1]
     repeated, ticks = [], host.raft.settings.election_ticks // 4
     for tick in range(1, 3 * ticks + 1):
+        host.raft.set_clock(host.raft.clock + 1)
         host.raft.tick()
         repeated += [tick] * len(rounds_asked(host))
     assert ticks > 1

@@ -16,6 +16,7 @@ class Sessions:
 
     def __init__(self, host: Host, count: int = 60, degraded: int = 0, cores: float = 1) -> None:
         self._clients, self._now = [Client() for _ in range(count)], 0.0
+        self._raft = host.raft
         self._spreader = Spreader(
             host.raft,
             load=lambda member: self._loads[member != 1],
@@ -31,11 +32,15 @@ class Sessions:
             nodes = Counter(self._spreader.advise(one, self._now) or "n1" for one in self._clients)
         return nodes
 
-    def pause_ms(self, leader: float, followers: float, seconds: int = 5) -> int:
+    def pause_ms(
+        self, leader: float, followers: float, seconds: int = 5, *, writes: bool = True
+    ) -> int:
         """The pause of the leader after a time in which all sessions have called followers."""
         self._loads = leader, followers
         for _ in range(seconds):
             self._now += 1
+            if writes:
+                self._raft.propose(b"forwarded")
             pause = self._spreader.pause_seconds(self._now)
         return round(1000 * pause)
 
@@ -89,10 +94,12 @@ def test_a_leader_of_many_followers_pauses_while_it_stays_the_bottleneck(
     assert sessions.pause_ms(1.0, 0.5) == pause_ms
     assert sessions.pause_ms(0.8, 0.5) == pause_ms / 2
     assert sessions.pause_ms(0.1, 0.1, seconds=1) == 0
+    assert sessions.pause_ms(1.0, 0.5, writes=False) == 0, "another group causes this load"
 
 
 def test_a_healthy_follower_keeps_its_clients_while_the_leader_is_busy(host: Host) -> None:
     host.step(heartbeat(2))
+    host.raft.freshness.as_of = host.raft.clock
 
     def advice(own: float, leader: float, *, is_degraded: bool = False) -> str:
         loads = {1: own, 2: leader}
@@ -101,3 +108,5 @@ def test_a_healthy_follower_keeps_its_clients_while_the_leader_is_busy(host: Hos
 
     assert advice(0.5, 0.9) == advice(1.0, 1.0) == "n1"
     assert advice(0.1, 0.6) == advice(1.0, 0.8) == advice(0.5, 0.9, is_degraded=True) == ""
+    host.raft.set_clock(host.raft.clock + 1000)
+    assert advice(0.5, 0.9) == "", "this follower lags"
