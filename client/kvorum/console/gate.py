@@ -161,7 +161,10 @@ def is_loopback(host: str) -> bool:
 
 
 def _is_from_console(request: Request, origin: str) -> bool:
-    """Other sites may only link to a page. Browsers send `Origin` with every POST."""
+    """Return whether the request comes from the console itself, or only opens one of its pages.
+
+    This prevents cross-site request forgery, because browsers send `Origin` with every POST.
+    """
     headers = request.headers
     if request.method not in _READING or "origin" in headers:
         return headers.get("origin") == origin

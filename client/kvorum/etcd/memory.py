@@ -118,7 +118,10 @@ class Reservation:
         self.force(size_bytes)
 
     async def resize_when_possible(self, size_bytes: int) -> None:
-        """Wait for room, in the order of arrival. The reservation must be empty."""
+        """Wait until this much memory is free, and reserve it. The reservation must be empty.
+
+        Callers are served in the order of their arrival.
+        """
         async with self._share.turn:
             while not self.fits(size_bytes):  # noqa: ASYNC110 - an event would cost every call
                 await asyncio.sleep(_RETRY_SECONDS)

@@ -434,7 +434,7 @@ class NearCache:
 
 
 def _decode(entry: Entry[bytes] | None, codec: Codec[Any]) -> Entry[Any] | None:
-    """Callers can share an entry of bytes, because nothing in it can be changed."""
+    """Return the entry with its value decoded. An entry of bytes is immutable and needs no copy."""
     if entry is None or codec is BYTES:
         return entry
     # `dataclasses.replace` takes twice as long.

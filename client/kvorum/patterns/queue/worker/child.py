@@ -76,7 +76,7 @@ def program(handler: Callable[[Any], Any], initializer: Callable[[], object] | N
 
 
 class Child:
-    """The worker's end of a child."""
+    """The object through which a worker controls one of its child processes."""
 
     def __init__(self, program: ChildSetup) -> None:
         self._loop = asyncio.get_running_loop()
