@@ -18,6 +18,7 @@ from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.local_cluster.partition import CannotPartition, Partition
 from kvorum.local_cluster.rolling_restart import wait_until_ready
 from kvorum_node.services.options import SERVER_OPTIONS
+from kvorumpb.v1.cluster_pb2 import GetStatusResponse
 from kvorumpb.v1.kv_pb2 import GetRequest, GetResponse, PutRequest, TxnRequest
 from tests.support.clusters import LASTING_LEADER
 from tests.support.eventually import DEADLINE_SECONDS, eventually
@@ -50,6 +51,17 @@ def send(channel: grpc.aio.Channel, request: Message) -> Any:
 async def send_to_all(channel: grpc.aio.Channel, request: Message) -> list[bytes]:
     """Send the request so often that each node in use gets it. Raises if a call fails."""
     return await asyncio.gather(*(send(channel, request) for _ in range(6)))
+
+
+async def wait_for_three_nodes(channel: grpc.aio.Channel) -> None:
+    """The failure of a node that the channel does not use yet would test nothing."""
+    get_status = channel.unary_unary("/kvorumpb.v1.Cluster/GetStatus")
+
+    async def all_answer() -> bool:
+        replies = [await get_status(b"", wait_for_ready=True) for _ in range(3)]
+        return len({GetStatusResponse.FromString(reply).name for reply in replies}) == 3
+
+    await until(all_answer)
 
 
 @asynccontextmanager
@@ -124,10 +136,9 @@ async def test_a_crash_of_the_leader_fails_only_the_writes_in_flight(
 async def test_writes_to_a_frozen_node_are_retried(empty_cluster: LocalCluster, size: int) -> None:
     cluster = empty_cluster
     await cluster.up(nodes=3, base_port=0, flags=LASTING_LEADER)
-    await wait_until_ready(cluster)
     follower, _ = await followers(cluster)
     async with connect([node.address for node in cluster.nodes]) as channel:
-        await send_to_all(channel, PutRequest(key=b"k"))
+        await wait_for_three_nodes(channel)
         cluster.pause(follower.name)
         await send_to_all(channel, PutRequest(key=b"k", value=bytes(size)))
 
@@ -139,7 +150,6 @@ async def test_a_node_that_is_cut_off_gets_no_calls(empty_cluster: LocalCluster)
     except CannotPartition as error:
         pytest.skip(str(error))
     await cluster.up(nodes=3, base_port=0)
-    await wait_until_ready(cluster)
     follower, other = await followers(cluster)
 
     async def all_are_current() -> bool:
@@ -148,7 +158,7 @@ async def test_a_node_that_is_cut_off_gets_no_calls(empty_cluster: LocalCluster)
         return {GetResponse.FromString(reply).record.value for reply in replies} == {b"2"}
 
     async with connect([node.address for node in cluster.nodes]) as channel:
-        await send_to_all(channel, PutRequest(key=b"k", value=b"1"))
+        await wait_for_three_nodes(channel)
         cluster.partition([follower.name])
         try:
             async with kvorum.open(other.address, timeout=DEADLINE_SECONDS) as kv:
