@@ -52,8 +52,8 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 CHUNK_ITEMS: Final = 512
-"""Few enough that the store remembers the result of a chunk for a retry
-(MAX_REMEMBERED_RESULT_BYTES)."""
+"""The maximum number of items in a chunk. It is small enough that the store remembers the result of
+a chunk for a retry (MAX_REMEMBERED_RESULT_BYTES)."""
 CHUNK_BYTES: Final = 512 * limits.KIB
 """Half of the largest request that is sent in one message. A larger item has its own chunk."""
 DEFAULT_IN_FLIGHT: Final = 8
@@ -534,7 +534,10 @@ async def _in_each_partition(
     key_of: Callable[[T], str],
     partitions: int,
 ) -> list[R]:
-    """Do the work for the items of each partition concurrently. All of it ends before an error."""
+    """Do the work for the items of each partition concurrently.
+
+    An error is raised only after the work of all partitions has ended.
+    """
     if partitions == 1:
         return [await work(items)]
     parts: defaultdict[int, list[T]] = defaultdict(list)

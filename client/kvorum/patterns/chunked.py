@@ -40,7 +40,7 @@ from kvorum.kv import KV
 from kvorum.toolkit import check_one_partition, check_store, prepared
 
 DEFAULT_CHUNK_BYTES: Final = 1 * limits.MIB
-"""Small enough to hardly delay other calls."""
+"""The default size of a chunk. It is small enough to hardly delay other calls."""
 MAX_CHUNK_BYTES: Final = 16 * limits.MIB
 MAX_CHUNKS: Final = (limits.MAX_TRANSACTION_OPERATIONS - 8) // 2
 """508: the transaction that replaces the head changes all old and all new chunks."""

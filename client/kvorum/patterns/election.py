@@ -27,7 +27,7 @@ from kvorum.toolkit import check_one_partition
 _logger: Final = logging.getLogger("kvorum.patterns")
 
 _RETRY_SECONDS: Final = 1.0
-"""The pause after an error of _TRANSIENT."""
+"""The pause after one of the errors in `_TRANSIENT`."""
 _TRANSIENT: Final = (Unavailable, DeadlineExceeded, OutcomeUnknown, QuotaExceeded)
 
 
@@ -43,7 +43,7 @@ class Term:
 
     @property
     def fencing_token(self) -> int:
-        """Higher than the token of every earlier term."""
+        """A number that is higher than the token of every earlier term."""
         return self._ticket.token
 
     @property
@@ -52,7 +52,7 @@ class Term:
         return self._ticket.is_held
 
     def check(self, atomic: AtomicT) -> AtomicT:
-        """Let a transaction fail with `Conflict` if the term has ended; returns it."""
+        """Make the transaction fail with `Conflict` if the term has ended, and return it."""
         return self._ticket.check(check_atomic(atomic))
 
     async def __aenter__(self) -> Self:
@@ -83,7 +83,7 @@ class Election:
     Each pass of the loop is a term. A term ends with the block of `async with`, with its pass of
     the loop, or when it could not be renewed for `ttl` (seconds, or a timedelta); this cancels
     the block. The candidate then waits for its next term, until the program leaves the loop.
-    Errors that can pass, such as an unreachable store, do not end the loop. If the process exits,
+    Temporary errors, such as an unreachable store, do not end the loop. If the process exits,
     or SIGTERM ends it without a handler, the next candidate leads one second later. For SIGTERM,
     the candidate must run in the main thread.
 

@@ -29,7 +29,8 @@ from kvorum.toolkit import (
 _PERMITS: Final = re.compile("[0-9]{1,20}")
 _PAGE_RECORDS: Final = 500
 _MAX_PAGES: Final = 10
-"""Of one call of `list_lines`, however many records of the program it has to pass."""
+"""The maximum number of pages that one call of `list_lines` reads from a partition, however many
+unrelated records it has to skip."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,7 @@ class Held:
 
     @property
     def fencing_token(self) -> int:
-        """Higher than the token of every earlier holder.
+        """A number that is higher than the token of every earlier holder.
 
         A service that remembers the highest token can refuse a holder that has lost the lock.
         """
@@ -49,7 +49,7 @@ class Held:
         return self._ticket.lease.seconds_left
 
     def check(self, atomic: AtomicT) -> AtomicT:
-        """Let a transaction fail with `Conflict` if the lock is no longer held; returns it.
+        """Make the transaction fail with `Conflict` if the lock is no longer held, and return it.
 
         await held.check(kv.atomic()).put("invoice:7", "paid").commit()
         """
@@ -147,10 +147,13 @@ class Semaphore:
         self._owner = owner
         self._cancel = cancel
         self._blocks: dict[object, tuple[Held, AbstractAsyncContextManager[None]]] = {}
-        """By the task or thread that has begun each."""
+        """The open `with` blocks, by the task or thread that has entered each."""
 
     async def acquire(self) -> Held | None:
-        """Acquire without a block. None if it is not free within `wait`. It needs a `release`."""
+        """Acquire the lock or a permit without a `with` block.
+
+        Return None if it is not free within `wait`. Otherwise, pass the result to `release` later.
+        """
         if await evicts(self._kv):
             raise needs_its_keys(self._kv, self._name, f"the {self._area}")
         ticket = Ticket(
@@ -169,7 +172,7 @@ class Semaphore:
         return await held._ticket.leave()  # noqa: SLF001 - both classes are of this pattern
 
     async def line(self, *, timeout: float | None = None) -> Line:
-        """Read who holds it and who waits for it."""
+        """Read the current holders and the callers that are waiting."""
         home = await LockPartition.of(self._kv, self._prefix, self._name, timeout)
         callers = tuple(
             Caller(owner_of(entry), entry.updated_at, entry.expires_at)
@@ -203,7 +206,8 @@ class Semaphore:
         )
         was_cancelled = await block.__aexit__(kind, error, traceback)
         is_lost = not await self.release(held)
-        # A cancellation by others, or what else ends the program, is not replaced.
+        # `LockLost` must not replace a cancellation from outside, or an exception such as
+        # `SystemExit` that ends the program.
         if self._cancel and is_lost and (was_cancelled or isinstance(error, Exception | None)):
             raise LockLost(f"{self!r} was lost before its block has ended")
 

@@ -18,7 +18,7 @@ def _checked(name: str) -> str:
 
 
 def _counter(name: str) -> str:
-    """`NAME`, or `NAME:OF`."""
+    """Return the part of the key for a counter that is named as `NAME` or `NAME:OF`."""
     name, separator, of = name.partition(keys.SEPARATOR)
     return _checked(name) + separator + (of and keys.escape(of))
 

@@ -64,7 +64,10 @@ async def find_queues(kv: KV, prefix: str = "") -> list[Place]:
 
 
 async def count_jobs(queue: Place) -> QueueStatistics | DecodeError:
-    """Return the error of a damaged queue, so that a list can still show the other queues."""
+    """Return the statistics of a queue, or the error if the queue is damaged.
+
+    The error is not raised, so that a list can still show the other queues.
+    """
     try:
         return await Queue(queue.kv, queue.name).statistics()
     except DecodeError as error:

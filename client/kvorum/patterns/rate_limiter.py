@@ -240,7 +240,10 @@ def _windows_of(_name: str) -> set[float]:
 
 
 def _warn_of_computed_window(name: str, window: float) -> None:
-    """The store cannot tell a computed window from another limit with the same name."""
+    """Log a warning if this process has used many different windows with one name.
+
+    The store cannot tell a computed window from another limit with the same name.
+    """
     windows = _windows_of(name)
     if len(windows) < _SUSPICIOUS_WINDOWS:
         windows.add(window)

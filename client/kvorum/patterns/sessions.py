@@ -63,8 +63,8 @@ REFRESH_FRACTION: Final = 0.1
 """The part of the idle time that has to pass before a refresh writes again."""
 
 RETIRED_SECONDS: Final = 60
-"""Requests with a replaced token should have ended after this time, because it is the usual timeout
-of proxies."""
+"""How long a replaced token is recognized. Requests with this token should have ended by then,
+because this is the usual timeout of proxies."""
 
 Fields = Mapping[str, Any] | Callable[[dict[str, Any]], Mapping[str, Any]]
 """Fields to set, or a function that gets the current data and returns the fields to set."""

@@ -210,9 +210,10 @@ class Cache(Generic[T]):
         )
         self._flights: Flights[_Computed[T] | None] = Flights()
         self._impatient_flights: Flights[_Computed[T] | None] = Flights()
-        """For callers that no longer wait for other processes, which those in `_flights` may do."""
+        """The computations of callers that have stopped waiting for other processes. They are
+        separate because a flight in `_flights` may still wait for another process."""
         self._releases: Flights[None] = Flights()
-        """By the tokens of the leases that an outage has left behind."""
+        """The background tasks that release leases after an outage, by lease token."""
         self._order = count()
         self._counts: Counter[str] = Counter()
 
@@ -556,7 +557,10 @@ class Cache(Generic[T]):
                 self._release_in_background(plan.key, token)
 
     def _release_in_background(self, key: str, token: str) -> None:
-        """After an outage, all processes would otherwise wait until the lease expires."""
+        """Release the lease with this token as soon as the store answers again.
+
+        After an outage, all processes would otherwise wait until the lease expires.
+        """
 
         async def release(flight: Flight[None]) -> None:
             await flight.breakable(self._records.release_after_outage(key, token))

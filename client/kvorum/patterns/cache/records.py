@@ -123,7 +123,8 @@ class Lookup(Generic[T]):
     lease_seconds: float | None
     """How long another caller may compute the value at most. None if there is no lease."""
     lease_revision: int
-    """0 if there is no record. A record without a TTL is no lease, and `acquire` replaces it."""
+    """The revision of the lease record, or 0 if there is none. A record without a TTL does not
+    count as a lease, and `acquire` replaces it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -395,7 +396,10 @@ class Records(Generic[T]):
         )
 
     def _evicts(self) -> bool:
-        """After a call, the store knows the answer. Without one, True is safe."""
+        """Whether the namespace may evict keys.
+
+        The client knows this after its first call. Until then, True is the safe answer.
+        """
         return known_evicts(self._kv) is not False
 
     async def _create_tags(
@@ -457,7 +461,11 @@ class Records(Generic[T]):
         )
 
     def _decode(self, stored: Entry[Any] | None, codec: Codec[T]) -> Entry[T] | None:
-        """Ignore values of another type: a new version of a program starts with an empty cache."""
+        """Decode an entry.
+
+        Return None if it is absent or its value has another type. A new version of a program that
+        changes the type thus starts with an empty cache.
+        """
         if stored is None:
             return None
         try:

@@ -35,7 +35,8 @@ class Catalog:
         self._records = records
         self._is_open = False
         self._may_write = True
-        """False after a denial: each one is a line in the audit log."""
+        """False once the store has denied the creation of the catalog. It is not tried again,
+        because each denial adds a line to the audit log."""
         self._complete: set[str] = set()
 
     async def open(self, timeout: float | None) -> None:
@@ -92,7 +93,7 @@ class Catalog:
         return await self.get(timeout)  # the first record may have been written just now
 
     async def _create(self, timeout: float | None) -> None:
-        """Raises `Conflict` if another program was faster."""
+        """Create the catalog with all indexes complete. Raise `Conflict` if it already exists."""
         definition = self._schema.definition()
         indexes = {name: {**index, "complete": True} for name, index in definition.items()}
         catalog = {"indexes": indexes, "reindexing": None}
@@ -100,7 +101,11 @@ class Catalog:
         self.remember(catalog)
 
     async def _create_if_allowed(self, timeout: float | None) -> None:
-        """A program may write all records in its own transactions, which do not call `open`."""
+        """Create the catalog during a read, unless it exists or the user may not write it.
+
+        This is needed because a program may write all records in its own transactions, which do not
+        call `open`.
+        """
         if self._may_write:
             try:
                 await self._create(timeout)

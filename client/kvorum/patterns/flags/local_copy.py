@@ -35,7 +35,10 @@ _PAUSE_SECONDS: Final = 0.5
 
 
 def log_invalid(flags: Iterable[Flag | DecodeError]) -> None:
-    """A program that evaluates flags with defaults would not notice an invalid one otherwise."""
+    """Log a warning for each flag that could not be decoded.
+
+    A program that evaluates flags with defaults would not notice an invalid one otherwise.
+    """
     for flag in flags:
         if isinstance(flag, DecodeError):
             log.warning("%s", flag)

@@ -76,7 +76,10 @@ class Context:
 
 
 class _AttributeRule:
-    """Evaluates `where` with sets. As fields of `Flag`, they would be in pickles and `asdict`."""
+    """The base class of `Flag` that evaluates `where` with cached sets.
+
+    The sets are not fields of `Flag`, because they would then appear in pickles and in `asdict`.
+    """
 
     where: Mapping[str, tuple[Scalar, ...]]
 
@@ -342,7 +345,7 @@ def _is_among(given: object, values: frozenset[_Comparable]) -> bool:
 
 
 def _comparable(value: Scalar) -> _Comparable:
-    """In Python, True equals 1. In a rule, they are different."""
+    """Return a form of the value in which True differs from 1, although Python equates them."""
     return isinstance(value, bool), value
 
 

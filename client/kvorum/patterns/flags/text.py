@@ -1,4 +1,4 @@
-"""Reads and describes feature flags in the words of people. Commands and pages share this module.
+"""Converts feature flags from and to readable text, for the command line and the console.
 
 Rules of this module:
 

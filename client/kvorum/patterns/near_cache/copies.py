@@ -75,11 +75,11 @@ class Copies:
         """The approximate memory of all copies, in bytes."""
         self._max_bytes = max_bytes
         self._copies: OrderedDict[str, Copy] = OrderedDict()
-        """In the order in which eviction looks at them."""
+        """The copies by key, in the order in which eviction looks at them."""
         self._confirmed_until_ns = 0
         self._watched_revision = 0
         self._confirmations: deque[_Confirmation] = deque(maxlen=_MAX_CONFIRMATIONS)
-        """Those whose revision the watch has not reported yet."""
+        """The confirmations whose revision the watch has not reported yet."""
 
     def __len__(self) -> int:
         return len(self._copies)
@@ -134,7 +134,7 @@ class Copies:
     # Invalidations.
 
     def changed(self, key: str, revision: int) -> None:
-        """The watch has reported a change of the key."""
+        """Invalidate the copy of a key if it is older than a change that the watch reports."""
         copy = self._copies.get(key)
         if copy is None or copy.revision >= revision:
             return
@@ -171,14 +171,14 @@ class Copies:
         self._watched_revision = revision
 
     def watched(self, revision: int) -> None:
-        """The watch has reported all changes up to this revision."""
+        """Record that the watch has reported all changes up to this revision."""
         self._watched_revision = revision
         while self._confirmations and self._confirmations[0].revision <= revision:
             sent_ns = self._confirmations.popleft().sent_ns
             self._confirmed_until_ns = sent_ns + self.max_staleness_ns
 
     def confirm(self, sent_ns: int, revision: int, touched: Iterable[str] | None) -> None:
-        """Take the answer to a question that was sent at this time.
+        """Record the store's answer to a confirmation request that was sent at `sent_ns`.
 
         `touched` has the keys whose TTL has changed since the previous answer; None if unknown.
         """

@@ -135,7 +135,7 @@ class NearCache:
         self._copies = self._new_copies()
         self._updater: Updater | None = None
         self._parts: list[NearCache] = []
-        """One for each partition, once it is known that the keys are in several."""
+        """One near cache for each partition, once the keys are known to be in several."""
         self._starting = Mutex()
         self._is_closed = False
         self._hits = self._misses = 0

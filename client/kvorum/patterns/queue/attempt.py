@@ -105,7 +105,10 @@ class Attempt(Generic[T]):
 
     @contextmanager
     def _outside_time_limit(self) -> Iterator[None]:
-        """A job that waits for the store in `finish` has done its work, which must not be lost."""
+        """Pause the time limit of the job during the block.
+
+        A job that waits for the store in `finish` has done its work, which must not be lost.
+        """
         limit = self._limit
         if limit is None or limit.expired() or (end := limit.when()) is None:
             yield
@@ -126,7 +129,7 @@ class Attempt(Generic[T]):
             await self._taken.release()
 
     async def give_up(self) -> None:
-        """Bury a job whose worker has died in its last attempt."""
+        """Mark a job as dead because its worker has died in its last attempt."""
         await self._confirm(self._fail(Failure("the worker has ended without a result")))
 
     async def refuse(self, error: Exception) -> None:
@@ -190,7 +193,7 @@ class Attempt(Generic[T]):
             _logger.warning("%r may run again, as the store did not confirm: %s", self, failure)
 
     async def _settle(self, failure: Failure | None, *, is_lost: bool) -> None:
-        """Write what has become of the job. `is_lost`: its block was cancelled for this reason."""
+        """Write the outcome of the job. `is_lost` means that a lost lease cancelled its block."""
         was_late = not self._taken.lease.seconds_left
         if is_lost:
             _logger.warning("%r has lost its lease, and was cancelled: %s", self, _LEASE_LOST)

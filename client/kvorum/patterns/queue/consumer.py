@@ -92,7 +92,7 @@ class Consumer(Generic[T]):
             return False
 
     async def close(self) -> None:
-        """The worker takes no more jobs."""
+        """Close the watch for new jobs, unless another worker still waits for one."""
         await self._search.close_if_unused()
 
     async def _pause(self, error: Exception) -> None:

@@ -24,7 +24,7 @@ from kvorum.toolkit import check_count
 OnJobs = Callable[[int], Awaitable[object]]
 
 _BATCH_JOBS: Final = limits.MAX_TRANSACTION_OPERATIONS // 4
-"""A retry needs a check and three writes."""
+"""The number of jobs in one transaction. Retrying a job needs a check and three writes."""
 
 
 def revive(

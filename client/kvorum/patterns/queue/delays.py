@@ -1,4 +1,7 @@
-"""When the delayed jobs are due that a waiting worker knows of: see shared/late_expiry.py."""
+"""Tracks when the delayed jobs that a waiting worker knows of become due.
+
+A watch can report the end of a delay late: see shared/late_expiry.py.
+"""
 
 import heapq
 import math
@@ -22,7 +25,11 @@ class Delays:
         """A heap with a time for each hold. It may still have holds that have ended."""
 
     async def add_listed(self, kv: KV, holds: Sequence[Entry[None]]) -> None:
-        """Add holds from a list. Its time is that of the last write, so this asks for a TTL."""
+        """Add the holds that a list has returned.
+
+        The time of the list is only that of the last write, so the current time of the store is
+        derived from the remaining TTL of the first hold.
+        """
         if holds and (expires_at := holds[0].expires_at):
             now = expires_at - timedelta(seconds=await kv.ttl(holds[0].key) or 0)
             for hold in holds:

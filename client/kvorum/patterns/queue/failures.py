@@ -9,9 +9,10 @@ from typing import Final
 from kvorum.durations import Duration, to_milliseconds, to_seconds
 
 _MAX_TRACEBACK_BYTES: Final = 2000
-"""The traceback shares the metadata of its job with the errors of all attempts."""
+"""The maximum size of a stored traceback. The traceback shares the metadata of its job with the
+errors of all attempts."""
 _MAX_PART_BYTES: Final = 400
-"""Of a frame or a message. A long message must leave room for the frames."""
+"""The maximum size of one frame or message, so that a long message leaves room for the frames."""
 _UNDERLINING: Final = re.compile(r"^[ |]*[~^]+\n", re.MULTILINE)
 _CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 """All control characters except the tab and the line feed."""
@@ -53,7 +54,7 @@ class Failure:
     """The frames and messages, as `traceback.format_exception` returns them."""
     is_final: bool = False
     pause_seconds: float | None = None
-    """Replaces the backoff."""
+    """The time until the next attempt. If it is None, the backoff applies."""
     counts: bool = True
 
     @classmethod
@@ -83,7 +84,10 @@ class Failure:
 
 
 class AttemptFailed(Exception):
-    """Ends the block of a job whose handler has not raised an exception in this thread."""
+    """Raised in the block of a job for a failure that is not an exception in this thread.
+
+    Examples are an exceeded time limit, and an error in a handler's thread or child process.
+    """
 
     def __init__(self, failure: Failure, cause: BaseException | None = None) -> None:
         super().__init__(failure.reason)
@@ -102,12 +106,18 @@ def describe(error: BaseException) -> str:
 
 
 def escape_controls(text: str) -> str:
-    """An error can contain input of users, which must not control the terminal that shows a log."""
+    """Replace control characters with escape sequences.
+
+    An error can contain input of users, which must not control the terminal that shows a log.
+    """
     return _CONTROLS.sub(lambda control: repr(control[0])[1:-1], text)
 
 
 def escape_traceback(record: logging.LogRecord) -> bool:
-    """A filter for loggers. Formatters print `exc_text`, and error trackers get `exc_info`."""
+    """Escape the control characters in the traceback of a log record, as a logging filter.
+
+    Only `exc_text` changes, which formatters print. Error trackers get the original `exc_info`.
+    """
     if record.exc_info and not record.exc_text:
         text = logging.Formatter().formatException(record.exc_info)
         if _CONTROLS.search(text):
@@ -116,5 +126,8 @@ def escape_traceback(record: logging.LogRecord) -> bool:
 
 
 def _storable(text: str) -> str:
-    """A lone surrogate, as in the name of a file that is not UTF-8, cannot be encoded."""
+    """Escape lone surrogates, which cannot be encoded as UTF-8.
+
+    They occur, for example, in the name of a file that is not valid UTF-8.
+    """
     return text.encode(errors="backslashreplace").decode()

@@ -28,12 +28,12 @@ class Job(Generic[T]):
 
     @property
     def id(self) -> str:
-        """What `Queue.put` has returned."""
+        """The ID of the job, which `Queue.put` has returned."""
         return self._attempt.id
 
     @property
     def run_id(self) -> str:
-        """The same in all attempts of a run. It is the `id`, unless the job has a schedule."""
+        """The ID that all attempts of a run share. It equals `id` unless the job is scheduled."""
         return self._attempt.run_id
 
     @property
@@ -43,17 +43,17 @@ class Job(Generic[T]):
 
     @property
     def value(self) -> T:
-        """What `Queue.put` was given. `DecodeError` if it is of another type."""
+        """The value given to `Queue.put`. Raises `DecodeError` if it has another type."""
         return self._attempt.value
 
     @property
     def attempt(self) -> int:
-        """1 the first time. Attempts of workers that have died count, too."""
+        """The number of this attempt, from 1. Attempts of workers that have died count too."""
         return self._attempt.number
 
     @property
     def errors(self) -> tuple[str, ...]:
-        """Of earlier attempts, the last one last."""
+        """The errors of earlier attempts, from the oldest to the newest."""
         return self._attempt.errors
 
     @property
@@ -88,7 +88,10 @@ class Job(Generic[T]):
 
 
 def job_of(attempt: Attempt[T]) -> Job[T]:
-    """The job of an existing attempt. The constructor keeps its released parameters."""
+    """Create the `Job` for an existing attempt.
+
+    This bypasses the constructor, whose parameters are public and must not change.
+    """
     job: Job[T] = Job.__new__(Job)
     job._attempt = attempt  # noqa: SLF001 - a second constructor
     return job
@@ -114,7 +117,7 @@ class Outcome(Generic[T]):
 
     @property
     def value(self) -> T:
-        """What `Queue.put` was given. `DecodeError` if it is of another type."""
+        """The value given to `Queue.put`. Raises `DecodeError` if it has another type."""
         return self._attempt.value
 
     def __repr__(self) -> str:

@@ -37,7 +37,10 @@ class JobLease(Lease):
 
     @contextmanager
     def ending(self) -> Iterator[None]:
-        """The work is done, so an expiry during the block cancels nothing."""
+        """Mark the block in which the worker deletes its hold.
+
+        The work is done, so an expiry during the block cancels nothing.
+        """
         with super().ending(), self.uninterrupted():
             yield
 

@@ -84,7 +84,7 @@ class JobPlace:
 
     @classmethod
     def parse(cls, text: str) -> Self:
-        """Raises ValueError unless a worker can find and move this place."""
+        """Parse a PLACE. Raise `ValueError` unless a worker can find and move this place."""
         area, first, second, attempts, job = text.split(":")
         if area == "ready":
             place = cls("ready", first, second, int(attempts), job)

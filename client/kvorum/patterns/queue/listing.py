@@ -121,7 +121,7 @@ class Listing(Generic[T]):
         self._keys = queue_keys
         self._codec = codec
         self._ahead: _Deaths | None = None
-        """For the page after the last `search_dead`."""
+        """The dead jobs that the last `search_dead` has read ahead for its next page."""
 
     async def job(self, id: str, timeout: float | None) -> JobInfo[T] | None:
         """Read a job, and then all keys that it can have, if it has not changed meanwhile."""
@@ -190,7 +190,10 @@ class Listing(Generic[T]):
         return replace(page, cursor=str(last.place or last.job))
 
     async def search_dead(self, text: str, limit: int, cursor: str | None) -> JobPage[T]:
-        """The cursor is the revision at which the last job that was read has died, and its ID."""
+        """Return a page of the dead jobs that contain the text, the newest first.
+
+        The cursor is the revision at which the last job that was read has died, and its ID.
+        """
         text, limit = check_text("text", text).casefold(), min(check_limit(limit), _MAX_PAGE_JOBS)
         most = _SEARCHED_JOBS if text else limit
         ahead = await self._deaths_after(cursor, most + 1)

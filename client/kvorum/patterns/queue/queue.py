@@ -77,7 +77,7 @@ class Queue(Generic[T]):
     effects that a worker writes with `Job.finish` happen exactly once. Other effects can happen
     again if a worker dies, or cannot reach the store for as long as its lease.
 
-    Cost in round trips: `put` 1, to take a job 1, to finish it 1. Workers look for jobs once a
+    Putting, taking and finishing a job cost one round trip each. Workers look for jobs once a
     second, and wait for jobs without polling. Loops over `consume` of one `Queue` share this.
 
     `type` says how values are written. Jobs with a higher `priority` come first, and then the
@@ -101,11 +101,12 @@ class Queue(Generic[T]):
     def __init__(self, kv: KV, name: str, *, type: ValueType | None = None) -> None:
         self._kv = check_one_partition(kv, name, "the queue")
         self._given_kv = kv
-        """For handlers, which can also use other partitions and weaker reads."""
+        """The store as the program has given it. Handlers get this one, because they may also use
+        other partitions and weaker reads."""
         self._name = name
         self._keys = QueueKeys(name)
         self._search: Search | None = None
-        """Of the event loop that has begun to consume last."""
+        """The search for jobs of the event loop that has called `consume` most recently."""
         self._codec: Codec[T] = codec_of(kv.value_type if type is None else type)
         self._listing = Listing(self._kv, self._keys, self._codec)
 
@@ -315,7 +316,10 @@ class Queue(Generic[T]):
         backoff: Duration | Callable[[T], Duration],
         search: Search | None = None,
     ) -> Consumer[T]:
-        """`run` needs its own `search`: it would block a shared one while its slots are full."""
+        """Create a consumer of this queue, with a new search unless one is given.
+
+        `run` needs its own search, because it would block a shared one while its slots are full.
+        """
         return Consumer(
             self._name,
             self._given_kv,

@@ -45,18 +45,18 @@ class JobRecord:
     place: JobPlace
     """Where it waits. While it is running: where it has waited."""
     key: str | None = None
-    """No two jobs have the same one."""
+    """The optional key that was given to the job. It is unique in the queue."""
     schedule: Schedule | None = None
     errors: tuple[str, ...] = ()
-    """Of earlier attempts: the newest ones, as many as there is room for."""
+    """The newest errors of earlier attempts, as many as fit into the metadata."""
     traceback: str | None = None
-    """Of the last error. Versions that do not know it remove it when they write the job."""
+    """The traceback of the last error. Older versions remove it when they write the job."""
     first_due: str | None = None
     """The time of the first place of this run, if the job has been moved to another time since."""
 
     @classmethod
     def read(cls, entry: Entry[bytes]) -> Self:
-        """Raises `DecodeError` if the record is damaged."""
+        """Decode the record of a job. Raise `DecodeError` if it is damaged."""
         name = "place"
         try:
             notes: dict[str, Any] = json.loads(entry.metadata)
@@ -90,7 +90,10 @@ class JobRecord:
 
     @property
     def run_id(self) -> str:
-        """It has the form of an ID, because it becomes the ID of the dead copy of a run."""
+        """The ID of the current run.
+
+        It has the form of a job ID, because a scheduled run that dies is stored under it.
+        """
         if self.schedule is None:
             return self.place.job
         return hashlib.blake2b(f"{self.place.job}:{self.due}".encode(), digest_size=8).hexdigest()
@@ -230,7 +233,7 @@ def write_job(
 
 
 def hold_ttl(delay: timedelta) -> timedelta:
-    """Round up, so that the job does not begin before its time."""
+    """Round a delay up to whole milliseconds, so that the job does not begin early."""
     return max(math.ceil(delay / _MILLISECOND), 1) * _MILLISECOND
 
 
@@ -288,7 +291,7 @@ class Located:
 async def locate(
     kv: KV, queue_keys: QueueKeys, entry: Entry[bytes], timeout: float | None
 ) -> Located:
-    """Raises `Conflict` if the record has changed."""
+    """Find where a job currently is. Raise `Conflict` if its record has changed."""
     written = JobRecord.read(entry).place
     reading = kv.atomic().check(entry.key, revision=entry.revision)
     reading.get(queue_keys.replacements + written.job, type="bytes")

@@ -20,12 +20,12 @@ class QueueStatistics:
     """How many jobs a queue has."""
 
     waiting: int
-    """They could be taken now."""
+    """Jobs that a worker could take now."""
     delayed: int
-    """Also those that wait for another attempt, and scheduled ones."""
+    """Jobs that are not due yet, including scheduled ones and those that wait for a retry."""
     running: int
     dead: int
-    """They have failed too often."""
+    """Jobs that have failed too often."""
     oldest_seconds: float
     """For how long the oldest waiting job could have been taken; 0 if none waits."""
     revision: int = field(default=0, compare=False)
@@ -45,7 +45,7 @@ class JobInfo(Generic[T]):
     attempts: int
     """How often a worker has taken the job. This includes the attempt that is running."""
     errors: tuple[str, ...]
-    """Of the newest failed attempts, the last one last."""
+    """The errors of the most recent failed attempts, from the oldest to the newest."""
     priority: int
     key: str | None
     schedule: str | None
@@ -62,7 +62,8 @@ class JobInfo(Generic[T]):
     """The value as it is stored. Use it to show a value of an unknown type."""
     _codec: Codec[T] = field(repr=False, compare=False)
     traceback: str | None = field(default=None, repr=False)
-    """Of the last error, if it was an exception. A long traceback lacks its first frames."""
+    """The traceback of the last error, if it was an exception. A long one lacks its first
+    frames."""
     run_id: str = ""
     """`Job.run_id` of the current or the next run."""
     revision: int = field(default=0, compare=False)
@@ -74,7 +75,7 @@ class JobInfo(Generic[T]):
 
     @property
     def value(self) -> T:
-        """What `Queue.put` was given. `DecodeError` if it is of another type."""
+        """The value given to `Queue.put`. Raises `DecodeError` if it has another type."""
         return decode_value(self.data, self._codec, self.id)
 
 
@@ -107,10 +108,10 @@ class DeadJob(Generic[T]):
 
     def __init__(self, job: JobRecord, codec: Codec[T]) -> None:
         self.id: Final = job.place.job
-        """Of a scheduled job, each run that has failed has its own ID here."""
+        """The ID of the job. Each failed run of a scheduled job has its own ID here."""
         self.attempts: Final = job.place.attempts
         self.errors: Final = job.errors
-        """The newest ones, the last one last."""
+        """The errors of the most recent attempts, from the oldest to the newest."""
         self.traceback: Final = job.traceback
         """As in `JobInfo`."""
         self._job = job
@@ -118,7 +119,7 @@ class DeadJob(Generic[T]):
 
     @property
     def value(self) -> T:
-        """What `Queue.put` was given. `DecodeError` if it is of another type."""
+        """The value given to `Queue.put`. Raises `DecodeError` if it has another type."""
         return decode_value(self._job.value, self._codec, self.id)
 
     def __repr__(self) -> str:

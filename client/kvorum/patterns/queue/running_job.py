@@ -21,7 +21,7 @@ _callers: Final[dict[_Attempt, object]] = {}
 
 @contextmanager
 def running(job: str, attempt: int, caller: object = None) -> Iterator[None]:
-    """This attempt of the job runs in the block.
+    """Register this attempt of the job as running during the block.
 
     A thread enters a job through the event loop, which cannot change the context of the thread. So
     the job is also known by its `caller`.

@@ -72,13 +72,20 @@ class ScheduledJobs:
         return next(iter(page), None), page.at
 
     async def end(self, entry: Entry[bytes]) -> bool:
-        """False if the job was ended before. Raises `Conflict` if it has changed meanwhile."""
+        """End the schedule of a job.
+
+        Return False if it was ended before. Raises `Conflict` if the job has changed in the
+        meantime.
+        """
         found = await locate(self._kv, self._keys, entry, self._timeout)
         await self._change(found, b"", None, found.at)
         return JobRecord.read(found.replacement or entry).schedule is not None
 
     async def apply_replacement(self, job: str) -> None:
-        """Do nothing if the job has none, if it is running, or if another process is faster."""
+        """Apply the pending replacement of a scheduled job.
+
+        This does nothing if the job has none, if it is running, or if another process is faster.
+        """
         key = self._keys.replacements + job
         page = await self._kv.list(key, limit=1, type="bytes", timeout=self._timeout)
         if not page.entries or page.entries[0].key != key or page.at is None:
@@ -100,7 +107,10 @@ class ScheduledJobs:
             await bury_record(burying, self._keys, wrong, new_id(), error)
 
     async def _locate(self, entry: Entry[bytes], now: datetime) -> Located:
-        """`locate` knows only the time of the last write. In an idle store, it can be hours old."""
+        """Call `locate`, and advance the time in its result to at least `now`.
+
+        `locate` knows only the time of the last write. In an idle store, it can be hours old.
+        """
         found = await locate(self._kv, self._keys, entry, self._timeout)
         return replace(found, at=max(found.at, now))
 

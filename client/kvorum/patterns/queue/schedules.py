@@ -48,7 +48,10 @@ class Cron:
     timezone: str
 
     def next_run(self, after: datetime) -> datetime:
-        """Raises `InvalidArgument` for a wrong expression, or a zone that this machine lacks."""
+        """Return the time of the first run after `after`.
+
+        Raises `InvalidArgument` for a wrong expression, or a zone that this machine lacks.
+        """
         from cronsim import CronSim, CronSimError  # noqa: PLC0415 - few programs need it
 
         expression = _NICKNAMES.get(self.expression.lower(), self.expression)
@@ -120,7 +123,7 @@ def _first_moment(time: datetime, zone: tzinfo) -> datetime:
 
 
 def _zone_name(timezone: object) -> str:
-    """Only the name of a zone can be stored for other processes."""
+    """Check a time zone and return its name, which is what other processes get from the store."""
     if timezone is None or timezone is UTC:
         return "UTC"
     name = timezone.key if isinstance(timezone, ZoneInfo) else timezone

@@ -66,7 +66,7 @@ class Search:
         """Stops the watch if no worker has come back for it."""
         self._closing: asyncio.Task[None] | None = None
         self._rivals = 1
-        """An estimate of their number, from how often a rival has taken a job first."""
+        """An estimate of the number of rivals, from how often one has taken a job first."""
         self._turn = asyncio.Lock()
         """One worker at a time searches, for all that wait."""
         self._workers = 0
@@ -124,7 +124,10 @@ class Search:
             await asyncio.wait([self._closing])
 
     def _stop_if_behind(self, now: datetime) -> None:
-        """A worker that lags behind its watch would take the jobs in the order of their arrival."""
+        """Stop watching if the last reported change is older than `_FRESH_SECONDS`.
+
+        A worker that lags behind its watch would take the jobs in the order of their arrival.
+        """
         until = self._watched_until
         if until is not None and (now - until).total_seconds() > _FRESH_SECONDS:
             self._stop_watching()
@@ -162,7 +165,7 @@ class Search:
         return bool(self._free)
 
     def _is_old(self) -> bool:
-        """Whether what was read may be wrong by now. What is watched is not."""
+        """Whether the places must be read again, because the last read is old and no watch runs."""
         return self._changes is None and self.loop.time() > self._read_at + _FRESH_SECONDS
 
     async def _find(self) -> None:

@@ -4,7 +4,10 @@ import asyncio
 
 
 class Slots:
-    """A job occupies a slot from before it is taken. Those that wait get slots in turn."""
+    """Limits how many jobs a worker runs at a time.
+
+    A slot is occupied before its job is taken. Waiting callers get slots in turn.
+    """
 
     def __init__(self, count: int) -> None:
         self.used = 0

@@ -70,7 +70,7 @@ class TakenJob:
         self.began: Final = at
         """When the job was taken, by the store's clock."""
         self.stop: StopFlag | None = None
-        """When it is set, the worker does not wait any longer for a store that is away."""
+        """Once this flag is set, the worker stops waiting for an unreachable store."""
         self.own_places: set[str] = set()
         """The places from which the search of this worker takes no jobs."""
         self.kv: Final = kv
@@ -121,7 +121,11 @@ class TakenJob:
             return None
 
     async def _can_begin(self, replacement: Entry[bytes] | None) -> bool:
-        """Put a scheduled job back if it has a replacement, or if its next run is unknown."""
+        """Return whether the job can run now.
+
+        A scheduled job is put back instead if it has a replacement, or if this machine cannot
+        compute its next run.
+        """
         try:
             self._next_run(self.began)
             with suppress(DecodeError):  # `tidy_up` buries such a replacement.
@@ -151,15 +155,22 @@ class TakenJob:
             self.own_places.discard(place)
 
     def finish_in(self, atomic: AtomicT) -> None:
-        """The job is done, unless another worker has taken it. Call `tidy_up` after the commit."""
+        """Add the writes that finish the job to a transaction.
+
+        The transaction fails if another worker has taken the job. Call `tidy_up` after the commit.
+        """
         self._write_done(self.lease.leave(atomic))
 
     async def finish(self) -> bool:
-        """The job is done. False if another worker has taken it."""
+        """Finish the job. Return False if another worker has taken it."""
         return await self._end(self._write_done)
 
     async def tidy_up(self) -> None:
-        """Do what the transaction that has ended the attempt of a scheduled job could not."""
+        """Update a scheduled job after the transaction that has ended its attempt.
+
+        This corrects the delay of the next run if the commit was late, and applies a pending
+        replacement.
+        """
         if self.job.schedule is None:
             return
         with suppress(KvorumError):  # The next run is late, or another worker applies it.
@@ -204,7 +215,7 @@ class TakenJob:
         await self._end(lambda atomic: self._delay(atomic, job, due, self._place.attempts))
 
     def _next_run(self, after: datetime) -> datetime | None:
-        """None if the job has no schedule."""
+        """Return the time of the next run, or None if the job has no schedule."""
         if self.job.schedule is None:
             return None
         planned = keys.parse_time(max(self._place.time, self.job.due))
@@ -234,7 +245,7 @@ class TakenJob:
         atomic.put(self._keys.dead + job, key, type="json")
 
     def _now(self) -> datetime:
-        """About what the store's clock says."""
+        """Estimate the current time of the store's clock."""
         return self._epoch + timedelta(seconds=self._loop.time())
 
     def _delay(self, atomic: AtomicT, job: JobRecord, due: datetime, attempts: int) -> None:
@@ -254,7 +265,11 @@ class TakenJob:
         return result.succeeded
 
     async def _leave(self, write: Callable[[Atomic], None]) -> AtomicResult:
-        """Wait for the store as long as necessary. The first check makes a repetition safe."""
+        """Commit the writes and leave the running place, retrying until the store answers.
+
+        A retry is safe because the transaction first checks that this worker still has the job. The
+        retries end when `stop` is set.
+        """
         while True:
             write(leaving := self.lease.leave(self.kv.atomic()))
             try:
@@ -299,7 +314,7 @@ async def _read_job(
 
 
 async def _release(kv: KV, queue_keys: QueueKeys, place: JobPlace, lease: JobLease) -> None:
-    """Undo that the job was taken, or may have been."""
+    """Move a job back to its previous place, if this worker has taken it."""
     releasing = lease.leave(kv.atomic())
     releasing.put(f"{queue_keys.places}{place}", None, type="json")
     try:

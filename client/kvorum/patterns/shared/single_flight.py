@@ -41,7 +41,10 @@ class Flight(Generic[T]):
 
     @property
     def runs_here(self) -> bool:
-        """False in other event loops. The flights that a forked process inherits never end."""
+        """Whether the flight belongs to the running event loop.
+
+        The flights that a forked process inherits never end.
+        """
         return self.task.get_loop() is asyncio.get_running_loop()
 
     async def breakable(self, part: Coroutine[Any, Any, R]) -> R:

@@ -14,7 +14,10 @@ _following_fork = Mutex()
 
 
 def calling_thread(kv: SyncKV) -> CallingThread:
-    """If a callback uses a pattern, this call is a part of the flight that awaits the callback."""
+    """Return the object that runs the callbacks of a pattern in the calling thread.
+
+    If a callback uses a pattern, this call is a part of the flight that awaits the callback.
+    """
     return CallingThread(kv, current_flight)
 
 

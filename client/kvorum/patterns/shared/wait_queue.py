@@ -40,13 +40,14 @@ from kvorum.patterns.shared.leases import AtomicT, Lease
 from kvorum.toolkit import has_hash_tag, partition_count, partition_of
 
 MAX_CALLERS: Final = 1_000
-"""Of one lock, semaphore or election. Each attempt reads the keys of all of them. It reads up to
-twice as many, because the record of a caller that is refused exists for a moment."""
+"""The maximum number of callers of one lock, semaphore or election. Each attempt reads the keys of
+all of them. It reads up to twice as many, because the record of a refused caller exists for a
+moment."""
 LEADS: Final = b"leads"
 """The metadata of the first candidate of an election, when it has begun its term."""
 
 _ATTEMPTS: Final = 5
-"""To write the record before the answer comes too late."""
+"""How often a caller writes its record if each answer arrives after the record has expired."""
 _LEAVE_SECONDS: Final = 2.0
 """How long a caller that leaves waits for the store. Without an answer, its record expires."""
 
@@ -182,7 +183,7 @@ class Ticket:
                         return
 
     async def _has_one_left(self, keys: Sequence[str]) -> bool:
-        """Read the records of these callers, and plan the next read if all exist."""
+        """Return whether one of these callers has left. If none has, plan the next read."""
         reading = self._kv.atomic()
         for key in keys:
             reading.get(key, type="bytes")
@@ -220,7 +221,9 @@ class Ticket:
         return keys[:position]
 
     def _check_permits(self, keys: Sequence[str]) -> None:
-        """Compare with the first caller whose key has a number. Keys of older versions have none.
+        """Raise `InvalidArgument` if the semaphore is in use with another number of permits.
+
+        The first caller whose key has a number decides. Keys of older versions have none.
 
         Later callers are ignored, because the record of a refused caller exists for a moment.
         """

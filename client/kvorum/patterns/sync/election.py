@@ -30,7 +30,7 @@ class Term:
 
     @property
     def fencing_token(self) -> int:
-        """Higher than the token of every earlier term."""
+        """A number that is higher than the token of every earlier term."""
         return self._inner.fencing_token
 
     @property
@@ -39,7 +39,7 @@ class Term:
         return self._inner.is_current
 
     def check(self, atomic: AtomicT) -> AtomicT:
-        """Let a transaction fail with `Conflict` if the term has ended; returns it."""
+        """Make the transaction fail with `Conflict` if the term has ended, and return it."""
         return self._inner.check(atomic)
 
     def __enter__(self) -> Self:
@@ -66,7 +66,7 @@ class Election:
     Each pass of the loop is a term. A term ends with the block of `with`, with its pass of
     the loop, or when it could not be renewed for `ttl` (seconds, or a timedelta); this cancels
     the block. The candidate then waits for its next term, until the program leaves the loop.
-    Errors that can pass, such as an unreachable store, do not end the loop. If the process exits,
+    Temporary errors, such as an unreachable store, do not end the loop. If the process exits,
     or SIGTERM ends it without a handler, the next candidate leads one second later. For SIGTERM,
     the candidate must run in the main thread.
 

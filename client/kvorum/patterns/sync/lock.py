@@ -67,7 +67,10 @@ class Semaphore:
         )
 
     def acquire(self) -> Held | None:
-        """Acquire without a block. None if it is not free within `wait`. It needs a `release`."""
+        """Acquire the lock or a permit without a `with` block.
+
+        Return None if it is not free within `wait`. Otherwise, pass the result to `release` later.
+        """
         return toolkit.acquire(self._kv, self._inner)
 
     def release(self, held: Held) -> bool:
@@ -75,7 +78,7 @@ class Semaphore:
         return self._kv.run(lambda _: self._inner.release(held))
 
     def line(self, *, timeout: float | None = None) -> Line:
-        """Read who holds it and who waits for it."""
+        """Read the current holders and the callers that are waiting."""
         return self._kv.run(lambda _: self._inner.line(timeout=timeout))
 
     def __enter__(self) -> Held:

@@ -66,12 +66,12 @@ class Job(Generic[T]):
 
     @property
     def id(self) -> str:
-        """What `Queue.put` has returned."""
+        """The ID of the job, which `Queue.put` has returned."""
         return self._inner.id
 
     @property
     def run_id(self) -> str:
-        """The same in all attempts of a run. It is the `id`, unless the job has a schedule."""
+        """The ID that all attempts of a run share. It equals `id` unless the job is scheduled."""
         return self._inner.run_id
 
     @property
@@ -81,17 +81,17 @@ class Job(Generic[T]):
 
     @property
     def value(self) -> T:
-        """What `Queue.put` was given. `DecodeError` if it is of another type."""
+        """The value given to `Queue.put`. Raises `DecodeError` if it has another type."""
         return self._inner.value
 
     @property
     def attempt(self) -> int:
-        """1 the first time. Attempts of workers that have died count, too."""
+        """The number of this attempt, from 1. Attempts of workers that have died count too."""
         return self._inner.attempt
 
     @property
     def errors(self) -> tuple[str, ...]:
-        """Of earlier attempts, the last one last."""
+        """The errors of earlier attempts, from the oldest to the newest."""
         return self._inner.errors
 
     @property
@@ -139,7 +139,7 @@ class Queue(Generic[T]):
     effects that a worker writes with `Job.finish` happen exactly once. Other effects can happen
     again if a worker dies, or cannot reach the store for as long as its lease.
 
-    Cost in round trips: `put` 1, to take a job 1, to finish it 1. Workers look for jobs once a
+    Putting, taking and finishing a job cost one round trip each. Workers look for jobs once a
     second, and wait for jobs without polling. Loops over `consume` of one `Queue` share this.
 
     `type` says how values are written. Jobs with a higher `priority` come first, and then the

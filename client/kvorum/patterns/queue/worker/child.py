@@ -54,7 +54,10 @@ class ChildSetup:
 
 
 def program(handler: Callable[[Any], Any], initializer: Callable[[], object] | None) -> ChildSetup:
-    """Raises `InvalidArgument` if a child could not run this handler."""
+    """Return the setup for a child process.
+
+    Raise `InvalidArgument` if it cannot run the handler.
+    """
     if not hasattr(os, "killpg"):
         raise InvalidArgument("child processes need Linux or macOS: use threads")
     if subprocess.Popen.__module__.startswith("gevent"):  # It only works in the main thread.
@@ -81,7 +84,7 @@ class Child:
     def __init__(self, program: ChildSetup) -> None:
         self._loop = asyncio.get_running_loop()
         self._program: ChildSetup | None = program
-        """Until it is sent."""
+        """The setup for the child. None after it has been sent."""
         self._is_killed = False
         self._ended: asyncio.Future[int] = self._loop.create_future()
         """The exit status."""
@@ -232,7 +235,8 @@ class _Unpickler(pickle.Unpickler):
 
 
 def main() -> None:
-    # systemd signals all processes of a service. Other programs would inherit SIG_IGN.
+    # The child ignores SIGTERM, which systemd sends to all processes of a service. It uses an empty
+    # handler, because programs that it starts would inherit SIG_IGN.
     set_signal_handler(signal.SIGTERM, lambda *_: None)
     if isinstance(sys.stdout, io.TextIOWrapper):  # The last lines show where a killed job hung.
         sys.stdout.reconfigure(line_buffering=True)

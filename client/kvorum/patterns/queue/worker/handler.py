@@ -52,7 +52,7 @@ class Start:
     run_id: str
     due_at: datetime
     store: Any
-    """For `WorkerConnection.store`."""
+    """The value from which `WorkerConnection.store` gets the store of the job."""
 
 
 class Finishing:
@@ -98,7 +98,7 @@ class WorkerConnection(Protocol):
     def send(self, message: Ready | Finishing | Committed | Ended) -> None: ...
 
     def receive(self) -> Start | RecordedCalls | None:
-        """None when the worker has hung up."""
+        """Wait for the next message. Return None if the worker has closed the connection."""
 
     def store(self, sent: Any, *, is_blocking: bool) -> Any:
         """Return the store of a job, for its `Start.store`."""
@@ -108,17 +108,17 @@ class _OffLoopJob(Generic[T]):
     def __init__(self, start: Start, line: WorkerConnection) -> None:
         # The name `line` is part of the released signature of `BlockingJob`.
         self.id: Final = start.id
-        """What `Queue.put` has returned."""
+        """The ID of the job, which `Queue.put` has returned."""
         self.run_id: Final = start.run_id
-        """The same in all attempts of a run. It is the `id`, unless the job has a schedule."""
+        """The ID that all attempts of a run share. It equals `id` unless the job is scheduled."""
         self.due_at: Final = start.due_at
         """When the first attempt of this run was due, in UTC."""
         self.value: Final[T] = start.value
-        """What `Queue.put` was given."""
+        """The value that was given to `Queue.put`."""
         self.attempt: Final = start.attempt
-        """1 the first time. Attempts of workers that have died count, too."""
+        """The number of this attempt, from 1. Attempts of workers that have died count too."""
         self.errors: Final = start.errors
-        """Of earlier attempts, the last one last."""
+        """The errors of earlier attempts, from the oldest to the newest."""
         self._store = partial(line.store, start.store)
         self._connection: WorkerConnection | None = line
         """None when the handler has returned: the connection then belongs to the next job."""

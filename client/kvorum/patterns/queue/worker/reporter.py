@@ -24,7 +24,10 @@ _FLUSH_SECONDS: Final = 2.0
 
 
 class Reporter:
-    """For one `async with`. It passes on the records that kvorum logs in any event loop."""
+    """Runs the blocking calls of a worker in a thread, during one `async with`.
+
+    The records that kvorum logs in any event loop are also handled in this thread.
+    """
 
     def __init__(self) -> None:
         self._calls: SimpleQueue[Callable[[], object] | None] = SimpleQueue()

@@ -129,7 +129,7 @@ class _HandlerConnection(Protocol):
     async def send(self, message: Start | RecordedCalls) -> None: ...
 
     async def receive(self) -> Any:
-        """Raises `AttemptFailed` if the other side has died."""
+        """Wait for the next message. Raise `AttemptFailed` if the other side has died."""
 
     def abandon(self) -> None:
         """Begin to end the other side, as far as this is possible. `close` waits for it."""
@@ -218,7 +218,7 @@ async def _let_finish(host: _HandlerConnection, attempt: Attempt[Any]) -> None:
 
 
 class _Thread:
-    """A daemon thread: a handler that does not return cannot keep the process from ending."""
+    """Runs a handler in a daemon thread, so that a stuck handler cannot keep the process alive."""
 
     def __init__(self, handler: Callable[[Any], Any]) -> None:
         self.is_alive = True

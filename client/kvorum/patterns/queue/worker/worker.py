@@ -52,11 +52,11 @@ class Worker:
         self._slots = Slots(concurrency)
         self._runners = [new_runner() for _ in range(concurrency)]
         self._idle = list(self._runners)
-        """There is one for each free slot."""
+        """The runners without a job. There is one for each free slot."""
         self._taking: set[asyncio.Task[None]] = set()
         """The tasks that end at once when the worker stops."""
         self._running: set[asyncio.Task[None]] = set()
-        """One for each job, until its outcome is written and reported."""
+        """One task for each job, until its outcome is written and reported."""
         self._reporter = Reporter()
         self._until_empty = False
         self._is_stopping = False
@@ -191,7 +191,11 @@ class Worker:
             await runner.run(attempt)
 
     async def _replace(self, runner: Runner, free_slot: Callable[[], None]) -> None:
-        """The handler has been loaded before, so an error is probably temporary."""
+        """Give the runner a new thread or child process, and then free its slot.
+
+        A failed start is retried: the handler has been loaded before, so the error is probably
+        temporary.
+        """
         for failures in itertools.count():
             try:
                 await runner.prepare()
