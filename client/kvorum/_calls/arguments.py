@@ -127,7 +127,11 @@ def check_amount(amount: object) -> int:
 
 
 def check_bool(name: str, given: object) -> bool:
-    """Refuse other types, because the text "false" would be true. None is false."""
+    """Return the argument as a bool.
+
+    None counts as False. Types other than bool and int are refused, because the text "false" would
+    count as true.
+    """
     if not isinstance(given, int | None):
         raise InvalidArgument(f"{name} must be True or False, not {given!r}")
     return bool(given)

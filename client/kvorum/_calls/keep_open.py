@@ -36,7 +36,10 @@ class OpenBlocks:
                 del self._blocks[block]
 
     async def may_close(self) -> bool:
-        """Wait briefly for the blocks. False if the last one will close the store instead."""
+        """Wait briefly for the open blocks to end, and return whether all have ended.
+
+        If not, the last block closes the store when it ends.
+        """
         self.is_closing = True
         for _ in range(round(_WAIT_SECONDS / _LOOK_SECONDS)):
             callers = self._callers()

@@ -196,7 +196,7 @@ class RetryLoop:
         timeout_seconds: float,
         count_partitions: Callable[[float], Awaitable[int]] | None = None,
     ) -> None:
-        """Both functions get a timeout in seconds."""
+        """`send` and `count_partitions` get a timeout in seconds as their last argument."""
         self._count_partitions = count_partitions
         self._partitions = 0
         self._current: Attempt | None = None

@@ -538,7 +538,7 @@ class Reader:
         return record if record is None or record is DECLINED else decode_entry(record, codec)
 
     def _send(self, call: Call, seconds: float) -> Awaitable[Reply]:
-        """All calls of the store pass this method."""
+        """Send a call to the backend, through its recorder if it has one. All calls pass here."""
         backend = self._backend
         reply = backend.call(call, timeout_seconds=seconds)
         return (

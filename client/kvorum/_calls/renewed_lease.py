@@ -17,7 +17,7 @@ _RETRY_SECONDS: Final = 0.2
 
 
 class RenewedLease:
-    """Renews something that expires after `seconds`, and tells its holder when it is lost.
+    """Renews a lease with a TTL of `seconds`, and tells its holder when the lease is lost.
 
     The holder counts the TTL from the moment at which it has sent the last successful write. It
     therefore considers the lease lost before the store does, if its clock is at most 1 % slower.

@@ -21,7 +21,7 @@ from typing import Final
 from zlib import crc32
 
 MAX_GROUP: Final = 2**15 - 1
-"""The table has no room for groups with higher IDs."""
+"""The highest group ID for which the table has room."""
 
 _COUNTERS: Final = 2**17
 _FIRST_COUNTER: Final = 2 * (MAX_GROUP + 1)
@@ -32,7 +32,10 @@ class ChangeTable:
     """The table, mapped into this process. It is unmapped when nothing refers to this object."""
 
     def __init__(self, descriptor: int, *, writable: bool = False) -> None:
-        """Raises OSError, or ValueError for a file of another size. The caller closes the file."""
+        """Map the file with this descriptor into memory.
+
+        Raises OSError, or ValueError for a file of another size. The caller closes the file.
+        """
         if os.fstat(descriptor).st_size != TABLE_BYTES:
             raise ValueError("the table of changes has another layout")
         access = mmap.ACCESS_WRITE if writable else mmap.ACCESS_READ

@@ -5,7 +5,10 @@ from typing import Final
 
 
 class Declined(Enum):
-    """The fast path has had no effect. None cannot say this, because it means an absent key."""
+    """The result of a fast path that has had no effect.
+
+    None cannot serve this purpose, because it stands for an absent key.
+    """
 
     DECLINED = "declined"
 

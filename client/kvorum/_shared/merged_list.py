@@ -34,7 +34,7 @@ NO_REVISION: Final = -1
 """The revision of a merged page. Every call that takes a revision refuses it."""
 
 _VERSION: Final = 128
-"""The tokens of a single group count their versions from 1."""
+"""The format version of a merged page token. Those of a single group count from 1."""
 _HEAD: Final = struct.Struct(">BHH")
 _CHECKSUM_BYTES: Final = 8
 
@@ -60,7 +60,7 @@ class MergedList:
     """Collects the responses of the partitions until the page is complete."""
 
     def __init__(self, request: ListRequest, partitions: int) -> None:
-        """Raises InvalidCursor."""
+        """Begin a page at the cursor of the request. Raise `InvalidCursor` if it is not valid."""
         self._request = request
         self._partitions = partitions
         self._limit = max(1, request.page_size or limits.DEFAULT_PAGE_RECORDS)
@@ -174,7 +174,7 @@ def _encode(request: ListRequest, last: _Position, records: int) -> str:
 
 
 def _decode(request: ListRequest) -> tuple[_Position, int]:
-    """Return the arguments of `_encode`. Raises InvalidCursor."""
+    """Return the last position and the size of the previous page. Raise `InvalidCursor`."""
     token = request.page_token
     try:
         content = urlsafe_b64decode(token + "=" * (-len(token) % 4))[:-_CHECKSUM_BYTES]

@@ -61,7 +61,7 @@ class Connection:
         """How callers outside the thread block. None if they are event loops, and suspend."""
         self._may_call_here = False
         self._resolver: Resolver | None = None
-        """It has the opened backend."""
+        """The resolver, which holds the opened backend. None until the backend is open."""
         self._opening: Future[None] | None = None
         """Completes when the attempt to open the backend has ended."""
         self._lock = RLock()
@@ -150,7 +150,10 @@ class Connection:
         return await self.run(backend.call(call, timeout_seconds=seconds))
 
     async def _open(self, *, in_new_thread: bool) -> Resolver:
-        """Several event loops may call this at the same time. One of them opens the backend."""
+        """Open the backend unless it is open, and return its resolver.
+
+        Several event loops may call this at the same time. Only one of them opens the backend.
+        """
         self._notice_fork()
         while not self.is_closed:
             with self._lock:

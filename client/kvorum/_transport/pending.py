@@ -54,7 +54,7 @@ class Attempt(NamedTuple):
     """The first attempt of a call, which a blocking session has made without a final answer."""
 
     began_at: float
-    """By `time.monotonic`."""
+    """When the attempt has begun, by `time.monotonic`."""
     lost: bool = False
     """True if the call was sent and its outcome is unknown."""
     window: Window | None = None
@@ -247,7 +247,7 @@ class Registration(PendingCall):
 
 
 def is_write(call: Call, request: str) -> bool:
-    """`request` is the name of the field that contains the request."""
+    """Return whether the call writes. `request` names the field that contains its request."""
     return request in ("put", "delete") or (
         request == "txn" and not is_read_only(call.txn.transaction)
     )

@@ -27,7 +27,8 @@ RENEW_SECONDS: Final = 1.0
 """How often a connection that may lead to the wrong node is replaced."""
 
 QUEUED_PING_TIMEOUT_MS: Final = 60_000
-"""For a ping that can wait behind data. Flow control allows about 5 MiB, or 42 s at 1 Mbit/s."""
+"""The timeout of a ping that can be queued behind data. Flow control allows about 5 MiB of such
+data, which takes 42 s at 1 Mbit/s."""
 
 _OPTIONS: Sequence[tuple[str, int]] = (
     ("grpc.max_send_message_length", limits.MAX_MESSAGE_BYTES),
@@ -56,8 +57,9 @@ _PING_OPTIONS: Sequence[tuple[str, int]] = (
     # data again, with growing pauses that would outlast a network partition.
     ("grpc.keepalive_timeout_ms", 3_000),
 )
-"""Not for Unix sockets: the kernel reports the end of a directory's owner, and an owner that is
-only paused has no substitute. Its guests would lose the answers to their calls."""
+"""The options that detect dead TCP connections. Unix sockets do not use them: the kernel reports
+when the owner of a directory ends, and no other process can replace an owner that is only paused. A
+ping timeout would only make its guests lose the answers to their calls."""
 
 
 def connect(
@@ -166,7 +168,7 @@ class Channels:
         self._channels.pop(address, None)
 
     def doubt(self, address: str) -> None:
-        """The connection may lead to the wrong node. Forget it, unless it is new.
+        """Forget a connection that may lead to the wrong node, unless the connection is new.
 
         An outdated DNS answer can lead to a pod that has taken over the IP address of another one.
         gRPC never resolves the name again while this connection works.

@@ -33,7 +33,8 @@ class ClusterIdentity:
         histories must not be compared."""
         self._id = ""
         self._directories: dict[str, int] = {}
-        """Those of the cluster without a suffix. No other one can be created again."""
+        """The IDs of the members' data directories, by member name. They are only kept for the
+        cluster whose ID has no suffix, because no other one can be created again."""
         self._member_count = 0
         """The last known size of that cluster."""
         self._was_restored = False

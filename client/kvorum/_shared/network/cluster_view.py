@@ -67,12 +67,15 @@ class ClusterView:
         return any(endpoint.is_entrance for endpoint in self.endpoints.values())
 
     def add_member(self, address: str) -> None:
-        """A node has named one member, such as a leader."""
+        """Record the address of one member that a node has named, such as the leader."""
         endpoint = self.endpoints.setdefault(address, Endpoint())
         endpoint.is_member, endpoint.has_left = True, False
 
     def set_members(self, addresses: Collection[str]) -> None:
-        """A node has named all members. A node that is joining names none."""
+        """Record the complete list of members that a node has reported.
+
+        An empty list is ignored, because it comes from a node that is still joining.
+        """
         if addresses:
             for endpoint in self.endpoints.values():
                 endpoint.has_left = endpoint.is_member

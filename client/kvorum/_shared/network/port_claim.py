@@ -25,7 +25,9 @@ def claim_port(host: str, port: int) -> socket.socket:
 
 
 def try_to_bind(host: str, port: int) -> None:
-    """Raises OSError if a process listens there, or if no address of the host can be bound.
+    """Check that the port is free.
+
+    Raises OSError if a process listens there, or if no address of the host can be bound.
 
     A host name can have an IPv6 address although the machine has no IPv6. gRPC then uses the other
     addresses.

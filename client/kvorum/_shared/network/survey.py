@@ -29,7 +29,7 @@ class Survey:
 
     @classmethod
     def of(cls, outcomes: Iterable[tuple[str, Status | KvorumError]]) -> Self:
-        """Use only the first answer of a node that was asked at several addresses."""
+        """Create a survey. Only the first answer of a node with several addresses is kept."""
         distinct: dict[str, Status | KvorumError] = {}
         seen: set[tuple[str, str]] = set()
         for address, outcome in outcomes:

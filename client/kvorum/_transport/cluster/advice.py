@@ -16,7 +16,10 @@ doubles with each failure. It begins short, because an overloaded leader makes f
 
 
 class Advice:
-    """This class does no I/O. Any thread may use it, because each change is a single assignment."""
+    """Remembers which follower to use and which one to avoid.
+
+    This class does no I/O. Any thread may use it, because each change is a single assignment.
+    """
 
     def __init__(self) -> None:
         self._advised = ("", -math.inf)
@@ -30,7 +33,7 @@ class Advice:
         return address if address and time.monotonic() < until else ""
 
     def advise(self, address: str) -> None:
-        """A node has sent `Leadership.read_from`, which may be empty.
+        """Record the follower that a node has named in `Leadership.read_from`, if any.
 
         Each session of a store can get another address. The first one stays until it expires.
         """
@@ -40,7 +43,7 @@ class Advice:
             self._advised = (address, now + ADVICE_SECONDS)
 
     def avoid(self, address: str) -> None:
-        """The follower cannot be reached, is silent, or has refused a call."""
+        """Avoid a follower for a while, because it is unreachable, silent or refuses calls."""
         now, (avoided, until) = time.monotonic(), self._avoided
         is_repeated = address == avoided and now < until + AVOID_SECONDS
         seconds = 2 * self._avoid_seconds if is_repeated else FIRST_AVOID_SECONDS

@@ -229,7 +229,10 @@ class ClusterBackend(RootBackend):
     # Callbacks of the sessions.
 
     def on_leadership(self, session: SessionStream, leadership: Leadership) -> None:
-        """A node has reported the leader. Raises Unavailable if it belongs to another cluster."""
+        """Update what is known about the leader from the report of a node.
+
+        Raises Unavailable if the node belongs to another cluster.
+        """
         self._identity.check(
             session.address, leadership.cluster_id, leadership.directories, len(leadership.members)
         )
@@ -247,7 +250,7 @@ class ClusterBackend(RootBackend):
         self._reconcile()
 
     def on_reply(self, session: SessionStream, pending: PendingCall, reply: Reply) -> None:
-        """A node has answered a call."""
+        """Complete a call with the reply of a node, or handle the error in the reply."""
         if reply.HasField("error"):
             self._on_error(session, pending, reply)
             return

@@ -220,7 +220,10 @@ class _Session:
         return stream is not None and self.lock.locked() and stream.shared.user is self._user
 
     def call(self, call: Call, write: str, timeout_seconds: float) -> Reply | Attempt | Declined:
-        """`write` is the name of the field with the request if the call writes, and else empty."""
+        """Make the first attempt of a call in this thread.
+
+        `write` is the name of the field with the request if the call writes, and else empty.
+        """
         if not self.is_usable or self.is_late or call.ByteSize() > limits.MAX_BATCH_BYTES // 2:
             return DECLINED
         if self._stream is not None:
@@ -266,7 +269,10 @@ class _Session:
         return True
 
     def _greet(self) -> bool:
-        """Wait for the first message. A load balancer may have chosen another cluster."""
+        """Wait for the first message, and return whether it is from the expected cluster and group.
+
+        A load balancer may have chosen a node of another cluster.
+        """
         response = self._receive(None)
         if response is not None:
             greeting = response.leadership

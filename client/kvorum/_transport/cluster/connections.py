@@ -24,7 +24,7 @@ class SharedChannels(Channels):
         self._streams: dict[str, Counter[int]] = {}
 
     def count_stream(self, address: str, group: int, change: int) -> None:
-        """A stream of the group has begun (1) or ended (-1)."""
+        """Count a stream of the group. `change` is 1 if it has begun, and -1 if it has ended."""
         streams = self._streams.setdefault(address, Counter())
         streams[group] += change
         if not streams[group]:
@@ -41,7 +41,7 @@ class SharedChannels(Channels):
 
 class Group(Protocol):
     async def leave(self) -> None:
-        """End all streams. Calls and watches wait for others."""
+        """End all streams. Calls and watches wait until there are new streams."""
 
     async def close(self) -> None: ...
 

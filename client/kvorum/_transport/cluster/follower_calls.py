@@ -107,7 +107,7 @@ class FollowerCalls:
     # Callbacks of the session.
 
     def on_leadership(self, session: SessionStream, leadership: Leadership) -> None:
-        """Raises Unavailable if the node belongs to another cluster."""
+        """Record the follower's advice. Raise `Unavailable` if it belongs to another cluster."""
         self._identity.check(
             session.address, leadership.cluster_id, leadership.directories, len(leadership.members)
         )

@@ -42,7 +42,8 @@ class KnownNode:
     def __init__(self, address: str, endpoint: Endpoint, member: str = "") -> None:
         self.address: Final = address
         self.endpoint: Final = endpoint
-        """Shared by all groups, except for that of a relay, which describes the `member`."""
+        """What is known about the address. All groups share this object, except that a relayed
+        route has its own, which describes the `member`."""
         self.member: Final = member
         """The member to which the node at `address` relays the stream. Empty: it answers itself."""
         self.session: SessionStream | None = None
@@ -57,7 +58,7 @@ class KnownNode:
         """When the node last refused a call that any node with the data could have answered."""
 
     def note_failure(self, cause: Exception, *, was_open: bool) -> None:
-        """The stream has ended, and the client has not ended it."""
+        """Record that the stream has ended unexpectedly, and set the time of the next attempt."""
         self.failed = not was_open
         # Measured from the start of the attempt, so that a stream that has lasted is replaced at
         # once.

@@ -155,7 +155,7 @@ class LeaderSearch:
         self.observe(leadership.term, leadership.leader, leadership.address, is_own=is_own)
 
     def on_refusal(self, session: SessionStream, error: KvorumError) -> None:
-        """A node has answered that it is not the leader, and perhaps named the leader."""
+        """Handle a node's answer that it is not the leader. The answer may name the leader."""
         address = error.metadata.get("address", "")
         if address == session.address and not session.member:
             self._leave_wrong_node(session)
@@ -182,7 +182,10 @@ class LeaderSearch:
             self._channels.forget(session.address)
 
     def note_leader(self, session: SessionStream) -> None:
-        """A node has answered a call. A node that cannot relay does this only as the leader."""
+        """Take a node that has answered a call for the leader, unless the node can relay.
+
+        A node that cannot relay answers such a call only if it is the leader.
+        """
         node = self.nodes.of(session)
         if not node.endpoint.can_relay and node.open_session(self._loop.time()) is session:
             self._proven_leader = session
@@ -324,7 +327,8 @@ class LeaderSearch:
         try:
             cause = await session.run()
             if not session.is_open and not node.member:
-                # Only once, because the reason is probably the same until the node is reachable.
+                # Only the first failure is diagnosed, because the reason probably stays the same
+                # until the node is reachable.
                 if not (node.failed or is_refusal(cause)):
                     security = self._connections.security
                     node.problem = await explain_failure(node.address, security, cause)

@@ -17,7 +17,7 @@ class LeaderView:
         self._disclaimed_term = -1
 
     def observe(self, term: int, leader: str, address: str, *, is_own: bool = False) -> None:
-        """A node has named the leader of `term`. An empty `leader` means that it knows none.
+        """Record the leader that a node has named for `term`. It is empty if the node knows none.
 
         With `is_own`, the node has named itself.
         """
@@ -29,7 +29,7 @@ class LeaderView:
         self.address = address if known else ""
 
     def disclaim(self) -> None:
-        """The supposed leader has answered that it is not the leader."""
+        """Forget the leader, because that node has answered that it is not the leader."""
         self._disclaimed_term = self.term
         self.leader = self.address = ""
 

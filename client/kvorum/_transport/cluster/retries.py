@@ -89,7 +89,7 @@ class Retries:
         self._loop.call_later(delay, self._resume, pending)
 
     def on_answer(self) -> None:
-        """A node has answered a call."""
+        """Add a token to the budget for an answered call, and send the retries that it allows."""
         self._budget.reward()
         if self.held_back:
             self.send()

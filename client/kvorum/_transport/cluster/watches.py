@@ -172,7 +172,10 @@ class _ProgressRequests:
             self._wanted = None
 
     def connect(self, write: Callable[[WatchRequest], Awaitable[None]], *, answers: bool) -> None:
-        """A node has begun the watch. `answers` is False if it has an older version."""
+        """Use the stream on which a node has begun the watch, and repeat an unanswered request.
+
+        `answers` is False if the node is too old to answer requests for progress.
+        """
         self.is_node_too_old = not answers
         self._write = write if answers else None
         if self._wanted is not None:

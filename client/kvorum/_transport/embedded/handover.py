@@ -59,7 +59,10 @@ class _BlockedCall:
 
 
 class Handover:
-    """Create and close it in the event loop. Other threads use `call`."""
+    """Passes calls from blocked threads to the event loop.
+
+    Create and close it in the event loop. Other threads use `call`.
+    """
 
     def __init__(self, backend: Backend, write_alone: Callable[[Call], Reply | Declined]) -> None:
         """`write_alone` executes a call like the backend, or declines it."""

@@ -78,7 +78,10 @@ class GuestBackend(ClusterBackend):
     def __init__(
         self, owner: Ownership, of: tuple[Connections[ClusterBackend], GroupInfo] | None = None
     ) -> None:
-        """Raises `Closed` if this process was forked while gRPC was running."""
+        """Create the backend of one group, or that of `default` if `of` is None.
+
+        Raises `Closed` if this process was forked while gRPC was running.
+        """
         self._owner = owner
         self._owned: Backend | None = None
         """This group of `owner.embedded`, which gets all new calls and watches."""
