@@ -67,7 +67,7 @@ class Audit:
     """Writes the audit log to a file, or to the log of the node."""
 
     def __init__(self, node: str, path: Path | None = None, *, includes_data: bool = False) -> None:
-        """Raises OSError if the file cannot be opened."""
+        """Open the audit file if there is a `path`. Raise `OSError` if that fails."""
         self.includes_data: Final = includes_data
         self._node = node
         # Separate limits, so that callers without credentials cannot hide the denials of users.

@@ -16,14 +16,14 @@ from pathlib import Path
 
 class AuditFile:
     def __init__(self, path: Path) -> None:
-        """Raises OSError if the file cannot be opened."""
+        """Open the file for appending. Raise `OSError` if that fails."""
         self.path = path
         self._file = FileIO(path, "a")
         self._has_partial_line = False
         """Whether the file ends with an incomplete line, for example because it is append-only."""
 
     def append(self, line: str) -> None:
-        """Raises OSError if the line was not written."""
+        """Append a line, and reopen the file first if necessary. Raise `OSError` on failure."""
         try:
             if not self._is_current():
                 self._file.close()

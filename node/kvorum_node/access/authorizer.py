@@ -47,7 +47,7 @@ class Caller:
     name = ""
     """The name of the authenticated user."""
     namespace = DEFAULT
-    """Where `allowed` applies."""
+    """The namespace in which the permissions in `allowed` apply."""
     details: Mapping[str, object] = MappingProxyType({})
     """The fields that describe an administrative call in the audit log."""
 
@@ -95,12 +95,12 @@ class Caller:
 
     @property
     def user(self) -> User:
-        """Raises Unauthenticated if the credentials are not valid, or were revoked."""
+        """The caller's user. Raises `Unauthenticated` for invalid or revoked credentials."""
         return self._authorizer.find_user(self)
 
     @property
     def allowed(self) -> Permissions:
-        """Raises Unauthenticated like `user`."""
+        """The permissions of the caller. Raises `Unauthenticated` like `user`."""
         return self._authorizer.find_user(self).allowed
 
     def within(self, namespace: str) -> "Caller":
@@ -121,7 +121,7 @@ class _Within(Caller):
 
     @property
     def is_settled(self) -> bool:
-        """Elections of the default group do not matter here: see catalogue/gate.py."""
+        """Always True, because catalogue/gate.py ensures current rules for other namespaces."""
         return True
 
     @property

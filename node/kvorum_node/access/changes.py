@@ -93,7 +93,7 @@ def _new_role(rules: AccessRules, change: AccessChange) -> AccessRole:
 
 
 def _stored_name(namespace: str) -> str:
-    """`default` is stored as an empty name, as in the rules of older versions."""
+    """Return the stored name of a namespace. It is empty for `default`, as in older versions."""
     return "" if namespace in ("", namespaces.DEFAULT) else namespaces.check_name(namespace)
 
 

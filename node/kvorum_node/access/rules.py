@@ -33,9 +33,9 @@ class User(NamedTuple):
     name: str
     roles: tuple[str, ...]
     allowed: Permissions
-    """In the namespace `default`."""
+    """The permissions in the namespace `default`."""
     elsewhere: Mapping[str, Permissions] = MappingProxyType({})
-    """In other namespaces, by their names."""
+    """The permissions in other namespaces, by their names."""
 
     def allowed_in(self, namespace: str) -> Permissions:
         if namespace == DEFAULT or self.allowed.is_administrator:
@@ -61,7 +61,10 @@ class Rules:
         }
 
     def user_of_token(self, token: str, now_ms: int) -> User:
-        """Raises Unauthenticated if the token is not valid at the log time `now_ms`."""
+        """Return the user who has this token.
+
+        Raises Unauthenticated if the token is not valid at the log time `now_ms`.
+        """
         found = token_id(token)
         if found is None:
             raise Unauthenticated(
@@ -79,13 +82,16 @@ class Rules:
         return self._users[name]
 
     def user_of_certificate(self, certificate: Certificate) -> User:
-        """Raises Unauthenticated if the certificate belongs to no node, administrator or user."""
+        """Return the user that a client certificate identifies.
+
+        Raises Unauthenticated if the certificate belongs to no node, administrator or user.
+        """
         if certificate.is_administrator:
             return User(certificate.name, (), EVERYTHING)
         return self.user(certificate.name)
 
     def user(self, name: str) -> User:
-        """Raises Unauthenticated if there is no such user."""
+        """Return the user with this name. Raise `Unauthenticated` if there is none."""
         user = self._users.get(name)
         if user is None:
             raise Unauthenticated(f"there is no user {name!r}")

@@ -300,7 +300,10 @@ def opened(path: Path) -> Iterator[tuple[Storage, RaftLogStore, Survivor]]:
 
 
 def _last_documents(log: RaftLogStore, machine: Machine) -> tuple[AccessRules, Catalogue]:
-    """After a crash, the newest changes of the rules and the catalogue are only in the log."""
+    """Return the access rules and the catalogue as they are after the last log entry.
+
+    After a crash, their newest changes are only in the log and not in the state.
+    """
     rules = AccessRules.FromString(machine.rules)
     catalogue = Catalogue.FromString(machine.catalogue)
     index, end = Index(machine.applied + 1), Index(log.last_index() + 1)

@@ -70,7 +70,7 @@ class Announcer:
         return self._describe(group, 0, self._catalogue.group.raft.node)
 
     def directories(self) -> dict[str, int]:
-        """The field `Leadership.directories`.
+        """Return a checksum of each member's data directory ID, for `Leadership.directories`.
 
         It is empty before the first term, because the node may be a member with a lost disk.
         """

@@ -94,7 +94,7 @@ class Balancer:
         reports.changes.add(self._on_change)
 
     async def run(self) -> None:
-        """Run until this task is cancelled."""
+        """Plan and advance moves whenever this node leads `default`, until cancelled."""
         while True:
             current = self._catalogue.current
             if not (self._default.leads and (current.groups or current.message.nodes)):

@@ -47,7 +47,7 @@ class Hosting:
     def __init__(
         self, storage: Storage, catalogue: CatalogueStore, driver: Driver, host: Host
     ) -> None:
-        """Raises StorageError if the log is damaged."""
+        """Read from the log which replicas are stored. Raise `StorageError` if it is damaged."""
         self._node = storage.identity.node_id
         self._storage = storage
         self._catalogue = catalogue

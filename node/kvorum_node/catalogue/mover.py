@@ -73,7 +73,7 @@ class Mover:
         reports.changes.add(self._events.notify)  # also for the groups of this node
 
     async def run(self) -> None:
-        """Run until this task is cancelled."""
+        """Change the groups that this node leads to match the catalogue, until cancelled."""
         while True:
             placed = self._catalogue.current.groups
             before, self._leaderships, is_waiting = self._leaderships, {}, False

@@ -26,7 +26,10 @@ class PlacementSettings:
 
 
 def node_state(catalogue: Catalogue, reports: Reports, node: NodeId) -> NodeState:
-    """The host and the zone are those of the last report, or else those in the catalogue."""
+    """Return what the placement needs to know about a node.
+
+    The host and the zone are those of the last report, or else those in the catalogue.
+    """
     stored = next((one for one in catalogue.nodes if one.id == node), CatalogueNode())
     heard = reports.heard.get(node)
     place = stored if heard is None else heard.report

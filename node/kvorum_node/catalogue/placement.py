@@ -76,7 +76,10 @@ _Refusal = Callable[[NodeId], str | None]
 
 
 class Move(NamedTuple):
-    """Without a source, the group gains a replica. Without a target, it loses one."""
+    """The move of one replica from a source node to a target node.
+
+    Without a source, the group gains a replica. Without a target, it loses one.
+    """
 
     group: GroupId
     source: NodeId | None

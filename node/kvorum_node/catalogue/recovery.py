@@ -49,7 +49,8 @@ from kvorum_node.storage.raft_log import RaftLogStore
 from kvorumpb.v1.namespace_pb2 import Catalogue, CatalogueGroup, GroupReport, RecoverGroup
 
 _SKIPPED_TERMS: Final = 10**6
-"""Nodes and clients prefer the leader with the highest term. The heir's must exceed all others."""
+"""How many terms an heir skips. Nodes and clients prefer the leader with the highest term, so the
+term of the heir must exceed all others."""
 
 
 def recover(

@@ -36,7 +36,7 @@ _WAIT_SECONDS: Final = 2.0
 
 
 class Removal:
-    """Every method raises the errors of MemberChanges."""
+    """Removes nodes from the cluster. Every method raises the errors of `MemberChanges`."""
 
     def __init__(self, catalogue: CatalogueStore, reports: Reports, members: MemberChanges) -> None:
         """`members` changes the default group."""

@@ -123,7 +123,10 @@ class Reports:
         return self.is_up(node) and not self.is_stopping(node) and not self.hangs(node)
 
     def degradation(self, member: NodeId, group: GroupId) -> Degradation:
-        """According to the last report of the member's node. Older versions report none."""
+        """Return how degraded a member is, according to the last report of its node.
+
+        Older versions report no degradation.
+        """
         disk = self._disk_of(node_of(member))
         if disk.hangs:
             return Degradation.HUNG
@@ -165,7 +168,7 @@ class Reports:
         )
 
     def witnesses(self) -> dict[NodeId, NodeId]:
-        """For each node that only others hear, one of those others."""
+        """Map each node that this one does not hear to a peer that forwards its reports."""
         return {NodeId(report.node): peer for peer, report in self._forwarded()}
 
     def waiting_moves(self) -> Iterable[WaitingMoves]:

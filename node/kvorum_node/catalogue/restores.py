@@ -117,7 +117,7 @@ class Restores:
         return first
 
     async def run(self) -> None:
-        """Report and decide until this task is cancelled."""
+        """Report this node's restores, and decide all restores as the leader, until cancelled."""
         while True:
             self._report()
             catalogue = self._catalogue.current.message

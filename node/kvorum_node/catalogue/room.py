@@ -32,7 +32,7 @@ class Room(NamedTuple):
     """A move to the node was abandoned recently, and the next one would probably fail too."""
     max_open_files: int = 0
     max_replicas: int = limits.MAX_NODE_REPLICAS
-    """Lower than the general limit if the node has too few files."""
+    """How many replicas the node can have. A low limit on open files reduces this number."""
 
     def require_files(self, node: NodeId, replicas: int) -> None:
         """Raise LimitExceeded if the limit on open files is too low for this many replicas."""

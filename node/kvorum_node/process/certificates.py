@@ -49,7 +49,10 @@ class NodeCertificate:
         served = self._files.current()
 
         def fetch() -> grpc.ServerCertificateConfiguration | None:
-            """gRPC calls this for each new connection, in one of its threads."""
+            """Return the new certificate configuration, or None if it is unchanged.
+
+            gRPC calls this for each new connection, in one of its threads.
+            """
             nonlocal served
             files = self._files.current(wait_seconds=_WAIT_SECONDS)
             if files is served:

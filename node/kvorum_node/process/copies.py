@@ -31,7 +31,7 @@ logger = logging.getLogger("kvorum.node")
 
 
 class CopyGuard:
-    """The checks of one node that is open, but not started."""
+    """Checks, before a node starts, that its data directory is not a copy."""
 
     def __init__(self, node: Node, config: NodeConfig) -> None:
         self._node = node
@@ -46,7 +46,11 @@ class CopyGuard:
         )
 
     async def check(self) -> None:
-        """Call this before the ports open. Raises DataDirectoryMismatch."""
+        """Look for signs that the data directory is a copy, before the ports open.
+
+        Raises `DataDirectoryMismatch` if another process answers as this member. If the settings
+        lack the stored address, the node refuses calls until `wait` has returned.
+        """
         node, config = self._node, self._config
         if not self._stored:  # The node is joining.
             return

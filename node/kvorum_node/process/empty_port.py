@@ -27,7 +27,7 @@ Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class EmptyPort(grpc.GenericRpcHandler):
-    """Can be opened again after it was closed."""
+    """The server with which a node confirms that it is empty. It can be reopened after `close`."""
 
     def __init__(self, config: NodeConfig) -> None:
         self._config = config
@@ -35,7 +35,7 @@ class EmptyPort(grpc.GenericRpcHandler):
         self._confirmation = b""
 
     async def open(self, confirmation: ConfirmEmptyResponse) -> None:
-        """Raises AddressInUse and CertificateInvalid."""
+        """Start the server. Raises `AddressInUse` or `CertificateInvalid`."""
         self._confirmation = confirmation.SerializeToString()
         address, tls = self._config.listen, self._config.node_tls
         if tls is not None and tls.port:

@@ -74,7 +74,10 @@ async def warn_daily(node: Node, security: SecurityStatus) -> None:
 
 
 async def _warn_if_open(node: Node, security: SecurityStatus) -> None:
-    """Wait for the newest rules first, because a node that joins or restarts may lack them."""
+    """Log a warning if other machines can connect while access control is disabled.
+
+    This waits for the newest rules first, because a node that joins or restarts may lack them.
+    """
     is_current = False
     while not node.replica.group.machine.applied:  # noqa: ASYNC110 - the warning is not urgent
         await asyncio.sleep(_RETRY_SECONDS)

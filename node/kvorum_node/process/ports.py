@@ -58,7 +58,10 @@ class Ports:
     """All gRPC servers of the node."""
 
     def __init__(self, config: NodeConfig, node: Node, audit: Audit, probes: Probes) -> None:
-        """`stop` closes `audit`. Raises CertificateInvalid if a certificate file cannot be used."""
+        """Create the servers and their services, without binding the ports.
+
+        `stop` closes `audit`. Raises CertificateInvalid if a certificate file cannot be used.
+        """
         self._config = config
         self._router = node.router
         tls = config.node_tls
@@ -111,7 +114,7 @@ class Ports:
             serve_reflection((*served, HEALTH_SERVICE), server)
 
     async def start(self) -> None:
-        """Raises AddressInUse."""
+        """Bind the ports and start the servers. Raises `AddressInUse`."""
         config = self._config
         for_all = config.tls_client_certificates or not config.peer_port
         await self._bind(
@@ -178,7 +181,7 @@ class Ports:
     def _add_port(
         self, server: grpc.aio.Server, address: str, *, requires_certificate: bool
     ) -> int:
-        """Return the port number."""
+        """Bind the server to the address, with TLS if configured. Return the port number."""
         if self.certificate is None:
             return server.add_insecure_port(address)
         credentials = self.certificate.credentials(requires_certificate=requires_certificate)
@@ -186,7 +189,10 @@ class Ports:
 
 
 def _make_server(observer: Observer, connections: int, sharing: int = 1) -> grpc.aio.Server:
-    """`sharing` is the number of servers that share the port and the limit on connections."""
+    """Create a gRPC server without services or ports.
+
+    `sharing` is the number of servers that share the port and the limit on connections.
+    """
     prepare_poller()
     return uninstrumented.server(
         interceptors=[observer],

@@ -42,7 +42,7 @@ class SharedPort:
         self._connections: set[asyncio.Task[None]] = set()
 
     async def start(self, host: str, port: int) -> None:
-        """Raises OSError if the port cannot be bound."""
+        """Listen for connections. Raise `OSError` if the port cannot be bound."""
         if host not in _ALL_ADDRESSES:
             self._server = await asyncio.start_server(self._accept, host, port, backlog=1024)
             return

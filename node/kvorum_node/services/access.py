@@ -22,7 +22,7 @@ SERVICE: Final = "kvorumpb.v1.Access"
 
 _CHANGE_SECONDS: Final = 10.0
 _ATTEMPTS: Final = 10
-"""An attempt fails only if another change was committed at the same time."""
+"""How often a change is tried. An attempt fails only if another change was committed first."""
 
 Context = grpc.aio.ServicerContext[Any, Any]
 

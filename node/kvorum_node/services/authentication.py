@@ -90,7 +90,7 @@ METHODS: Final = {
     "/kvorumpb.v1.Raft/Stream": Level.NODE,
     "/kvorumpb.v1.Watch/Watch": Level.USER,
 }
-"""Methods that are not listed can only be called by administrators."""
+"""Who may call each method. Only administrators may call methods that are not listed."""
 
 _POLLED: Final = "/kvorumpb.v1.Cluster/GetVerification"
 """Successful calls of this method are not logged, because the leader makes up to one a second
@@ -101,7 +101,8 @@ _AUDITED: Final = frozenset(
     for method, level in METHODS.items()
     if level is Level.ADMINISTRATOR and method != "/kvorumpb.v1.KV/ChangeNamespaces"
 )
-"""catalogue/calls.py logs the changes of namespaces, because they also arrive on sessions."""
+"""The methods whose calls this module writes to the audit log. Changes of namespaces are logged by
+catalogue/calls.py instead, because they also arrive on sessions."""
 
 _caller: ContextVar[Caller | None] = ContextVar("kvorum caller", default=None)
 

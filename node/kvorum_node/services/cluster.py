@@ -190,7 +190,7 @@ class ClusterService:
         return self._node.replicas[group]
 
     async def _require_default(self, namespace: str, context: Context) -> None:
-        """End a change of the members unless it is about the nodes of the cluster."""
+        """Refuse a membership change for any namespace other than `default`."""
         namespace = namespace or namespace_of(context)
         if await _await_or_abort(self._node.router.resolve(namespace), context) != (DEFAULT_GROUP,):
             refusal = MembershipChangeRefused(

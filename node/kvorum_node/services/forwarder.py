@@ -70,7 +70,7 @@ class Forwarder:
         await self._channels.close()
 
     def route_to_leader(self, group: GroupId) -> Route | None:
-        """None if this node leads the group, or knows no leader."""
+        """Return the route to the group's leader. None if this node leads or knows no leader."""
         node, reports = self._node, self._node.reports
         _, leader = node.router.leader_of(group)
         if leader == node.id:

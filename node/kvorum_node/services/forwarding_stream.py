@@ -50,11 +50,14 @@ class Forwarded:
     reply: asyncio.Future[Reply]
     is_sent: bool = False
     abandon_at: float = math.inf
-    """Set while another node is known to lead the group."""
+    """When to give up the call. It is finite only while another node is known to lead the group."""
 
     @property
     def needs_own_rpc(self) -> bool:
-        """The audit log takes the origin of calls about namespaces from their RPC."""
+        """Whether the call needs a unary RPC, because it is large or about namespaces.
+
+        The audit log takes the origin of a call about namespaces from its RPC.
+        """
         is_large = self.size_bytes > limits.MAX_BATCH_BYTES
         return is_large or self.call.WhichOneof("request") in OF_THE_CATALOGUE
 
@@ -71,7 +74,11 @@ class Forwarded:
 
 
 class ForwardingStream:
-    """Sends no call before the first response, so a failure until then has applied nothing."""
+    """Forwards calls to another node in batches, on one stream.
+
+    No call is sent before the node's first response. If the stream fails before that, none of its
+    calls can have been applied.
+    """
 
     def __init__(
         self,

@@ -41,7 +41,7 @@ class GuestServer:
 
     @classmethod
     async def start(cls, node: Node, export: Export, path: str) -> Self:
-        """Raises RuntimeError if the socket cannot be created."""
+        """Start a server on the Unix socket at `path`. Raise `RuntimeError` if that fails."""
         save: grpc.RpcMethodHandler[Any, Any] = grpc.unary_stream_rpc_method_handler(
             partial(_save_snapshot, export),
             request_deserializer=SaveSnapshotRequest.FromString,

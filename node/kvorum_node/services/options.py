@@ -15,7 +15,8 @@ SERVER_OPTIONS: list[tuple[str, int]] = [
     # kvorum clients ping every 10 s, so the default of 5 minutes is too long.
     ("grpc.http2.min_ping_interval_without_data_ms", 5_000),
 ]
-"""The server of a shared directory has only these. The kernel reports the end of its guests."""
+"""The options of every server. The server of a shared directory needs no pings in addition, because
+the kernel reports when a guest ends."""
 
 PING_OPTIONS: list[tuple[str, int]] = [
     ("grpc.keepalive_time_ms", 10_000),
@@ -24,4 +25,4 @@ PING_OPTIONS: list[tuple[str, int]] = [
     ("grpc.http2.ping_timeout_ms", QUEUED_PING_TIMEOUT_MS),
     ("grpc.keepalive_timeout_ms", 3_000),  # as in kvorum/_shared/network/channels.py
 ]
-"""For servers on TCP ports."""
+"""The additional options of servers on TCP ports, which detect dead clients."""

@@ -25,7 +25,7 @@ class _Descriptors:
     def FindFileContainingSymbol(  # noqa: N802 - protobuf defines the name
         self, symbol: str
     ) -> FileDescriptor:
-        """Raises KeyError if no file defines the symbol."""
+        """Return the file that defines a symbol or a method. Raise `KeyError` if none does."""
         try:
             return self._pool.FindFileContainingSymbol(symbol)
         except KeyError:

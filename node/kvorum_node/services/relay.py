@@ -190,7 +190,10 @@ class Relay:
 
 
 def _count(message: bytes, budget: ByteBudget) -> AbstractContextManager[object]:
-    """Count a large message that cannot be refused, so that the node refuses others."""
+    """Count a large message against the memory budget, even if that exceeds the budget.
+
+    This message cannot be refused, but the node then refuses other ones.
+    """
     return nullcontext() if len(message) <= _SMALL_MESSAGE_BYTES else budget.take(len(message))
 
 

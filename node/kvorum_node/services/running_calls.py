@@ -20,9 +20,9 @@ event loop accepting a waiting call."""
 class RunningCalls:
     def __init__(self) -> None:
         self.timeouts: Final = set[asyncio.Timeout]()
-        """One for each call. It has no deadline until the node shuts down."""
+        """The timeout of each running call. It has no deadline until the node shuts down."""
         self.peer_sessions: Final = set[ServerSession]()
-        """They carry the unary calls that other nodes forward."""
+        """The sessions on which other nodes forward their unary calls to this node."""
         self.is_called_by_peers = False
         """Set for each forwarded call that arrives. Only `finish` resets it."""
 

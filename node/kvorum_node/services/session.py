@@ -320,7 +320,7 @@ class Assembly:
                     maximum=limits.MAX_MESSAGE_BYTES,
                     actual=total,
                 )
-            # A minimum, because many calls with small sizes could also use too much memory.
+            # Each call reserves a minimum, because many small calls could also use too much memory.
             reservation = self._budget.reserve(max(total, limits.MAX_BATCH_BYTES))
         except KvorumError as error:
             if total > len(part.data):

@@ -24,13 +24,14 @@ _OF_ALL_NAMESPACES: Final = (
     "open_files",
     "max_open_files",
 )
-"""These fields would tell a user how large and how busy other namespaces are."""
+"""The fields that are hidden from users who are not administrators, because they would show how
+large and how busy other namespaces are."""
 
 
 def status_of(
     node: Node, group: GroupId, security: SecurityStatus, caller: Caller | None
 ) -> Status:
-    """Requires that the catalogue of the node has the group."""
+    """Return the status of the node and of a group, which must be in the node's catalogue."""
     replica = node.replicas.get(group)
     if replica is not None and (group == DEFAULT_GROUP or replica.group.raft.configuration.members):
         status = _of_replica(replica)

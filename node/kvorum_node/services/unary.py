@@ -83,7 +83,7 @@ _PATIENCE_SECONDS: Final = 5.0
 _PAUSE_SECONDS: Final = 0.1
 """The longest pause between two attempts."""
 _PARALLEL_PARTITIONS: Final = 8
-"""This limits the memory for the pages of one merged list."""
+"""How many partitions a call asks at a time. This limits the memory of a merged list."""
 
 
 class _Request:

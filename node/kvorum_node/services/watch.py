@@ -87,7 +87,7 @@ class _Rpc:
         self._has_written = False
 
     async def serve(self, requests: Requests) -> None:
-        """Raises KvorumError."""
+        """Serve the watches until the stream ends. Raise the `KvorumError` that has ended it."""
         self._own, access = self._open(self._group)
         self._start(self._read(requests))
         try:
@@ -191,7 +191,7 @@ class _Access:
         self._allowed = EVERYTHING if caller is None else caller.allowed
 
     async def authorize(self, begin: watch_pb2.BeginWatch) -> None:
-        """Raises PermissionDenied or Unauthenticated."""
+        """Raise `PermissionDenied` or `Unauthenticated` unless the caller may begin the watch."""
         if self._caller is None:
             return
         try:
@@ -206,6 +206,9 @@ class _Access:
             self._audit.watch(self._caller, begin, error)
 
     def require_unchanged(self) -> None:
-        """Raises Unavailable, or Unauthenticated."""
+        """Raise `Unavailable` if the permissions of the caller have changed.
+
+        Raises `Unauthenticated` if its credentials are no longer valid.
+        """
         if self._caller is not None and self._caller.allowed != self._allowed:
             raise Unavailable("the permissions have changed: begin the watch again")

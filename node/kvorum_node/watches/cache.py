@@ -25,7 +25,7 @@ class Cache:
     def __init__(self, max_bytes: int = limits.MAX_WATCH_CACHE_BYTES) -> None:
         self._max_bytes = max_bytes
         self._kept: dict[int, Transition] = {}
-        """By revision."""
+        """The cached changes, by revision."""
         self._sizes: deque[tuple[int, int]] = deque()
         """The revisions in order, and the size of each."""
         self._bytes = 0

@@ -92,7 +92,7 @@ class WatchHub:
         self._will_skip = False
         """Whether `_skip_all` waits for its turn. It also covers the revisions until then."""
         self.sending: Final = Pacer()
-        """The streams share it while they create messages."""
+        """The pacer that all streams share to limit the time that they spend creating messages."""
         self._live: Index[Watch] = Index()
         self._watches: dict[Watch, None] = {}
         self._early: dict[Watch, asyncio.TimerHandle] = {}
@@ -114,7 +114,10 @@ class WatchHub:
     # Changes of the state.
 
     def observe(self, transitions: Sequence[Transition]) -> None:
-        """Handle applied revisions. No transitions: a snapshot has skipped revisions."""
+        """Pass newly applied revisions to the watches.
+
+        `transitions` is empty if a snapshot has skipped revisions.
+        """
         before, self._revision = self._revision, self._machine.revision
         if self._will_skip:
             return

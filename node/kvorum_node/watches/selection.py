@@ -93,7 +93,7 @@ class Index(Generic[T]):
     def __init__(self) -> None:
         self._exact: dict[bytes, dict[T, None]] = {}
         self._prefixes: dict[int, dict[bytes, dict[T, None]]] = {}
-        """By the length of the prefix, the shortest first, then by prefix."""
+        """The groups that select a prefix: by its length, the shortest first, then by prefix."""
         self._ranges: dict[tuple[bytes, bytes | None], dict[T, None]] = {}
 
     def add(self, selection: Selection, item: T) -> None:

@@ -32,7 +32,10 @@ _MAX_NOTICES: Final = 1_000
 
 
 class WatchStream:
-    """Created by `WatchHub.open_stream`. Either side can end it with `close`."""
+    """The watches of one client on one stream.
+
+    `WatchHub.open_stream` creates it. Either side can end it with `close`.
+    """
 
     def __init__(self, hub: "WatchHub", authorize: Authorize | None, report: Report | None) -> None:
         self.accepts_redirects = True
