@@ -77,7 +77,7 @@ class Console:
 
     @property
     def choices(self) -> list[str]:
-        """The entries of the switch."""
+        """The names in the menu with which the user switches to another namespace."""
         return self.namespaces.choices(self.namespace)
 
     @property
@@ -87,7 +87,10 @@ class Console:
 
     @property
     def banner(self) -> Banner | None:
-        """The leader of `default` does not matter in other namespaces."""
+        """The warning that each page shows about the cluster or this namespace, if any.
+
+        The leader of `default` does not matter in other namespaces.
+        """
         monitor = self.monitor
         if monitor is not None and self.namespace != DEFAULT and monitor.survey.answers:
             return self.namespaces.banner(self.namespace)

@@ -11,24 +11,24 @@ UNKNOWN: Final = "\N{EN DASH}"
 
 
 def number(value: float | None) -> str:
-    """1,234,567. Only numbers below 100 keep decimal places: 0.25, 12.5."""
+    """Format a number as 1,234,567. Only numbers below 100 keep decimal places: 0.25, 12.5."""
     if value is None:
         return UNKNOWN
     return f"{value:,.0f}" if abs(value) >= 100 else f"{round(value, 2):.3g}"
 
 
 def counted(value: int, singular: str, plural: str = "") -> str:
-    """1 key, 1,200 keys."""
+    """Format a count with its noun, such as "1 key" or "1,200 keys"."""
     return f"{value:,} {singular if value == 1 else plural or singular + 's'}"
 
 
 def size(value: int | None) -> str:
-    """512 B, 1.5 KiB, 25 MiB."""
+    """Format a number of bytes, such as "512 B" or "1.5 KiB"."""
     return UNKNOWN if value is None else format_size(value)
 
 
 def duration(value: float | timedelta | None) -> str:
-    """250ms, 42s, 5m3s, 2d4h. A number is in seconds."""
+    """Format seconds or a timedelta, such as "250ms", "5m3s" or "2d4h"."""
     if value is None:
         return UNKNOWN
     seconds = value.total_seconds() if isinstance(value, timedelta) else value
@@ -36,12 +36,12 @@ def duration(value: float | timedelta | None) -> str:
 
 
 def moment(value: datetime | None) -> str:
-    """2026-03-01 14:05:09 CET, in the time zone of the machine on which the console runs."""
+    """Format a time in the zone of the console's machine, such as "2026-03-01 14:05:09 CET"."""
     return UNKNOWN if value is None else value.astimezone().strftime("%Y-%m-%d %H:%M:%S %Z")
 
 
 def relative(value: datetime | None) -> str:
-    """5m ago, in 42s."""
+    """Format a time relative to now, such as "5m ago" or "in 42s"."""
     if value is None:
         return UNKNOWN
     seconds = round((value - datetime.now(UTC)).total_seconds())

@@ -131,7 +131,10 @@ class Gate:
         return None
 
     def _is_own(self, name: str) -> bool:
-        """An IP address cannot be rebound, so a server on all interfaces accepts any of them."""
+        """Return whether the console accepts this name in the Host header.
+
+        An IP address cannot be rebound, so a server on all interfaces accepts any of them.
+        """
         if name == self._host or is_loopback(name):
             return True
         with suppress(ValueError):

@@ -19,7 +19,8 @@ STATUS_TIMEOUT_SECONDS: Final = 1.0
 HISTORY_SECONDS: Final = 180.0
 """The time that the charts cover."""
 FAILOVER_NOTICE_SECONDS: Final = 20.0
-"""An election is often over between two readings, so pages report it afterwards too."""
+"""How long pages report a change of the leader. An election is often over between two readings, so
+the user would otherwise not see it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,7 +34,7 @@ class Banner:
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """Who the console is for the cluster."""
+    """The user as whom the cluster has authenticated the console."""
 
     name: str
     """Empty without access control."""

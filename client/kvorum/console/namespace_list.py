@@ -1,4 +1,4 @@
-"""Asks for the namespaces in the background, so that no page has to wait for its switch."""
+"""Reads the list of namespaces in the background, so that no page has to wait for it."""
 
 import asyncio
 from typing import Final

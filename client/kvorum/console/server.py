@@ -60,7 +60,10 @@ async def serving(
     app = create_app(console, secret, host)
 
     async def quiet_app(scope: Scope, receive: Receive, send: Send) -> None:
-        """uvicorn would log a traceback for each request that `_shut_down` cancels."""
+        """Run the application, and suppress its cancellation.
+
+        uvicorn would log a traceback for each request that `_shut_down` cancels.
+        """
         with suppress(asyncio.CancelledError):
             await app(scope, receive, send)
 

@@ -81,7 +81,7 @@ _EQUIVALENTS: Final = {
     errors.InvalidToken: Known.INVALID_TOKEN,
     errors.PermissionDenied: Known.PERMISSION_DENIED,
 }
-"""The first class that matches applies."""
+"""The etcd error for each class of kvorum errors. The first class that matches applies."""
 
 
 def drop_tracebacks(error: BaseException | None) -> None:

@@ -19,7 +19,8 @@ _MIN_TTL_SECONDS: Final = 2
 """etcd grants this for shorter requests, with its default settings."""
 _REFUSED_TTL_SECONDS: Final = 9_000_000_001
 _RENEWALS_AT_A_TIME: Final = 256
-"""For each stream. A client renews all its leases on one stream, and each renewal is a write."""
+"""The maximum number of concurrent renewals on one stream. A client renews all its leases on one
+stream, and each renewal is a write."""
 
 _Renewal = asyncio.Task[pb.LeaseKeepAliveResponse]
 
@@ -117,5 +118,5 @@ async def _renew(kv: KV, lease_id: int) -> pb.LeaseKeepAliveResponse:
 
 
 def _whole_seconds(ttl: float) -> int:
-    """kvorum also grants fractions of a second, but 0 would mean that there is no lease."""
+    """Round a TTL down to whole seconds, but not to 0, which would mean that there is no lease."""
     return max(int(ttl), 1)

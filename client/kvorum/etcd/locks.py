@@ -21,7 +21,7 @@ from kvorum.etcd.records import header, key_value, prefix_end
 from kvorumpb.etcd import etcd_pb2 as pb
 
 _DEFAULT_TTL_SECONDS: Final = 60
-"""For the lease that a request without one gets."""
+"""The TTL of the lease that is granted for a request without a lease."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,7 +29,7 @@ class _Place:
     """The place of a candidate in the line."""
 
     record: pb.KeyValue
-    """As the call has written it."""
+    """The record of the candidate, as the call has written it."""
     is_first: bool
 
 

@@ -62,5 +62,5 @@ async def alarm(request: pb.AlarmRequest, caller: Caller) -> pb.AlarmResponse:
 
 
 async def _namespace(kv: KV) -> NamespaceInfo:
-    """For a store that is one partition, such as "cache/3", this describes the whole namespace."""
+    """Describe the namespace of the store, also if the store is only one of its partitions."""
     return await kv.namespaces.get(kv.namespace_name.partition("/")[0])

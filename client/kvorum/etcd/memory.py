@@ -17,9 +17,9 @@ from kvorum.errors import Code
 from kvorum.etcd.errors import EtcdError, Known
 
 WATCH_BYTES: Final = 40 * limits.KIB
-"""For an idle watch, which has its own stream to a node."""
+"""The memory of an idle watch, which has its own stream to a node."""
 _PROGRAM_BYTES: Final = 128 * limits.MIB
-"""For the code, the connections and the messages that are just arriving."""
+"""The memory that is set aside for the code, the connections and messages that are arriving."""
 _RETRY_SECONDS: Final = 0.02
 
 
@@ -48,7 +48,7 @@ class Budget:
 
 @dataclass(slots=True)
 class Share:
-    """One kind of work."""
+    """The part of the memory budget for one kind of work, such as requests or watches."""
 
     budget: Budget
     copies: int
@@ -69,7 +69,7 @@ class Share:
         return int(min(self.ceiling // self.copies, self.most_bytes))
 
     def reserve(self, size_bytes: int) -> "Reservation":
-        """Raises `EtcdError` if there is no room."""
+        """Reserve memory for this many bytes. Raise `EtcdError` if there is no room."""
         reservation = Reservation(self)
         reservation.resize(size_bytes)
         return reservation
@@ -81,7 +81,10 @@ class Reservation:
     __slots__ = ("_share", "size_bytes")
 
     def __init__(self, share: Share, size_bytes: int = 0) -> None:
-        """`size_bytes` is never refused: a complete response may report a write."""
+        """Reserve `size_bytes` even if this exceeds the limit.
+
+        A complete response must not be refused, because it may report a write.
+        """
         self._share = share
         self.size_bytes = 0
         self.force(size_bytes)
@@ -102,7 +105,7 @@ class Reservation:
         )
 
     def check_size(self, size_bytes: int) -> None:
-        """Raise `EtcdError` if a retry could not succeed."""
+        """Raise `EtcdError` if a message of this size would not fit even in an idle gateway."""
         if size_bytes > (largest := min(self._share.largest_bytes, limits.MAX_ETCD_RANGE_BYTES)):
             raise EtcdError(
                 Code.RESOURCE_EXHAUSTED,
@@ -111,7 +114,7 @@ class Reservation:
             )
 
     def resize(self, size_bytes: int) -> None:
-        """Raises `EtcdError` if there is no room."""
+        """Change the size of the reservation. Raise `EtcdError` if there is no room."""
         self.check_size(size_bytes)
         if not self.fits(size_bytes):
             raise Known.TOO_MANY_REQUESTS.error()

@@ -85,7 +85,7 @@ METHODS: Final[dict[str, Unary | Stream]] = {
     "/v3electionpb.Election/Leader": Unary(pb.LeaderRequest, locks.leader),
     "/v3electionpb.Election/Observe": Stream(pb.LeaderRequest, locks.observe),
 }
-"""By their paths in gRPC. The server adds the methods that authenticate."""
+"""The implemented methods, by their gRPC paths. The server adds those that authenticate."""
 
 _INSTEAD: Final = {
     "/etcdserverpb.KV/RangeStream": "Range",
@@ -100,7 +100,7 @@ _INSTEAD: Final = {
     "/etcdserverpb.Auth/User": "`kvorum user`",
     "/etcdserverpb.Auth/Role": "`kvorum role`",
 }
-"""By the beginnings of paths."""
+"""What to use instead of an unimplemented method, by the beginning of its path."""
 
 
 def unimplemented(path: str) -> EtcdError:

@@ -59,7 +59,8 @@ class Selection:
         span = span_of(request.key, request.range_end)
         self.is_empty: Final = span is None
         self.span: Final = span or _probe(request.key)
-        """For an empty range, one key. Listing it checks the revision and the permission."""
+        """The keys to list. For an empty range it is one key, because the list still has to check
+        the revision and the permission."""
         self.revision: Final = request.revision if request.revision > 0 else None
         self.reverse: Final = self._by_key and request.sort_order == _Request.DESCEND
         self.keys_only: Final = request.count_only or (
@@ -116,7 +117,7 @@ class Selection:
         response.kvs.extend(self._records)
 
     def _sort(self) -> None:
-        """Records that are equal in the target stay in the ascending order of their keys."""
+        """Sort the records by the requested field. Ties stay in ascending order of their keys."""
         if not self._by_key:
             self._records.sort(
                 key=attrgetter(_SORT_FIELDS[self._request.sort_target]),

@@ -88,7 +88,10 @@ def _check_operation(operation: pb.RequestOp) -> None:
 
 
 def _check_written_once(branch: _Branch) -> None:
-    """A key that is put may not be put again or deleted. Deletes may overlap."""
+    """Raise `EtcdError` if a branch puts a key twice, or puts and deletes it.
+
+    Deletes may overlap.
+    """
     keys = [each.request_put.key for each in branch if each.HasField("request_put")]
     spans = list(filter(None, map(_deleted_span, branch)))
     if len(set(keys)) < len(keys) or any(key in span for key in keys for span in spans):
@@ -224,7 +227,10 @@ class _Outcome:
     """The keys that the operations have changed so far."""
 
     async def report(self, branch: _Branch, response: pb.TxnResponse) -> None:
-        """Each operation reports the new revision if it or an earlier one has changed a key."""
+        """Add the result of each operation to the response.
+
+        Each operation reports the new revision if it or an earlier one has changed a key.
+        """
         results = iter(self.results)
         pairs: list[tuple[pb.RequestOp, Any]] = [
             (each, None if _is_empty_delete(each) else next(results)) for each in branch

@@ -74,9 +74,9 @@ def dump(value: Any) -> bytes:
 
 def load(data: bytes) -> Any:
     """Decode what `dump` has encoded."""
-    # The first byte of a pickle is 0x80, which no number begins with.
-    return pickle.loads(data) if data.startswith(b"\x80") else int(data)  # noqa: S301 - only the
-    # application and others with access to the store write there, as with every cache backend.
+    # The first byte of a pickle is 0x80, which no number begins with. As with every cache backend,
+    # the pickle is trusted, because only those with access to the store can have written it.
+    return pickle.loads(data) if data.startswith(b"\x80") else int(data)  # noqa: S301 - see above
 
 
 class CacheStore:
@@ -479,10 +479,10 @@ class CacheStore:
 
 
 _outages: dict[tuple[str, str | None, str | None], Outage] = {}
-"""By store, since Django creates a cache object for each thread."""
+"""The outage state of each store. It is global because Django creates a cache for each thread."""
 
 _near_caches: WeakKeyDictionary[SyncKV, dict[tuple[object, ...], NearCache]] = WeakKeyDictionary()
-"""For each store, by prefix and options."""
+"""The near caches of each store, by prefix and options."""
 
 
 def _encode(key: str) -> bytes:
@@ -494,7 +494,7 @@ def _has_expired(ttl: float | None) -> bool:
 
 
 def _lifetime(ttl: float | None) -> float | None:
-    """The `ttl` for the store. What is to live for more than its maximum has none."""
+    """Return the `ttl` for the store, or None if it exceeds the longest TTL that is allowed."""
     if ttl is None or ttl > to_seconds(limits.MAX_TTL_MS):
         return None
     return max(ttl, _MIN_TTL_SECONDS)

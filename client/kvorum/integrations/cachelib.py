@@ -37,7 +37,10 @@ _SESSION_PREFIX: Final = "session:"
 
 
 class Serializer:
-    """Integers as text, everything else as pickles. Another one needs the same two methods."""
+    """Encodes integers as text, and everything else as pickles.
+
+    A custom serializer needs the same two methods.
+    """
 
     dumps = staticmethod(dump)
     loads = staticmethod(load)

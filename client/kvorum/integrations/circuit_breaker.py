@@ -139,7 +139,10 @@ def is_partly_away(store: object) -> bool:
 
 
 class _Guard:
-    """The `with` block of one call. A generator would take longer than a read of a directory."""
+    """The context manager that guards one call.
+
+    It is a class because `contextmanager` would take longer than a read of an embedded store.
+    """
 
     __slots__ = ("_began", "_breakers", "_needed", "_start_probe")
 
@@ -174,13 +177,17 @@ class _Guard:
 
 
 class _CircuitBreaker:
-    """All threads may use it. At worst, a race starts a second probe or lets another call wait."""
+    """Refuses calls during an outage, while a probe waits for the store to answer.
+
+    All threads may use it. At worst, a race starts a second probe or lets another call wait.
+    """
 
     def __init__(self) -> None:
         self._probe: _Probe | None = None
-        """Calls are refused while it runs."""
+        """The probe that waits for the store. Calls are refused while it runs."""
         self._has_probe_ended = False
-        """Under gevent, a future ends only when its caller waits, and refused calls never wait."""
+        """Set by the probe itself when it ends. Under gevent, a future completes only when its
+        caller waits for it, and refused calls never wait."""
         self._stamp = ProcessStamp()
         """The process in which the probe runs. A forked child would never see the probe end."""
         self._cause = ""
@@ -236,12 +243,12 @@ class _Opening(NamedTuple):
 
 
 _opened: WeakKeyDictionary[object, dict[_CircuitBreaker, _Opening]] = WeakKeyDictionary()
-"""For each connection."""
+"""The last opening of each circuit breaker, by connection."""
 
 _breakers: WeakKeyDictionary[object, dict[tuple[float | None, int], list[_CircuitBreaker]]] = (
     WeakKeyDictionary()
 )
-"""For each store, by the timeout and the number of partitions."""
+"""The circuit breakers of each store, by the timeout and the number of partitions."""
 
 
 def _breakers_of(store: object, timeout: float | None, partitions: int) -> list[_CircuitBreaker]:

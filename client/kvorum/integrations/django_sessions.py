@@ -99,7 +99,7 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
     acreate = in_thread("create")
 
     def _get_new_session_key(self) -> str:
-        """Do not ask whether the key is free: `create` tries another one if it is not."""
+        """Return a random key without checking that it is free. `create` retries if it is not."""
         key: str = get_random_string(32, VALID_KEY_CHARS)
         return key
 

@@ -15,12 +15,12 @@ from kvorum.sync import SyncKV
 from kvorum.units import parse_size
 
 Place = tuple[object, str]
-"""Is equal for caches that share a namespace."""
+"""Identifies the namespace of a cache. It is equal for caches that share a namespace."""
 
 _sizes: dict[Place, set[int]] = {}
 
 _stores: WeakKeyDictionary[SyncKV, dict[str, SyncKV]] = WeakKeyDictionary()
-"""For each shared store, by the names of its caches."""
+"""The evicting stores of each shared store, by the names of their caches."""
 
 _prepared: WeakKeyDictionary[SyncKV, int] = WeakKeyDictionary()
 """The largest size that was requested for each store."""
@@ -63,7 +63,7 @@ def find(parent: SyncKV, cache: str) -> SyncKV:
 
 
 def forget(parent: SyncKV, cache: str) -> None:
-    """The namespace was dropped. The next call creates it again."""
+    """Forget the store of a cache whose namespace was dropped. The next call creates it again."""
     _stores.get(parent, {}).pop(cache, None)
 
 

@@ -115,8 +115,7 @@ class _Windows:
         self._has_hash_tag = has_hash_tag(key_prefix)
         self._reset_key = keys.build(key_prefix, "reset")
         self._reset_revisions: defaultdict[str, int] = defaultdict(lambda: 1)
-        """That of each key `reset` if it has not changed since this process read it. The initial
-        value is a guess."""
+        """The last known revision of each `reset` key. The initial value is a guess."""
         self._timeout = timeout
 
     # Fixed windows
@@ -236,7 +235,10 @@ class _Windows:
     # All windows
 
     async def reset(self, kv: KV) -> int:
-        """Return the number of deleted counters; moving windows cannot be counted."""
+        """Reset all limits.
+
+        Return the number of deleted counters; moving windows cannot be counted.
+        """
         partitions = await self._partitions(kv)
         count = 0
         for number in range(partitions):

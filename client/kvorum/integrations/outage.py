@@ -38,7 +38,7 @@ class Outage:
         """`lasts` says whether an outage continues although a call was answered."""
         self._lasts = lasts
         self._name = name
-        """Of the backend, for the log."""
+        """The name of the backend, for the log."""
         self.has_begun = False
         self._warn_at = float("-inf")
         """When the log may say again that the store refuses writes."""

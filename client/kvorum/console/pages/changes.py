@@ -178,7 +178,7 @@ async def following(request: Request) -> Response:
 
 
 async def _read_all(batches: list[Batch], prefix: bytes, *, keys_only: bool) -> None:
-    """Returns or raises only after all watches have ended."""
+    """Read the changes of all partitions. Return or raise only after all watches have ended."""
     reads = (batch.read(prefix, keys_only=keys_only) for batch in batches)
     for error in await asyncio.gather(*reads, return_exceptions=True):
         if error is not None:
@@ -186,7 +186,10 @@ async def _read_all(batches: list[Batch], prefix: bytes, *, keys_only: bool) -> 
 
 
 async def _newest_revisions(partitions: Sequence[KV], prefix: bytes) -> list[int]:
-    """These reads need the same permission as the watches."""
+    """Return the newest revision of each partition.
+
+    These reads need the same permission as the watches.
+    """
     pages = await asyncio.gather(
         *(kv.list(prefix, limit=1, keys_only=True, timeout=STORE_SECONDS) for kv in partitions)
     )
@@ -194,7 +197,7 @@ async def _newest_revisions(partitions: Sequence[KV], prefix: bytes) -> list[int
 
 
 def _value_lock(request: Request) -> asyncio.Lock:
-    """One request at a time loads values, so that more tabs do not need more memory."""
+    """Return the lock that lets one request at a time load values, which limits the memory."""
     state = request.app.state
     if not hasattr(state, "value_lock"):
         state.value_lock = asyncio.Lock()

@@ -89,7 +89,10 @@ def _round_up(value: float) -> float:
 
 
 def _path(points: Iterable[tuple[float, float | None]], top: float) -> str:
-    """An unknown value is a gap. `h0` draws a dot, which shows a value between two gaps."""
+    """Return the SVG path through the points.
+
+    An unknown value is a gap. `h0` draws a dot, which shows a value between two gaps.
+    """
     steps, is_connected = [], False
     for x, value in points:
         if value is not None:

@@ -59,7 +59,10 @@ async def create(request: Request) -> Response:
 
 
 async def switch(request: Request) -> Response:
-    """The form names the wanted state, so that a second click does not undo the first."""
+    """Enable or disable a flag.
+
+    The form names the wanted state, so that a second click does not undo the first.
+    """
     form, name = await form_of(request), _name(request)
     enabled, revision = form["enabled"] == "true", number_in(form, "revision")
     back = _link(request, "/flags/flag", name)
@@ -144,7 +147,10 @@ async def _read_rows(place: Place) -> list[_Row]:
 
 
 async def _flag_page(request: Request, edits: flag_form.Edits, error: str = "") -> Response:
-    """After an error, the form keeps the edits. A conflict also shows the stored value."""
+    """Render the page of one flag.
+
+    After an error, the form keeps the edits. A conflict also shows the stored value.
+    """
     name = _name(request)
     flag = await (await _flags(request)).get(name)
     if flag is None:
@@ -188,7 +194,7 @@ def _render(request: Request, template: str, **values: Any) -> Response:
 
 
 def _link(request: Request, path: str, name: str = "", namespace: str = "", **query: str) -> str:
-    """Without `namespace`, the page is in that of the request."""
+    """Return the address of a page about flags, by default in the namespace of the request."""
     prefix, address = _prefix(request), partial(url_in, namespace) if namespace else url
     return address(
         path, prefix="" if prefix == DEFAULT_PREFIX else prefix, name=text.show(name), **query

@@ -14,7 +14,7 @@ from kvorum.errors import PermissionDenied
 from kvorum.patterns import LineKind, LinePage, list_lines, read_line
 
 LINES: Final = 50
-"""Of each kind, on one page."""
+"""How many locks, semaphores and elections one page shows of each kind."""
 
 _KINDS: Final[tuple[LineKind, ...]] = ("lock", "semaphore", "election")
 

@@ -54,7 +54,11 @@ async def plan(partitions: Sequence[KV], prefix: bytes) -> Plan:
 
 
 async def delete(kv: KV, prefix: bytes, revision: int) -> AsyncIterator[tuple[int, int]]:
-    """Delete the keys of one partition. Yields how many a batch has deleted, and how many newer."""
+    """Delete the keys with the prefix in one partition, unless they are newer than `revision`.
+
+    For each batch, this yields the number of deleted keys and the number of newer keys that were
+    kept.
+    """
     cursor, is_complete = None, False
     while not is_complete:
         page = await kv.list(prefix, limit=BATCH_RECORDS, cursor=cursor, keys_only=True)

@@ -18,7 +18,7 @@ _SHOWN_LINES: Final = 200
 _LINE_CHARACTERS: Final = 200
 """A longer line is compared in parts, so that a change at its end is visible."""
 _COMPARED_BYTES: Final = 16 * limits.KIB
-"""Of large and binary values."""
+"""How many bytes of large and binary values are compared."""
 
 
 class DiffLine(NamedTuple):

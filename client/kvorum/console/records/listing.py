@@ -27,7 +27,7 @@ class Row:
     entry: Entry[None] | None
     """None for a folder."""
     partitions: tuple[int, ...]
-    """Those that have keys of the folder, or the one that has the key."""
+    """The partitions that have keys of the folder, or the one that has the key."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class Listing:
 class Count:
     keys: int
     is_exact: bool = True
-    """Otherwise there can be more keys."""
+    """False if there can be more keys than were counted."""
 
     def __add__(self, other: "Count") -> "Count":
         return Count(self.keys + other.keys, self.is_exact and other.is_exact)

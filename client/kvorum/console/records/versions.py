@@ -24,7 +24,7 @@ class Version:
     """Whether this write has created the record."""
 
     differences: Differences
-    """From the version before it, or from an empty value."""
+    """The differences from the previous version, or from an empty value."""
 
     is_oldest: bool
     """Whether the history has no earlier version."""

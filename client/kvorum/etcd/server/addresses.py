@@ -18,7 +18,8 @@ _REASONS: Final = {
     errno.EACCES: "this user may not use the port: choose one above 1023",
 }
 _TCP_OPTIONS: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 4}
-"""Connections inherit them. The idle watch of a client that has vanished then ends after 50 s."""
+"""The TCP keepalive options of a listening socket, which its connections inherit. They end the idle
+watch of a client that has vanished after 50 s."""
 
 
 @dataclass(frozen=True, slots=True)

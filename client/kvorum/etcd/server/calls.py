@@ -130,7 +130,10 @@ class Calls:
         requests: AsyncIterator[Message],
         send: Callable[[Message], Awaitable[None]],
     ) -> None:
-        """The next response is only produced when `send` has returned."""
+        """Run a streaming method, and pass each response to `send`.
+
+        The next response is only produced when `send` has returned.
+        """
 
         async def checked() -> AsyncIterator[Message]:
             async for request in requests:

@@ -27,7 +27,10 @@ class Certificate:
     """Gives gRPC and the ssl module the same files."""
 
     def __init__(self, tls: TLS) -> None:
-        """With `tls.ca`, each client needs a certificate of this CA. Raises CertificateInvalid."""
+        """Load the certificate files.
+
+        With `tls.ca`, each client needs a certificate of this CA. Raises CertificateInvalid.
+        """
         self._verifies_clients = tls.ca is not None
         self._files = Reloader(tls, _load, logging.getLogger("kvorum.etcd"))
 
@@ -35,7 +38,10 @@ class Certificate:
         served = self._files.current()
 
         def fetch() -> grpc.ServerCertificateConfiguration | None:
-            """gRPC calls this for each new connection, in one of its threads."""
+            """Return the new certificate configuration, or None if it is unchanged.
+
+            gRPC calls this for each new connection, in one of its threads.
+            """
             nonlocal served
             before, served = served, self._files.current(wait_seconds=_WAIT_SECONDS)
             return None if served is before else served.for_grpc
@@ -48,7 +54,10 @@ class Certificate:
 
     def context(self) -> ssl.SSLContext:
         def choose(connection: ssl.SSLObject | ssl.SSLSocket, _name: object, _old: object) -> None:
-            """The ssl module calls this in each handshake, also if the client sends no name."""
+            """Give the connection the current certificate.
+
+            The ssl module calls this in each handshake, also if the client sends no name.
+            """
             connection.context = self._files.current(wait_seconds=_WAIT_SECONDS).context
 
         first = self._files.current().context

@@ -63,7 +63,7 @@ _STATUS_CODES: Final = {code: grpc.StatusCode[code.name] for code in Code}
 
 
 class GrpcPort(grpc.GenericRpcHandler):
-    """Listens from its creation on, and answers from `start` until `stop`."""
+    """The gRPC port. It is bound on creation, and answers calls from `start` until `stop`."""
 
     def __init__(
         self,
@@ -72,7 +72,7 @@ class GrpcPort(grpc.GenericRpcHandler):
         certificate: Certificate | None,
         client_tokens: Path | None,
     ) -> None:
-        """Raises InvalidArgument if the port cannot be used."""
+        """Create the servers and bind the port. Raise `InvalidArgument` if it cannot be used."""
         self._calls = calls
         self._client_tokens = client_tokens
         self._client_urls: Sequence[str] = ()
@@ -158,7 +158,10 @@ class GrpcPort(grpc.GenericRpcHandler):
         return grpc.stream_stream_rpc_method_handler(converse)
 
     async def _read_in_turn(self, context: Context) -> bytes:
-        """Until then, flow control keeps all but the beginning of the request in the client."""
+        """Read a request as soon as fewer than `_MAX_ARRIVING` others are being received.
+
+        Until then, flow control keeps all but the beginning of the request in the client.
+        """
         await self._arriving.acquire()
         with ExitStack() as turn:
             turn.callback(self._arriving.release)

@@ -42,7 +42,9 @@ async def respond(send: Send, status: int, body: bytes, content_type: str = JSON
 
 
 class _Connection(H11Protocol):
-    """Ends if the client sends no request, or does not read, for `MAX_ETCD_SILENT_SECONDS`.
+    """An HTTP connection that ends if its client is silent for `MAX_ETCD_SILENT_SECONDS`.
+
+    A client is silent if it sends no request, or does not read the response.
 
     The timer of uvicorn only starts after a response, and the first byte of a request stops it.
     """
@@ -87,11 +89,14 @@ class _Server(uvicorn.Server):
 
 
 class HttpPort:
-    """Serves from its creation until `stop`."""
+    """An HTTP server that runs from its creation until `stop`."""
 
     def __init__(self, app: App, listener: socket.socket, tls: ssl.SSLContext | None) -> None:
         async def quiet_app(scope: Scope, receive: Receive, send: Send) -> None:
-            """uvicorn would log a traceback for each request that `stop` cancels."""
+            """Run the application, and suppress its cancellation.
+
+            uvicorn would log a traceback for each request that `stop` cancels.
+            """
             with suppress(asyncio.CancelledError):
                 await app(scope, receive, send)
 

@@ -184,7 +184,10 @@ class JsonApi:
     async def _stream(
         self, call: Call, method: Stream, requests: list[Message], send: Send
     ) -> None:
-        """Clients parse each chunk alone, so each one has one object and a newline."""
+        """Run a streaming method, and send each response as one HTTP chunk.
+
+        Clients parse each chunk alone, so each one has one object and a newline.
+        """
         has_begun = False
 
         async def send_chunk(chunk: bytes, status: int = 200) -> None:
@@ -228,5 +231,5 @@ async def _encode(response: Message) -> bytes:
 
 
 def _error(error: EtcdError) -> bytes:
-    """Clients for etcd 3.6 read `message`, and older ones `error`."""
+    """Encode an error as JSON. Clients for etcd 3.6 read `message`, and older ones `error`."""
     return dump({"error": error.message, "code": error.code, "message": error.message})

@@ -10,7 +10,7 @@ from prometheus_client import (
 )
 
 _BUCKETS = tuple(0.0001 * 2**exponent for exponent in range(18))
-"""As those of a node."""
+"""The histogram buckets in seconds. They are the same as those of a node."""
 
 
 class Metrics:

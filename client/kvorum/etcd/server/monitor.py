@@ -23,7 +23,7 @@ from kvorum.etcd.server.users import Target
 from kvorum.kv import KV
 
 PAUSE_SECONDS: Final = 1.0
-"""Between two checks."""
+"""The pause between two checks of the store."""
 NO_LEADER_SECONDS: Final = 5.0
 """How long a read may take before the store counts as being without a leader. This is longer than
 a failover, which therefore ends no stream."""

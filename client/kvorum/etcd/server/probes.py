@@ -14,7 +14,7 @@ _TEXT: Final = "text/plain; charset=utf-8"
 
 
 class Probes:
-    """An ASGI application."""
+    """The ASGI application that answers probes and serves the metrics."""
 
     def __init__(self, calls: Calls, metrics: Metrics) -> None:
         self._calls = calls

@@ -42,7 +42,7 @@ class Settings:
     http_advertise: Sequence[Address] = ()
     allowed_hosts: Sequence[str] = ()
     tls: TLS | None = None
-    """Its `ca` is that of the clients."""
+    """The TLS files of the gateway's ports. `ca` verifies the certificates of clients."""
     client_tokens: Path | None = None
     max_request_bytes: int = limits.DEFAULT_ETCD_REQUEST_BYTES
     progress_seconds: float = limits.DEFAULT_PROGRESS_INTERVAL_MS / 1000
@@ -122,7 +122,10 @@ class _Ports:
         return Urls(self._url(port.address), http, admin)
 
     async def start(self) -> None:
-        """gRPC clients get no connection before this, so they use their other gateways."""
+        """Begin to accept calls, and start the gRPC servers.
+
+        gRPC clients get no connection before this, so they use their other gateways.
+        """
         self._calls.start()
         for port in self._grpc:
             await port.start(

@@ -96,7 +96,11 @@ class Users:
         return user
 
     def release(self, user: User, *, is_refused: bool) -> None:
-        """`is_refused`: the cluster no longer accepts the token."""
+        """Record that a call of this user has ended.
+
+        `is_refused` means that the cluster no longer accepts the token. The store of the user is
+        then closed, unless other calls still use it.
+        """
         user.calls -= 1
         user.is_recent = True
         if is_refused and user.calls == 0 and user.token in self._by_token:
@@ -171,5 +175,5 @@ class Users:
 
 
 def _usable(token: str) -> str:
-    """Other texts than tokens could not be sent as metadata."""
+    """Return the token, or `_NOBODY` if it is malformed and so may not be valid gRPC metadata."""
     return token if token_id(token) else _NOBODY

@@ -20,7 +20,7 @@ class Outbox:
 
     def __init__(self, memory: Reservation) -> None:
         self.memory: Final = memory
-        """For the queue, and for the response that was taken last and is being sent."""
+        """The memory of the queue, and of the response that is being sent."""
         self._queue: deque[tuple[pb.WatchResponse, int]] = deque()
         self._size_bytes = 0
         self._error: BaseException | None = None
@@ -43,7 +43,11 @@ class Outbox:
                 await self._taken.wait()
 
     def put(self, response: pb.WatchResponse) -> None:
-        """Add a response. Events join those before them, because a message costs more than they."""
+        """Queue a response.
+
+        Its events are merged into the previous response of the same watch if possible, because a
+        message costs more than the events in it.
+        """
         size_bytes = response.ByteSize() + _RESPONSE_BYTES
         self._size_bytes += size_bytes
         self.memory.force(self.memory.size_bytes + size_bytes)

@@ -136,20 +136,27 @@ class _Stream:
         self._running[watcher.id] = self.start(watcher.run())
 
     async def _cancel(self, watch_id: int) -> None:
-        """An unknown ID gets no answer: the client may have given it to a new watch already."""
+        """End a watch, and confirm this to the client.
+
+        An unknown ID gets no answer: the client may have given it to a new watch already.
+        """
         if watch_id not in self._watchers:
             return
         newest = await revisions.current(self._caller.kv)
         task = self._running.pop(watch_id)
         task.cancel()
-        # Before the barrier lets a progress report pass that is not true for this watch.
+        # Queue the confirmation first. Otherwise, the barrier could let a progress report pass that
+        # is not true for this watch.
         self.outbox.put(pb.WatchResponse(header=header(newest), watch_id=watch_id, canceled=True))
         await asyncio.wait([task])
         await self._watchers[watch_id].close()
         del self._watchers[watch_id]
 
     async def _report_progress(self) -> None:
-        """One report answers all requests that have arrived before it was begun."""
+        """Answer the client's requests for progress.
+
+        One report answers all requests that have arrived before it was begun.
+        """
         while self._wants_progress:
             await self.outbox.wait_for_room()
             self._wants_progress = False

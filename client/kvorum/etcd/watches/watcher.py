@@ -64,13 +64,13 @@ class Barrier:
         self._lifted.set()
 
     def arrive(self, watcher: "Watcher") -> None:
-        """The watch has reached the revision, or has ended."""
+        """Record that a watch has reached the revision, or has ended."""
         self._behind.discard(watcher)
         if not self._behind:
             self._settled.set()
 
     def invalidate(self) -> None:
-        """A new watch was created, which may be behind."""
+        """Make `wait_for_all` return False, because a new watch may be behind the revision."""
         self._is_valid = False
         self._settled.set()
 
@@ -88,7 +88,7 @@ class Barrier:
 
 
 class Watcher:
-    """Call `open`, then `run`, and `close` in every case."""
+    """One watch of an etcd client. Call `open`, then `run`, and `close` in every case."""
 
     def __init__(
         self,
@@ -125,7 +125,10 @@ class Watcher:
         self._most_waiting_bytes = caller.memory.waiting.largest_bytes
 
     async def open(self) -> None:
-        """Raises `KvorumError`, but leaves `Compacted` to `run`, because it follows `created`.
+        """Reserve memory for the watch, and begin it in the store.
+
+        Raises `KvorumError`, except for `Compacted`. `run` reports that one, because the client
+        must get the response `created` first.
 
         Raises `NoRoom` if the memory limit is reached.
         """
@@ -216,7 +219,10 @@ class Watcher:
         self._postpone_notification()
 
     async def _wait_to_continue(self, size_bytes: int) -> None:
-        """Raises `EtcdError` if changes of this size can never be sent."""
+        """Wait until there is room to receive and send the changes again.
+
+        Raises `EtcdError` if changes of this size can never be sent.
+        """
         self._outbox.memory.check_size(size_bytes)
         while not self._outbox.has_memory_for(size_bytes):  # noqa: ASYNC110 - as in `Reservation`
             await asyncio.sleep(_MEMORY_RETRY_SECONDS)

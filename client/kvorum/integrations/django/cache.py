@@ -118,7 +118,11 @@ class KvorumCache(BaseCache):  # type: ignore[misc]  # Django has no types
         timeout: Timeout = DEFAULT_TIMEOUT,
         version: int | None = None,
     ) -> Any:
-        """Unlike Django's method, this reads the key again only if another caller has added it."""
+        """Return the value of the key.
+
+        If it is missing, store and return the default. Unlike Django's method, this reads the key
+        again only if another caller has added it.
+        """
         value = self.get(key, _MISSING, version)
         if value is not _MISSING:
             return value

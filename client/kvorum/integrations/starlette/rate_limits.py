@@ -190,7 +190,7 @@ class RateLimitMiddleware:
             return await RateLimiter.check_all(checks, timeout=self._timeout)
 
     def _log_change(self, error: KvorumError | None) -> None:
-        """Log only changes, and not each request."""
+        """Log when the store becomes unavailable or available again, but not for each request."""
         if error is not None and not self._is_unavailable:
             effect = "pass without limits" if self._allows else "are refused"
             log.warning("rate limits: the store is unavailable, requests %s: %s", effect, error)

@@ -39,7 +39,7 @@ from kvorum.patterns import JobInfo
 
 _MAX_TRACEBACK_CHARACTERS: Final = 50_000
 _MAX_PART_CHARACTERS: Final = 5_000
-"""Of each message in a traceback that is too long, so that room is left for the frames."""
+"""The maximum length of each message in an overlong traceback, to leave room for the frames."""
 
 
 class TaskAborted(Exception):
@@ -80,7 +80,7 @@ class Call:
 
     @classmethod
     def read(cls, stored: dict[str, Any]) -> Self:
-        """Raises `InvalidTask` for the value of a job that something else has put."""
+        """Decode the value of a job. Raise `InvalidTask` if it does not describe a task."""
         try:
             return cls(**_known_fields(cls, stored))
         except TypeError:
@@ -251,5 +251,5 @@ def _parse(time: str | None) -> datetime | None:
 
 
 def _known_fields(kind: type[Call | Run], stored: dict[str, Any]) -> dict[str, Any]:
-    """A later version may write more fields."""
+    """Return the stored fields that this version knows. A later version may write more."""
     return {one.name: stored[one.name] for one in fields(kind) if one.name in stored}

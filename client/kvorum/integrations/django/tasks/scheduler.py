@@ -59,7 +59,7 @@ _LEAVING_SECONDS: Final = 2.0
 class _Deployment:
     rank: int
     digest: str
-    """Of the schedules. It also decides between deployments that have begun at the same time."""
+    """The hash of the schedules. It breaks ties between deployments that began at the same time."""
 
 
 @contextmanager
@@ -77,7 +77,10 @@ def scheduling(backend: KvorumBackend, *, lease: float, once: bool) -> Iterator[
 
 
 def _schedules_of_prefix(own: KvorumBackend) -> dict[str, PeriodicTask]:
-    """If aliases use one name for different schedules, the later ones are called ALIAS:NAME."""
+    """Return the schedules of all backends that have the same prefix as this one.
+
+    If aliases use one name for different schedules, the later ones are called ALIAS:NAME.
+    """
     declared: dict[str, PeriodicTask] = {}
     for alias in task_backends:
         backend = own if alias == own.alias else task_backends[alias]
@@ -97,7 +100,8 @@ class Scheduler:
         self._key = self._workers + secrets.token_hex(8)
         self._lease_seconds = to_seconds(to_milliseconds("lease", lease_seconds))
         self._deployment: _Deployment | None = None
-        """It is chosen once, so that the ranks outlast an outage in which all records expire."""
+        """The deployment of this worker. It is chosen only once, so that the ranks outlast an
+        outage in which all records expire."""
 
     async def run(self, kv: KV, *, stop: Event, once: bool) -> None:
         try:
@@ -156,7 +160,10 @@ class Scheduler:
                 await self.update(kv)
 
     async def _enqueue_runs(self, kv: KV, stop: Event, *, until_empty: bool) -> None:
-        """This has its own thread, so that a run is enqueued also while all slots are busy."""
+        """Enqueue the runs of the schedules as they become due.
+
+        This has its own thread, so that a run is enqueued also while all slots are busy.
+        """
         while self._declared and not stop.is_set():
             with self._logging_errors():
                 await Queue(kv, self._queue_name).run(
@@ -177,7 +184,7 @@ class Scheduler:
 
     @contextmanager
     def _logging_errors(self) -> Iterator[None]:
-        """The worker goes on with its tasks, and the scheduler tries again."""
+        """Log and suppress errors of the store, so that the worker continues with its tasks."""
         try:
             yield
         except KvorumError as error:

@@ -241,14 +241,17 @@ def _get_run(key: str, call: Call) -> tuple[Run, int]:
 def _put_unfinished(
     backend: KvorumBackend, key: str, run: Run, revision: int, pause_seconds: float = 0.0
 ) -> int:
-    """Return the new revision. Raises `Conflict` if the stored run has another `revision`."""
+    """Store the run of an unfinished task, and return its new revision.
+
+    Raises `Conflict` if the stored run has another `revision`.
+    """
     result_seconds = to_seconds(to_milliseconds("result_ttl", backend.settings.result_ttl))
     ttl = max(result_seconds, _UNFINISHED_SECONDS + pause_seconds)
     return get_store().put(key, asdict(run), ttl=ttl, revision=revision, timeout=_STORE_SECONDS)
 
 
 def _send_finished(backend: KvorumBackend, result: Any) -> None:
-    """The outcome is stored by now, so an error of a receiver is only logged."""
+    """Send `task_finished`. An error of a receiver is only logged, as the outcome is stored."""
     signals.logger.addFilter(escape_traceback)  # Here, it also reaches child processes.
     signals.task_finished.send_robust(type(backend), task_result=result)
 

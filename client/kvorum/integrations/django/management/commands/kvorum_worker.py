@@ -54,7 +54,10 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
         add("--until-empty", action="store_true", help="Exit when no task is running or due.")
 
     def run_from_argv(self, argv: list[str]) -> None:
-        """Only `manage.py` calls this. After `call_command`, the program goes on."""
+        """Run the command, and limit how long the process takes to exit after a stop signal.
+
+        Only `manage.py` calls this. After `call_command`, the program continues.
+        """
         super().run_from_argv(argv)
         limit_exit()
 
@@ -135,7 +138,10 @@ def _line(result_id: str, outcome: Outcome[Any]) -> str:
 
 
 def _prints_errors(logger: logging.Logger) -> bool:
-    """With the default logging of Django 6, this depends on the setting DEBUG."""
+    """Return whether the logger prints errors to the console.
+
+    With the default logging of Django 6, this depends on the setting DEBUG.
+    """
     if not logger.hasHandlers():
         return True  # Python uses `logging.lastResort`.
     record = logging.makeLogRecord({"name": logger.name, "levelno": logging.ERROR})
@@ -150,7 +156,10 @@ def _prints_errors(logger: logging.Logger) -> bool:
 
 @contextmanager
 def _showing_warnings(stream: Any) -> Iterator[None]:
-    """Django's default logging would hide tracebacks, outages and the stop of the worker."""
+    """Print the log of the worker during the block, unless the project has configured logging.
+
+    Django's default logging would hide tracebacks, outages and the stop of the worker.
+    """
     logger, handler = logging.getLogger("kvorum.patterns"), logging.StreamHandler(stream)
     level = logger.level
     if not (logging.root.handlers or logger.handlers or level):
