@@ -91,8 +91,8 @@ class KvService:
                         break  # earlier calls are still answered
                 await session.finish()
                 await writer
-        except* grpc.aio.InternalError:
-            # grpc.aio raises InternalError if the client has closed the stream.
+        except* grpc.aio.BaseError:
+            # grpc.aio raises this if the client has closed the stream, or the server has stopped.
             logger.debug(
                 "a client of %s has disconnected before it received all replies", self._node
             )

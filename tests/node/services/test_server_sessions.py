@@ -6,6 +6,7 @@ import tracemalloc
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc
 import grpc.aio
@@ -16,6 +17,7 @@ from kvorum import limits
 from kvorum.errors import Overloaded
 from kvorum.local_cluster.processes import free_ports
 from kvorum_node.requests.admission import ByteBudget
+from kvorum_node.services.session import ServerSession
 from kvorumpb.v1 import kv_pb2
 from kvorumpb.v1.command_pb2 import Transaction
 from tests.support.eventually import DEADLINE_SECONDS, eventually
@@ -170,6 +172,18 @@ async def test_a_disconnected_session_is_not_logged_as_an_error(
         session.cancel()
     await client.kv(kv_pb2.GetRequest(key=b"k"))
     assert [one for one in caplog.messages if "servicer method" in one or "status" in one] == []
+
+
+async def test_a_session_ends_without_a_traceback_if_the_server_has_stopped(
+    client: WireClient, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In a short moment of a shutdown, reading the stream raises a private kind of BaseError."""
+    monkeypatch.setattr(ServerSession, "take", AsyncMock(side_effect=grpc.aio.BaseError))
+    session = client.session()
+    await session.read()
+    await session.write(kv_pb2.SessionRequest())
+    await session.code()
+    assert "servicer method" not in caplog.text
 
 
 async def test_incomplete_unary_calls_are_limited_and_do_not_delay_others(
