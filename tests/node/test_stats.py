@@ -8,8 +8,8 @@ import pytest
 from kvorum.errors import Code
 from kvorum_node.peers import round_trips as round_trips_module
 from kvorum_node.peers.round_trips import RoundTrips
-from kvorum_node.requests.auditing import Answer
 from kvorum_node.requests.dispatch import Dispatcher
+from kvorum_node.requests.message import Answer
 from kvorum_node.stats import SECONDS, Calls, Histogram, Stats, timed
 from kvorumpb.v1.kv_pb2 import Call, GetRequest, ListRequest, PutRequest
 from kvorumpb.v1.raft_pb2 import PeerNotice

@@ -4,8 +4,8 @@ from collections.abc import Iterable
 
 from kvorum._shared.status import from_status
 from kvorum.errors import KvorumError
-from kvorum_node.requests.auditing import Answer
 from kvorum_node.requests.dispatch import Dispatcher
+from kvorum_node.requests.message import Answer
 from kvorumpb.v1.kv_pb2 import Call, DeleteRequest, GetRequest, PutRequest, Reply, TxnRequest
 from tools.support import commands
 

@@ -35,7 +35,7 @@ from kvorum_node.node import Node
 from kvorum_node.peers.transport import Transport
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import DEFAULT_GROUP, NodeId
-from kvorum_node.requests.auditing import Answer
+from kvorum_node.requests.message import Answer
 from kvorum_node.services.cluster import ClusterService
 from kvorum_node.services.kv import KvService
 from kvorum_node.services.options import SERVER_OPTIONS

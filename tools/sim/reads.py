@@ -27,7 +27,7 @@ from kvorum_node.group.group import Group
 from kvorum_node.raft.messages import Message, ReadIndexReply, ReadIndexRequest
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_of
 from kvorum_node.replica import Replica
-from kvorum_node.requests.auditing import Answer, Emit
+from kvorum_node.requests.message import Answer, Emit
 from kvorumpb.v1.kv_pb2 import Call, Consistency, ListRequest, Reply
 from tools.sim import expiry
 from tools.sim.scheduler import SECOND

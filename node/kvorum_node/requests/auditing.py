@@ -1,21 +1,15 @@
 """Writes calls on data to the audit log, with their replies."""
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 
 from kvorum.errors import PermissionDenied
 from kvorum_node.access.audit import Action, Audit
 from kvorum_node.access.authorizer import Caller
+from kvorum_node.requests.message import Answer, Emit
 from kvorum_node.requests.translation import PendingWrite
 from kvorumpb.v1.command_pb2 import OperationError, TransactionResult
 from kvorumpb.v1.kv_pb2 import Call, Reply
-
-Answer = Reply | Callable[[], Reply | None]
-"""A reply, or a function that executes a read and returns its reply. The function can be called
-again, and then executes the read again. It returns None for a long read, whose reply is emitted
-later."""
-
-Emit = Callable[[Iterable[Answer]], None]
 
 
 def audited(audit: Audit, calls: Iterable[Call], caller: Caller | None, emit: Emit) -> Emit:

@@ -37,11 +37,11 @@ from kvorum_node.group.read_queue import Read
 from kvorum_node.machine.steps import Steps
 from kvorum_node.pacing import Pacer
 from kvorum_node.requests.admission import Admission
-from kvorum_node.requests.auditing import Emit, audited
+from kvorum_node.requests.auditing import audited
 from kvorum_node.requests.level_gate import LevelGate
 from kvorum_node.requests.limiter_keys import LimiterKeys
 from kvorum_node.requests.limiter_reads import result_without_change
-from kvorum_node.requests.message import Message, timeout_seconds
+from kvorum_node.requests.message import Emit, Message, timeout_seconds
 from kvorum_node.requests.reads import Reads
 from kvorum_node.requests.replies import (
     deliver_replies,

@@ -1,19 +1,22 @@
-"""What the calls of one dispatch have in common."""
+"""What the calls of one dispatch have in common, and how they are answered."""
 
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from kvorum import limits
-from kvorum.errors import (
-    Unavailable,
-)
+from kvorum.errors import Unavailable
 from kvorum_node.access.authorizer import Caller
 from kvorum_node.access.calls import require_call
 from kvorum_node.access.permissions import EVERYTHING, Permissions
 from kvorum_node.access.rules import Rules
-from kvorum_node.requests.auditing import Emit
-from kvorumpb.v1.kv_pb2 import (
-    Call,
-)
+from kvorumpb.v1.kv_pb2 import Call, Reply
+
+Answer = Reply | Callable[[], Reply | None]
+"""A reply, or a function that executes a read and returns its reply. The function can be called
+again, and then executes the read again. It returns None for a long read, whose reply is emitted
+later."""
+
+Emit = Callable[[Iterable[Answer]], None]
 
 
 @dataclass(slots=True)

@@ -24,9 +24,8 @@ from kvorum_node.machine.overdue import NeedsLogTime
 from kvorum_node.machine.steps import Steps, advance, always
 from kvorum_node.pacing import begin_slice
 from kvorum_node.requests.admission import Admission
-from kvorum_node.requests.auditing import Answer
 from kvorum_node.requests.long_reads import LongReads, counts_by_index
-from kvorum_node.requests.message import Message, timeout_seconds
+from kvorum_node.requests.message import Answer, Message, timeout_seconds
 from kvorum_node.requests.replies import (
     count_down_leases,
     refusals,

@@ -27,7 +27,7 @@ from kvorum_node import validation
 from kvorum_node.access.permissions import EVERYTHING, Permissions
 from kvorum_node.machine.steps import Steps
 from kvorum_node.pacing import Pacer
-from kvorum_node.requests.auditing import Answer
+from kvorum_node.requests.message import Answer
 from kvorum_node.stats import Calls
 from kvorumpb.v1.command_pb2 import LeaseResult, OperationError, TransactionResult
 from kvorumpb.v1.kv_pb2 import Reply

@@ -32,8 +32,7 @@ from kvorum_node.access.authorizer import SEVERAL_SOURCES, Caller, Credentials
 from kvorum_node.group.submissions import overloaded
 from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_name
-from kvorum_node.requests.auditing import Emit
-from kvorum_node.requests.message import timeout_seconds
+from kvorum_node.requests.message import Emit, timeout_seconds
 from kvorum_node.requests.spreading import BUSY_LOAD
 from kvorum_node.services.authentication import Metadata, forwarded_credentials, forwarding_metadata
 from kvorum_node.services.forwarding_stream import Forwarded, ForwardingStream

@@ -31,7 +31,7 @@ from kvorum_node.access.authorizer import Caller
 from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
 from kvorum_node.requests.admission import RETRY_DELAY_MS, ByteBudget, Reservation
-from kvorum_node.requests.auditing import Answer, Emit
+from kvorum_node.requests.message import Answer, Emit
 from kvorum_node.requests.spreading import FEW_CALLS, Client
 from kvorum_node.services.forwarder import Forwarder
 from kvorum_node.unknown_fields import is_all_known

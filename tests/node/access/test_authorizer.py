@@ -6,8 +6,8 @@ from kvorum.errors import PermissionDenied, Unauthenticated, Unavailable
 from kvorum.security.tokens import create_token
 from kvorum_node.access.authorizer import Authorizer, Caller, Credentials
 from kvorum_node.group.newest_state import LeaderCatchUp
-from kvorum_node.requests.auditing import Answer
 from kvorum_node.requests.dispatch import Dispatcher
+from kvorum_node.requests.message import Answer
 from kvorumpb.v1.access_pb2 import AccessRules, Permission
 from kvorumpb.v1.kv_pb2 import Call, Consistency
 from tests.support.calls import ask, create_replies, error_of, put

@@ -13,9 +13,9 @@ from kvorum.errors import PermissionDenied, Unavailable
 from kvorum.security.tokens import create_token
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.authorizer import Authorizer, Caller, Credentials, Origin
-from kvorum_node.requests.auditing import Emit
 from kvorum_node.requests.batches import MAX_WAITS, Batches
 from kvorum_node.requests.dispatch import Dispatcher
+from kvorum_node.requests.message import Emit
 from kvorumpb.v1.access_pb2 import AccessRules, Permission
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.calls import error_of, get, put

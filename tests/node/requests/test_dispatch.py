@@ -30,8 +30,8 @@ from kvorum.toolkit import DECLINED
 from kvorum_node.embedded import EmbeddedNode
 from kvorum_node.raft.messages import AppendEntries, Heartbeat, HeartbeatReply
 from kvorum_node.raft.types import Index, Term
-from kvorum_node.requests.auditing import Answer
 from kvorum_node.requests.dispatch import Dispatcher
+from kvorum_node.requests.message import Answer
 from kvorumpb.v1.command_pb2 import (
     KeyRange,
     ListOperation,

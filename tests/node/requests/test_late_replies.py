@@ -7,8 +7,8 @@ import pytest
 from kvorum_node.group.housekeeping import compact
 from kvorum_node.machine import listing
 from kvorum_node.raft.messages import AppendEntries, Heartbeat
-from kvorum_node.requests.auditing import Answer
 from kvorum_node.requests.dispatch import Dispatcher
+from kvorum_node.requests.message import Answer
 from kvorumpb.v1.kv_pb2 import Call, ListRequest, Reply
 from tests.support.calls import ask, create_replies, get, put
 from tests.support.driven_node import DrivenNode

@@ -13,8 +13,8 @@ from kvorum.errors import (
     ShuttingDown,
 )
 from kvorum_node.machine import listing
-from kvorum_node.requests.auditing import Answer
 from kvorum_node.requests.dispatch import Dispatcher
+from kvorum_node.requests.message import Answer
 from kvorumpb.v1.command_pb2 import (
     Command,
     CommandBatch,

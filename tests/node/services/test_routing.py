@@ -24,7 +24,7 @@ from kvorum.errors import (
 from kvorum_node.catalogue.reports import Leading
 from kvorum_node.raft.types import GroupId, NodeId, node_of
 from kvorum_node.requests import spreading
-from kvorum_node.requests.auditing import Answer
+from kvorum_node.requests.message import Answer
 from kvorumpb.v1.kv_pb2 import (
     STALE,
     Call,
