@@ -38,7 +38,6 @@ from kvorum_node.group.snapshots.reconciliation import reconcile
 from kvorum_node.group.timing import HEARTBEAT_TICKS, Timing
 from kvorum_node.group.verifier import Verifier
 from kvorum_node.listeners import Listeners
-from kvorum_node.load import cpu_limit
 from kvorum_node.machine import Applied, Machine
 from kvorum_node.machine.machine import Announce
 from kvorum_node.peers.client import PeerClient
@@ -200,7 +199,6 @@ class Replica:
             group.raft,
             group.members,
             load=owner.load,
-            cores=cpu_limit,
             is_degraded=lambda member: bool(owner.degradation(member, group_id)),
         )
         self.verifier = Verifier(
@@ -418,9 +416,6 @@ class Replica:
     def is_leader_busy(self) -> bool:
         leader = self.group.raft.leader
         return leader is not None and self._owner.load(leader) > CALM_LOAD
-
-    def pause_seconds(self, now: float) -> float:
-        return self.spreader.pause_seconds(now)
 
     def has_watches(self) -> bool:
         return self.watches.count > 0

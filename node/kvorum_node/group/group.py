@@ -104,11 +104,6 @@ class GroupListener(Protocol):
         """Whether the leader is short of CPU time. This is also called between turns."""
         return False
 
-    def pause_seconds(self, now: float) -> float:
-        """How long this node collects writes and reads between two batches. 0 on a follower."""
-        del now
-        return 0.0
-
 
 class Group:
     def __init__(
@@ -150,8 +145,6 @@ class Group:
         self._tick_seconds = tick_seconds
         self._queued: list[Submission] = []
         self._queued_bytes = 0
-        self._pause_seconds = 0.0
-        self._is_between_batches = False
         self._proposals: dict[Index, Proposal] = {}
         self._reads = ReadQueue(
             raft,
@@ -276,15 +269,8 @@ class Group:
     def stage(self, *, with_writes: bool = True) -> None:
         """Pass queued requests to the core: writes in few entries, reads in one request.
 
-        While the disk is busy, a leader collects its writes, so that they share an entry. An
-        overloaded leader also collects writes and reads during a pause (requests/spreading.py).
+        While the disk is busy, a leader collects its writes, so that they share an entry.
         """
-        self.raft.delays_read_rounds = self._is_between_batches
-        if self._is_between_batches:
-            return
-        if self._pause_seconds and with_writes:
-            self._is_between_batches = True
-            asyncio.get_running_loop().call_later(self._pause_seconds, self._end_pause)
         reads = self._reads
         if reads.queued:
             reads.stage()
@@ -296,10 +282,6 @@ class Group:
                 self._propose(submissions)
         if reads.needs_time_entry:  # no write has advanced log time
             self._propose([])
-
-    def _end_pause(self) -> None:
-        self._is_between_batches = False
-        self._wake()
 
     def _take_queued(self) -> list[Submission]:
         """Take the submissions to propose now. Large ones wait while too many are in the log.
@@ -444,8 +426,6 @@ class Group:
         was_read = self._ticks_since_read < _READER_TICKS
         self.raft.has_watches = self._listener.has_watches()
         self.raft.has_readers = was_read or self.raft.has_watches
-        self._pause_seconds = self._listener.pause_seconds(now)
-        self.raft.is_overloaded = self._pause_seconds > 0
         self.raft.tick()
         self.now_ms()
         self._expire(now)

@@ -88,10 +88,6 @@ class Raft:
         change it at any time. Without readers, the state may lag by a few ticks (batching.py)."""
         self.has_watches = False
         """Whether some of these readers wait for changes. The leader then reports each commit."""
-        self.is_overloaded = False
-        """Whether the host is short of CPU time. A leader then sends fewer heartbeats."""
-        self.delays_read_rounds = False
-        """While the host sets this, a leader starts no read round, so that more reads share one."""
         self.freshness = Freshness()
         self.reads: list[ReadState] = []
         self.snapshots_to: list[NodeId] = []

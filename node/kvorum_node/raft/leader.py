@@ -111,19 +111,12 @@ def tick(raft: Raft, role: Leader) -> None:
             return
         role.log_end_before, role.log_end = role.log_end, raft.log.last_index
     _promote_learners(raft, role)
-    if raft.clock - role.heartbeat_clock < _saved_ticks(raft):
-        return
     # A read round may have asked a member that does not answer, so ask all members.
     if role.reads.is_asking:
         _send_heartbeats(raft, role)
     elif _are_heartbeats_due(raft, role):
         is_quiet = bool(raft.settings.quiet_heartbeat_ticks) and _has_no_readers(role)
         _send_heartbeats(raft, role, is_quiet=is_quiet)
-
-
-def _saved_ticks(raft: Raft) -> int:
-    """For this time, an overloaded leader repeats neither heartbeats nor unanswered messages."""
-    return raft.settings.election_ticks // 4 if raft.is_overloaded else 0
 
 
 def _are_heartbeats_due(raft: Raft, role: Leader) -> bool:
@@ -197,7 +190,7 @@ def on_heartbeat_reply(raft: Raft, role: Leader, message: HeartbeatReply) -> Non
         return
     progress.record_reply()
     # Only once per tick: replies to read rounds arrive more often.
-    if raft.clock > progress.resumed_at + _saved_ticks(raft):
+    if raft.clock > progress.resumed_at:
         progress.resumed_at = raft.clock
         progress.resume(raft.log.last_index)
     progress.read_round = max(progress.read_round, message.read_round)
@@ -258,14 +251,14 @@ def report_snapshot(raft: Raft, role: Leader, member: NodeId, index: Index | Non
 
 def has_work(raft: Raft, role: Leader) -> bool:
     """Whether `send_due_messages` would send any message."""
-    if _is_round_due(raft, role):
+    if role.established and role.reads.has_waiting:
         return True
     last = raft.log.last_index
     return bool(_due_for_appends(role, last)) or _may_transfer(role, last)
 
 
 def send_due_messages(raft: Raft, role: Leader) -> None:
-    if _is_round_due(raft, role):
+    if role.established and role.reads.has_waiting:
         role.reads.start_round(raft.log.committed, raft.clock)
         if role.has_quickest:
             for heartbeat in heartbeats(raft, role, role.quickest):
@@ -280,10 +273,6 @@ def send_due_messages(raft: Raft, role: Leader) -> None:
         role.transfer.sent = True
         role.reads.disable_leases()
         raft.send(TimeoutNow(sender=raft.node, recipient=role.transfer.target, term=raft.term))
-
-
-def _is_round_due(raft: Raft, role: Leader) -> bool:
-    return role.established and role.reads.has_waiting and not raft.delays_read_rounds
 
 
 def _due_for_appends(role: Leader, last: Index) -> list[NodeId]:

@@ -6,7 +6,7 @@ together share a *round*, which is a numbered heartbeat. A round is confirmed wh
 replied to it. A reply to a round also confirms all earlier rounds.
 
 A round asks only the members that replied first to the last heartbeats to all members. If the round
-is not confirmed by the next tick, the leader asks all members. An overloaded leader waits longer.
+is not confirmed by the next tick, the leader asks all members.
 
 The leader must not start a round before it has committed an entry of its own term. Until then, its
 commit index may be lower than that of the previous leader.

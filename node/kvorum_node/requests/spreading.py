@@ -1,16 +1,12 @@
-"""Relieves a busy leader: it sends clients to followers, and then makes its batches larger.
+"""Decides when a busy leader asks clients to send their calls to followers.
 
 Each message costs a node much more than a call in it. A follower answers the reads of its clients,
 and forwards their writes in batches, so the leader gets far fewer messages. The price is a further
 round trip. It does not help a few sessions, or sessions whose calls already share messages.
 
-The leader compares its load (load.py) with that of its followers, and adjusts one number, the
-*pressure*. It rises quickly, and falls slowly, because the load only follows after a few seconds.
-
-- Up to 1, the pressure is the share of the sessions that the leader sends away.
-- Above 1, the leader is the bottleneck even without clients of its own, because each log entry and
-  each read round costs it messages to its followers. It then pauses between its batches, so that
-  more calls share these messages. At 2, the pause is longest.
+The leader compares its load (load.py) with that of its followers, and adjusts the *share* of the
+sessions that it sends away. The share rises quickly, and falls slowly, because the load only
+follows after a few seconds.
 
 A client follows the advice for a short time (kvorum/_transport/cluster/advice.py). Its follower
 renews the advice while the leader is busy. Otherwise, the client calls the leader again.
@@ -37,14 +33,6 @@ FEW_SESSIONS: Final = 8
 FEW_CALLS: Final = 8
 """A message with more calls gets no advice."""
 
-_FULL_LOAD: Final = 0.9
-"""Below this load, the pause gets shorter, because the leader has time for more batches."""
-_FEW_FOLLOWERS: Final = 2
-_PAUSE_SECONDS: Final = 0.01
-"""The longest pause with a whole core, for each follower beyond two. A group of three gains nothing
-from a pause, because its followers are as busy as its leader."""
-MAX_PAUSE_SECONDS: Final = 0.08
-"""A read on a follower can wait for several pauses, and its client gives up after half a second."""
 _TOLERANCE: Final = 0.1
 """Loads that differ by less are equal."""
 _RETURN_SECONDS: Final = 10.0
@@ -75,18 +63,15 @@ class Spreader:
         *,
         load: Callable[[NodeId], float],
         is_degraded: Callable[[NodeId], bool] = lambda _: False,
-        cores: Callable[[], float] = lambda: 1.0,
     ) -> None:
-        """`members` has the addresses, if the configuration does not. `cores` is the CPU limit."""
+        """`members` has the addresses, if the configuration does not."""
         self._members = members
         self._raft = raft
         self._load = load
-        self._cores = cores
         self._is_degraded = is_degraded
         self._active: set[Client] = set()
         self._adjusted_at = -math.inf
-        self._pressure = 0.0
-        self._pause_seconds = 0.0
+        self._share = 0.0
         self._followers: list[str] = []
         self._turns = 0
         self._last_index = raft.log.last_index
@@ -102,15 +87,9 @@ class Spreader:
             client.turn, self._turns = self._turns, self._turns + 1
         self._active.add(client)
         self._adjust(now)
-        if client.turn * _GOLDEN_RATIO % 1 >= self._pressure:
+        if client.turn * _GOLDEN_RATIO % 1 >= self._share:
             return ""
         return self._followers[client.turn % len(self._followers)]
-
-    def pause_seconds(self, now: float) -> float:
-        """How long the leader should collect calls between two batches. Usually 0."""
-        if self._pressure:
-            self._adjust(now)
-        return self._pause_seconds
 
     def _renewal(self) -> str:
         """The address of this follower, if it should keep its clients."""
@@ -126,30 +105,24 @@ class Spreader:
     def _adjust(self, now: float) -> None:
         if (seconds := now - self._adjusted_at) < WINDOW_SECONDS:
             return
-        self._adjusted_at, self._pause_seconds = now, 0.0
+        self._adjusted_at = now
         self._active = {one for one in self._active if now < one.seen_at + _ACTIVE_SECONDS}
         followers = self._healthy_followers()
         self._followers = list(followers.values())
         # The leader no longer sees the sessions that it has sent away, but it sees their writes.
         before, self._last_index = self._last_index, self._raft.log.last_index
-        may_have_more = self._pressure > 0 and self._last_index > before
+        may_have_more = self._share > 0 and self._last_index > before
         if not followers or (len(self._active) <= FEW_SESSIONS and not may_have_more):
-            self._pressure = 0.0
+            self._share = 0.0
             return
         load = self._load(self._raft.node)
         excess = load - sum(map(self._load, followers)) / len(followers)
-        if self._pressure > 1 and load < _FULL_LOAD:
-            self._pressure = max(1.0, self._pressure - (_FULL_LOAD - load))
-        elif load > BUSY_LOAD and excess > _TOLERANCE:
-            may_pause = len(followers) > _FEW_FOLLOWERS and load >= _FULL_LOAD
-            self._pressure = min(2.0 if may_pause else 1.0, self._pressure + excess)
+        if load > BUSY_LOAD and excess > _TOLERANCE:
+            self._share = min(1.0, self._share + excess)
         elif load < CALM_LOAD or excess < -_TOLERANCE:
-            self._pressure = max(0.0, self._pressure - seconds / _RETURN_SECONDS)
-        if self._pressure > 1:
-            longest = (
-                _PAUSE_SECONDS * max(0, len(followers) - _FEW_FOLLOWERS) / min(1.0, self._cores())
-            )
-            self._pause_seconds = (self._pressure - 1) * min(longest, MAX_PAUSE_SECONDS)
+            if load >= CALM_LOAD:  # After a long absence, the sessions must not all return at once.
+                seconds = min(seconds, _ACTIVE_SECONDS)
+            self._share = max(0.0, self._share - seconds / _RETURN_SECONDS)
 
     def _healthy_followers(self) -> dict[NodeId, str]:
         """The addresses of the voters that keep up. A learner would need read rounds."""

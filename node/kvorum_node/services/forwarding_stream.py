@@ -27,11 +27,10 @@ from kvorum._shared.status import describe, to_status
 from kvorum.errors import KvorumError, OutcomeUnknown, Unavailable
 from kvorum_node.raft.types import GroupId
 from kvorum_node.requests.batches import MAX_FEW_CALLS
-from kvorum_node.requests.spreading import MAX_PAUSE_SECONDS
 from kvorumpb.v1.kv_pb2 import Call, Reply, SessionResponse
 
 BATCH_SECONDS: Final = 0.02
-BUSY_BATCH_SECONDS: Final = 2 * MAX_PAUSE_SECONDS
+BUSY_BATCH_SECONDS: Final = 0.16
 """The limit if the leader is busy. Further messages would make it even slower."""
 _BATCH_BYTES: Final = limits.MAX_BATCH_BYTES // 2
 """With one more call, the message still needs no reservation on the other node (session.py)."""

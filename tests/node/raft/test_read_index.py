@@ -253,18 +253,3 @@ def test_rounds_are_confirmed_in_order_and_once() -> None:
     assert reads.confirmed(1) == [ReadState((1, 2), Index(5))]
     assert reads.confirmed(1) == []
     assert reads.confirmed(9) == [ReadState((3,), Index(6))]
-
-
-def test_an_overloaded_leader_repeats_an_unanswered_round_four_times_per_election_timeout() -> None:
-    host = Host(voters=5)
-    host.lead_established()
-    host.raft.is_overloaded = True
-    host.raft.read_index(7)
-    assert rounds_asked(host) == [1]
-    repeated, ticks = [], host.raft.settings.election_ticks // 4
-    for tick in range(1, 3 * ticks + 1):
-        host.raft.set_clock(host.raft.clock + 1)
-        host.raft.tick()
-        repeated += [tick] * len(rounds_asked(host))
-    assert ticks > 1
-    assert repeated == [ticks, 2 * ticks, 3 * ticks]

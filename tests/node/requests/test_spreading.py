@@ -14,14 +14,12 @@ from tests.support.raft_messages import heartbeat
 class Sessions:
     """Sessions that call the leader n1 once a second."""
 
-    def __init__(self, host: Host, count: int = 60, degraded: int = 0, cores: float = 1) -> None:
+    def __init__(self, host: Host, count: int = 60, degraded: int = 0) -> None:
         self._clients, self._now = [Client() for _ in range(count)], 0.0
-        self._raft = host.raft
         self._spreader = Spreader(
             host.raft,
             load=lambda member: self._loads[member != 1],
             is_degraded=lambda member: member == degraded,
-            cores=lambda: cores,
         )
 
     def call(self, leader: float, followers: float, seconds: int = 3) -> Counter[str]:
@@ -32,30 +30,18 @@ class Sessions:
             nodes = Counter(self._spreader.advise(one, self._now) or "n1" for one in self._clients)
         return nodes
 
-    def pause_ms(
-        self, leader: float, followers: float, seconds: int = 5, *, writes: bool = True
-    ) -> int:
-        """The pause of the leader after a time in which all sessions have called followers."""
-        self._loads = leader, followers
-        for _ in range(seconds):
-            self._now += 1
-            if writes:
-                self._raft.propose(b"forwarded")
-            pause = self._spreader.pause_seconds(self._now)
-        return round(1000 * pause)
-
-
-def leader_of(voters: int) -> Host:
-    host = Host(voters=voters)
-    host.lead_established()
-    addresses = {NodeId(node): f"n{node}" for node in range(1, voters + 1)}
-    host.raft.log._configurations = [(0, Configuration.of(addresses))]
-    return host
+    def stay_away(self, seconds: int) -> None:
+        """Let time pass in which all sessions call followers."""
+        self._now += seconds
 
 
 @pytest.fixture
 def host() -> Host:
-    return leader_of(3)
+    host = Host(voters=3)
+    host.lead_established()
+    addresses = {NodeId(node): f"n{node}" for node in (1, 2, 3)}
+    host.raft.log._configurations = [(0, Configuration.of(addresses))]
+    return host
 
 
 @pytest.mark.parametrize(
@@ -82,19 +68,15 @@ def test_degraded_and_unreachable_followers_are_not_named(host: Host) -> None:
     assert sessions.call(1.0, 0.25, seconds=1) == {"n1": 60}
 
 
-@pytest.mark.parametrize(
-    ("voters", "cores", "pause_ms"), [(3, 1, 0), (5, 8, 20), (5, 0.5, 40), (7, 0.1, 80)]
-)
-def test_a_leader_of_many_followers_pauses_while_it_stays_the_bottleneck(
-    voters: int, cores: float, pause_ms: int
+@pytest.mark.parametrize(("leader", "returned"), [(0.2, range(60, 61)), (0.6, range(15, 25))])
+def test_after_a_long_absence_only_a_calm_leader_takes_all_sessions_back(
+    host: Host, leader: float, returned: range
 ) -> None:
-    sessions = Sessions(leader_of(voters), cores=cores)
-    assert sessions.pause_ms(1.0, 0.5) == 0, "the sessions are not the cause of this load"
-    sessions.call(1.0, 0.5)
-    assert sessions.pause_ms(1.0, 0.5) == pause_ms
-    assert sessions.pause_ms(0.8, 0.5) == pause_ms / 2
-    assert sessions.pause_ms(0.1, 0.1, seconds=1) == 0
-    assert sessions.pause_ms(1.0, 0.5, writes=False) == 0, "another group causes this load"
+    sessions = Sessions(host)
+    sessions.call(1.0, 0.25)
+    sessions.stay_away(60)
+    host.raft.propose(b"forwarded")
+    assert sessions.call(leader, 1.0, seconds=1)["n1"] in returned
 
 
 def test_a_healthy_follower_keeps_its_clients_while_the_leader_is_busy(host: Host) -> None:
