@@ -11,7 +11,7 @@ SOURCES := client node tests tools deploy examples
 TYPED := client node deploy examples tests/typing
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-expiry docs lock clean
+.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry docs lock clean
 
 # `make help` prints each line that begins with "##@" as a heading, and each target with "##".
 ##@ Getting started
@@ -200,6 +200,9 @@ $(BIN)/fleetload: tools/bench/fleet/fleetload.go tools/bench/measure.go | $(VENV
 
 bench-fleet: $(BIN)/etcd-server $(BIN)/fleetload  ## Compare with etcd for 128 web workers; needs root, cgroup v1 and Go [ROUNDS=3 OPTIONS=--help]
 	$(BIN)/python -m tools.bench.fleet.compare --etcd $< --go $(BIN)/fleetload $(ROUNDS:%=--rounds %) $(OPTIONS) $(BENCH_OPTIONS)
+
+bench-overload: $(BIN)/etcd-server $(BIN)/fleetload  ## Offer up to ten times the capacity, also to etcd; needs root, cgroup v1 and Go [OPTIONS=--help]
+	$(BIN)/python -m tools.bench.fleet.overload --etcd $< --go $(BIN)/fleetload $(OPTIONS) $(BENCH_OPTIONS)
 
 bench-expiry: $(call with,test)  ## Measure a mass expiry, and then sessions that expire all the time [MINUTES=15]
 	$(BIN)/python -m tools.bench.expiry.mass $(BENCH_OPTIONS)

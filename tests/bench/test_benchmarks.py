@@ -121,3 +121,14 @@ async def test_a_fleet_calls_nodes_that_have_a_cpu_limit() -> None:
     )
     assert [(row["call"], row["errors"]) for row in rows] == [("put", 0), ("request", 0)]
     assert all(len(row["cpu_percent"].split()) == 3 for row in rows)
+
+
+async def test_spikes_are_offered_by_both_kinds_of_stores() -> None:
+    if reason := cpu_limits.missing():
+        pytest.skip(reason)
+    rows = await results_of(
+        *("fleet.overload", "--factor=3", "--workers=2", "--threads=4", "--cpu=0.5"),
+        *("--timeout=0.2", "--spike=0.4", "--recovery=0"),
+    )
+    assert [(row["client"], row["factor"]) for row in rows] == [("asyncio", 3), ("blocking", 3)]
+    assert all(row["node_mib"] > 0 <= row["served"] for row in rows)

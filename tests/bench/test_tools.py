@@ -1,6 +1,7 @@
 """Tests the common functions of the benchmarks. No test depends on speed."""
 
 import json
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import pytest
@@ -9,6 +10,8 @@ from kvorum.errors import Unavailable
 from kvorumpb.v1.kv_pb2 import PutRequest
 from tools.bench import everyday, growth, jobs, peers, websites
 from tools.bench.common import Figure, Row, measure, run
+from tools.bench.fleet import overload
+from tools.bench.fleet.open_loop import Call, OpenLoop, Phase
 from tools.bench.load import KEY_FIELDS, field
 
 FIGURE = Figure(took=[0.001, 0.002, 0.003], seconds=1.5, calls=4, errors=1, cpu_seconds=0.008)
@@ -60,6 +63,30 @@ def test_a_request_is_encoded_as_by_protobuf(size: int) -> None:
     number = KEY_FIELDS["kvorumpb.v1.KV"]
     encoded = field(number, b"key") + field(number + 1, bytes(size))
     assert PutRequest.FromString(encoded) == PutRequest(key=b"key", value=bytes(size))
+
+
+async def test_an_open_loop_does_not_send_a_call_after_its_timeout() -> None:
+    sent: list[float] = []
+    loop = OpenLoop([Phase(200, 0.01), Phase(100, 0.01)], timeout_seconds=0)
+    with ThreadPoolExecutor(1) as threads:
+        calls = await loop.in_threads(sent.append, threads)
+    assert (calls, sent) == ([Call(0), Call(0.005), Call(0.01)], [])
+
+
+def test_only_calls_that_succeed_in_time_and_during_the_spike_are_served() -> None:
+    setup = overload.Setup(
+        None, None, overload.SERVICE_CONFIG, 1, 1, 1, timeout=2, spike=3, recovery=5
+    )
+    early, served, late = Call(0, 0, 1), Call(2, 2, 2.5), Call(0, 0, 2.5)
+    failed, after_spike = Call(2, 2), Call(2.5, 2.5, 3.5)
+    calls = [early, served, late, failed, after_spike, Call(7, 7), Call(8, 8, 9), Call(9)]
+    assert overload.summary(calls, capacity=4, setup=setup) == {
+        "offered": 3,
+        "served": 1,
+        "served_percent": 25,
+        "p99_ms": 500,
+        "recovered_percent": 50,
+    }
 
 
 def test_a_cluster_grows_by_a_factor_of_ten() -> None:

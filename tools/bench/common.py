@@ -147,13 +147,15 @@ async def measure(
 
 
 @asynccontextmanager
-async def local_cluster(nodes: int = 3, *, tls: bool = False) -> AsyncIterator[LocalCluster]:
+async def local_cluster(
+    nodes: int = 3, *, tls: bool = False, flags: Sequence[str] = ()
+) -> AsyncIterator[LocalCluster]:
     """Run new nodes on free ports, with fsync, and delete their data at the end."""
     with tempfile.TemporaryDirectory(prefix="kvorum-bench-") as directory:
         cluster = LocalCluster(Path(directory))
-        flags = create_certificates(cluster.directory) if tls else ()
+        tls_flags = create_certificates(cluster.directory) if tls else ()
         try:
-            await cluster.up(nodes=nodes, base_port=0, flags=flags)
+            await cluster.up(nodes=nodes, base_port=0, flags=(*tls_flags, *flags))
             yield cluster
         finally:
             await cluster.down(wipe=True)
@@ -227,7 +229,7 @@ def run(title: str, bench: Coroutine[None, None, Sequence[Row]], *, as_json: boo
     names = [name.replace("_", " ") for name in rows[0]]
     lines = [[_text(value) for value in row.values()] for row in rows]
     print(", ".join(f"{name.replace('_', ' ')}: {value}" for name, value in before.items()))
-    if len(names) > MAX_COLUMNS:  # one line for each name instead
+    if len(names) > max(MAX_COLUMNS, len(lines)):  # one line for each name instead
         names, *lines = map(list, zip(names, *lines, strict=True))
     table = Table(title=title, box=box.SIMPLE_HEAD, collapse_padding=True, pad_edge=False)
     for name in names:

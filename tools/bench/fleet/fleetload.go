@@ -1,23 +1,34 @@
 // fleetload is a fleet of clients in Go. Each of its 16 channels uses all nodes in turn, as the
-// manuals of both stores advise. compare.py describes the load.
+// manuals of both stores advise. compare.py and overload.py describe the load.
 //
 //	fleetload grpc|etcd ADDRESSES fill                                    stores sessions and pages
 //	fleetload grpc|etcd ADDRESSES put|request CLIENTS SECONDS HOT_SHARE   prints a Figure of common.py
+//	fleetload grpc|etcd ADDRESSES closed CONFIG CLIENTS SECONDS           prints a Figure too
+//	fleetload grpc|etcd ADDRESSES open CONFIG TIMEOUT [RATE SECONDS]...   prints the Calls of open_loop.py
+//
+// CONFIG is the file with the service config for kvorum.
 package main
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"math"
 	"math/rand"
 	"os"
 	"strconv"
 	"strings"
 	"sync"
+	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials/insecure"
+	_ "google.golang.org/grpc/health" // Without this import, gRPC ignores healthCheckConfig.
+	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/resolver"
 	"google.golang.org/grpc/resolver/manual"
 
@@ -29,6 +40,7 @@ const (
 	keys  = 100_000
 	users = 1_000
 	pages = 1_000
+	ttl   = 10 * time.Hour
 )
 
 var value = strings.Repeat("x", 256)
@@ -38,26 +50,41 @@ type store interface {
 	request(ctx context.Context, user, page string) error
 }
 
-type kvorum struct{ pb.KVClient }
+type kvorum struct {
+	pb.KVClient
+	ttl time.Duration
+}
 
-func connectKvorum(addresses []string) store {
+// documentedChannel returns the options of docs/other-languages.md.
+func documentedChannel(configFile string) []grpc.DialOption {
+	reconnect := backoff.DefaultConfig
+	reconnect.MaxDelay = time.Second
+	return []grpc.DialOption{
+		grpc.WithDefaultServiceConfig(string(must(os.ReadFile(configFile)))),
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{
+			Time: 10 * time.Second, Timeout: 3 * time.Second, PermitWithoutStream: true,
+		}),
+		grpc.WithConnectParams(grpc.ConnectParams{Backoff: reconnect, MinConnectTimeout: 5 * time.Second}),
+		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(40<<20), grpc.MaxRetryRPCBufferSize(40<<20)),
+	}
+}
+
+func connectKvorum(addresses []string, ttl time.Duration, options ...grpc.DialOption) store {
 	nodes := make([]resolver.Address, len(addresses))
 	for number, address := range addresses {
 		nodes[number].Addr = address
 	}
 	fixed := manual.NewBuilderWithScheme("fixed")
 	fixed.InitialState(resolver.State{Addresses: nodes})
-	channel := must(grpc.NewClient(
-		"fixed:///",
+	channel := must(grpc.NewClient("fixed:///", append(options,
 		grpc.WithResolvers(fixed),
 		grpc.WithTransportCredentials(insecure.NewCredentials()),
-		grpc.WithDefaultServiceConfig(`{"loadBalancingConfig": [{"round_robin": {}}]}`),
-	))
-	return kvorum{pb.NewKVClient(channel)}
+	)...))
+	return kvorum{pb.NewKVClient(channel), ttl}
 }
 
 func (k kvorum) put(ctx context.Context, key string) error {
-	return errorOf(k.Put(ctx, &pb.PutRequest{Key: []byte(key), Value: []byte(value)}))
+	return errorOf(k.Put(ctx, &pb.PutRequest{Key: []byte(key), Value: []byte(value), TtlMs: k.ttl.Milliseconds()}))
 }
 
 func (k kvorum) request(ctx context.Context, user, page string) error {
@@ -91,7 +118,8 @@ func get(key string) *pb.Operation {
 type etcd struct{ *clientv3.Client }
 
 func connectEtcd(addresses []string) store {
-	return etcd{must(clientv3.New(clientv3.Config{Endpoints: addresses}))}
+	// The default logger prints a line for each failed call.
+	return etcd{must(clientv3.New(clientv3.Config{Endpoints: addresses, Logger: zap.NewNop()}))}
 }
 
 func (e etcd) put(ctx context.Context, key string) error {
@@ -145,30 +173,86 @@ func fill(stores []store, format string, count int) {
 	running.Wait()
 }
 
-func main() {
-	connect, addresses, call := connectKvorum, strings.Split(os.Args[2], ","), os.Args[3]
-	if os.Args[1] == "etcd" {
-		connect = connectEtcd
+// call has the fields of Call in open_loop.py.
+type call struct {
+	Due    float64 `json:"due"`
+	Sent   float64 `json:"sent,omitempty"`
+	Served float64 `json:"served,omitempty"`
+}
+
+// openLoop follows the rules of open_loop.py. Each phase is a rate and a number of seconds.
+func openLoop(timeout float64, phases []string, put func(ctx context.Context, worker int) error) {
+	var calls []*call
+	for begin := 0.0; len(phases) > 0; phases = phases[2:] {
+		rate, seconds := float(phases[0]), float(phases[1])
+		for number := range int(math.Round(rate * seconds)) {
+			calls = append(calls, &call{Due: begin + float64(number)/rate})
+		}
+		begin += seconds
 	}
+	var running sync.WaitGroup
+	start := time.Now()
+	at := func(seconds float64) time.Time { return start.Add(time.Duration(seconds * 1e9)) }
+	for number, call := range calls {
+		time.Sleep(time.Until(at(call.Due)))
+		running.Go(func() {
+			ctx, cancel := context.WithDeadline(context.Background(), at(call.Due+timeout))
+			defer cancel()
+			if ctx.Err() != nil {
+				return
+			}
+			call.Sent = time.Since(start).Seconds()
+			if put(ctx, number) == nil {
+				call.Served = time.Since(start).Seconds()
+			}
+		})
+	}
+	running.Wait()
+	json.NewEncoder(os.Stdout).Encode(calls)
+}
+
+func float(text string) float64 { return must(strconv.ParseFloat(text, 64)) }
+
+func connect(kind, mode string, addresses, arguments []string) store {
+	if kind == "etcd" {
+		return connectEtcd(addresses)
+	}
+	if mode == "closed" || mode == "open" {
+		return connectKvorum(addresses, ttl, documentedChannel(arguments[0])...)
+	}
+	roundRobin := grpc.WithDefaultServiceConfig(`{"loadBalancingConfig": [{"round_robin": {}}]}`)
+	return connectKvorum(addresses, 0, roundRobin)
+}
+
+func main() {
+	addresses, mode, arguments := strings.Split(os.Args[2], ","), os.Args[3], os.Args[4:]
 	var stores []store
 	for range connections {
-		stores = append(stores, connect(addresses))
+		stores = append(stores, connect(os.Args[1], mode, addresses, arguments))
 	}
-	if call == "fill" {
+	put := func(ctx context.Context, worker int) error {
+		return stores[worker%connections].put(ctx, fmt.Sprintf("bench:%08d", rand.Intn(keys)))
+	}
+	switch mode {
+	case "fill":
 		fill(stores, "session:%d:data", users)
 		fill(stores, "page:%d", pages)
-		return
+	case "put":
+		measure(must(strconv.Atoi(arguments[0])), arguments[1], put)
+	case "request":
+		hotShare := float(arguments[2])
+		measure(must(strconv.Atoi(arguments[0])), arguments[1], func(ctx context.Context, worker int) error {
+			page := rand.Intn(pages)
+			if rand.Float64() < hotShare {
+				page = 0
+			}
+			return stores[worker%connections].request(ctx, strconv.Itoa(rand.Intn(users)), strconv.Itoa(page))
+		})
+	case "closed":
+		fill(stores, "connected:%d", connections*len(addresses))
+		measure(must(strconv.Atoi(arguments[1])), arguments[2], put)
+	case "open":
+		fill(stores, "connected:%d", connections*len(addresses))
+		openLoop(float(arguments[1]), arguments[2:], put)
 	}
-	hotShare := must(strconv.ParseFloat(os.Args[6], 64))
-	measure(must(strconv.Atoi(os.Args[4])), os.Args[5], func(ctx context.Context, worker int) error {
-		store := stores[worker%connections]
-		if call == "put" {
-			return store.put(ctx, fmt.Sprintf("bench:%08d", rand.Intn(keys)))
-		}
-		page := rand.Intn(pages)
-		if rand.Float64() < hotShare {
-			page = 0
-		}
-		return store.request(ctx, strconv.Itoa(rand.Intn(users)), strconv.Itoa(page))
-	})
 }

@@ -1,0 +1,299 @@
+"""`make bench-overload`: what kvorum and etcd serve during a spike of load, and after it.
+
+Each kind of client gets three new nodes with a small CPU limit. This needs root and cgroup v1.
+
+    asyncio    stores of kvorum.open
+    blocking   stores of kvorum.open_sync, which a pool of threads shares
+    grpc       generated Go clients with the channel of docs/other-languages.md; needs --go
+    etcd       etcd's Go client; needs --go and --etcd
+
+A call puts 256 bytes to a random key, in kvorum with a TTL. The capacity is the rate of 256
+workers that make one call at a time. A few workers would mostly wait for the next period of the CPU
+limit, and three times their rate would be no overload.
+
+For each factor, an open loop (open_loop.py) offers that multiple of the capacity, followed by half
+of the capacity. The nodes have no CPU limit between two factors, so that they begin each spike
+without old work.
+
+The rates are per second, and leave out the first timeout of the spike, in which the queues grow:
+
+    offered             Calls that were sent. If this is less than the factor demands, the clients
+                        had too little CPU time or too few threads.
+    served              Calls that succeeded within their timeout. `p99_ms` is about these calls.
+    served_percent      Of the capacity. Longer queues make larger batches, so it can exceed 100.
+    recovered_percent   Of the calls that were due five seconds or more after the spike.
+    node_mib            The most resident memory that a node has had since its start.
+
+    python -m tools.bench.fleet.overload [--go PROGRAM] [--etcd PROGRAM] [--client grpc --factor 3]
+"""
+
+import asyncio
+import json
+import logging
+import random
+import re
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AsyncExitStack, ExitStack, contextmanager
+from dataclasses import dataclass
+from enum import StrEnum, auto
+from functools import partial
+from pathlib import Path
+from subprocess import check_output
+from threading import Barrier
+from typing import Annotated, Any, Final
+
+import psutil
+import typer
+
+import kvorum
+from kvorum.limits import MIB
+from tools.bench.common import (
+    AsJson,
+    Figure,
+    Row,
+    cpu_seconds_of,
+    local_cluster,
+    measure,
+    percentile,
+    processes_of,
+    run,
+)
+from tools.bench.fleet import cpu_limits
+from tools.bench.fleet.library import KEYS, TEXT, TTL_SECONDS
+from tools.bench.fleet.open_loop import Call, OpenLoop, Phase
+from tools.bench.peers import etcd_nodes, leader_of
+from tools.support.plain_http import ask
+
+SERVICE_CONFIG: Final = Path(__file__).parents[3] / "examples/go/service_config.json"
+MEMORY_BYTES: Final = 1024 * MIB
+STORES: Final = 32
+FACTORS: Final = (0.5, 1, 3, 10)
+NORMAL_FACTOR: Final = 0.5
+PATIENCE_SECONDS: Final = 20.0
+"""The timeout of the calls that measure the capacity."""
+
+
+class Client(StrEnum):
+    ASYNCIO = auto()
+    BLOCKING = auto()
+    GRPC = auto()
+    ETCD = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Setup:
+    """The options of `main`. Times are in seconds."""
+
+    go: Path | None
+    etcd: Path | None
+    service_config: Path
+    cpu: float
+    workers: int
+    threads: int
+    timeout: float
+    spike: float
+    recovery: float
+
+    def obstacle(self, client: Client) -> str:
+        """The reason why this kind of client cannot be measured. "" if it can."""
+        if client in (Client.GRPC, Client.ETCD) and not self.go:
+            return f"the client {client} needs --go"
+        return "the client etcd needs --etcd" if client is Client.ETCD and not self.etcd else ""
+
+
+@dataclass(frozen=True, slots=True)
+class Nodes:
+    addresses: Sequence[str]
+    processes: Sequence[psutil.Process]
+    metrics_addresses: Sequence[str]
+    election_metric: str
+    """A metric that grows with each election."""
+
+    @contextmanager
+    def limited(self, cores: float) -> Iterator[None]:
+        with ExitStack() as stack:
+            for process in self.processes:
+                stack.enter_context(cpu_limits.limited(process.pid, cores))
+            yield
+
+    async def elections(self) -> int:
+        pages = "".join([(await ask(one, "/metrics")).body for one in self.metrics_addresses])
+        values = re.findall(rf"^{self.election_metric}\b.* (\S+)$", pages, re.MULTILINE)
+        return round(max(map(float, values)))
+
+    def peak_mib(self) -> int:
+        pages = "".join(Path(f"/proc/{one.pid}/status").read_text() for one in self.processes)
+        return max(map(int, re.findall(r"VmHWM:\s*(\d+) kB", pages))) // 1024
+
+
+@dataclass(frozen=True, slots=True)
+class Load:
+    closed_loop: Callable[[], Awaitable[Figure]]
+    open_loop: Callable[[Sequence[Phase]], Awaitable[list[Call]]]
+
+
+async def start_nodes(stack: AsyncExitStack, setup: Setup, client: Client) -> Nodes:
+    if client is Client.ETCD:
+        nodes = await stack.enter_async_context(etcd_nodes(str(setup.etcd)))
+        await leader_of(addresses := list(nodes))
+        metric = "etcd_server_leader_changes_seen_total"
+        return Nodes(addresses, list(nodes.values()), addresses, metric)
+    flags = [f"--memory-bytes={MEMORY_BYTES}"]
+    cluster = await stack.enter_async_context(local_cluster(flags=flags))
+    addresses = [node.address for node in cluster.nodes]
+    admins = [node.admin for node in cluster.nodes]
+    return Nodes(addresses, processes_of(cluster), admins, "kvorum_raft_term")
+
+
+def targets(nodes: Nodes) -> Iterator[str]:
+    for _ in range(STORES):
+        yield "kvorum://" + ",".join(random.sample(nodes.addresses, len(nodes.addresses)))
+
+
+def put_to_any(stores: Sequence[kvorum.KV | kvorum.SyncKV], timeout: float) -> Any:
+    key = f"bench:{random.randrange(KEYS):08}"
+    kv = random.choice(stores)
+    return kv.put(key, TEXT.encode(), type="bytes", ttl=TTL_SECONDS, timeout=timeout)
+
+
+async def asyncio_load(stack: AsyncExitStack, setup: Setup, nodes: Nodes) -> Load:
+    stores = [await stack.enter_async_context(kvorum.open(one)) for one in targets(nodes)]
+    for kv in stores:
+        await put_to_any([kv], PATIENCE_SECONDS)
+    put = partial(put_to_any, stores)
+    return Load(
+        lambda: measure(lambda _: put(PATIENCE_SECONDS), setup.workers, setup.spike),
+        lambda phases: OpenLoop(phases, setup.timeout).in_tasks(put),
+    )
+
+
+def blocking_load(stack: AsyncExitStack, setup: Setup, nodes: Nodes) -> Load:
+    stores = [stack.enter_context(kvorum.open_sync(one)) for one in targets(nodes)]
+    threads = stack.enter_context(ThreadPoolExecutor(setup.threads))
+    # The pool would otherwise start its threads during the spike, which delays the calls.
+    all_started = Barrier(setup.threads)
+    list(threads.map(lambda _: all_started.wait(), range(setup.threads)))
+    list(threads.map(lambda kv: put_to_any([kv], PATIENCE_SECONDS), stores))
+    put = partial(put_to_any, stores)
+
+    def put_in_thread(_: int) -> Awaitable[object]:
+        return asyncio.wrap_future(threads.submit(put, PATIENCE_SECONDS))
+
+    return Load(
+        lambda: measure(put_in_thread, setup.workers, setup.spike),
+        lambda phases: OpenLoop(phases, setup.timeout).in_threads(put, threads),
+    )
+
+
+def go_load(setup: Setup, nodes: Nodes, client: Client) -> Load:
+    async def load(mode: str, *arguments: object) -> Any:
+        words = (setup.go, client, ",".join(nodes.addresses), mode, setup.service_config)
+        return json.loads(await asyncio.to_thread(check_output, [*map(str, words + arguments)]))
+
+    async def closed_loop() -> Figure:
+        return Figure(**await load("closed", setup.workers, setup.spike))
+
+    async def open_loop(phases: Sequence[Phase]) -> list[Call]:
+        numbers = (number for one in phases for number in (one.per_second, one.seconds))
+        return [Call(**call) for call in await load("open", setup.timeout, *numbers)]
+
+    return Load(closed_loop, open_loop)
+
+
+def summary(calls: Sequence[Call], capacity: float, setup: Setup) -> Row:
+    """Count calls by when they ended, so that the calm after the spike does not add to its rate."""
+
+    def is_steady(moment: float | None) -> bool:
+        return moment is not None and setup.timeout <= moment < setup.spike
+
+    def is_in_time(call: Call) -> bool:
+        return call.served is not None and call.served - call.due <= setup.timeout
+
+    seconds = setup.spike - setup.timeout
+    in_time = filter(is_in_time, calls)
+    took = [call.served - call.due for call in in_time if call.served and is_steady(call.served)]
+    later = [call for call in calls if call.due >= setup.spike + setup.recovery]
+    return {
+        "offered": round(sum(is_steady(call.sent) for call in calls) / seconds),
+        "served": round(len(took) / seconds),
+        "served_percent": round(100 * len(took) / seconds / capacity),
+        "p99_ms": round(percentile(took, 99) * 1000) if took else "-",
+        "recovered_percent": 100 * sum(map(is_in_time, later)) / max(len(later), 1),
+    }
+
+
+async def results(setup: Setup, client: Client, factors: Sequence[float]) -> AsyncIterator[Row]:
+    async with AsyncExitStack() as stack:
+        nodes = await start_nodes(stack, setup, client)
+        if client is Client.ASYNCIO:
+            load = await asyncio_load(stack, setup, nodes)
+        elif client is Client.BLOCKING:
+            load = await asyncio.to_thread(blocking_load, stack, setup, nodes)
+        else:
+            load = go_load(setup, nodes, client)
+        with nodes.limited(setup.cpu):
+            capacity = (await load.closed_loop()).per_second
+        for factor in factors:
+            print(f"{client}: {factor:g} times {capacity:.0f} per second", file=sys.stderr)
+            spike = Phase(factor * capacity, setup.spike)
+            normal = Phase(NORMAL_FACTOR * capacity, setup.recovery + setup.timeout)
+            elections = await nodes.elections()
+            with nodes.limited(setup.cpu):
+                calls = await load.open_loop([spike, normal])
+            await until_idle(nodes)
+            yield {
+                "client": client,
+                "capacity": round(capacity),
+                "factor": factor,
+                **summary(calls, capacity, setup),
+                "node_mib": nodes.peak_mib(),
+                "elections": await nodes.elections() - elections,
+            }
+
+
+async def until_idle(nodes: Nodes) -> None:
+    """Wait until the nodes use less than a fifth of a core, but at most for PATIENCE_SECONDS."""
+    pause = 0.25
+    for _ in range(round(PATIENCE_SECONDS / pause)):
+        before = cpu_seconds_of(nodes.processes)
+        await asyncio.sleep(pause)
+        if cpu_seconds_of(nodes.processes) - before < pause / 5:
+            return
+
+
+async def bench(setup: Setup, clients: Sequence[Client], factors: Sequence[float]) -> list[Row]:
+    return [row for client in clients async for row in results(setup, client, factors)]
+
+
+def main(
+    *,
+    go: Annotated[Path | None, typer.Option(help="The result of build.py.", exists=True)] = None,
+    etcd: Annotated[Path | None, typer.Option(help="Its server program.", exists=True)] = None,
+    client: Annotated[list[Client] | None, typer.Option(help="Can be repeated.")] = None,
+    factor: Annotated[list[float] | None, typer.Option(help="Can be repeated.", min=0.01)] = None,
+    config: Annotated[Path, typer.Option(help="gRPC's service config.")] = SERVICE_CONFIG,
+    cpu: Annotated[float, typer.Option(help="The limit of a node, in cores.", min=0.01)] = 0.1,
+    workers: Annotated[int, typer.Option(help="That measure the capacity.", min=1)] = 256,
+    threads: Annotated[int, typer.Option(help="Of the blocking clients.", min=1)] = 4096,
+    timeout: Annotated[float, typer.Option(help="Of a call, in seconds.", min=0.01)] = 2.0,
+    spike: Annotated[float, typer.Option(help="Its duration in seconds.")] = 8.0,
+    recovery: Annotated[float, typer.Option(help="Seconds until calls must succeed.", min=0)] = 5.0,
+    as_json: AsJson = False,
+) -> None:
+    """Measure spikes of load. The default is each kind of client that the options allow."""
+    programs = (go and go.absolute(), etcd and etcd.absolute())
+    setup = Setup(*programs, config, cpu, workers, threads, timeout, spike, recovery)
+    clients = client or [one for one in Client if not setup.obstacle(one)]
+    for reason in filter(None, (cpu_limits.missing(), *map(setup.obstacle, clients))):
+        sys.exit(reason)
+    if spike <= timeout:
+        sys.exit("--spike must be longer than --timeout")
+    logging.getLogger("kvorum").setLevel(logging.ERROR)
+    title = f"Spikes of {spike:g} s, timeout {timeout:g} s, 3 nodes with {cpu:g} cores each"
+    run(title, bench(setup, clients, factor or FACTORS), as_json=as_json)
+
+
+if __name__ == "__main__":
+    typer.run(main)
