@@ -14,9 +14,8 @@ from kvorum.admin import ClusterAdmin
 from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns import NearCache
 from kvorumpb.v1.kv_pb2 import Leadership, SessionResponse
-from tests.support.backends import backend_of
-from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.fake_server import FakeNode, not_leader, target_of
+from tests.support.eventually import DEADLINE_SECONDS, eventually, eventually_fails
+from tests.support.fake_server import FakeNode, first, not_leader, silent, target_of
 from tests.support.fake_watches import WatchingNode
 from tests.support.links import Link
 from tests.support.node_group import NEWEST, NodeGroup
@@ -75,15 +74,15 @@ async def test_a_store_accepts_a_lower_term_if_no_node_has_the_higher_one() -> N
     async with FakeNode("n1") as node:
         node.lead(term=5)
         async with kvorum.open(target_of(node), timeout=DEADLINE_SECONDS) as kv:
-            await kv.put("k", 1)
+            node.script = first(silent)
+            writing = asyncio.create_task(kv.put("k", 1))
+            await eventually(lambda: node.calls)
             node.follow(None, term=6)
-            await eventually(lambda: backend_of(kv)._search.view.term == 6)
             again = Leadership(term=1, leader="n1", address=node.address, can_relay=True)
             again.members.append(node.address)
             node.say(SessionResponse(leadership=again))
-            await eventually(
-                lambda: backend_of(kv)._search.nodes.direct[node.address].endpoint.can_relay
-            )
+            node.answer(node.calls[0])
+            await writing  # The client has received both messages before this answer.
             assert await kv.get("k") is not None
 
 
@@ -144,9 +143,7 @@ async def test_a_store_refuses_empty_nodes_until_all_nodes_are_empty() -> None:
                 await node.start(members)
             await group.leader()
             reading = asyncio.ensure_future(kv.get("k"))
-            await eventually(lambda: reading.done() or backend_of(kv)._identity.refusal)
-            with pytest.raises(kvorum.KvorumError, match="Only n2, n3 of 3 nodes"):
-                await kv.put("k", 2, timeout=1)
+            await eventually_fails(lambda: kv.put("k", 2, timeout=1), "Only n2, n3 of 3 nodes")
             assert not reading.done()
 
             await nodes[0].start(members)

@@ -21,7 +21,6 @@ from kvorum import (
 )
 from kvorum._transport.cluster import leader_search
 from kvorum.errors import Code
-from tests.support.backends import backend_of
 from tests.support.eventually import eventually
 from tests.support.fake_server import FakeNode, Nodes, first, not_leader, silent, succeed, target_of
 
@@ -140,13 +139,15 @@ class TestFailover:
         assert asyncio.get_running_loop().time() - elected_at < 1.0
         assert n2.calls[-1].put.key == b"b"
 
-    async def test_a_restarted_node_is_found_again(self, nodes: Nodes) -> None:
+    async def test_a_restarted_node_is_found_again(
+        self, nodes: Nodes, caplog: pytest.LogCaptureFixture
+    ) -> None:
         n1, _, _ = nodes
         async with kvorum.open(target_of(n1)) as kv:
             await kv.put("a", 1)
             await n1.stop()
             # Calls that were sent on a broken stream are sent again.
-            await eventually(lambda: not backend_of(kv)._search._sessions)
+            await eventually(lambda: "lost the connection" in caplog.text)
             writing = asyncio.create_task(kv.put("b", 1))
             await n1.start()
             await writing
@@ -182,12 +183,13 @@ class TestFailover:
         n1.answer(n1.calls[0])
         assert await writing == n1.calls[0].id
 
-    async def test_a_stream_that_ends_by_itself_is_replaced(self, nodes: Nodes, kv: KV) -> None:
+    async def test_a_stream_that_ends_by_itself_is_replaced(
+        self, nodes: Nodes, kv: KV, caplog: pytest.LogCaptureFixture
+    ) -> None:
         n1, _, _ = nodes
         await kv.put("a", 1)
-        broken = backend_of(kv)._search.leader
         n1.break_streams()
-        await eventually(lambda: backend_of(kv)._search.leader is not broken)
+        await eventually(lambda: "lost the connection" in caplog.text)
         await kv.put("b", 1)
         assert n1.sessions_opened == 2
 

@@ -1,6 +1,7 @@
 """Which node answers a read with a weaker consistency."""
 
 import asyncio
+import logging
 from typing import Any
 
 import pytest
@@ -9,8 +10,7 @@ import kvorum
 from kvorum import KV, DeadlineExceeded, InvalidArgument, TooStale
 from kvorum._transport.cluster import leader_search
 from kvorumpb.v1.kv_pb2 import CONSISTENCY_UNSPECIFIED, LEASE, STALE, Call
-from tests.support.backends import backend_of
-from tests.support.eventually import eventually
+from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.fake_server import FakeNode, Nodes, silent, succeed, target_of
 
 
@@ -85,15 +85,21 @@ async def test_invalid_consistencies_are_not_sent(
     assert counts(*nodes) == [0, 0, 0]
 
 
-async def test_a_stale_read_opens_no_stream_of_its_own(nodes: Nodes, kv: KV) -> None:
-    await kv.put("k", 1)
-    await eventually(lambda: len(backend_of(kv)._search._sessions) == 1)
-    await kv.get("k", consistency="stale")
-    assert counts(*nodes) == [2, 0, 0]
-    assert len(backend_of(kv)._search._sessions) == 1
+async def test_a_stale_read_opens_no_stream_of_its_own(nodes: Nodes) -> None:
+    n1, _, _ = nodes
+    n1.lead(term=1, members=nodes)
+    async with kvorum.open(target_of(n1)) as kv:
+        await kv.put("k", 1)
+        for _ in range(10):
+            await kv.get("k", consistency="stale")
+    assert counts(*nodes) == [11, 0, 0]
+    assert [node.sessions_opened for node in nodes] == [1, 0, 0]
 
 
-async def test_without_a_leader_any_node_answers_stale_reads(nodes: Nodes) -> None:
+async def test_without_a_leader_any_node_answers_stale_reads(
+    nodes: Nodes, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "kvorum.client")
     for node in nodes:
         node.follow(None, term=2)
     async with kvorum.open(target_of(*nodes)) as kv:
@@ -101,7 +107,7 @@ async def test_without_a_leader_any_node_answers_stale_reads(nodes: Nodes) -> No
             assert await kv.get("k", consistency="stale") is not None
         assert sum(counts(*nodes)) == 3
         # A node that answers a stale read is not necessarily the leader.
-        assert backend_of(kv)._search._proven_leader is None
+        assert "calls go to" not in caplog.text
 
 
 async def test_stale_reads_move_from_a_silent_leader_to_another_node(
@@ -119,11 +125,11 @@ async def test_stale_reads_move_from_a_silent_leader_to_another_node(
     assert len(n2.calls) + len(n3.calls) == 6
     n1.script = succeed
     n1.answer(n1.calls[1])
-    leader = backend_of(kv)._search.leader
-    assert leader is not None
-    await eventually(lambda: leader.silent_for() == 0.0)
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        while len(n1.calls) == 2:  # until the client has received the late answer
+            await kv.get("k", consistency="stale")
     await kv.get("k", consistency="stale")
-    assert len(n1.calls) == 3
+    assert len(n1.calls) == 4
 
 
 async def test_the_leader_answers_if_the_other_node_is_too_far_behind(nodes: Nodes) -> None:

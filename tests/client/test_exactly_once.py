@@ -20,7 +20,7 @@ from kvorum import (
 )
 from kvorum._transport.cluster.window import Window
 from kvorumpb.v1.kv_pb2 import Call, Origin, Reply
-from tests.support.backends import backend_of, is_idle
+from tests.support.backends import is_idle
 from tests.support.eventually import cancel, eventually
 from tests.support.fake_server import FakeNode, Nodes, first, not_leader, silent, succeed, target_of
 
@@ -139,7 +139,7 @@ class TestRegistering:
         with monkeypatch.context() as first_attempt:
             first_attempt.setattr(limits, "DEFAULT_TIMEOUT_SECONDS", 0.05)
             writing = asyncio.create_task(kv.put("a", 1))
-            await eventually(lambda: backend_of(kv)._numbering.waiting)
+            await eventually(lambda: not is_idle(kv))
         await writing
         assert len(n1.registrations) == 2
 
@@ -377,4 +377,4 @@ async def test_retried_additions_are_counted_once(nodes: Nodes, kv: KV) -> None:
     for _ in range(4):
         await asyncio.gather(*(kv.add("n", 1) for _ in range(5)))
     assert total == 20
-    assert backend_of(kv)._numbering.window is not None
+    assert len(n1.registrations) == 1

@@ -1,10 +1,13 @@
 """Which node the client considers to be the leader."""
 
+import logging
+
+import pytest
+
 from kvorum import KV
 from kvorum._transport.cluster.leadership import LeaderView
-from tests.support.backends import backend_of
-from tests.support.eventually import eventually
-from tests.support.fake_server import Nodes
+from tests.support.eventually import eventually, eventually_fails
+from tests.support.fake_server import Nodes, silent
 
 
 def test_the_highest_term_wins() -> None:
@@ -56,16 +59,18 @@ def test_it_can_be_read() -> None:
 
 
 async def test_a_late_message_of_the_candidate_does_not_hide_the_leader(
-    nodes: Nodes, kv: KV
+    nodes: Nodes, kv: KV, caplog: pytest.LogCaptureFixture
 ) -> None:
     """A follower can name the new leader before the earlier messages of this leader arrive."""
     n1, n2, n3 = nodes
+    caplog.set_level(logging.INFO, "kvorum.client")
     await kv.get("a")
     n2.follow(None, term=1)
     n3.follow(n2, term=2)
     await n1.stop()
-    await eventually(lambda: (way := backend_of(kv)._search.leader) and way.address == n2.address)
+    await eventually(lambda: f"calls go to {n2.address}" in caplog.text)
+    n2.script = n3.script = silent  # The error of a call names the known leader.
     n2.follow(None, term=2)
-    await eventually(lambda: not backend_of(kv)._search.view.leader)
+    await eventually_fails(lambda: kv.get("a", timeout=0.1), "no leader known at term 2")
     n2.lead(term=2)
-    await eventually(lambda: backend_of(kv)._search.view.leader == "n2")
+    await eventually_fails(lambda: kv.get("a", timeout=0.1), f"n2 ({n2.address}) leads term 2")

@@ -11,7 +11,6 @@ import kvorum
 from kvorum import KV, DeadlineExceeded, NoNodeReachable, Overloaded
 from kvorum._transport.cluster import retries
 from kvorum.errors import ClientForgotten
-from tests.support.backends import backend_of
 from tests.support.eventually import eventually
 from tests.support.fake_server import Nodes, first, silent, target_of
 
@@ -49,7 +48,7 @@ async def test_a_lost_connection_once(nodes: Nodes, caplog: pytest.LogCaptureFix
         n1.break_streams()
         await kv.put("a", 1)
         await n1.stop()
-        await eventually(lambda: not backend_of(kv)._search._sessions)
+        await eventually(lambda: len(lines(caplog, logging.WARNING)) >= 2)
         with pytest.raises(NoNodeReachable):
             await kv.put("a", 1, timeout=0.5)
     broken, stopped, refused = lines(caplog, logging.WARNING)

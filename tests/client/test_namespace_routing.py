@@ -14,14 +14,19 @@ import kvorum
 from kvorum import KV, Closed, FeatureUnavailable, InvalidArgument, NamespaceInfo, NamespaceNotFound
 from kvorum._transport import resolver
 from kvorum._transport.cluster import blocking_sessions, leader_search
-from kvorum._transport.cluster.backend import ClusterBackend
 from kvorum.admin import ClusterAdmin
 from kvorum.errors import KvorumError
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum_node.raft.types import GroupId
 from kvorumpb.v1.kv_pb2 import Call, GetRequest, Reply
 from kvorumpb.v1.namespace_pb2 import GroupInfo
-from tests.support.backends import backend_of
+from tests.support.backends import (
+    backend_of,
+    blocking_streams,
+    groups_of,
+    has_blocking_session,
+    sessions_of,
+)
 from tests.support.eventually import eventually
 from tests.support.fake_server import Nodes, first, not_leader, silent, succeed, target_of
 from tests.support.fake_watches import WatchingNode, changes
@@ -47,10 +52,6 @@ def holders(cluster: NodeGroup, info: NamespaceInfo) -> list[Member]:
     group = GroupId(info.id)
     found = [one for one in cluster.members.values() if one.is_up and one.node.router.serves(group)]
     return sorted(found, key=lambda one: not one.node.replicas[group].group.leads)
-
-
-def groups_of(kv: KV) -> list[ClusterBackend]:
-    return list(backend_of(kv)._connections.groups.values())
 
 
 class Sockets:
@@ -79,7 +80,6 @@ async def test_all_groups_share_one_connection_of_each_kind_to_a_node(
     await cluster.create("cache", partitions=15)
     sockets = await connected(cluster)
     with kvorum.open_sync(target(*cluster.members.values())) as blocking:
-        kv = blocking._inner
         stores = [blocking.namespace(f"cache/{number}") for number in range(15)]
 
         async def use_all(kv: KV) -> None:
@@ -89,7 +89,7 @@ async def test_all_groups_share_one_connection_of_each_kind_to_a_node(
         assert sockets.by_node == [1] * 5
 
         def use_until_all_block() -> None:
-            while not all(group._blocking._sessions for group in groups_of(kv)):
+            while not all(map(has_blocking_session, groups_of(blocking))):
                 for store in stores:
                     store.add("n")
             for number, store in enumerate(stores):
@@ -115,12 +115,10 @@ async def test_a_hanging_blocking_call_keeps_no_other_session_open(
     monkeypatch.setattr(blocking_sessions, "IDLE_SECONDS", 3600.0)
     leader = await cluster.leader()
     with kvorum.open_sync(target(leader), timeout=50) as blocking:
-        kv = blocking._inner
         await cluster.create("cache", partitions=5)  # Each node leads one of them.
-        channels = backend_of(kv)._connections.blocking._channels
 
         def use_until_two_share() -> None:
-            while not any(channel.streams == 2 for channel in tuple(channels.values())):
+            while 2 not in blocking_streams(blocking):
                 for store in (blocking, *blocking.namespace("cache").partitions()):
                     store.add("n")
             blocking.add("n")  # The new session registers its client.
@@ -130,11 +128,11 @@ async def test_a_hanging_blocking_call_keeps_no_other_session_open(
             hanging = asyncio.create_task(asyncio.to_thread(blocking.add, "n"))
             await eventually(lambda: silent.called)
             await asyncio.to_thread(blocking.namespaces.drop, "cache")
-            assert [channel.streams for channel in channels.values()] == [1]
+            assert blocking_streams(blocking) == [1]
             await asyncio.to_thread(blocking.close)
         with pytest.raises(Closed):
             await hanging
-        assert channels == {}
+        assert blocking_streams(blocking) == []
 
 
 async def test_a_store_of_one_namespace_needs_only_its_leader(cluster: NodeGroup) -> None:
@@ -224,7 +222,7 @@ async def test_namespaces_work_through_a_port_forward(three_nodes: LocalCluster)
                     async with store.watch("k") as watch:
                         assert await store.put("k", 1) == (await anext(watch)).revision
                     assert await store.get("k", consistency="stale") is not None
-                streams = [one for group in groups_of(kv) for one in group._search._sessions]
+                streams = [one for group in groups_of(kv) for one in sessions_of(group)]
                 assert {one.member for one in streams} >= {"n2", "n3"}
                 await kv.namespaces.drop("forwarded")
 

@@ -10,7 +10,6 @@ from kvorum import KV, DeadlineExceeded, NoNodeReachable, Overloaded, limits
 from kvorum._transport.cluster import leader_search, session_stream
 from kvorum.limits import MIB
 from kvorumpb.v1.kv_pb2 import Call, CallPart, Reply, ReplyPart, SessionResponse
-from tests.support.backends import backend_of
 from tests.support.eventually import eventually
 from tests.support.fake_server import FakeNode, Nodes, first, silent, succeed
 
@@ -19,6 +18,14 @@ LARGE = 3 * MIB
 
 def parts_of(node: FakeNode) -> list[CallPart]:
     return [message.part for message in node.messages if message.HasField("part")]
+
+
+async def begin_large_put(node: FakeNode, kv: KV) -> asyncio.Task[int]:
+    """Start a put of many parts. After the first one, the node reads nothing until `reading`."""
+    node.refuse_part = lambda _: node.reading.clear() if len(parts_of(node)) == 1 else None
+    write = asyncio.create_task(kv.put("large", bytes(25 * MIB), type="bytes", timeout=30))
+    await eventually(lambda: parts_of(node))
+    return write
 
 
 def large_reply(call: Call) -> Reply:
@@ -66,11 +73,7 @@ async def test_small_calls_do_not_wait_for_large_ones(nodes: Nodes, kv: KV) -> N
     """They are sent together with the parts, or between them."""
     n1, _, _ = nodes
     await kv.put("warm", 1)
-    n1.reading.clear()
-    large = asyncio.create_task(kv.put("large", bytes(25 * MIB), type="bytes"))
-    leader = backend_of(kv)._search.leader
-    assert leader is not None
-    await eventually(lambda: leader._large.is_sending)
+    large = await begin_large_put(n1, kv)
     small = asyncio.create_task(kv.put("small", 1))
     n1.reading.set()
     await small
@@ -91,22 +94,22 @@ async def test_small_calls_do_not_wait_for_the_answer_to_a_large_call(
     """Small calls wait for the answers to the last message with small calls."""
     monkeypatch.setattr(session_stream, "SEND_INTERVAL_SECONDS", 60.0)
     n1, _, _ = nodes
-    n1.script = silent
+    await kv.put("warm", 1)
+    n1.script = lambda call: None if call.put.key in (b"first", b"slow") else succeed(call)
     first_call = asyncio.create_task(kv.put("first", 1))
-    await eventually(lambda: n1.calls)
-    n1.script = succeed
-    large = asyncio.create_task(kv.put("large", bytes(LARGE), type="bytes"))
-    leader = backend_of(kv)._search.leader
-    assert leader is not None
-    leader._sent_at = 0.0  # as if it was sent long ago, so that the client checks the large call
+    large, slow = (
+        asyncio.create_task(kv.put(key, bytes(LARGE), type="bytes")) for key in ("large", "slow")
+    )
     await large
-    leader._sent_at = asyncio.get_running_loop().time()
     second_call = asyncio.create_task(kv.put("second", 1))
+    await eventually(lambda: len(n1.calls) >= 4)
     for _ in range(20):
         await asyncio.sleep(0)
-    assert [call.put.key for call in n1.calls] == [b"first", b"large"]
-    n1.answer(n1.calls[0])
+    assert [call.put.key for call in n1.calls] == [b"warm", b"first", b"large", b"slow"]
+    n1.answer(n1.calls[1])
     await asyncio.gather(first_call, second_call)
+    n1.answer(n1.calls[3])
+    await slow
 
 
 async def test_concurrent_large_calls_are_limited(nodes: Nodes, kv: KV) -> None:
@@ -144,11 +147,7 @@ async def test_a_large_call_that_is_refused_early_is_tried_again(nodes: Nodes, k
 async def test_the_other_parts_are_not_sent_after_a_cancellation(nodes: Nodes, kv: KV) -> None:
     n1, _, _ = nodes
     await kv.put("warm", 1)
-    n1.reading.clear()
-    write = asyncio.create_task(kv.put("large", bytes(25 * MIB), type="bytes"))
-    leader = backend_of(kv)._search.leader
-    assert leader is not None
-    await eventually(lambda: leader._large.is_sending)
+    write = await begin_large_put(n1, kv)
     write.cancel()
     await asyncio.wait([write])
     n1.reading.set()
@@ -162,11 +161,7 @@ async def test_an_incomplete_large_call_is_sent_again_after_its_stream_broke(
 ) -> None:
     n1, _, _ = nodes
     await kv.put("warm", 1)
-    n1.reading.clear()
-    write = asyncio.create_task(kv.put("large", bytes(25 * MIB), type="bytes", timeout=30))
-    leader = backend_of(kv)._search.leader
-    assert leader is not None
-    await eventually(lambda: leader._large.is_sending)
+    write = await begin_large_put(n1, kv)
     n1.break_streams()
     n1.reading.set()
     await write
@@ -204,11 +199,7 @@ async def test_a_leader_that_accepts_no_more_parts_counts_as_silent(
     monkeypatch.setattr(leader_search, "PATIENCE_SECONDS", 0.05)
     n1, n2, n3 = nodes
     await kv.put("warm", 1)
-    n1.reading.clear()
-    write = asyncio.create_task(kv.put("large", bytes(25 * MIB), type="bytes", timeout=30))
-    leader = backend_of(kv)._search.leader
-    assert leader is not None
-    await eventually(lambda: leader._large.is_sending)
+    write = await begin_large_put(n1, kv)
     for node in (n2, n3):
         node.follow(n2, term=2)
     await write

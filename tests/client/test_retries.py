@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from collections.abc import Sized
 
 import pytest
 
@@ -12,15 +13,20 @@ from kvorum._transport.cluster import retries
 from kvorum._transport.cluster.retries import MAX_TOKENS, RETRIES_PER_SECOND, RetryBudget
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from kvorumpb.v1.watch_pb2 import BeginWatch, WatchUpdate
-from tests.support.backends import backend_of
+from tests.support.backends import is_idle
 from tests.support.eventually import eventually
-from tests.support.fake_server import Nodes, silent, succeed
+from tests.support.fake_server import FakeNode, Nodes, silent, succeed
 from tests.support.fake_watches import WatchingNode, as_asked
 
 
 def overloaded(call: Call) -> Overloaded:
     del call
     return Overloaded("busy")
+
+
+def has_used_the_budget(node: FakeNode, calls: Sized) -> bool:
+    """Return whether the node has received more retries of the calls than a full budget allows."""
+    return len(node.calls) > len(calls) + MAX_TOKENS + 1
 
 
 def take_all(budget: RetryBudget, now: float) -> int:
@@ -97,12 +103,12 @@ async def test_refused_calls_are_sent_when_the_cluster_has_recovered(nodes: Node
     n1, _, _ = nodes
     n1.script = overloaded
     tasks = [asyncio.create_task(kv.put(f"k{i}", i, timeout=60)) for i in range(1000)]
-    await eventually(lambda: len(backend_of(kv)._retries.held_back) > 500)
+    await eventually(lambda: has_used_the_budget(n1, tasks))
     n1.script = succeed
     await asyncio.gather(*tasks)
     tries = Counter(call.put.origin.sequence for call in n1.calls)
     assert sorted(tries) == list(range(1, 1001))
-    assert backend_of(kv)._retries.held_back == {}
+    assert is_idle(kv)
 
 
 async def test_first_attempts_are_not_delayed(nodes: Nodes, kv: KV) -> None:
@@ -113,22 +119,22 @@ async def test_first_attempts_are_not_delayed(nodes: Nodes, kv: KV) -> None:
 
     n1.script = script
     refused = [asyncio.create_task(kv.get(f"refused{i}", timeout=60)) for i in range(500)]
-    await eventually(lambda: backend_of(kv)._retries.held_back)
+    await eventually(lambda: has_used_the_budget(n1, refused))
     assert await kv.get("served", timeout=5) is not None
     for task in refused:
         task.cancel()
     await asyncio.wait(refused)
-    assert backend_of(kv)._retries.held_back == {}
+    assert is_idle(kv)
 
 
 async def test_a_cancelled_call_is_not_retried(nodes: Nodes, kv: KV) -> None:
     nodes[0].script = overloaded
     tasks = [asyncio.create_task(kv.put(f"k{i}", i)) for i in range(300)]
-    await eventually(lambda: len(backend_of(kv)._retries.held_back) > 100)
+    await eventually(lambda: has_used_the_budget(nodes[0], tasks))
     for task in tasks:
         task.cancel()
     await asyncio.wait(tasks)
-    assert backend_of(kv)._retries.held_back == {}
+    assert is_idle(kv)
 
 
 async def test_retries_of_a_call_whose_streams_always_break_are_delayed(

@@ -35,7 +35,7 @@ from kvorum._blocking.wrapper import entries
 from kvorum._threads.loop_thread import LoopThread
 from kvorum._transport.cluster import session_stream
 from kvorum.local_cluster.cluster import LocalCluster
-from tests.support.backends import backend_of
+from tests.support.backends import unanswered_calls
 from tests.support.eventually import eventually
 from tests.support.fake_server import Nodes, silent, succeed, target_of
 
@@ -171,14 +171,13 @@ async def test_calls_of_64_threads_share_messages(
     monkeypatch.setattr(session_stream, "SEND_INTERVAL_SECONDS", 60.0)
     n1, _, _ = nodes
     kv = await asyncio.to_thread(kvorum.open_sync, target_of(*nodes))
-    backend = backend_of(kv._inner)
     await asyncio.to_thread(kv.put, "warm", 1)
     n1.script = silent
     n1.messages.clear()
     first = in_threads(lambda _: kv.get("first"), 1)
     await eventually(lambda: n1.messages)
     others = in_threads(lambda i: kv.put(f"k{i}", i), 64)
-    await eventually(lambda: len(backend._deadlines.calls) == 65)
+    await eventually(lambda: unanswered_calls(kv) == 65)
     n1.script = succeed
     n1.answer(n1.calls[-1])
     await eventually(lambda: not (first.is_alive() or others.is_alive()))
@@ -287,20 +286,26 @@ def test_a_program_that_forgets_to_close_ends_quietly(target: str, tmp_path: Pat
     assert (ended.returncode, ended.stderr) == (0, "")
 
 
-def test_an_interrupted_call_is_cancelled() -> None:
+def test_an_interrupted_call_is_cancelled(pytestconfig: pytest.Config) -> None:
     """Ctrl-C raises an exception in the waiting thread. The call must not continue."""
     code = (
         "import kvorum, signal, threading, time, os\n"
+        "from tests.support.backends import unanswered_calls\n"
         "kv = kvorum.open_sync('kvorum://127.0.0.1:1')\n"
         "try:\n"
         "    threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()\n"
         "    kv.get('a', timeout=300)\n"
         "except KeyboardInterrupt: print('interrupted')\n"
-        "while kv._inner._backend.connection._resolver.root._deadlines.calls: time.sleep(0.01)\n"
+        "while unanswered_calls(kv): time.sleep(0.01)\n"
         "kv.close()\n"
     )
     ended = subprocess.run(
-        [sys.executable, "-c", code], capture_output=True, text=True, timeout=20, check=False
+        [sys.executable, "-c", code],
+        cwd=pytestconfig.rootpath,
+        capture_output=True,
+        text=True,
+        timeout=60,
+        check=True,
     )
     assert ended.stdout == "interrupted\n"
 

@@ -9,6 +9,7 @@ import pytest
 
 from kvorum._transport.cluster import backend as cluster
 from kvorum._transport.cluster import leader_search
+from tests.support.backends import has_channels
 
 
 async def test_an_idle_store_does_not_connect_again(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -18,7 +19,7 @@ async def test_an_idle_store_does_not_connect_again(monkeypatch: pytest.MonkeyPa
         await backend.disconnect()
         backend.reconnect()
         await asyncio.sleep(0.11)  # A timer for the second node would run before this one.
-        assert not backend._search._channels._channels
+        assert not has_channels(backend)
     finally:
         await backend.close()
 

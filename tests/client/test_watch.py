@@ -25,7 +25,7 @@ from kvorum._shared.network.cluster_view import ClusterView
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from kvorumpb.v1.watch_pb2 import BeginWatch
 from kvorumpb.v1.watch_pb2 import Change as WireChange
-from tests.support.backends import backend_of
+from tests.support.backends import watches_of
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.fake_server import succeed
 from tests.support.fake_watches import WatchingNode, as_asked, begun, changes, progress
@@ -334,7 +334,7 @@ async def test_nothing_is_left_of_a_watch_that_was_closed(nodes: Nodes, cluster:
     await take(watch, 1)
     await watch.close()
     await eventually(lambda: not here.open_watches)
-    assert backend_of(cluster)._watches._feeds == set()
+    assert watches_of(cluster)._feeds == set()
     with pytest.raises(Closed, match="the watch was closed"):
         await soon(anext(watch))
 

@@ -15,7 +15,7 @@ from kvorum._shared.network import channels
 from kvorum.security.connection import Security
 from kvorumpb.v1.kv_pb2 import GetRequest, PutRequest
 from tests.support import command_line
-from tests.support.backends import backend_of
+from tests.support.backends import leader_session
 from tests.support.clusters import LASTING_LEADER
 from tests.support.eventually import eventually
 from tools.chaos.disks import Disks
@@ -115,9 +115,9 @@ async def test_a_relay_completes_a_write_whose_path_breaks_before_the_answer(
         monkeypatch.setattr(Security, "route", lambda _, to: (detours.get(to, to), None))
         async with kvorum.open(nodes.target, timeout=PATIENCE_SECONDS) as kv:
             await kv.add("counter", 1)
-            await eventually(lambda: not backend_of(kv)._search.leader.member)
+            await eventually(lambda: not leader_session(kv).member)
             assert "does not answer" not in await output(nodes.target, "status", "--timeout", "60")
-            session = backend_of(kv)._search.leader
+            session = leader_session(kv)
             await network.set({(leader, CLIENT): BLOCKED})
             adding = asyncio.ensure_future(kv.add("counter", 1))
             await eventually(lambda: session.silent_for() > 5)  # a slow leader keeps its calls

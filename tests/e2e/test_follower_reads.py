@@ -14,7 +14,7 @@ from kvorum_node.process.server import serve
 from kvorum_node.requests import spreading
 from kvorumpb.v1.cluster_pb2 import GetStatusRequest
 from kvorumpb.v1.kv_pb2 import GetRequest, PutRequest
-from tests.support.backends import backend_of
+from tests.support.backends import follower_in_use
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.served import config_at
 from tools.support.wire_client import WireClient
@@ -65,7 +65,7 @@ async def test_a_busy_leader_names_its_followers(
         kv = await stack.enter_async_context(kvorum.open(target, timeout=DEADLINE_SECONDS))
         revision = await kv.put("k", 1)
         async with asyncio.timeout(DEADLINE_SECONDS):
-            while backend_of(kv)._followers.advised_session() is None:
+            while not follower_in_use(kv):
                 await kv.get("k")
         assert (await kv.get("k")).revision == revision
         assert await kv.put("k", 2) == revision + 1

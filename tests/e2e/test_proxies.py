@@ -15,7 +15,7 @@ from kvorum.admin import ClusterAdmin
 from kvorum.errors import NoLeader
 from kvorum.local_cluster.cluster import LocalCluster
 from tests.support import command_line
-from tests.support.backends import backend_of
+from tests.support.backends import backend_of, leader_session, sessions_of, watches_of
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.workload import followers, until
 from tools.support.port_forwards import forwarding, unreachable
@@ -156,7 +156,7 @@ async def test_a_target_may_list_members_that_do_not_answer(three_nodes: LocalCl
         ):
             assert list((await admin.survey(timeout=NEVER_SECONDS)).answers) == addresses
             await kv.put("a", 1)
-            assert backend_of(kv)._watches.cluster.within_reach() == [follower.address]
+            assert watches_of(kv).cluster.within_reach() == [follower.address]
 
 
 @pytest.mark.parametrize("silently", [True, False])
@@ -169,11 +169,11 @@ async def test_a_client_uses_the_address_of_the_leader_as_soon_as_it_works(
 
     async def way() -> tuple[str, str]:
         await kv.put("a", 1)
-        session = backend_of(kv)._search.leader
+        session = leader_session(kv)
         return ("", "") if session is None else (session.address, session.member)
 
     async def is_direct() -> bool:
-        return await way() == (leader.address, "") and len(backend_of(kv)._search._sessions) == 1
+        return await way() == (leader.address, "") and len(sessions_of(backend_of(kv))) == 1
 
     async with kvorum.open(f"kvorum://{follower.address}", timeout=30) as kv:
         others = [node.address for node in three_nodes.nodes if node != follower]

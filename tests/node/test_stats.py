@@ -10,7 +10,7 @@ from kvorum_node.peers import round_trips as round_trips_module
 from kvorum_node.peers.round_trips import RoundTrips
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.message import Answer
-from kvorum_node.stats import SECONDS, Calls, Histogram, Stats, timed
+from kvorum_node.stats import SECONDS, Calls, GroupStats, Histogram, Stats, timed
 from kvorumpb.v1.kv_pb2 import Call, GetRequest, ListRequest, PutRequest
 from kvorumpb.v1.raft_pb2 import PeerNotice
 from tests.support.driven_node import DrivenNode
@@ -49,15 +49,17 @@ def test_timed_runs_the_work_and_raises_its_errors() -> None:
 # Calls.
 
 
-def stats_of(dispatcher: Dispatcher) -> Stats:
-    return dispatcher._stats
+def counting_dispatcher(node: DrivenNode) -> tuple[Dispatcher, GroupStats]:
+    stats = Stats()
+    return Dispatcher(node.group, stats=stats), stats.groups[node.group.id]
 
 
 def outcome(calls: Calls) -> tuple[int, dict[int, int], int]:
     return calls.succeeded, dict(calls.errors), calls.seconds.count
 
 
-async def test_reads_and_writes_are_counted_one_by_one(dispatcher: Dispatcher) -> None:
+async def test_reads_and_writes_are_counted_one_by_one(n1: DrivenNode) -> None:
+    dispatcher, stats = counting_dispatcher(n1)
     await dispatcher.execute(
         [
             put_call(1),
@@ -67,16 +69,15 @@ async def test_reads_and_writes_are_counted_one_by_one(dispatcher: Dispatcher) -
             Call(id=5, get=GetRequest(key=b"1")),
         ]
     )
-    stats = stats_of(dispatcher)
     assert outcome(stats.writes) == (2, {}, 2)
     assert outcome(stats.reads) == (3, {}, 3)
     assert 0 < stats.writes.seconds.total < DEADLINE_SECONDS
 
 
-async def test_refused_calls_have_no_duration(dispatcher: Dispatcher) -> None:
+async def test_refused_calls_have_no_duration(n1: DrivenNode) -> None:
+    dispatcher, stats = counting_dispatcher(n1)
     await dispatcher.execute([put_call(1), Call(id=2, put=PutRequest()), Call(id=3)])
     await dispatcher.execute([Call(id=1, get=GetRequest()), Call(id=2, get=GetRequest(key=b"k"))])
-    stats = stats_of(dispatcher)
     assert outcome(stats.writes) == (1, {Code.INVALID_ARGUMENT: 2}, 1)
     assert outcome(stats.reads) == (1, {Code.INVALID_ARGUMENT: 1}, 1)
     assert stats.writes.node_failures == stats.reads.node_failures == 0
@@ -86,19 +87,20 @@ async def test_refused_calls_have_no_duration(dispatcher: Dispatcher) -> None:
     assert (stats.writes.count, stats.writes.node_failures) == (4, 1)
 
 
-async def test_errors_of_the_state_machine_are_counted(dispatcher: Dispatcher) -> None:
+async def test_errors_of_the_state_machine_are_counted(n1: DrivenNode) -> None:
+    dispatcher, stats = counting_dispatcher(n1)
     future = GetRequest(key=b"k", revision=9)
     await dispatcher.execute([Call(id=1, get=future), Call(id=2, get=GetRequest(key=b"k"))])
     twice = PutRequest(key=b"k", value=b"v")
     twice.origin.client_id, twice.origin.sequence = 7, 1
     await dispatcher.execute([Call(id=1, put=twice)])
-    stats = stats_of(dispatcher)
     assert outcome(stats.reads) == (1, {Code.OUT_OF_RANGE: 1}, 2)
     assert outcome(stats.writes) == (0, {Code.FAILED_PRECONDITION: 1}, 1)
     assert stats.reads.node_failures == stats.writes.node_failures == 0
 
 
-async def test_reads_are_timed_after_all_replies_are_created(dispatcher: Dispatcher) -> None:
+async def test_reads_are_timed_after_all_replies_are_created(n1: DrivenNode) -> None:
+    dispatcher, stats = counting_dispatcher(n1)
     emitted = list[Iterable[Answer]]()
     calls = [Call(id=number, get=GetRequest(key=b"k")) for number in (1, 2)]
     dispatcher.dispatch(calls, emitted.append)
@@ -106,24 +108,24 @@ async def test_reads_are_timed_after_all_replies_are_created(dispatcher: Dispatc
     answers = iter(emitted[0])
     next(answers)
     next(answers)
-    assert stats_of(dispatcher).reads.seconds.count == 0
+    assert stats.reads.seconds.count == 0
     assert next(answers, None) is None
-    assert stats_of(dispatcher).reads.seconds.count == 2
+    assert stats.reads.seconds.count == 2
 
 
-async def test_a_long_list_is_timed_when_it_is_complete(dispatcher: Dispatcher) -> None:
+async def test_a_long_list_is_timed_when_it_is_complete(n1: DrivenNode) -> None:
+    dispatcher, stats = counting_dispatcher(n1)
     await dispatcher.execute([put_call(1)])
     counting = Call(id=1, list=ListRequest(count=True))
     replies = await dispatcher.execute([counting, Call(id=2, get=GetRequest(key=b"1"))])
     assert len(replies) == 2
-    assert outcome(stats_of(dispatcher).reads) == (2, {}, 2)
+    assert outcome(stats.reads) == (2, {}, 2)
 
 
 async def test_refusals_of_a_follower_are_counted() -> None:
     async with DrivenNode() as n1:
-        dispatcher = Dispatcher(n1.group)
+        dispatcher, stats = counting_dispatcher(n1)
         await dispatcher.execute([put_call(1), Call(id=2, get=GetRequest(key=b"k"))])
-    stats = stats_of(dispatcher)
     assert outcome(stats.writes) == (0, {Code.UNAVAILABLE: 1}, 0)
     assert outcome(stats.reads) == (0, {Code.UNAVAILABLE: 1}, 0)
 
@@ -132,7 +134,7 @@ async def test_calls_that_fail_with_the_leader_are_counted() -> None:
     """The outcome of the write is unknown, but the read has certainly failed."""
     async with DrivenNode() as n1:
         await n1.lead()
-        dispatcher, stats = Dispatcher(n1.group), n1.group._stats
+        dispatcher, stats = counting_dispatcher(n1)
         waiting = asyncio.ensure_future(
             dispatcher.execute([put_call(1), Call(id=2, get=GetRequest(key=b"k"))])
         )
@@ -140,8 +142,7 @@ async def test_calls_that_fail_with_the_leader_are_counted() -> None:
         n1.group.close("the test wants it")
         await waiting
         assert n1.group.proposals_pending == 0
-        assert stats.proposals_failed == 1
-    stats = stats_of(dispatcher)
+        assert n1.group._stats.proposals_failed == 1
     assert outcome(stats.writes) == (0, {Code.ABORTED: 1}, 1)
     assert outcome(stats.reads) == (0, {Code.UNAVAILABLE: 1}, 1)
 

@@ -1,10 +1,15 @@
-"""The internal state of an open store: its connection to a cluster, and its unanswered calls."""
+"""Facts about the path of a call that its behavior does not show.
+
+A test should observe results, errors, logs, and what the nodes receive. If it needs more, it uses a
+function of this module, so that a change of the private attributes affects only this file.
+"""
 
 from typing import Any
 
 from kvorum import KV, SyncKV
 from kvorum._transport.embedded.node_thread import ThreadedGroup
 from kvorum.toolkit import unwrap
+from kvorum_node.requests.dispatch import Dispatcher
 
 
 def backend_of(kv: KV | SyncKV) -> Any:
@@ -18,14 +23,70 @@ def node_of(kv: KV | SyncKV) -> Any:
     return (embedded._group if isinstance(embedded, ThreadedGroup) else embedded)._node
 
 
+def groups_of(kv: KV | SyncKV) -> list[Any]:
+    """The open backends of a cluster store, except for that of `default`."""
+    return list(backend_of(kv)._connections.groups.values())
+
+
+def watches_of(kv: KV) -> Any:
+    """The `ClusterWatches` of `default`."""
+    return backend_of(kv)._watches
+
+
+def unanswered_calls(kv: KV | SyncKV) -> int:
+    """The number of calls that the event loop of the store has accepted and not ended."""
+    return len(backend_of(kv)._deadlines.calls)
+
+
 def is_idle(kv: KV) -> bool:
     """Whether the store has no calls that are waiting, unsent or unanswered."""
     backend = backend_of(kv)
     return not (
-        backend._deadlines.calls
+        unanswered_calls(kv)
         or backend._numbering.waiting
         or backend._search._waiting
         or backend._retries._delayed
         or backend._retries.held_back
-        or any(session.unsent or session.in_flight for session in backend._search._sessions)
+        or any(session.unsent or session.in_flight for session in sessions_of(backend))
     )
+
+
+def sessions_of(backend: Any) -> list[Any]:
+    """The sessions of a backend to the leader, and those with which it looks for the leader."""
+    return list(backend._search._sessions)
+
+
+def leader_session(kv: KV) -> Any:
+    """The session that leads to the leader, directly or through a relay. None if there is none."""
+    return backend_of(kv)._search.leader
+
+
+def advise(kv: KV | SyncKV, address: str) -> None:
+    """Let the store act as if a busy leader had named the node at this address."""
+    backend_of(kv).advice.advise(address)
+
+
+def follower_in_use(kv: KV | SyncKV) -> str:
+    """The address of the advised follower if the store has a session to it, and else empty."""
+    session = backend_of(kv)._followers.advised_session()
+    return "" if session is None else session.address
+
+
+def has_channels(backend: Any) -> bool:
+    """Whether a backend has a gRPC channel for its calls, even one that is not connected."""
+    return bool(backend._connections.calls._channels)
+
+
+def has_blocking_session(backend: Any) -> bool:
+    return bool(backend._blocking._sessions)
+
+
+def blocking_streams(kv: SyncKV) -> list[int]:
+    """The number of blocking sessions on each connection of the store."""
+    channels = backend_of(kv)._connections.blocking._channels
+    return [channel.streams for channel in tuple(channels.values())]
+
+
+def long_reads_of(dispatcher: Dispatcher) -> Any:
+    """The `LongReads` of a dispatcher, with which a test can hold a list between two slices."""
+    return dispatcher._reads._long_reads

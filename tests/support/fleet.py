@@ -11,7 +11,7 @@ import kvorum
 from kvorum._shared.status import from_rpc_error
 from kvorum.patterns import Cache, Counter, RateLimiter, SessionStore
 from kvorumpb.v1.kv_pb2 import TxnRequest
-from tests.support.backends import backend_of
+from tests.support.backends import advise, follower_in_use
 from tools.chaos.nodes import until
 from tools.linearizability.histories import Record, Recorder, operations
 from tools.linearizability.kvorum_model import Kvorum
@@ -30,8 +30,7 @@ class Fleet:
         self._waiting: set[kvorum.KV] = set()
 
     def clients_of(self, address: str) -> int:
-        sessions = [backend_of(kv)._followers.advised_session() for kv in self.stores]
-        return sum(session is not None and session.address == address for session in sessions)
+        return sum(follower_in_use(kv) == address for kv in self.stores)
 
     async def progress(self) -> None:
         """Wait until each worker has completed a further request."""
@@ -51,7 +50,7 @@ class Fleet:
         await cache.set(str(number), number, tags=["all"])
         chance = random.Random(number)
         while self.is_running:
-            backend_of(kv).advice.advise(address)
+            advise(kv, address)
             assert (await sessions.refresh(token)).user == str(number)
             decision = await limiter.check("all")
             self.allowed += decision.allowed

@@ -152,10 +152,10 @@ async def spread_calls(kv: kvorum.KV, stopping: asyncio.Event) -> None:
     advice.ADVICE_SECONDS = SPREADING_SECONDS  # type: ignore[misc]  # the same
     backend = (await kv._backend.connection.resolver()).root
     assert isinstance(backend, ClusterBackend)
-    chance = random.Random(SPREADING)
+    chance, connections = random.Random(SPREADING), backend._connections
     while not stopping.is_set():
-        for group in {backend, *backend._connections.groups.values()}:
-            group.advice.advise(chance.choice(list(group._search.nodes.direct)))
+        for group in {backend, *connections.groups.values()}:
+            group.advice.advise(chance.choice(list(connections.cluster.endpoints)))
         await asyncio.sleep(SPREADING_SECONDS)
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.admin import ClusterAdmin
-from kvorum.errors import DeadlineExceeded, NoLeader, NotLeader, StateCorrupt
+from kvorum.errors import DeadlineExceeded, NoLeader, NotLeader, ShuttingDown, StateCorrupt
 from kvorum_node.group import verifier
 from kvorum_node.group.timing import Timing
 from kvorum_node.group.verifier import KEPT_HASHES, compare
@@ -21,6 +21,7 @@ from kvorum_node.storage import layout
 from kvorum_node.storage.engine import Batch, Family
 from kvorumpb.v1.cluster_pb2 import GetVerificationResponse, VerifyRequest, VerifyResponse
 from kvorumpb.v1.command_pb2 import Command, Record, Verdict, Verification
+from tests.support import calls
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node_group import Member, NodeGroup
 
@@ -237,7 +238,9 @@ async def test_a_corrupt_leader_refuses_all_calls(group: NodeGroup) -> None:
     leader = await group.leader()
     alter(leader)
     await verify(leader)
-    assert leader.node.replica.dispatcher._draining
+    for call in (calls.get(1, b"a"), calls.put(2, b"a")):
+        reply = await calls.ask_one(leader.node.replica.dispatcher, call)
+        assert isinstance(calls.error_of(reply), ShuttingDown)
 
 
 async def test_a_learner_is_compared_too(group: NodeGroup) -> None:

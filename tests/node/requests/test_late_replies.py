@@ -10,6 +10,7 @@ from kvorum_node.raft.messages import AppendEntries, Heartbeat
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.message import Answer
 from kvorumpb.v1.kv_pb2 import Call, ListRequest, Reply
+from tests.support.backends import long_reads_of
 from tests.support.calls import ask, create_replies, get, put
 from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
@@ -52,7 +53,7 @@ async def test_a_list_starts_again_when_its_revision_is_compacted(
     def emit(answers: Iterable[Answer]) -> None:
         replies.extend(create_replies(answers))
 
-    async with dispatcher._reads._long_reads._slices:  # the list is waiting
+    async with long_reads_of(dispatcher)._slices:  # the list is waiting
         dispatcher.dispatch([Call(id=1, list=ListRequest(count=True))], emit)
         await ask(dispatcher, put(2, b"new"))
         revision = n1.group.machine.revision

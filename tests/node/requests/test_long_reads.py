@@ -26,6 +26,7 @@ from kvorumpb.v1.kv_pb2 import (
     Reply,
     TxnRequest,
 )
+from tests.support.backends import long_reads_of
 from tests.support.calls import ask, ask_one, create_replies, error_of, get, put
 from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
@@ -57,7 +58,7 @@ async def test_other_calls_are_served_during_a_long_count(dispatcher: Dispatcher
     dispatcher.dispatch([count(1)], lambda some: answered.extend(create_replies(some)))
     assert (await ask_one(dispatcher, get(2, b"k0"))).get.revision == 500
     # The count is held, because a write waits for a thread, which can take any number of slices.
-    async with dispatcher._reads._long_reads._slices:
+    async with long_reads_of(dispatcher)._slices:
         assert (await ask_one(dispatcher, put(3, b"new"))).put.revision == 501
     assert not answered
     await eventually(lambda: answered)
@@ -111,7 +112,7 @@ async def test_lists_that_skip_expired_records_wait_for_each_other(
     monkeypatch.setattr("kvorum_node.pacing.SLICE_SECONDS", 0.0)
     asking, running = asyncio.create_task(ask(dispatcher, *lists)), []
     while not asking.done():
-        running.append(len(dispatcher._reads._long_reads._others))
+        running.append(len(long_reads_of(dispatcher)._others))
         await asyncio.sleep(0)
     assert max(running) == most
     for reply in asking.result().values():
@@ -123,7 +124,7 @@ async def test_a_long_list_ends_at_its_deadline(
     dispatcher: Dispatcher, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await fill_index(dispatcher, 20_000)
-    monkeypatch.setattr(dispatcher._reads._long_reads, "next_slice", lambda: asyncio.sleep(0.02))
+    monkeypatch.setattr(long_reads_of(dispatcher), "next_slice", lambda: asyncio.sleep(0.02))
     reply = await ask_one(dispatcher, count(1, timeout_ms=50))
     error = from_status(reply.error)
     assert isinstance(error, DeadlineExceeded)
