@@ -52,6 +52,7 @@ from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.progress import ProgressState
 from kvorum_node.raft.read_index import ReadState
 from kvorum_node.raft.types import (
+    Demand,
     GroupId,
     Index,
     NodeId,
@@ -248,7 +249,9 @@ class Group:
 
     def note_reader(self) -> None:
         """Keep the state of a follower as new as possible for some time."""
-        self._ticks_since_read, self.raft.has_readers = 0, True
+        self._ticks_since_read = 0
+        if self.raft.demand is Demand.NONE:
+            self.raft.demand = Demand.READS
 
     def change_members(
         self, changes: Sequence[Change], *, force: bool, deadline: float
@@ -423,9 +426,8 @@ class Group:
     def tick(self, now: float) -> None:
         self.ticked_at = now
         self._ticks_since_read += 1
-        was_read = self._ticks_since_read < _READER_TICKS
-        self.raft.has_watches = self._listener.has_watches()
-        self.raft.has_readers = was_read or self.raft.has_watches
+        reads = Demand.READS if self._ticks_since_read < _READER_TICKS else Demand.NONE
+        self.raft.demand = Demand.WATCHES if self._listener.has_watches() else reads
         self.raft.tick()
         self.now_ms()
         self._expire(now)

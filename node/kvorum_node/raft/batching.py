@@ -11,7 +11,7 @@ Rules:
 - Both only delay something that the network could delay as well, so safety does not depend on them.
 - The delay ends at the next tick, or after `Settings.max_batch_bytes` of entries. The first entry
   after a quiet tick is not delayed.
-- Nothing is delayed for a member that has readers (`Raft.has_readers`). Configurations and
+- Nothing is delayed for a member that has readers (`Raft.demand`). Configurations and
   leadership transfers are not delayed either.
 """
 

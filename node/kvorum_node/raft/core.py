@@ -35,6 +35,7 @@ from kvorum_node.raft.messages import (
 )
 from kvorum_node.raft.read_index import FollowerRequest, ReadState
 from kvorum_node.raft.types import (
+    Demand,
     EntryKind,
     HardState,
     Index,
@@ -83,11 +84,8 @@ class Raft:
         self.ticks_since_leader = 0 if restarted else self.settings.election_ticks
         """Ticks since this member last heard from a leader of any term. The member votes for no
         other candidate during an election timeout. Leases depend on this rule (read_index.py)."""
-        self.has_readers = True
-        """Whether anything waits for the state of this member while it is a follower. The host may
-        change it at any time. Without readers, the state may lag by a few ticks (batching.py)."""
-        self.has_watches = False
-        """Whether some of these readers wait for changes. The leader then reports each commit."""
+        self.demand = Demand.READS
+        """The host may change this at any time. It affects only delays, and never safety."""
         self.freshness = Freshness()
         self.reads: list[ReadState] = []
         self.snapshots_to: list[NodeId] = []
@@ -197,7 +195,7 @@ class Raft:
         """
         role = self.role
         if isinstance(role, Follower) and (
-            self.has_readers or role.elapsed >= self.settings.election_ticks // 2
+            self.demand is not Demand.NONE or role.elapsed >= self.settings.election_ticks // 2
         ):
             return False
         self.ticks_since_leader += 1

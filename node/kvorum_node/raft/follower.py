@@ -17,7 +17,7 @@ from kvorum_node.raft.messages import (
     InstallSnapshot,
     TimeoutNow,
 )
-from kvorum_node.raft.types import Index, LogDiverged, NodeId, Position, node_name
+from kvorum_node.raft.types import Demand, Index, LogDiverged, NodeId, Position, node_name
 
 if TYPE_CHECKING:
     from kvorum_node.raft.core import Raft
@@ -85,9 +85,9 @@ def on_heartbeat(raft: Raft, role: Follower, message: Heartbeat) -> None:
             term=raft.term,
             read_round=message.read_round,
             clock=raft.clock,
-            accepts_batches=not raft.has_readers,
-            has_watches=raft.has_watches,
-            may_wait=message.is_quiet and not raft.has_readers,
+            accepts_batches=raft.demand is Demand.NONE,
+            has_watches=raft.demand is Demand.WATCHES,
+            may_wait=message.is_quiet and raft.demand is Demand.NONE,
         )
     )
 
@@ -119,7 +119,8 @@ def _commit(raft: Raft, role: Follower, index: Index) -> None:
     may_wait = (
         held.is_holding
         and held.size_bytes < raft.settings.max_batch_bytes
-        and not (raft.has_readers or raft.members_are_changing)
+        and raft.demand is Demand.NONE
+        and not raft.members_are_changing
     )
     if not may_wait and raft.log.commit_to(held.index):
         held.is_holding, held.size_bytes = True, 0

@@ -5,7 +5,7 @@ is written `index@term`.
 """
 
 from dataclasses import dataclass, field
-from enum import IntEnum
+from enum import Enum, IntEnum, auto
 from typing import Final, NewType, TypeVar, dataclass_transform
 
 NodeId = NewType("NodeId", int)
@@ -26,6 +26,17 @@ _T = TypeVar("_T")
 def immutable(cls: type[_T]) -> type[_T]:
     """A dataclass that only the type checker freezes. `frozen` makes its creation much slower."""
     return dataclass(slots=True, kw_only=True, unsafe_hash=True)(cls)
+
+
+class Demand(Enum):
+    """What the clients of a follower need from its state. Only the host knows this."""
+
+    NONE = auto()
+    """The follower has no readers, so its state may lag by a few ticks (batching.py)."""
+    READS = auto()
+    """The follower applies an entry as soon as it knows that the entry is committed."""
+    WATCHES = auto()
+    """Some readers wait for changes, so the leader also reports each commit at once."""
 
 
 class EntryKind(IntEnum):

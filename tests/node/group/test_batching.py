@@ -4,6 +4,7 @@ import pytest
 
 from kvorum_node.observability.readiness import Readiness
 from kvorum_node.raft.leader import Leader
+from kvorum_node.raft.types import Demand
 from kvorumpb.v1.kv_pb2 import STALE, Call, GetRequest
 from tests.support.eventually import eventually
 from tests.support.node_group import NodeGroup
@@ -24,11 +25,11 @@ async def test_reads_and_watches_end_the_batching_but_probes_do_not(
 
         await eventually(lambda: accepting() == [True, True])
         Readiness(10.0).why_not(read)
-        assert not read.replica.group.raft.has_readers
+        assert read.replica.group.raft.demand is Demand.NONE
 
         await Client(watched.replica.watches).begin()
         await read.replica.dispatcher.execute([Call(get=GetRequest(key=b"a", consistency=STALE))])
-        assert read.replica.group.raft.has_readers
-        await eventually(lambda: not read.replica.group.raft.has_readers)
+        assert read.replica.group.raft.demand is Demand.READS
+        await eventually(lambda: read.replica.group.raft.demand is Demand.NONE)
         await eventually(lambda: accepting() == [True, False])
         assert [role.progress[node.id].has_watches for node in (read, watched)] == [False, True]

@@ -16,7 +16,7 @@ from kvorum_node.group.newest_state import wait_for_newest_state
 from kvorum_node.group.timing import Timing
 from kvorum_node.peers import transport
 from kvorum_node.raft.messages import AppendEntriesReply, Heartbeat, HeartbeatReply
-from kvorum_node.raft.types import GroupId, NodeId
+from kvorum_node.raft.types import Demand, GroupId, NodeId
 from kvorumpb.v1.kv_pb2 import Call, PutRequest
 from kvorumpb.v1.raft_pb2 import PeerMessage
 from tests.support.driven_node import DrivenNode
@@ -65,10 +65,10 @@ def test_only_the_reply_to_a_leader_that_waits_for_nothing_may_wait() -> None:
     assert [one.is_quiet for one in beats] == [True, False]  # n3 lacks an entry
 
     follower = Host(node=2, voters=3)
-    for has_readers in (True, False):
-        follower.raft.has_readers = has_readers
+    for demand in Demand:
+        follower.raft.demand = demand
         [reply] = follower.ask(replace(beats[0], commit=0))
-        assert reply.may_wait is not has_readers
+        assert reply.may_wait is (demand is Demand.NONE)
 
 
 async def test_a_turn_costs_nothing_for_groups_without_input(
@@ -162,7 +162,7 @@ async def test_looking_up_a_namespace_does_not_make_heartbeats_frequent() -> Non
         [node] = [one.node for one in nodes.members.values() if not one.node.replica.group.leads]
         await eventually(lambda: node.replica.group.raft.can_ask_leader)
         await wait_for_newest_state(node.replica.group)
-        assert not node.replica.group.raft.has_readers
+        assert node.replica.group.raft.demand is Demand.NONE
 
 
 async def test_resting_followers_replace_a_leader_that_stops() -> None:

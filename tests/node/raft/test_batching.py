@@ -6,7 +6,7 @@ import pytest
 
 from kvorum_node.raft.configuration import AddLearner
 from kvorum_node.raft.messages import AppendEntries, Message
-from kvorum_node.raft.types import NodeId
+from kvorum_node.raft.types import Demand, NodeId
 from tests.support.raft_group import HEARTBEAT_TICKS, SETTINGS, Group, Host
 from tests.support.raft_messages import append, heartbeat
 
@@ -15,7 +15,7 @@ def busy_group(voters: int = 3, *, readers_at: int = 1) -> Group:
     """n1 leads, and the followers with the lowest numbers have won the race of this tick."""
     group = Group.of(voters)
     for node, host in group.hosts.items():
-        host.raft.has_readers = node == readers_at
+        host.raft.demand = Demand.READS if node == readers_at else Demand.NONE
     group.elect(1)
     group.tick(HEARTBEAT_TICKS)
     group.propose(1)
@@ -65,7 +65,7 @@ def test_a_follower_with_readers_gets_and_applies_each_entry_at_once() -> None:
 
 def test_only_a_follower_with_watches_learns_of_a_commit_before_the_next_message() -> None:
     group = busy_group(readers_at=3)
-    group[3].raft.has_watches = True
+    group[3].raft.demand = Demand.WATCHES
     group.tick(HEARTBEAT_TICKS)
     last = group.propose(1).index
     assert [host.raft.log.applied for host in group.hosts.values()] == [last, last - 1, last]
@@ -126,7 +126,7 @@ def test_a_configuration_does_not_wait_for_a_tick() -> None:
 
 def test_a_follower_without_readers_applies_once_per_tick() -> None:
     host = Host()
-    host.raft.has_readers = False
+    host.raft.demand = Demand.NONE
     host.ask(append(1, log="1@1", commit=1))
     assert len(host.applied) == 1
     host.ask(append(1, "1@1", "2@1 3@1", commit=2))
