@@ -1,11 +1,67 @@
-"""The CPU limit is found in both versions of control groups, also inside a container."""
+"""The load is the used part of the CPU time that a node can get, whatever limits this time."""
 
+import asyncio
 import math
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from kvorum_node import load
 from kvorum_node.load import cpu_limit
+
+
+@pytest.mark.parametrize(
+    ("ran", "waited", "of_process", "cores", "quota", "expected"),
+    [
+        pytest.param(0.0, 0.0, 0.0, 4, "max", 0.0, id="idle, or waiting for the disk"),
+        pytest.param(0.5, 0.0, 0.8, 4, "max", 0.5, id="half of a free core"),
+        pytest.param(0.25, 0.75, 0.3, 4, "max", 1.0, id="starved and never idle"),
+        pytest.param(0.05, 0.5, 0.1, 4, "max", 0.1, id="starved but mostly idle"),
+        pytest.param(0.6, 0.0, 0.8, 1, "max", 0.8, id="all threads on one core"),
+        pytest.param(0.25, 0.0, 0.32, 4, "40", 0.8, id="below a limit"),
+        pytest.param(0.3, 0.0, 0.5, 4, "40", 1.0, id="a burst above a limit"),
+        pytest.param(0.5, None, 0.8, 4, "max", 0.5, id="unknown waiting time"),
+    ],
+)
+async def test_load(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    ran: float,
+    waited: float | None,
+    of_process: float,
+    cores: int,
+    quota: str,
+    expected: float,
+) -> None:
+    """Each interval lasts for one simulated second, in which the node uses the given times."""
+    for folder in ("proc/self", "proc/thread-self", "sys/fs/cgroup"):
+        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / "proc/self/cgroup").write_text("0::/\n")
+    (tmp_path / "sys/fs/cgroup/cpu.max").write_text(f"{quota} 100\n")
+    (tmp_path / "proc/self/status").write_text(f"Pid:\t1\nCpus_allowed:\t00,{2**cores - 1:08x}\n")
+    loads: list[float] = []
+
+    async def sleep(_: float) -> None:
+        if len(loads) == 2:
+            raise asyncio.CancelledError
+        clocks.now += 1
+        if waited is not None:
+            text = f"1 {round(clocks.now * waited * 1e9)} 1\n"
+            (tmp_path / "proc/thread-self/schedstat").write_text(text)
+
+    clocks = SimpleNamespace(
+        now=0,
+        monotonic=lambda: clocks.now,
+        thread_time=lambda: clocks.now * ran,
+        process_time=lambda: clocks.now * of_process,
+    )
+    monkeypatch.setattr(load, "time", clocks)
+    monkeypatch.setattr(load, "asyncio", SimpleNamespace(sleep=sleep))
+    with pytest.raises(asyncio.CancelledError):
+        await load.measure_load(loads.append, tmp_path)
+    assert loads == pytest.approx([expected, expected])
 
 
 @pytest.mark.parametrize(
