@@ -94,9 +94,23 @@ async def test_a_lost_write_is_retried_with_its_origin(
     await writing
     sent = origin(n1, before)
     assert [origin(n2, 0) if loss == "silent leader" else origin(n1, before + 1)] == [sent]
-    # A later write with this ID would acknowledge the lost one, perhaps before its retry.
+
+
+async def test_other_writes_acknowledge_a_blocking_one_only_after_its_end(
+    nodes: Nodes, busy: SyncKV
+) -> None:
+    """Earlier, they would make its retry fail. Afterwards, they are the fence against it."""
+    n1, before = nodes[0], len(nodes[0].calls)
+    n1.script = first(silent)
+    abandoned = asyncio.create_task(asyncio.to_thread(busy.put, "a", 2, timeout=3))
+    await eventually(lambda: len(n1.calls) > before)
+    client, sequence, _ = origin(n1)
+    await asyncio.to_thread(busy.put, "b", 1)
+    assert origin(n1) == (client, sequence + 1, sequence - 1)
+    with pytest.raises(DeadlineExceeded):
+        await abandoned
     await asyncio.to_thread(busy.put, "a", 3)
-    assert origin(n2 if loss == "silent leader" else n1)[0] != sent[0]
+    assert origin(n1) == (client, sequence + 2, sequence + 1)
 
 
 @pytest.mark.parametrize("error", [Overloaded("busy"), ClientForgotten("who?")], ids=repr)

@@ -6,9 +6,10 @@ import pytest
 
 import kvorum
 from kvorum import KV, Closed, DeadlineExceeded
+from kvorumpb.v1.kv_pb2 import Reply
 from tests.support.backends import is_idle
 from tests.support.eventually import cancel, eventually
-from tests.support.fake_server import FakeNode, Nodes, not_leader, silent, succeed, target_of
+from tests.support.fake_server import FakeNode, Nodes, first, not_leader, silent, succeed, target_of
 
 
 async def test_while_waiting_for_a_leader(nodes: Nodes, kv: KV) -> None:
@@ -67,20 +68,13 @@ async def test_a_late_answer_is_not_passed_to_another_call(nodes: Nodes, kv: KV)
 
 
 async def test_a_late_answer_to_an_earlier_attempt_is_ignored(nodes: Nodes, kv: KV) -> None:
-    n1, n2, _ = nodes
-    n1.script = silent
+    n1, _, _ = nodes
+    n1.script = first(lambda _: DeadlineExceeded("too slow"), then=silent)
     reading = asyncio.create_task(kv.get("a"))
-    await eventually(lambda: n1.calls)
-    n2.script = silent
-    for node in nodes:
-        node.follow(n2, term=2)
-    await eventually(lambda: n2.calls)
-    assert n1.calls[0].id != n2.calls[0].id
-    n2.answer(n1.calls[0])
-    await asyncio.sleep(0.05)
-    assert not reading.done()
-    n2.answer(n2.calls[0])
-    await reading
+    await eventually(lambda: len(n1.calls) == 2)
+    n1.answer(n1.calls[0])
+    n1.answer(n1.calls[1], lambda _: Reply(get={}))
+    assert await reading is None
 
 
 async def test_after_a_timeout_nothing_is_left(nodes: Nodes, kv: KV) -> None:

@@ -237,7 +237,6 @@ class TestRepeating:
         n1.break_streams()
         await reading
         assert len(n1.calls) == 2
-        assert n1.calls[0].id != n1.calls[1].id
 
     @pytest.mark.parametrize(
         "error", [Overloaded("busy"), ShuttingDown("bye"), NoLeader("election")]

@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from kvorum import KV, limits
-from kvorum._transport.cluster import session_stream
-from tests.support.backends import backend_of
+from kvorum._shared.batching import MAX_WAIT_SECONDS
+from tests.support.backends import hold_batches, leader_session
 from tests.support.eventually import eventually
 from tests.support.fake_server import Nodes, silent, succeed
 
@@ -23,7 +23,7 @@ async def test_calls_of_one_iteration_of_the_event_loop_share_a_message(
 async def test_calls_made_while_one_is_in_flight_share_the_next_message(
     nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session_stream, "SEND_INTERVAL_SECONDS", 60.0)
+    hold_batches(monkeypatch)
     n1, _, _ = nodes
     n1.script = silent
     calls = [asyncio.create_task(kv.put("k0", 0))]
@@ -42,7 +42,7 @@ async def test_an_unanswered_call_does_not_delay_others(
     nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Long enough for the second call to begin within this time.
-    monkeypatch.setattr(session_stream, "SEND_INTERVAL_SECONDS", 0.2)
+    hold_batches(monkeypatch, 0.2)
     n1, _, _ = nodes
     n1.script = silent
     slow = asyncio.create_task(kv.put("slow", 1))
@@ -54,32 +54,6 @@ async def test_an_unanswered_call_does_not_delay_others(
     assert not slow.done()
     n1.answer(n1.calls[0])
     await slow
-
-
-async def test_a_busy_partition_waits_longer_for_answers(
-    nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(session_stream, "SEND_INTERVAL_SECONDS", 0.0)
-    monkeypatch.setattr(session_stream, "MAX_BUSY_INTERVAL_SECONDS", 3600.0)
-    n1, _, _ = nodes
-    await eventually(lambda: backend_of(kv)._search.leader)
-    session = backend_of(kv)._search.leader
-    session.is_partition = True
-    await kv.put("warm", 1)
-    assert session._answer_seconds > 0
-    session._answer_seconds, n1.script = 3600.0, silent
-    calls = []
-    for count in range(1, session_stream.MIN_BUSY_CALLS):  # A few calls do not wait.
-        calls.append(asyncio.create_task(kv.delete("k")))
-        await eventually(lambda: len(n1.calls) == 1 + count)  # noqa: B023 - it is called at once
-    for _ in range(200):
-        calls.append(asyncio.create_task(kv.delete("k")))
-        await asyncio.sleep(0)
-    n1.script = succeed
-    for call in n1.calls[1:]:
-        n1.answer(call)
-    await asyncio.gather(*calls)
-    assert [len(message.calls) for message in n1.messages] == [*[1] * 8, 200]
 
 
 async def test_the_calls_in_a_message_are_limited(nodes: Nodes, kv: KV) -> None:
@@ -105,7 +79,7 @@ async def test_many_calls_are_sent_in_two_halves_without_waiting(
 ) -> None:
     n1, _, _ = nodes
     await kv.put("warm", 1)
-    monkeypatch.setattr(session_stream, "SEND_INTERVAL_SECONDS", 3600.0)
+    hold_batches(monkeypatch)
     n1.script = silent
     calls = asyncio.gather(*(getattr(kv, method)("k") for _ in range(sum(sizes))))
     await eventually(lambda: len(n1.calls) == 1 + sum(sizes))
@@ -142,11 +116,10 @@ async def test_nothing_is_sent_to_a_node_that_does_not_read(nodes: Nodes, kv: KV
     value = bytes(limits.MAX_BATCH_BYTES - 100)
     await kv.put("read before the pause", 1)
     writes = [asyncio.create_task(kv.put(f"k{i}", value, type="bytes")) for i in range(50)]
-    leader = backend_of(kv)._search.leader
-    assert leader is not None
-    await eventually(lambda: leader.in_flight)
-    await asyncio.sleep(100 * session_stream.SEND_INTERVAL_SECONDS)
-    assert len(leader.unsent) > 30
+    calls = leader_session(kv).calls
+    await eventually(lambda: calls.in_flight)
+    await asyncio.sleep(MAX_WAIT_SECONDS)
+    assert len(calls.unsent()) > 30
     n1.reading.set()
     await asyncio.gather(*writes)
     assert len(n1.calls) == 52

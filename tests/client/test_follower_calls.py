@@ -11,7 +11,7 @@ from kvorum.errors import ClientForgotten, PermissionDenied
 from kvorumpb.v1.kv_pb2 import Leadership, SessionResponse
 from tests.support.backends import backend_of
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.fake_server import FakeNode, Nodes, first, not_leader, silent
+from tests.support.fake_server import FakeNode, Nodes, not_leader, silent
 
 
 async def advise(kv: KV, leader: FakeNode, follower: FakeNode) -> None:
@@ -126,25 +126,6 @@ async def test_a_forwarded_write_keeps_its_number_and_its_doubt(
     with pytest.raises(OutcomeUnknown, match="forgotten"):
         await writing
     assert [call.put for call in n1.calls] == [call.put for call in n2.calls]
-
-
-async def test_a_write_does_not_overtake_a_cancelled_one(nodes: Nodes, kv: KV) -> None:
-    n1, n2, _ = nodes
-    n2.offer_forwarding()
-    await spread(kv, n1, n2)
-    n1.script = first(silent, times=2)
-    older, acquiring = (
-        asyncio.create_task(kv.atomic().put(key, 1).get(key).commit()) for key in ("older", "lock")
-    )
-    await eventually(lambda: len(n1.calls) == 2)
-    acquiring.cancel()
-    await asyncio.wait([acquiring])
-    await kv.delete("lock")
-    assert not n2.calls
-    n1.answer(n1.calls[0])
-    await older
-    await kv.delete("lock")
-    assert n2.calls[0].delete.origin.acknowledged == 3
 
 
 async def test_no_read_waits_for_an_unreachable_follower(nodes: Nodes, kv: KV) -> None:

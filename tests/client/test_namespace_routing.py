@@ -255,7 +255,7 @@ async def test_outdated_redirects_do_not_hide_the_leader(
     n1.script = first(not_leader(n2), then=succeed)
     n2.script = not_leader()
     async with kvorum.open(target_of(*nodes)) as kv:
-        shop = await backend_of(kv).group(GroupInfo(id=2), is_partition=False)
+        shop = await backend_of(kv).group(GroupInfo(id=2))
         await shop.call(Call(get=GetRequest(key=b"k")), timeout_seconds=30)
         assert n2.calls
 

@@ -7,9 +7,10 @@ from functools import partial
 import pytest
 
 from kvorum import KV, DeadlineExceeded, NoNodeReachable, Overloaded, limits
-from kvorum._transport.cluster import leader_search, session_stream
+from kvorum._transport.cluster import leader_search
 from kvorum.limits import MIB
 from kvorumpb.v1.kv_pb2 import Call, CallPart, Reply, ReplyPart, SessionResponse
+from tests.support.backends import hold_batches
 from tests.support.eventually import eventually
 from tests.support.fake_server import FakeNode, Nodes, first, silent, succeed
 
@@ -92,7 +93,7 @@ async def test_small_calls_do_not_wait_for_the_answer_to_a_large_call(
     nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Small calls wait for the answers to the last message with small calls."""
-    monkeypatch.setattr(session_stream, "SEND_INTERVAL_SECONDS", 60.0)
+    hold_batches(monkeypatch)
     n1, _, _ = nodes
     await kv.put("warm", 1)
     n1.script = lambda call: None if call.put.key in (b"first", b"slow") else succeed(call)

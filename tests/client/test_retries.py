@@ -9,7 +9,7 @@ import pytest
 import kvorum
 from kvorum import KV, DeadlineExceeded, InvalidArgument, KvorumError, Overloaded, UniqueViolation
 from kvorum._shared import backoff
-from kvorum._transport.cluster import retries
+from kvorum._transport.cluster import backend
 from kvorum._transport.cluster.retries import MAX_TOKENS, RETRIES_PER_SECOND, RetryBudget
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from kvorumpb.v1.watch_pb2 import BeginWatch, WatchUpdate
@@ -147,7 +147,7 @@ async def test_retries_of_a_call_whose_streams_always_break_are_delayed(
         delays.append(attempts)
         return backoff.jitter(0.01)
 
-    monkeypatch.setattr(retries, "backoff_seconds", short_backoff)
+    monkeypatch.setattr(backend, "backoff_seconds", short_backoff)
     n1, _, _ = nodes
     n1.script = silent
     writing = asyncio.create_task(kv.put("a", 1))

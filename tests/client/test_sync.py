@@ -33,9 +33,8 @@ from kvorum import (
 )
 from kvorum._blocking.wrapper import entries
 from kvorum._threads.loop_thread import LoopThread
-from kvorum._transport.cluster import session_stream
 from kvorum.local_cluster.cluster import LocalCluster
-from tests.support.backends import unanswered_calls
+from tests.support.backends import hold_batches, unanswered_calls
 from tests.support.eventually import eventually
 from tests.support.fake_server import Nodes, silent, succeed, target_of
 
@@ -168,7 +167,7 @@ async def test_calls_of_64_threads_share_messages(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Like the threads of a Flask or Django process: calls wait while a message is in flight."""
-    monkeypatch.setattr(session_stream, "SEND_INTERVAL_SECONDS", 60.0)
+    hold_batches(monkeypatch)
     n1, _, _ = nodes
     kv = await asyncio.to_thread(kvorum.open_sync, target_of(*nodes))
     await asyncio.to_thread(kv.put, "warm", 1)

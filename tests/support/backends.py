@@ -6,7 +6,10 @@ function of this module, so that a change of the private attributes affects only
 
 from typing import Any
 
+import pytest
+
 from kvorum import KV, SyncKV
+from kvorum._shared import batching
 from kvorum._transport.embedded.node_thread import ThreadedGroup
 from kvorum.toolkit import unwrap
 from kvorum_node.requests.dispatch import Dispatcher
@@ -43,11 +46,12 @@ def is_idle(kv: KV) -> bool:
     backend = backend_of(kv)
     return not (
         unanswered_calls(kv)
-        or backend._numbering.waiting
+        or backend._writes._new
+        or backend._writes._returned
         or backend._search._waiting
         or backend._retries._delayed
         or backend._retries.held_back
-        or any(session.unsent or session.in_flight for session in sessions_of(backend))
+        or any(not session.is_idle for session in sessions_of(backend))
     )
 
 
@@ -59,6 +63,12 @@ def sessions_of(backend: Any) -> list[Any]:
 def leader_session(kv: KV) -> Any:
     """The session that leads to the leader, directly or through a relay. None if there is none."""
     return backend_of(kv)._search.leader
+
+
+def hold_batches(monkeypatch: pytest.MonkeyPatch, seconds: float = 3600) -> None:
+    """Let new calls wait this long for an answer to the last batch."""
+    monkeypatch.setattr(batching, "MIN_WAIT_SECONDS", seconds)
+    monkeypatch.setattr(batching, "MAX_WAIT_SECONDS", seconds)
 
 
 def advise(kv: KV | SyncKV, address: str) -> None:

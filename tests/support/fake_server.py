@@ -277,7 +277,8 @@ class _Stream:
     def answer(self, call: Call, script: Script) -> None:
         reply = script(call)
         if isinstance(reply, KvorumError):
-            reply = Reply(error=to_status(reply, retry_delay_ms=20))
+            delay_ms = None if reply.retry_delay_seconds else 20
+            reply = Reply(error=to_status(reply, retry_delay_ms=delay_ms))
         if reply is not None:
             reply.id = call.id
             self.say(SessionResponse(replies=[reply]))

@@ -46,7 +46,7 @@ class BlockingStream:
         self,
         shared: BlockingChannel,
         method: str,
-        metadata: Sequence[tuple[str, str]],
+        metadata: Sequence[tuple[str, str | bytes]],
         release: Callable[[], None],
     ) -> None:
         """Start the RPC. `release` is called at its end, also if this raises `Unsupported`."""

@@ -4,9 +4,10 @@ A sender has to serialize each call or reply to learn its size. Joining the resu
 copying the objects into a message and serializing them again.
 """
 
+from collections.abc import Sequence
 from functools import lru_cache
 
-from kvorumpb.v1.kv_pb2 import Reply, ReplyPart
+from kvorumpb.v1.kv_pb2 import Reply, ReplyPart, SessionResponse
 
 
 @lru_cache(maxsize=1024)
@@ -30,7 +31,14 @@ class ReplyAssembly:
         self._data: dict[int, bytearray] = {}
         self._missing: dict[int, int] = {}
 
-    def take(self, part: ReplyPart) -> Reply | None:
+    def replies_of(self, response: SessionResponse) -> Sequence[Reply]:
+        """Return the replies that are complete with this response."""
+        replies = response.replies[:]
+        if response.HasField("part") and (large := self._take(response.part)) is not None:
+            replies.append(large)
+        return replies
+
+    def _take(self, part: ReplyPart) -> Reply | None:
         """Add a part. Returns the reply if it is complete."""
         if part.total_bytes:
             self._data[part.id] = bytearray()

@@ -73,6 +73,15 @@ def is_read_only(transaction: Transaction) -> bool:
     return True
 
 
+def is_renewal(call: Call) -> bool:
+    """Whether the call only renews a key lease, or the record of a lock or a job that it checks."""
+    transaction = call.txn.transaction
+    if len(transaction.operations) != 1:
+        return False
+    name = transaction.operations[0].WhichOneof("operation")
+    return name == "renew_lease" or (name == "touch" and bool(transaction.checks))
+
+
 def is_forwardable_write(call: Call) -> bool:
     """Whether a follower forwards this call of a session: a write whose result is small.
 

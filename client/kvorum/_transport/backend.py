@@ -91,7 +91,7 @@ class RootBackend(Backend):
     """The backend that `open` creates. Its own calls go to `default`."""
 
     @abstractmethod
-    async def group(self, info: GroupInfo, *, is_partition: bool) -> Backend:
+    async def group(self, info: GroupInfo) -> Backend:
         """Return the backend of another group. It shares the connections, and ends with this one.
 
         Its calls raise `NamespaceNotFound` once its namespace was dropped.

@@ -1,8 +1,7 @@
 """Unanswered calls and their deadlines.
 
-A pending call is in one dict of calls at a time, its `home`. It gets a new ID for every attempt, so
-that a late answer to an earlier attempt is ignored. The origin of a write stays the same in all
-attempts, so that the cluster recognizes the write.
+A call gets a new ID for every attempt, so that a late answer to an earlier attempt is ignored. The
+origin of a write stays the same in all attempts, so that the cluster recognizes the write.
 """
 
 import asyncio
@@ -15,6 +14,7 @@ from typing import Final, NamedTuple
 from kvorum import limits
 from kvorum._shared.namespaces import OF_THE_CATALOGUE
 from kvorum._shared.operations import is_read_only
+from kvorum._shared.outbox import OutgoingCall
 from kvorum._transport.cluster.window import Window
 from kvorum.errors import (
     DeadlineExceeded,
@@ -61,24 +61,19 @@ class Attempt(NamedTuple):
     """The window from which a lost write has its origin."""
 
 
-class PendingCall:
+class PendingCall(OutgoingCall):
     """One unanswered call. The backend owns it, and the caller awaits its `future`."""
 
     __slots__ = (
         "any_node",
         "attempts",
         "breaks",
-        "call",
-        "deadline",
-        "future",
-        "home",
-        "id",
-        "is_write",
         "lost",
+        "needs_token",
         "origin",
+        "place",
         "request",
-        "sent",
-        "sent_at",
+        "sequence",
         "timeout_seconds",
         "too_stale",
         "window",
@@ -86,25 +81,22 @@ class PendingCall:
 
     def __init__(self, call: Call, timeout_seconds: float, loop: asyncio.AbstractEventLoop) -> None:
         check_loop(loop)
-        self.call = call
+        self.request = request = call.WhichOneof("request") or ""
+        """The name of the field that contains the request."""
+        deadline, writes = loop.time() + timeout_seconds, is_write(call, request)
+        super().__init__(call, deadline, loop.create_future(), is_write=writes)
         self.timeout_seconds = timeout_seconds
-        self.deadline = loop.time() + timeout_seconds
-        self.future: asyncio.Future[Reply] = loop.create_future()
-        self.id = 0
-        self.home: dict[int, PendingCall] | None = None
         self.attempts = 0
         self.breaks = 0
         """How many streams have broken while they had this call."""
-        self.request = request = call.WhichOneof("request") or ""
-        """The name of the field that contains the request."""
-        self.is_write = is_write(call, request)
+        self.place = 0
+        """A write that has begun later has a higher place."""
+        self.needs_token = False
+        """True if the next attempt of a write counts towards the budget for retries."""
         self.window: Window | None = None
+        self.sequence = 0
         self.origin: Origin | None = None
         """The part of the call with the client ID and the number of the write."""
-        self.sent = False
-        """True after the call was sent to a node, until a node answers that it has not executed
-        it."""
-        self.sent_at = 0.0
         self.lost = False
         """True if an attempt was sent and its outcome is unknown."""
         self.any_node = is_stale(call, request) or (
@@ -121,36 +113,28 @@ class PendingCall:
 
     def follow(self, attempt: Attempt) -> None:
         """Continue the call after an attempt outside the event loop."""
+        self.attempts = 1
         self.deadline -= time.monotonic() - attempt.began_at
         self.lost, self.breaks, self.window = attempt.lost, int(attempt.lost), attempt.window
         if attempt.window is not None:
-            self.origin = getattr(self.call, self.request).origin
+            self.origin = origin = getattr(self.call, self.request).origin
+            self.sequence = origin.sequence
 
     def number(self, window: Window) -> None:
         """Give the write the next number of the window."""
         origin: Origin = getattr(self.call, self.request).origin
         origin.client_id = window.client_id
-        origin.sequence = window.take()
+        origin.sequence = self.sequence = window.take()
         self.window, self.origin = window, origin
-
-    def abandon(self) -> None:
-        """Note that the caller has given up without an answer."""
-        if self.window is not None and self.origin is not None:
-            self.window.abandoned = max(self.window.abandoned, self.origin.sequence)
 
     def settle(self) -> None:
         """Release the number of a write, because the write will not be sent again."""
-        if self.window is not None and self.origin is not None:
-            self.window.settle(self.origin.sequence)
-        self.window = self.origin = None
+        if self.window is not None:
+            self.window.settle(self.sequence, is_abandoned=self.sent or self.lost)
+        self.window, self.origin, self.sequence = None, None, 0
 
     def prepare(self, now: float) -> None:
-        """Set the fields of the call that differ between attempts."""
-        remaining_ms = int((self.deadline - now) * 1000)
-        self.call.id = self.id
-        if not 0 < remaining_ms <= limits.MAX_CALL_TIMEOUT_MS:
-            remaining_ms = 1 if remaining_ms <= 0 else limits.MAX_CALL_TIMEOUT_MS
-        self.call.timeout_ms = remaining_ms
+        super().prepare(now)
         if self.window is not None and self.origin is not None:
             self.origin.acknowledged = self.window.acknowledged
 
@@ -159,16 +143,8 @@ class PendingCall:
         self.prepare(now)
         self.sent, self.sent_at = True, now
 
-    def move(self, home: "dict[int, PendingCall] | None", new_id: int = 0) -> None:
-        """Remove the call from its present home, and add it to another one with a new ID."""
-        if self.home is not None:
-            self.home.pop(self.id, None)
-        self.home = home
-        self.id = new_id
-        if home is not None:
-            home[new_id] = self
-
     def succeed(self, reply: Reply) -> None:
+        self.sent = self.lost = False
         if not self.future.done():
             self.future.set_result(reply)
 

@@ -153,10 +153,7 @@ class Resolver:
         is_partitioned = info.partitions > 0
         try:
             async with asyncio.timeout_at(deadline):
-                groups = [
-                    await self.root.group(group, is_partition=is_partitioned)
-                    for group in info.groups
-                ]
+                groups = [await self.root.group(group) for group in info.groups]
         except TimeoutError:
             raise DeadlineExceeded(
                 f"the namespace {name!r} was not opened within {timeout_seconds:g} s: the disk is"

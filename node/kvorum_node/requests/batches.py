@@ -1,29 +1,22 @@
 """Collects unary calls that arrive together in one dispatch, like the calls of a session message.
 
 The writes of a batch share a log entry, its reads share a read round, and all calls share the
-overhead of the dispatch. A batch is dispatched when it contains half of all unanswered calls, while
-the other half is being executed. If there are only a few calls, none of them waits. If the
-other half is slow, a batch waits only while it grows, and for a limited time.
+overhead of the dispatch. kvorum/_shared/batching.py decides when the batches are dispatched.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, NoReturn
+from typing import NoReturn
 
 from kvorum import limits
+from kvorum._shared.batching import Batching
 from kvorum.errors import Unavailable
 from kvorum_node.access.authorizer import Authorizer, Caller, Credentials, Origin
 from kvorum_node.pacing import Pacer
 from kvorum_node.requests.replies import deliver_replies
 from kvorumpb.v1.kv_pb2 import Call, Reply
-
-WAIT_SECONDS: Final = 0.005
-"""A batch is dispatched if it has not grown for this time."""
-MAX_WAITS: Final = 4
-"""A batch that keeps growing is dispatched after this many times WAIT_SECONDS."""
-MAX_FEW_CALLS: Final = 8
-"""With at most this many unanswered calls, no call waits for others."""
 
 
 class Batches:
@@ -36,7 +29,11 @@ class Batches:
         self._open: dict[Credentials | None, _Batch] = {}
         """By credentials, because the permissions are checked once per batch. None is for all
         callers while access control is disabled."""
-        self._unanswered = 0
+        self._waiting: list[_Batch] = []
+        self._waiting_calls = self._running_calls = 0
+        self._batching = Batching(delays_few=False)
+        self._timer: asyncio.Handle | None = None
+        self._due = math.inf
         self._replies = Pacer()
 
     def add(
@@ -52,60 +49,50 @@ class Batches:
         """
         credentials = None if caller is None or self._authorizer.is_open else caller.credentials
         batch = self._open.get(credentials)
-        if batch is not None and batch.size_bytes + size_bytes > limits.MAX_BATCH_BYTES:
-            # A large call is alone in its batch, so that no small call has to wait for it.
-            self._end(credentials, batch)
-            batch = None
-        if batch is None:
+        # A large call is alone in its batch, so that no small call has to wait for it.
+        if batch is None or batch.size_bytes + size_bytes > limits.MAX_BATCH_BYTES:
             callers = (
                 None if caller is None else _Callers(self._authorizer, credentials, caller.name)
             )
-            batch = self._open[credentials] = _Batch(callers, answered=self._on_answers)
+            batch = self._open[credentials] = _Batch(callers)
+            self._waiting.append(batch)
         if batch.caller is not None:
             batch.caller.add(caller)
-        self._unanswered += 1
-        reply = batch.add(call, size_bytes, known=known)
-        if self._is_due(batch):
-            self._end(credentials, batch)
-        elif batch.timer is None and not batch.has_ended:
-            self._wait(credentials, batch, calls_before=0, waits=0)
-        return reply
+        self._waiting_calls += 1
+        self._schedule()
+        return batch.add(call, size_bytes, known=known)
 
-    def _wait(
-        self, credentials: Credentials | None, batch: "_Batch", calls_before: int, waits: int
-    ) -> None:
-        """Wait for more calls if the batch has grown since the last wait. Otherwise end it."""
-        calls = len(batch.calls)
-        if calls > calls_before and waits < MAX_WAITS:
-            batch.timer = asyncio.get_running_loop().call_later(
-                WAIT_SECONDS, self._wait, credentials, batch, calls, waits + 1
+    def _schedule(self) -> None:
+        """Dispatch the batches when they are due, but not before the next iteration of the loop."""
+        due = self._batching.due(self._waiting_calls, self._running_calls, min_half=1)
+        if self._waiting_calls and due < self._due:
+            if self._timer is not None:
+                self._timer.cancel()
+            loop, self._due = asyncio.get_running_loop(), due
+            is_now = due == -math.inf
+            self._timer = (
+                loop.call_soon(self._dispatch) if is_now else loop.call_at(due, self._dispatch)
             )
-        else:
-            self._end(credentials, batch)
 
-    def _on_answers(self, count: int) -> None:
-        self._unanswered -= count
-        for credentials, batch in self._open.items():
-            if self._is_due(batch):
-                self._end(credentials, batch)
+    def _dispatch(self) -> None:
+        now = asyncio.get_running_loop().time()
+        batches, self._waiting, self._open = self._waiting, [], {}
+        self._running_calls += self._waiting_calls
+        self._waiting_calls, self._timer, self._due = 0, None, math.inf
+        self._batching.note_batch(now)
+        for batch in batches:
+            emit = partial(deliver_replies, self._replies, partial(self._resolve, batch, now))
+            self._start(batch.calls, emit, known=batch.all_known, caller=batch.caller)
+            batch.calls = []  # free their values, which the log has or will have
 
-    def _is_due(self, batch: "_Batch") -> bool:
-        return self._unanswered <= MAX_FEW_CALLS or 2 * len(batch.calls) >= self._unanswered
-
-    def _end(self, credentials: Credentials | None, batch: "_Batch") -> None:
-        """Dispatch the batch in the next iteration of the event loop."""
-        if batch.timer is not None:
-            batch.timer.cancel()
-        if not batch.has_ended:
-            batch.has_ended = True
-            asyncio.get_running_loop().call_soon(self._dispatch, credentials, batch)
-
-    def _dispatch(self, credentials: Credentials | None, batch: "_Batch") -> None:
-        if self._open.get(credentials) is batch:
-            del self._open[credentials]
-        emit = partial(deliver_replies, self._replies, batch.resolve)
-        self._start(batch.calls, emit, known=batch.all_known, caller=batch.caller)
-        batch.calls = []  # free their values, which the log has or will have
+    def _resolve(self, batch: "_Batch", began: float, replies: Sequence[Reply]) -> None:
+        for reply in replies:
+            future = batch.replies.pop(reply.id)
+            if not future.done():  # the caller may be gone
+                future.set_result(reply)
+        self._running_calls -= len(replies)
+        self._batching.note_answers(began, asyncio.get_running_loop().time())
+        self._schedule()
 
 
 class _Callers(Caller):
@@ -128,17 +115,12 @@ class _Callers(Caller):
 class _Batch:
     """Calls, and the futures of their replies. The ID of a call is its position."""
 
-    def __init__(self, caller: _Callers | None, *, answered: Callable[[int], None]) -> None:
-        """`answered` is called with the number of calls that have just got their replies."""
+    def __init__(self, caller: _Callers | None) -> None:
         self.caller = caller
         self.calls: list[Call] = []
         self.size_bytes = 0
         self.all_known = True
-        self.timer: asyncio.TimerHandle | None = None
-        self.has_ended = False
-        """Whether its dispatch is scheduled."""
-        self._answered = answered
-        self._replies: dict[int, asyncio.Future[Reply]] = {}
+        self.replies: dict[int, asyncio.Future[Reply]] = {}
 
     def add(self, call: Call, size_bytes: int, *, known: bool) -> asyncio.Future[Reply]:
         call.id = len(self.calls)
@@ -146,15 +128,8 @@ class _Batch:
         self.size_bytes += size_bytes
         self.all_known = self.all_known and known
         reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-        self._replies[call.id] = reply
+        self.replies[call.id] = reply
         return reply
-
-    def resolve(self, replies: Sequence[Reply]) -> None:
-        for reply in replies:
-            future = self._replies.pop(reply.id)
-            if not future.done():  # the caller may be gone
-                future.set_result(reply)
-        self._answered(len(replies))
 
 
 def _no_common_credentials() -> NoReturn:

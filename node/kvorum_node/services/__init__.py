@@ -5,7 +5,7 @@ authentication.py    which callers may use which methods
 arrival.py           reads the requests of unary calls
 errors.py            ends calls with an error
 kv.py                reads and writes of clients: see unary.py and session.py
-forwarder.py         sends calls to the leader, in the batches of forwarding_stream.py
+forwarder.py         decides which calls go to the leader, and sends them there
 routing.py           finds the group that an RPC selects
 relay.py             passes RPCs on to members that the client cannot reach
 watch.py             watches

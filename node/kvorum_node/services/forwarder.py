@@ -1,12 +1,13 @@
 """Forwards the calls of this node's clients to the leaders of their groups.
 
-The calls of one user to one node share a stream (forwarding_stream.py), whatever their namespaces
-are. The stream has the credentials of this user, so the leader checks permissions as for any other
+The calls of one user to one node share a session, whatever their namespaces are. It has the
+credentials of this user, so the leader checks permissions as for any other
 session. Large calls, calls about namespaces and calls to older versions have their own unary RPCs.
 
 Rules:
 
-- This module makes one attempt, and its error says whether a write may have been applied.
+- This module makes one attempt, and its error says whether a write may have been applied. No call
+  is sent before the other node has answered on the session.
 - A call names its group by ID. The next node may already know a later namespace with the same name.
 - A call does not wait long for a node that is no longer the leader. That node may be frozen.
 - If only a third node has a connection to the leader, that node relays the stream (relay.py).
@@ -15,7 +16,7 @@ Rules:
 import asyncio
 import math
 from collections.abc import Coroutine, Iterable
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final
 
 import grpc.aio
@@ -25,18 +26,18 @@ from kvorum._shared import namespaces
 from kvorum._shared.network.channels import Channels, is_connected
 from kvorum._shared.network.cluster_view import Route
 from kvorum._shared.network.relaying import addressed_to
+from kvorum._shared.network.session_stream import SessionStream
 from kvorum._shared.operations import is_forwardable_write
-from kvorum._shared.status import from_rpc_error
-from kvorum.errors import DeadlineExceeded, KvorumError
+from kvorum._shared.outbox import OutgoingCall
+from kvorum._shared.status import describe, from_rpc_error, to_status
+from kvorum.errors import DeadlineExceeded, KvorumError, OutcomeUnknown, Unavailable
 from kvorum_node.access.authorizer import SEVERAL_SOURCES, Caller, Credentials
 from kvorum_node.group.submissions import overloaded
 from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_name
 from kvorum_node.requests.message import Emit, timeout_seconds
-from kvorum_node.requests.spreading import BUSY_LOAD
-from kvorum_node.services.authentication import Metadata, forwarded_credentials, forwarding_metadata
-from kvorum_node.services.forwarding_stream import Forwarded, ForwardingStream
-from kvorumpb.v1.kv_pb2 import Call, Reply, SessionResponse
+from kvorum_node.services.authentication import forwarded_credentials, forwarding_metadata
+from kvorumpb.v1.kv_pb2 import Call, Leadership, Reply
 
 REPLACED_SECONDS: Final = 2.0
 """How long a replaced leader may still answer. If it works, it needs up to an election timeout."""
@@ -47,6 +48,33 @@ _CHECK_SECONDS: Final = 0.25
 _SERVICE: Final = "/kvorumpb.v1.KV/"
 
 
+class Forwarded(OutgoingCall):
+    """One attempt to execute a call on another node. An error is passed on in the reply."""
+
+    __slots__ = ("abandon_at", "credentials", "group", "route", "size_bytes")
+
+    size_bytes: int
+    group: GroupId
+    route: Route
+    credentials: Credentials
+    abandon_at: float
+    """When to give up the call. It is finite only while another node is known to lead the group."""
+
+    def answer(self, reply: Reply) -> None:
+        if not self.future.done():
+            self.future.set_result(reply)
+
+    def fail(self, error: KvorumError) -> None:
+        self.answer(Reply(error=to_status(error)))
+
+    def abandon(self, why: str) -> None:
+        """Give up, with an error that says whether the call may have been applied."""
+        self.fail(OutcomeUnknown(why) if self.is_write and self.sent else Unavailable(why))
+
+
+_Session = SessionStream[Forwarded]
+
+
 class Forwarder:
     """The forwarded calls of one node."""
 
@@ -54,8 +82,8 @@ class Forwarder:
         self._node = node
         self._loop = asyncio.get_running_loop()
         self._channels = Channels(node.security)
-        self._streams: dict[tuple[Route, Credentials], ForwardingStream] = {}
-        self._tasks: dict[ForwardingStream | Forwarded, asyncio.Task[None]] = {}
+        self._sessions: dict[tuple[Route, Credentials], _Session] = {}
+        self._tasks: dict[_Session | Forwarded, asyncio.Task[None]] = {}
         self._pending: dict[asyncio.Future[Reply], Forwarded] = {}
         self._pending_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -82,6 +110,10 @@ class Forwarder:
                 return Route(addresses[witness], node_name(leading.node))
         return Route(addresses[leader]) if leader and leader in addresses else None
 
+    def route_of_write(self, group: GroupId) -> Route | None:
+        """Return where a write of a client goes first. None: this node executes or refuses it."""
+        return None if self._node.router.is_draining else self.route_to_leader(group)
+
     def forward(
         self,
         call: Call,
@@ -98,17 +130,28 @@ class Forwarder:
         """
         deadline = self._loop.time() + timeout_seconds(call.timeout_ms)
         reply: asyncio.Future[Reply] = self._loop.create_future()
-        forwarded = Forwarded(call, size_bytes, writes, group, route, deadline, reply)
+        forwarded = Forwarded(call, deadline, reply, is_write=writes)
+        forwarded.size_bytes, forwarded.group, forwarded.route = size_bytes, group, route
+        forwarded.credentials = forwarded_credentials(self._node, caller)
+        forwarded.abandon_at = math.inf
         if self._pending_bytes + size_bytes > limits.MAX_UNCOMMITTED_BYTES:
             forwarded.fail(overloaded())
             return reply
+        request = call.WhichOneof("request") or ""
         if group != DEFAULT_GROUP:
-            request = getattr(call, call.WhichOneof("request") or "")
-            request.namespace = namespaces.group_reference(group)
+            getattr(call, request).namespace = namespaces.group_reference(group)
         call.source = "" if caller is None else caller.origin.source
-        key = route, forwarded_credentials(self._node, caller)
+        key = route, forwarded.credentials
         try:
-            (self._streams.get(key) or self._open(*key)).submit(forwarded)
+            # The audit log takes the origin of a call about namespaces from its RPC.
+            is_single = (
+                size_bytes > limits.MAX_BATCH_BYTES or request in namespaces.OF_THE_CATALOGUE
+            )
+            session = None if is_single else self._sessions.get(key) or self._open(*key)
+            if session is None or (session.is_open and not session.leadership.can_forward):
+                self._start_single(forwarded)
+            else:
+                session.submit(forwarded)
         except KvorumError as error:  # The files for TLS are unreadable.
             forwarded.abandon(str(error))
         self._pending[reply] = forwarded
@@ -120,13 +163,9 @@ class Forwarder:
         self, group: GroupId, calls: Iterable[Call], emit: Emit, caller: Caller | None
     ) -> list[Call]:
         """Forward the writes of a session. Returns the calls that this node has to answer."""
-        others = []
+        others, route = [], self.route_of_write(group)
         for call in calls:
-            if (
-                is_forwardable_write(call)
-                and not self._node.router.is_draining
-                and (route := self.route_to_leader(group))
-            ):
+            if route is not None and is_forwardable_write(call):
                 answer = partial(_emit_copy, emit, call.id)
                 self.forward(
                     call, call.ByteSize(), writes=True, group=group, route=route, caller=caller
@@ -135,70 +174,84 @@ class Forwarder:
                 others.append(call)
         return others
 
+    # Callbacks of the sessions.
+
+    def on_leadership(self, session: _Session, leadership: Leadership) -> None:
+        if not leadership.can_forward:
+            for forwarded in session.calls.unsent():
+                self._start_single(forwarded)
+
+    def on_reply(self, session: _Session, pending: Forwarded, reply: Reply) -> None:
+        del session
+        pending.answer(reply)
+
     def _on_ended(self, reply: asyncio.Future[Reply]) -> None:
         forwarded = self._pending.pop(reply)
+        forwarded.move(None)
         self._pending_bytes -= forwarded.size_bytes
         if (single := self._tasks.get(forwarded)) is not None:
             single.cancel()
 
-    def _start(self, owner: ForwardingStream | Forwarded, work: Coroutine[Any, Any, None]) -> None:
+    def _start(self, owner: _Session | Forwarded, work: Coroutine[Any, Any, None]) -> None:
         task = self._tasks[owner] = asyncio.create_task(work, name=f"{self._node} forwarding")
         task.add_done_callback(lambda _: self._tasks.pop(owner))
         self._timer = self._timer or self._loop.call_later(_CHECK_SECONDS, self._check)
 
-    def _metadata(self, route: Route, credentials: Credentials, source: str) -> Metadata:
-        own = forwarding_metadata(self._node, route.address, credentials, source)
-        return own + addressed_to(route.member)
-
-    def _open(self, route: Route, credentials: Credentials) -> ForwardingStream:
-        channel = self._channels.to(route.address)
-        rpc: grpc.aio.StreamStreamMultiCallable[bytes, SessionResponse] = channel.stream_stream(
-            f"{_SERVICE}Session",
-            response_deserializer=SessionResponse.FromString,
+    def _open(self, route: Route, credentials: Credentials) -> _Session:
+        metadata = forwarding_metadata(self._node, route.address, credentials, SEVERAL_SOURCES)
+        session = self._sessions[route, credentials] = SessionStream(
+            route, self._channels.to(route.address), self, metadata=metadata, delays_few=False
         )
-        stream = self._streams[route, credentials] = ForwardingStream(
-            rpc(metadata=self._metadata(route, credentials, SEVERAL_SOURCES)),
-            f"the connection of {self._node} to the node at {route.address}",
-            lambda one: self._start(one, self._send_single(one, channel, credentials)),
-            partial(self._is_busy, route.address),
-        )
+        self._start(session, self._serve(session, (route, credentials)))
+        return session
 
-        async def run() -> None:
-            try:
-                await stream.run()
-                self._channels.doubt(route.address)
-            finally:
-                if self._streams.get((route, credentials)) is stream:
-                    del self._streams[route, credentials]
+    async def _serve(self, session: _Session, key: tuple[Route, Credentials]) -> None:
+        """Run the session until it ends, and then pass on or answer all its calls."""
+        why = "it was closed"
+        try:
+            if isinstance(cause := await session.run(), grpc.aio.AioRpcError):
+                why = describe(cause)
+                if not session.is_open and cause.code() is grpc.StatusCode.UNAUTHENTICATED:
+                    for forwarded in session.calls.unsent():  # The audit log needs each address.
+                        self._start_single(forwarded)
+            self._channels.doubt(session.address)
+        finally:
+            if self._sessions.get(key) is session:
+                del self._sessions[key]
+            name = f"the connection of {self._node} to the node at {session.address}"
+            for forwarded in (*session.calls.unsent(), *session.calls.in_flight.values()):
+                forwarded.abandon(f"{name} has failed: {why}")
 
-        self._start(stream, run())
-        return stream
+    def _start_single(self, forwarded: Forwarded) -> None:
+        forwarded.move(None)
+        self._start(forwarded, self._send_single(forwarded))
 
-    def _is_busy(self, address: str) -> bool:
-        nodes = self._node.replica.group.addresses.items()
-        return any(self._node.load(node) > BUSY_LOAD for node, known in nodes if known == address)
-
-    async def _send_single(
-        self, forwarded: Forwarded, channel: grpc.aio.Channel, credentials: Credentials
-    ) -> None:
-        address, field = forwarded.route.address, forwarded.call.WhichOneof("request") or ""
+    async def _send_single(self, forwarded: Forwarded) -> None:
+        (address, member), field = forwarded.route, forwarded.call.WhichOneof("request") or ""
+        try:
+            channel = self._channels.to(address)
+        except KvorumError as error:  # The files for TLS are unreadable.
+            forwarded.abandon(str(error))
+            return
         # The status of a failed call does not say whether gRPC has sent the request.
         if not await is_connected(channel):
             forwarded.abandon(f"{self._node} cannot connect to the node at {address}")
-        if forwarded.reply.done():
+        if forwarded.future.done():
             return
         rpc: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
         rpc = channel.unary_unary(_SERVICE + field.title().replace("_", ""))
+        credentials, source = forwarded.credentials, forwarded.call.source
         answering = rpc(
             getattr(forwarded.call, field).SerializeToString(),
             timeout=forwarded.deadline - self._loop.time(),
-            metadata=self._metadata(forwarded.route, credentials, forwarded.call.source),
+            metadata=forwarding_metadata(self._node, address, credentials, source)
+            + addressed_to(member),
         )
-        forwarded.is_sent, forwarded.call = True, Call()  # This frees a large value.
+        forwarded.sent, forwarded.call = True, Call()  # This frees a large value.
         try:
             data, reply = await answering, Reply()
         except grpc.aio.AioRpcError as error:
-            forwarded.fail(from_rpc_error(error, write=forwarded.writes))
+            forwarded.fail(from_rpc_error(error, write=forwarded.is_write))
         else:
             getattr(reply, field).SetInParent()
             getattr(reply, field).MergeFromString(data)
@@ -206,26 +259,25 @@ class Forwarder:
 
     def _check(self) -> None:
         """End the calls that wait in vain, and close unused streams."""
-        now = self._loop.time()
+        now, is_replaced = self._loop.time(), cache(self._is_replaced)
         for forwarded in self._pending.values():
             if now >= forwarded.deadline:
                 forwarded.fail(DeadlineExceeded("the leader has not answered in time"))
-            elif not self._is_replaced(forwarded):
+            elif not is_replaced(forwarded.group, forwarded.route):
                 forwarded.abandon_at = math.inf
-            elif now >= forwarded.abandon_at or not forwarded.is_sent:
+            elif now >= forwarded.abandon_at or not forwarded.sent:
                 forwarded.abandon(f"the former leader has not answered {self._node}")
             else:
                 forwarded.abandon_at = min(forwarded.abandon_at, now + REPLACED_SECONDS)
-        for key, stream in tuple(self._streams.items()):
-            stream.drop_ended()
-            if stream.is_idle and now > stream.used_at + IDLE_SECONDS:
-                self._tasks[self._streams.pop(key)].cancel()
+        for key, session in tuple(self._sessions.items()):
+            if session.is_unused_for(IDLE_SECONDS):
+                self._tasks[self._sessions.pop(key)].cancel()
         self._timer = self._loop.call_later(_CHECK_SECONDS, self._check) if self._tasks else None
 
-    def _is_replaced(self, forwarded: Forwarded) -> bool:
-        if self._node.router.leader_of(forwarded.group)[1] == self._node.id:
+    def _is_replaced(self, group: GroupId, route: Route) -> bool:
+        if self._node.router.leader_of(group)[1] == self._node.id:
             return True
-        return self.route_to_leader(forwarded.group) not in (None, forwarded.route)
+        return self.route_to_leader(group) not in (None, route)
 
 
 def _emit_copy(emit: Emit, call: int, replying: asyncio.Future[Reply]) -> None:

@@ -13,11 +13,12 @@ from kvorum.errors import PermissionDenied, Unavailable
 from kvorum.security.tokens import create_token
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.authorizer import Authorizer, Caller, Credentials, Origin
-from kvorum_node.requests.batches import MAX_WAITS, Batches
+from kvorum_node.requests.batches import Batches
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.message import Emit
 from kvorumpb.v1.access_pb2 import AccessRules, Permission
 from kvorumpb.v1.kv_pb2 import Call, Reply
+from tests.support.backends import hold_batches
 from tests.support.calls import error_of, get, put
 from tests.support.eventually import eventually
 
@@ -145,7 +146,7 @@ async def test_calls_are_collected_while_many_others_are_running(
     rules: Rules, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They then share a dispatch, and its log entry or read round."""
-    monkeypatch.setattr("kvorum_node.requests.batches.WAIT_SECONDS", 3600)
+    hold_batches(monkeypatch)
     carried_out: list[tuple[list[Call], Emit]] = []
 
     class Slow:
@@ -166,26 +167,11 @@ async def test_calls_are_collected_while_many_others_are_running(
     assert [len(calls) for calls, _ in carried_out] == [20, 3]
 
 
-@pytest.mark.parametrize(
-    ("arrivals", "size"), [([0], 1), ([2, 0], 3), ([1] * MAX_WAITS, 1 + MAX_WAITS)]
-)
-async def test_a_batch_waits_for_slow_calls_only_while_it_grows(
-    rules: Rules, monkeypatch: pytest.MonkeyPatch, arrivals: list[int], size: int
-) -> None:
-    """`arrivals` has the number of new calls during each wait."""
-    never_answers, call_later = Mock(), Mock()
+async def test_a_batch_does_not_wait_for_slow_calls_forever(rules: Rules) -> None:
+    never_answers = Mock()
     batches = Batches(never_answers.dispatch, rules.authorizer)
     for _ in range(20):
         add(batches, get(0, b"slow"))
     await asyncio.sleep(0)
-    with monkeypatch.context() as patch:
-        patch.setattr(asyncio.get_running_loop(), "call_later", call_later)
-        add(batches, get(0, b"a"))
-        for count in arrivals:
-            assert never_answers.dispatch.call_count == 1
-            for _ in range(count):
-                add(batches, get(0, b"a"))
-            _, on_timer, *arguments = call_later.call_args.args
-            on_timer(*arguments)
-            await asyncio.sleep(0)
-    assert [len(call.args[0]) for call in never_answers.dispatch.call_args_list] == [20, size]
+    add(batches, get(0, b"a"))
+    await eventually(lambda: never_answers.dispatch.call_count == 2)

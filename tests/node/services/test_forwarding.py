@@ -15,17 +15,18 @@ import pytest_asyncio
 from google.protobuf.message import Message
 
 from kvorum import limits
+from kvorum._shared.batching import FEW_CALLS
 from kvorum._shared.network.relaying import WANTS_FORWARDING, addressed_to
 from kvorum._shared.status import to_status
 from kvorum.errors import KvorumError, LimitExceeded, NotLeader, Overloaded
 from kvorum.local_cluster.processes import free_ports
 from kvorum_node.config import NodeConfig
 from kvorum_node.process.server import serve
-from kvorum_node.requests.batches import MAX_FEW_CALLS
-from kvorum_node.services import forwarder, forwarding_stream
+from kvorum_node.services import forwarder
 from kvorum_node.services.authentication import FORWARDED
 from kvorum_node.services.errors import abort
 from kvorumpb.v1 import cluster_pb2, kv_pb2, raft_pb2
+from tests.support.backends import hold_batches
 from tests.support.calls import error_of
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.links import Link
@@ -215,7 +216,7 @@ async def test_many_calls_of_sessions_and_unary_methods_share_a_message(
     follower: Follower, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, leader = follower
-    monkeypatch.setattr(forwarding_stream, "BATCH_SECONDS", 3600)
+    hold_batches(monkeypatch)
     may_answer, submitted = asyncio.Event(), []
 
     async def script(request: Any, context: Any) -> Message:
@@ -223,11 +224,14 @@ async def test_many_calls_of_sessions_and_unary_methods_share_a_message(
         return await echo_size(request, context)
 
     leader.script = script
-    early = await send_unanswered(follower, MAX_FEW_CALLS)
-    submit = forwarding_stream.ForwardingStream.submit
-    monkeypatch.setattr(
-        forwarding_stream.ForwardingStream, "submit", lambda *all: submitted.append(submit(*all))
-    )
+    early = await send_unanswered(follower, FEW_CALLS)
+    forward = forwarder.Forwarder.forward
+
+    def counted(*arguments: Any, **options: Any) -> Any:
+        submitted.append(arguments)
+        return forward(*arguments, **options)
+
+    monkeypatch.setattr(forwarder.Forwarder, "forward", counted)
     puts = [kv_pb2.PutRequest(key=b"k", value=bytes(size)) for size in range(10)]
     unary = asyncio.gather(*map(client.kv, puts))
     of_sessions = asyncio.gather(
@@ -237,7 +241,7 @@ async def test_many_calls_of_sessions_and_unary_methods_share_a_message(
     may_answer.set()
     assert [response.revision for response in await unary] == list(range(10))
     assert [(one.id, one.put.revision) for one in await of_sessions] == [(1, n) for n in range(10)]
-    assert leader.batches == [1] * MAX_FEW_CALLS + [20]
+    assert leader.batches == [1] * FEW_CALLS + [20]
     early.cancel()
 
 
@@ -246,11 +250,11 @@ async def test_slow_calls_hold_up_no_others_and_their_memory_is_limited(
     follower: Follower, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     client, leader = follower
-    slow = await send_unanswered(follower, 2 * MAX_FEW_CALLS)
+    slow = await send_unanswered(follower, 2 * FEW_CALLS)
     leader.script = echo_size
     large = kv_pb2.PutRequest(key=b"k", value=bytes(2 * limits.MIB))
     assert (await client.kv(large)).revision == 2 * limits.MIB
-    assert sum(leader.batches) == 2 * MAX_FEW_CALLS, "a large call has its own RPC"
+    assert sum(leader.batches) == 2 * FEW_CALLS, "a large call has its own RPC"
     session = Session(client, (WANTS_FORWARDING,))
     assert (await session.ask(put={"key": b"k"})).HasField("put")
     monkeypatch.setattr(limits, "MAX_UNCOMMITTED_BYTES", 50)

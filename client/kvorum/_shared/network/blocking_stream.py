@@ -22,7 +22,7 @@ class BlockingChannels:
         self._channels: dict[tuple[str, object], BlockingChannel] = {}
 
     def open(
-        self, address: str, method: str, metadata: Sequence[tuple[str, str]]
+        self, address: str, method: str, metadata: Sequence[tuple[str, str | bytes]]
     ) -> BlockingStream:
         """Start an RPC. Raises `Unsupported`, and the errors of `connect_blocking`."""
         if not read_switch(BLOCKING_SESSIONS_VARIABLE, default=True):

@@ -4,12 +4,12 @@
        ^                                           │
        └──────────── not applied: retry ───────────┘
 
-leader_search.py has the streams to the nodes, and the calls that wait for one. This module decides
-what an answer, or the lack of one, means for a call.
+leader_search.py has the streams to the nodes, and the reads that wait for one. Writes wait in
+write_queue.py. This module decides what an answer, or the lack of one, means for a call.
 
 All calls are retried until their deadlines. Reads, and writes that were certainly not applied, can
 always be sent again. Other writes can be sent again because the cluster recognizes them by client
-ID and number (registration.py), and applies them once. The caller gets an error in only two cases:
+ID and number (window.py), and applies them once. The caller gets an error in only two cases:
 
 - The deadline has passed without an answer: `DeadlineExceeded.maybe_applied`.
 - The cluster has forgotten the client, because there are too many: writes that may have been
@@ -31,13 +31,15 @@ The streams of their groups then report new members.
 import asyncio
 import logging
 from collections.abc import Iterable
+from functools import partial
 from itertools import count
 from typing import Final
 
 import grpc.aio
 
+from kvorum import limits
 from kvorum._platform import forks
-from kvorum._shared.backoff import jitter
+from kvorum._shared.backoff import backoff_seconds, jitter
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum._shared.namespaces import DEFAULT_GROUP, OF_THE_CATALOGUE
 from kvorum._shared.status import from_rpc_error, from_status
@@ -45,27 +47,20 @@ from kvorum._transport.backend import Backend, Feed, RootBackend, Wait
 from kvorum._transport.cluster.blocking_sessions import BlockingSessions
 from kvorum._transport.cluster.connections import Connections
 from kvorum._transport.cluster.follower_calls import FollowerCalls
-from kvorum._transport.cluster.known_node import (
-    PACE_SECONDS,
-)
+from kvorum._transport.cluster.known_node import PACE_SECONDS, Session
 from kvorum._transport.cluster.leader_search import GRACE_SECONDS, LeaderSearch
 from kvorum._transport.cluster.leadership import LeaderView
-from kvorum._transport.cluster.registration import Numbering
-from kvorum._transport.cluster.retries import Retries, because, is_refusal
-from kvorum._transport.cluster.session_stream import SessionStream
+from kvorum._transport.cluster.retries import Outcome, Retries, because, is_refusal, outcome_of
 from kvorum._transport.cluster.watches import ClusterWatches
+from kvorum._transport.cluster.write_queue import WriteQueue
 from kvorum._transport.pending import Attempt, Deadlines, PendingCall, check_loop
 from kvorum.errors import (
     ClientForgotten,
     Closed,
-    DeadlineExceeded,
     KvorumError,
     NamespaceNotFound,
-    NoLeader,
-    NotLeader,
     OutcomeUnknown,
     QuotaExceeded,
-    ShuttingDown,
     TooStale,
     Unauthenticated,
 )
@@ -102,17 +97,21 @@ class ClusterBackend(RootBackend):
             reconcile=self._reconcile,
             on_ended=self._on_ended,
             has_calls=lambda: bool(self._deadlines.calls),
+            take_back=lambda pending: self._writes.take_back(pending),  # noqa: PLW0108 - created below
         )
-        self._numbering = Numbering(self._deadlines, self._ids, self._route)
-        self._retries = Retries(self._ids, self._route, lambda: self._search.last_failure)
+        self._retries = Retries(self._ids, self._search.send, lambda: self._search.last_failure)
+        self._writes: Final[WriteQueue] = WriteQueue(
+            self._deadlines,
+            choose=self._session_for_write,
+            send_to_leader=self._search.send,
+            take_token=self._retries.take_token,
+        )
         self._pace: asyncio.TimerHandle | None = None
         self._closed = self._uses_data = False
         self._is_resting = of is not None
         self._identity = connections.identity
         self._watches = ClusterWatches(self.call, connections, info)
-        self._followers = FollowerCalls(
-            connections, info.id, self._ids, self._numbering, self._route
-        )
+        self._followers = FollowerCalls(connections, info.id, self._retry)
         self.advice: Final = self._followers.advice
         self._blocking = BlockingSessions(
             connections.blocking, self._followers, lambda: self._search.leader, self._reconcile
@@ -121,7 +120,7 @@ class ClusterBackend(RootBackend):
             forks.add_connection(self)
             self._reconcile()
 
-    async def group(self, info: GroupInfo, *, is_partition: bool) -> Backend:
+    async def group(self, info: GroupInfo) -> Backend:
         known = self._connections.groups.get(info.id)
         if known is not None and known.is_outdated:
             await known.close()
@@ -129,11 +128,9 @@ class ClusterBackend(RootBackend):
             raise Closed("the store is closed")
         if info.id not in self._connections.groups:
             backend = self._connections.groups[info.id] = self._create_group(info)
-            search = backend._search  # noqa: SLF001 - of this class
-            search.is_partition = is_partition
             for replica in info.replicas:
                 if replica.node == info.leader:
-                    search.observe(0, replica.node, replica.address)
+                    backend._search.observe(0, replica.node, replica.address)  # noqa: SLF001 - of this class
         return self._connections.groups[info.id]
 
     @property
@@ -155,32 +152,29 @@ class ClusterBackend(RootBackend):
         self._deadlines.add(pending)
         if not self._uses_data:
             self._uses_data = pending.request not in OF_THE_CATALOGUE
-        if self._connections.is_paused or attempt or not self._followers.submit(pending):
-            self._route(pending)
+        self._send(pending)
         if self._pace is None:
             self._on_pace_timer()
         try:
             return await pending.future
-        except (asyncio.CancelledError, DeadlineExceeded):
-            pending.abandon()
-            raise
         finally:
             self._deadlines.calls.discard(pending)
             pending.move(None)
-            pending.settle()
-            if self._numbering.waiting and not self._closed:
-                self._numbering.send_waiting()
+            if pending.is_write:
+                self._writes.end(pending)
 
     def call_here(self, call: Call, timeout_seconds: float, wait: Wait | None) -> Reply | Declined:
         if wait is None or self._deadlines.calls:  # Concurrent calls share messages in the loop.
             return DECLINED
-        outcome = self._blocking.call(call, timeout_seconds)
-        if not isinstance(outcome, Attempt):
-            return outcome
+        resume = partial(self._resume, call, timeout_seconds, wait)
+        return self._blocking.call(call, timeout_seconds, self._writes.window, resume)
+
+    def _resume(self, call: Call, timeout_seconds: float, wait: Wait, attempt: Attempt) -> Reply:
+        """Let the event loop continue the call of a blocking session, and wait for it."""
         try:
-            return wait(self.call(call, timeout_seconds=timeout_seconds, attempt=outcome))
+            return wait(self.call(call, timeout_seconds=timeout_seconds, attempt=attempt))
         except Closed:
-            if outcome.window is None:
+            if attempt.window is None:
                 raise
             raise Closed("the store was closed", maybe_applied=True) from None
 
@@ -228,7 +222,7 @@ class ClusterBackend(RootBackend):
 
     # Callbacks of the sessions.
 
-    def on_leadership(self, session: SessionStream, leadership: Leadership) -> None:
+    def on_leadership(self, session: Session, leadership: Leadership) -> None:
         """Update what is known about the leader from the report of a node.
 
         Raises Unavailable if the node belongs to another cluster.
@@ -249,7 +243,7 @@ class ClusterBackend(RootBackend):
         self._search.on_leadership(session, leadership)
         self._reconcile()
 
-    def on_reply(self, session: SessionStream, pending: PendingCall, reply: Reply) -> None:
+    def on_reply(self, session: Session, pending: PendingCall, reply: Reply) -> None:
         """Complete a call with the reply of a node, or handle the error in the reply."""
         if reply.HasField("error"):
             self._on_error(session, pending, reply)
@@ -259,46 +253,42 @@ class ClusterBackend(RootBackend):
         pending.succeed(reply)
         self._retries.on_answer()
 
-    def _on_error(self, session: SessionStream, pending: PendingCall, reply: Reply) -> None:
-        is_write = pending.is_write
-        error = from_status(reply.error, write=is_write)
-        match error:
-            case NotLeader() | NoLeader() | ShuttingDown():
+    def _on_error(self, session: Session, pending: PendingCall, reply: Reply) -> None:
+        error = from_status(reply.error, write=pending.is_write)
+        match outcome_of(error), error:
+            case Outcome.WRONG_NODE, _:
                 if pending.any_node:
                     self._search.nodes.of(session).lacked_at = self._loop.time()
                 self._search.on_refusal(session, error)
                 self._search.wait_for_leader(pending)
-                self._reconcile()
-            case TooStale() if pending.any_node:
+            case _, TooStale() if pending.any_node:
                 pending.any_node, pending.too_stale = False, error
                 self._search.wait_for_leader(pending)
-                self._reconcile()
-            case KvorumError(retryable=True):
-                self._retries.add(pending, error.retry_delay_seconds)
-            case OutcomeUnknown() | DeadlineExceeded():
-                pending.lost = is_write
-                self._retries.add(pending, None)
-            case Unauthenticated():
+            case _, Unauthenticated():
                 # There may be a newer token. Otherwise the node rejects the next stream.
                 self._search.retire(session)
                 self._search.wait_for_leader(pending)
-                self._reconcile()
-            case QuotaExceeded() if pending.lost:
-                # This attempt was not applied, but an earlier one may have been.
-                self._retries.add(pending, None)
-            case ClientForgotten():
+            case _, ClientForgotten():
                 self._on_forgotten(pending, error)
-            case _:
+            case _, QuotaExceeded() if pending.lost:
+                # This attempt was not applied, but an earlier one may have been.
+                self._retry(pending, error)
+            case Outcome.FINAL, _:
                 # This is the answer to the call. It is not stored as the last failure, because it
                 # can contain keys and values.
-                pending.refuse(error, session.address, is_old=not session.knows_namespaces)
+                pending.refuse(error, session.address, is_old=not session.leadership.group)
                 self._retries.on_answer()
                 return
+            case outcome, _:
+                pending.lost |= outcome is Outcome.UNKNOWN and pending.is_write
+                self._retry(pending, error)
+                return
         self._search.last_failure = error
+        self._reconcile()
 
     def _on_forgotten(self, pending: PendingCall, error: ClientForgotten) -> None:
         """The cluster does not know the client. Retry unapplied writes with a new client ID."""
-        self._numbering.on_forgotten(pending.window)
+        self._writes.on_forgotten(pending.window)
         if pending.lost:
             doubt = OutcomeUnknown(
                 "the cluster has forgotten this client before it answered the write, which may or"
@@ -307,13 +297,52 @@ class ClusterBackend(RootBackend):
             pending.fail(doubt, error)
         else:
             pending.settle()
-            self._retries.add(pending, None)
+            self._retry(pending, error)
 
     # Routing and retries.
 
-    def _route(self, pending: PendingCall) -> None:
-        if not pending.is_write or pending.window is not None or self._numbering.assign(pending):
-            self._search.send(pending)
+    def _send(self, pending: PendingCall) -> None:
+        """Send a call that is new to the event loop."""
+        if not pending.is_write:
+            if (follower := self._follower_for(pending)) is not None:
+                follower.submit(pending)
+            else:
+                self._search.send(pending)
+            return
+        pending.place = next(self._ids)
+        if pending.lost:
+            self._writes.take_back(pending)
+        else:
+            self._writes.add(pending)
+        if self._search.leader is None:
+            self._reconcile()
+
+    def _follower_for(self, pending: PendingCall) -> Session | None:
+        return None if self._connections.is_paused else self._followers.session_for(pending)
+
+    def _session_for_write(self, pending: PendingCall, in_use: Session | None) -> Session | None:
+        """Return the stream for a write. Advice is no reason to wait for the leader's to drain."""
+        if in_use is not None and in_use is self._search.leader:
+            return in_use
+        return self._follower_for(pending) or self._search.session_for_write()
+
+    def _retry(self, pending: PendingCall, error: KvorumError | None) -> None:
+        """Send the call to the leader after a pause, when the budget allows it."""
+        asked_seconds = None if error is None else error.retry_delay_seconds
+        if error is not None and outcome_of(error) is not Outcome.FINAL:
+            self._search.last_failure = error
+        pause_seconds = backoff_seconds(pending.attempts, asked_seconds)
+        pending.attempts += 1
+        pending.sent = False
+        pending.move(None)
+        if pending.future.done() or self._loop.time() + (asked_seconds or 0) >= pending.deadline:
+            self._writes.end(pending)  # The call only waits for its deadline.
+        elif pending.is_write and _keeps_its_place(pending, error):
+            pending.needs_token = True
+            self._writes.take_back(pending, pause_seconds)
+        else:
+            self._retries.add(pending, pause_seconds)
+            self._writes.release(pending)
 
     def _on_pace_timer(self) -> None:
         if self._deadlines.calls:
@@ -343,13 +372,14 @@ class ClusterBackend(RootBackend):
                 self._wake()
             return
         self._search.reconcile()
+        self._writes.send()
 
-    def _on_ended(self, session: SessionStream, cause: Exception | None) -> None:
-        for pending in tuple(session.in_flight.values()):
+    def _on_ended(self, session: Session, cause: Exception | None) -> None:
+        for pending in tuple(session.calls.in_flight.values()):
             if pending.lost:
                 # Delayed, because this call may break the streams, or the node may break all
                 # streams.
-                self._retries.add(pending, None)
+                self._retry(pending, None)
             else:
                 pending.lost = True
                 self._search.wait_for_leader(pending)
@@ -370,11 +400,23 @@ class ClusterBackend(RootBackend):
             return
         search = self._search
         nodes, cause = tuple(search.nodes.direct), self._identity.refusal or search.last_failure
-        error = pending.cluster_deadline_error(
-            nodes, str(search.view), because(cause), search.heard_at
+        # A call that has waited behind others, or for a batch, had a node to go to.
+        is_connected = search.leader is not None and not (
+            pending.is_write and self._writes.window is None
         )
+        heard_at = self._loop.time() if is_connected else search.heard_at
+        error = pending.cluster_deadline_error(nodes, str(search.view), because(cause), heard_at)
         logger.debug("gave up a %s: %s", pending.call.WhichOneof("request"), error)
         pending.fail(error, cause)
+
+
+def _keeps_its_place(write: PendingCall, error: KvorumError | None) -> bool:
+    """Return whether later writes wait for the retry of this one.
+
+    Small writes must not wait for a large one, and deletions must be able to free a full quota.
+    """
+    is_large = write.call.ByteSize() > limits.MAX_BATCH_BYTES
+    return write.window is None or not (is_large or isinstance(error, QuotaExceeded))
 
 
 def _namespace_lost() -> NamespaceNotFound:

@@ -13,14 +13,14 @@ Rules:
 
 - The sessions of all groups share one connection to each node, which carries one call at a time.
   Other calls go through the event loop.
-- A session has a client ID of its own. If the outcome of a write is unknown, the event loop gets
-  this ID with the write, and the session is never used again.
+- A write gets its number from the window of the event loop (window.py), so that the later writes of
+  the store carry the fence against it. It needs a moment without other unanswered writes.
+- After a call without a final answer, the session is never used again.
 """
 
 import asyncio
 import logging
 import math
-import secrets
 import time
 from collections.abc import Callable
 from contextlib import suppress
@@ -33,15 +33,16 @@ from kvorum._shared.framing import ReplyAssembly, element_header
 from kvorum._shared.namespaces import DEFAULT_GROUP
 from kvorum._shared.network.blocking_stream import BlockingChannels, BlockingStream, Unsupported
 from kvorum._shared.network.cluster_identity import are_replaced
+from kvorum._shared.network.session_stream import METHOD
+from kvorum._shared.outbox import timeout_ms
 from kvorum._shared.status import from_status
 from kvorum._transport.cluster.advice import Advice
 from kvorum._transport.cluster.follower_calls import FollowerCalls
-from kvorum._transport.cluster.known_node import PACE_SECONDS, PATIENCE_SECONDS
-from kvorum._transport.cluster.retries import is_final
-from kvorum._transport.cluster.session_stream import METHOD, SessionStream
+from kvorum._transport.cluster.known_node import PACE_SECONDS, PATIENCE_SECONDS, Session
+from kvorum._transport.cluster.retries import Outcome, outcome_of
 from kvorum._transport.cluster.window import Window
 from kvorum._transport.pending import Attempt, is_write
-from kvorum.errors import DeadlineExceeded, KvorumError, OutcomeUnknown
+from kvorum.errors import KvorumError
 from kvorumpb.v1.kv_pb2 import Call, Reply, SessionResponse
 
 OPENING_CALLS: Final = 50
@@ -67,7 +68,7 @@ class BlockingSessions:
         self,
         channels: BlockingChannels,
         followers: FollowerCalls,
-        leader: Callable[[], SessionStream | None],
+        leader: Callable[[], Session | None],
         reconcile: Callable[[], None],
     ) -> None:
         """Begin without sessions.
@@ -81,16 +82,22 @@ class BlockingSessions:
         self._followers = followers
         self._leader = leader
         self._reconcile = reconcile
-        self._sessions: dict[SessionStream, _Session] = {}
+        self._sessions: dict[Session, _Session] = {}
         """The blocking sessions. The key of each one is its *way*: the session of the event loop
         that leads to the same node."""
         self._timer: asyncio.TimerHandle | None = None
         self._is_supported = True
 
-    def call(self, call: Call, timeout_seconds: float) -> Reply | Attempt | Declined:
+    def call(
+        self,
+        call: Call,
+        timeout_seconds: float,
+        window: Window | None,
+        resume: Callable[[Attempt], Reply],
+    ) -> Reply | Declined:
         """Send the call, and wait for its reply in this thread. Raises the final error of the call.
 
-        An `Attempt` has had no final answer, and the event loop has to continue it.
+        `resume` continues an attempt without a final answer in the event loop, and waits for it.
         """
         request = call.WhichOneof("request") or ""
         writes = is_write(call, request)
@@ -106,11 +113,23 @@ class BlockingSessions:
         if session is None:
             self._count_miss(way)
             return DECLINED
-        if session.lock.locked():
+        if not session.is_free or call.ByteSize() > limits.MAX_BATCH_BYTES // 2:
             return DECLINED
-        # Unlike `acquire`, `with` releases the lock after any exception of a signal handler.
-        with session.lock:
-            return session.call(call, request if writes else "", timeout_seconds)
+        if not writes:
+            outcome = session.call(call, timeout_seconds, writes=False)
+        elif window is None or not (sequence := window.next_if_settled()):
+            return DECLINED
+        else:
+            with window.outside:
+                if not window.take_outside(sequence):
+                    return DECLINED
+                origin = getattr(call, request).origin
+                origin.client_id = window.client_id
+                origin.sequence, origin.acknowledged = sequence, sequence - 1
+                outcome = session.call(call, timeout_seconds, writes=True)
+                if isinstance(outcome, Attempt) and outcome.lost:
+                    return resume(outcome._replace(window=window))
+        return resume(outcome) if isinstance(outcome, Attempt) else outcome
 
     async def close(self, *, grace_seconds: float = 0.0) -> None:
         """Close all sessions. After the grace period, their calls continue in the event loop."""
@@ -124,10 +143,10 @@ class BlockingSessions:
                     session.cancel()
                 await asyncio.sleep(0.001)
 
-    def _is_in_use(self, way: SessionStream) -> bool:
+    def _is_in_use(self, way: Session) -> bool:
         return way is self._leader() or way is self._followers.session
 
-    def _count_miss(self, way: SessionStream) -> None:
+    def _count_miss(self, way: Session) -> None:
         now = time.monotonic()
         shared = self._channels  # The calls of a store can be spread over many partitions.
         if now > shared.counted_since + OPENING_SECONDS:
@@ -137,7 +156,7 @@ class BlockingSessions:
             with suppress(RuntimeError):  # the event loop was closed
                 self._loop.call_soon_threadsafe(self._open, way)
 
-    def _open(self, way: SessionStream) -> None:
+    def _open(self, way: Session) -> None:
         if way in self._sessions or not (self._is_supported and self._is_in_use(way)):
             return
         try:
@@ -174,7 +193,7 @@ class BlockingSessions:
                     self._on_overdue(way, session, waited)
         self._timer = self._loop.call_later(delay, self._supervise) if self._sessions else None
 
-    def _on_overdue(self, way: SessionStream, session: "_Session", waited: float) -> None:
+    def _on_overdue(self, way: Session, session: "_Session", waited: float) -> None:
         # Only the first answer to a write has all its results. The write therefore stays as long
         # as its node is the leader, and the event loop looks for another one in the meantime.
         session.is_late = True
@@ -186,10 +205,10 @@ class BlockingSessions:
 
 
 class _Session:
-    """One blocking session. Its methods require the lock, except for those that end it."""
+    """One blocking session. Its private methods require the lock."""
 
     def __init__(
-        self, stream: BlockingStream, way: SessionStream, advice: Advice, to_leader: bool
+        self, stream: BlockingStream, way: Session, advice: Advice, to_leader: bool
     ) -> None:
         self.lock: Final = stream.shared.lock
         self.is_usable = True
@@ -209,8 +228,8 @@ class _Session:
         self._expected = way.leadership
         self._advice = advice
         self._to_leader = to_leader
-        self._window: Window | None = None
         self._last_id = 0
+        self._arriving = ReplyAssembly()
         self._user = object()
 
     @property
@@ -219,30 +238,38 @@ class _Session:
         stream = self._stream
         return stream is not None and self.lock.locked() and stream.shared.user is self._user
 
-    def call(self, call: Call, write: str, timeout_seconds: float) -> Reply | Attempt | Declined:
-        """Make the first attempt of a call in this thread.
+    @property
+    def is_free(self) -> bool:
+        return self.is_usable and not (self.is_late or self.lock.locked())
 
-        `write` is the name of the field with the request if the call writes, and else empty.
-        """
-        if not self.is_usable or self.is_late or call.ByteSize() > limits.MAX_BATCH_BYTES // 2:
-            return DECLINED
+    def call(self, call: Call, timeout_seconds: float, *, writes: bool) -> Reply | Attempt:
+        """Make the first attempt of a call in this thread."""
+        # Unlike `acquire`, `with` releases the lock after any exception of a signal handler.
+        with self.lock:
+            began_at = time.monotonic()
+            if not self.is_usable:  # Another thread has taken the lock first.
+                return Attempt(began_at)
+            return self._attempt(call, began_at, timeout_seconds, writes=writes)
+
+    def _attempt(
+        self, call: Call, began_at: float, timeout_seconds: float, *, writes: bool
+    ) -> Reply | Attempt:
         if self._stream is not None:
             self._stream.shared.user = self._user
         self.is_usable = False
-        self.began_at = began_at = time.monotonic()
-        self.deadline = began_at + timeout_seconds
-        if not (self.is_open or self._greet()) or (write and not self._number(call, write)):
+        self.began_at, self.deadline = began_at, began_at + timeout_seconds
+        if not (self.is_open or self._greet()):
             return Attempt(began_at)
-        self.is_writing = writes = bool(write)
+        self.is_writing = writes
         reply = self._exchange(call)
         self.is_writing, self.deadline = False, math.inf
         if reply is not None and not reply.HasField("error"):
             self.is_usable = True
             return reply
         error = None if reply is None else from_status(reply.error, write=writes)
-        if error is None or isinstance(error, OutcomeUnknown | DeadlineExceeded):
-            return Attempt(began_at, lost=True, window=self._window if writes else None)
-        if not ((self._to_leader or writes) and is_final(error)):
+        if error is None or (outcome := outcome_of(error)) is Outcome.UNKNOWN:
+            return Attempt(began_at, lost=True)
+        if not ((self._to_leader or writes) and outcome is Outcome.FINAL):
             return Attempt(began_at)
         self.is_usable = True
         try:
@@ -281,38 +308,15 @@ class _Session:
             self.is_open = is_same and (greeting.group or DEFAULT_GROUP) == self._group
         return self.is_open
 
-    def _number(self, call: Call, request: str) -> bool:
-        """Give the write its origin. Returns False if the client could not be registered."""
-        window = self._window
-        if window is None:
-            registration = Call()
-            registration.register_client.client_id = client_id = secrets.randbits(64) or 1
-            reply = self._exchange(registration)
-            if reply is None or reply.HasField("error"):
-                return False
-            window = self._window = Window(client_id)
-        else:
-            window.settle(window.last)
-        origin = getattr(call, request).origin
-        origin.client_id, origin.acknowledged = window.client_id, window.acknowledged
-        origin.sequence = window.take()
-        return True
-
     def _exchange(self, call: Call) -> Reply | None:
         """Return the reply to the call; None if the stream has ended before."""
         self._last_id = call.id = self._last_id + 1
-        remaining_ms = int((self.deadline - time.monotonic()) * 1000)
-        call.timeout_ms = max(1, min(remaining_ms, limits.MAX_CALL_TIMEOUT_MS))
+        call.timeout_ms = timeout_ms(self.deadline - time.monotonic())
         data = call.SerializeToString()
         response = self._receive(element_header(len(data)) + data)
-        parts: ReplyAssembly | None = None
         while response is not None:
-            if response.replies:
-                return response.replies[0]
-            if response.HasField("part"):
-                parts = parts or ReplyAssembly()
-                if (reply := parts.take(response.part)) is not None:
-                    return reply
+            if replies := self._arriving.replies_of(response):
+                return replies[0]
             response = self._receive(None)
         return None
 

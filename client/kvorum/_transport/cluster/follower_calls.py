@@ -2,34 +2,28 @@
 
 The follower answers reads, and forwards small writes. It has a stream of its own, which plays no
 part in finding the leader. A call never waits for this stream to open, and is never retried on it:
-after an error, a silence or the end of the stream, the backend gets the call back and sends it to
-the leader. A write keeps its number, so it is applied once.
+after an error, a silence or the end of the stream, the backend gets the call back, and retries it
+on the leader like any other call. A write keeps its number, so it is applied once.
 """
 
 import asyncio
 import logging
 from collections.abc import Callable
-from itertools import count
 from typing import Any, Final
 
 from kvorum import limits
 from kvorum._shared.namespaces import DEFAULT_GROUP, OF_THE_CATALOGUE
+from kvorum._shared.network.cluster_view import Route
+from kvorum._shared.network.relaying import WANTS_FORWARDING
+from kvorum._shared.network.session_stream import SessionStream
 from kvorum._shared.operations import is_forwardable_write
 from kvorum._shared.status import from_status
 from kvorum._transport.cluster.advice import Advice
 from kvorum._transport.cluster.connections import Connections
-from kvorum._transport.cluster.known_node import PATIENCE_SECONDS
-from kvorum._transport.cluster.registration import Numbering
-from kvorum._transport.cluster.retries import is_final
-from kvorum._transport.cluster.session_stream import SessionStream
+from kvorum._transport.cluster.known_node import PATIENCE_SECONDS, Session
+from kvorum._transport.cluster.retries import Outcome, outcome_of
 from kvorum._transport.pending import PendingCall, is_weak
-from kvorum.errors import (
-    DeadlineExceeded,
-    KvorumError,
-    OutcomeUnknown,
-    Unauthenticated,
-    Unavailable,
-)
+from kvorum.errors import KvorumError, Overloaded, Unavailable
 from kvorumpb.v1.kv_pb2 import Call, Leadership, Reply
 
 IDLE_SECONDS: Final = 10.0
@@ -48,36 +42,30 @@ class FollowerCalls:
         self,
         connections: Connections[Any],
         group: int,
-        ids: "count[int]",
-        numbering: Numbering,
-        give_back: Callable[[PendingCall], None],
+        retry: Callable[[PendingCall, KvorumError | None], None],
     ) -> None:
-        """`give_back` is called with each call that the leader has to answer."""
+        """`retry` gets each call that the leader has to answer, and the error that it has had."""
         self.advice: Final = Advice()
         self._channels = connections.followers
         self._identity = connections.identity
         self._generation = connections.identity.generation
         self._group = group
-        self._ids = ids
-        self._numbering = numbering
-        self._give_back = give_back
+        self._retry = retry
         self._loop = asyncio.get_running_loop()
-        self.session: SessionStream | None = None
+        self.session: Session | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def submit(self, pending: PendingCall) -> bool:
-        """Send a new call to the follower if advised and possible. Returns whether it was sent."""
+    def session_for(self, pending: PendingCall) -> Session | None:
+        """Return the stream to the follower, if it is advised and open, and may get this call."""
         address = self.advice.address()
-        if not address or not self.accepts(pending.call, pending.request, writes=pending.is_write):
-            return False
-        session = self.session
-        if session is None or session.address != address:
+        if not address or pending.attempts or pending.breaks:
+            return None
+        if not self.accepts(pending.call, pending.request, writes=pending.is_write):
+            return None
+        if self.session is None or (self.session.address != address and self.session.is_idle):
             self._open(address)
-            return False
-        if session.is_open and (not pending.is_write or self._numbering.assign(pending)):
-            session.submit(pending)
-        return session.is_open
+        return self.advised_session()
 
     def accepts(self, call: Call, request: str, *, writes: bool) -> bool:
         """Return whether the call is of a kind for the follower. Any thread may ask."""
@@ -86,12 +74,9 @@ class FollowerCalls:
         session = self.session
         if session is not None and not session.leadership.can_forward:  # It may be older.
             return not (writes or is_weak(call, request))
-        window = self._numbering.window
-        if writes and window is not None and window.acknowledged < window.abandoned:
-            return False  # The release of a lock must not overtake its cancelled acquisition.
         return not writes or (is_forwardable_write(call) and call.ByteSize() <= _MAX_WRITE_BYTES)
 
-    def advised_session(self) -> SessionStream | None:
+    def advised_session(self) -> Session | None:
         """Return the open stream that should get a call now. Any thread may ask."""
         session = self.session
         if session is None or not session.is_open:
@@ -106,7 +91,7 @@ class FollowerCalls:
 
     # Callbacks of the session.
 
-    def on_leadership(self, session: SessionStream, leadership: Leadership) -> None:
+    def on_leadership(self, session: Session, leadership: Leadership) -> None:
         """Record the follower's advice. Raise `Unavailable` if it belongs to another cluster."""
         self._identity.check(
             session.address, leadership.cluster_id, leadership.directories, len(leadership.members)
@@ -115,18 +100,20 @@ class FollowerCalls:
             raise Unavailable("the cluster was created again, with other namespaces")
         self.advice.advise(leadership.read_from)
 
-    def on_reply(self, session: SessionStream, pending: PendingCall, reply: Reply) -> None:
+    def on_reply(self, session: Session, pending: PendingCall, reply: Reply) -> None:
         if not reply.HasField("error"):
             pending.succeed(reply)
             return
         error = from_status(reply.error, write=pending.is_write)
-        if pending.is_write and is_final(error):
+        outcome = outcome_of(error)
+        if outcome is Outcome.FINAL and pending.is_write:
             pending.refuse(error, session.address, is_old=False)
             return
-        if error.retryable or isinstance(error, Unauthenticated | OutcomeUnknown):
+        # An overload is no reason to avoid the follower, because the leader has even more work.
+        if outcome is not Outcome.FINAL and not isinstance(error, Overloaded):
             self._fail(session, str(error))
-        pending.sent = isinstance(error, OutcomeUnknown | DeadlineExceeded)
-        self._return(pending)
+        pending.lost |= outcome is Outcome.UNKNOWN and pending.is_write
+        self._retry(pending, error)
 
     # The stream.
 
@@ -138,7 +125,7 @@ class FollowerCalls:
             self.advice.avoid(address)
             return
         session = self.session = SessionStream(
-            address, "", channel, self, self._ids, group=self._group, wants_forwarding=True
+            Route(address), channel, self, group=self._group, metadata=[WANTS_FORWARDING]
         )
         self._channels.count_stream(address, self._group, 1)
         task = self._loop.create_task(self._serve(session), name=f"kvorum calls to {address}")
@@ -146,7 +133,7 @@ class FollowerCalls:
         task.add_done_callback(self._tasks.discard)
         self._check()
 
-    async def _serve(self, session: SessionStream) -> None:
+    async def _serve(self, session: Session) -> None:
         try:
             await session.run()
         finally:
@@ -159,14 +146,12 @@ class FollowerCalls:
             return
         if session.silent_for() > PATIENCE_SECONDS:
             self._fail(session, "it does not answer")
-        elif session.is_idle and (
-            self._loop.time() > max(session.heard_at, session.used_at) + IDLE_SECONDS
-        ):
+        elif session.is_unused_for(IDLE_SECONDS):
             self._end()
         else:
             self._timer = self._loop.call_later(PATIENCE_SECONDS / 2, self._check)
 
-    def _fail(self, session: SessionStream, why: str) -> None:
+    def _fail(self, session: Session, why: str) -> None:
         if session is self.session:
             logger.info("calls go to the leader instead of %s: %s", session.address, why)
             self.advice.avoid(session.address)
@@ -181,11 +166,6 @@ class FollowerCalls:
             session.abort()
             self._channels.count_stream(session.address, self._group, -1)
             self._channels.release(session.address, self._group)
-            for pending in (*session.in_flight.values(), *session.unexecuted_calls()):
-                self._return(pending)
-
-    def _return(self, pending: PendingCall) -> None:
-        pending.lost, pending.sent = pending.maybe_applied, False
-        pending.move(None)
-        if not pending.future.done():
-            self._give_back(pending)
+            for pending in (*session.calls.in_flight.values(), *session.calls.unsent()):
+                pending.lost = pending.maybe_applied
+                self._retry(pending, None)

@@ -13,11 +13,14 @@ from kvorum._shared.backoff import jitter
 from kvorum._shared.network.channels import FAILING_SECONDS, RENEW_SECONDS
 from kvorum._shared.network.cluster_view import ClusterView, Endpoint
 from kvorum._shared.network.relaying import HEAD_START_SECONDS, accepts_tls
+from kvorum._shared.network.session_stream import SessionStream
 from kvorum._transport.cluster.leadership import LeaderView
-from kvorum._transport.cluster.session_stream import SessionStream
+from kvorum._transport.pending import PendingCall
 from kvorum.errors import Unavailable
 from kvorum.security.connection import Security
 from kvorumpb.v1.kv_pb2 import Leadership
+
+Session = SessionStream[PendingCall]
 
 PACE_SECONDS: Final = 0.05
 """How often the client retries a node that is unreachable or not the leader."""
@@ -46,7 +49,7 @@ class KnownNode:
         route has its own, which describes the `member`."""
         self.member: Final = member
         """The member to which the node at `address` relays the stream. Empty: it answers itself."""
-        self.session: SessionStream | None = None
+        self.session: Session | None = None
         self.asked_at = -math.inf
         self.retry_at = 0.0
         self.failed = False
@@ -65,7 +68,7 @@ class KnownNode:
         foreign = isinstance(cause, Unavailable)
         self.retry_at = self.asked_at + (FOREIGN_SECONDS if foreign else jitter(PACE_SECONDS))
 
-    def open_session(self, now: float) -> SessionStream | None:
+    def open_session(self, now: float) -> Session | None:
         """Return the open stream. None if there is none, or if the node is not the leader."""
         if self.session is None or not self.session.is_open or now < self.refused_until:
             return None
@@ -107,19 +110,19 @@ class KnownNodes:
         yield from self.direct.values()
         yield from self._relays.values()
 
-    def of(self, session: SessionStream) -> KnownNode:
+    def of(self, session: Session) -> KnownNode:
         if session.member:
             return self._relays[session.address, session.member]
         return self.direct[session.address]
 
-    def note_answer(self, session: SessionStream, leadership: Leadership) -> None:
+    def note_answer(self, session: Session, leadership: Leadership) -> None:
         node = self.of(session)
         node.failed = False
         node.endpoint.is_proven, node.endpoint.can_relay = True, leadership.can_relay
         self._cluster.has_used_relay |= bool(node.member)
         self._cluster.set_members(leadership.members)
 
-    def session_to(self, view: LeaderView, now: float) -> SessionStream | None:
+    def session_to(self, view: LeaderView, now: float) -> Session | None:
         """Return an open stream to the leader: a direct one, or else a relayed one."""
         named = self.direct.get(view.address)
         if named is None:
@@ -142,7 +145,7 @@ class KnownNodes:
         due = now - jitter(RELAY_RETRY_SECONDS)
         return [relay for relay in relays if relay.session is None and relay.asked_at <= due]
 
-    def least_silent_session(self, now: float) -> SessionStream | None:
+    def least_silent_session(self, now: float) -> Session | None:
         """Return the open stream whose node has owed an answer for the shortest time.
 
         Among the nodes that answer, those that have refused such a call are tried last, in turn.
@@ -156,7 +159,7 @@ class KnownNodes:
         }
         return min(ranks, key=ranks.__getitem__, default=None)
 
-    def sessions_to_probe(self, view: LeaderView, now: float) -> Iterator[SessionStream]:
+    def sessions_to_probe(self, view: LeaderView, now: float) -> Iterator[Session]:
         """Return the idle streams to nodes that cannot relay, unless the leader is connecting.
 
         A call on them finds a leader of an older version, if the nodes do not know the address
@@ -170,7 +173,7 @@ class KnownNodes:
             if session is not None and not node.endpoint.can_relay and session.is_idle:
                 yield session
 
-    def sessions_to_renew(self, now: float) -> Iterator[SessionStream]:
+    def sessions_to_renew(self, now: float) -> Iterator[Session]:
         """Return the streams that a load balancer may have passed to a useless node.
 
         Call this only while no leader answers. The node may hang, or be cut off from the others.

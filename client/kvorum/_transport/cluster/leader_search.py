@@ -1,4 +1,4 @@
-"""Keeps a session to the leader of one group, and the calls that wait for this session.
+"""Keeps a session to the leader of one group, and the reads that wait for this session.
 
 `reconcile` makes all decisions: it adapts the streams and the waiting calls to what is known about
 the cluster. It runs after each event (a call, an answer, a message about the leader, the end of a
@@ -15,7 +15,9 @@ from itertools import count
 from typing import Any, Final
 
 from kvorum._shared.network.channels import RENEW_SECONDS
+from kvorum._shared.network.cluster_view import Route
 from kvorum._shared.network.relaying import HEAD_START_SECONDS
+from kvorum._shared.network.session_stream import SessionOwner, SessionStream
 from kvorum._transport.cluster.connections import Connections
 from kvorum._transport.cluster.known_node import (
     DIRECT_RETRY_SECONDS,
@@ -23,14 +25,12 @@ from kvorum._transport.cluster.known_node import (
     PATIENCE_SECONDS,
     KnownNode,
     KnownNodes,
+    Session,
 )
 from kvorum._transport.cluster.leadership import LeaderView
 from kvorum._transport.cluster.retries import because, is_refusal
-from kvorum._transport.cluster.session_stream import SessionOwner, SessionStream
 from kvorum._transport.pending import PendingCall
-from kvorum.errors import (
-    KvorumError,
-)
+from kvorum.errors import KvorumError
 from kvorum.security.diagnosis import explain_failure
 from kvorumpb.v1.kv_pb2 import Leadership
 
@@ -52,18 +52,21 @@ class LeaderSearch:
         connections: Connections[Any],
         group: int,
         ids: "count[int]",
-        owner: SessionOwner,
+        owner: SessionOwner[PendingCall],
         *,
         reconcile: Callable[[], None],
-        on_ended: Callable[[SessionStream, Exception | None], None],
+        on_ended: Callable[[Session, Exception | None], None],
         has_calls: Callable[[], bool],
+        take_back: Callable[[PendingCall], None],
     ) -> None:
         """Begin without streams.
 
         Args:
             reconcile: calls the method `reconcile`, unless the backend must not connect now.
             on_ended: gets each stream that has ended, with its unanswered calls and the reason.
+            take_back: gets the writes that need another stream.
         """
+        self._take_back = take_back
         self._connections, self._group, self._ids, self._owner = connections, group, ids, owner
         self._reconcile, self._on_ended, self._has_calls = reconcile, on_ended, has_calls
         self._loop = asyncio.get_running_loop()
@@ -74,20 +77,18 @@ class LeaderSearch:
         """When `_review` is due. None while there is a stream to the leader."""
         self._denied_term = -1
         """The last term in which `_review` has found no leader at the address of the leader."""
-        self.leader: SessionStream | None = None
+        self.leader: Session | None = None
         self._logged: KnownNode | None = None
         """The way to the leader that was logged last."""
-        self._proven_leader: SessionStream | None = None
+        self._proven_leader: Session | None = None
         """The session of a node that has answered like a leader, although the nodes name another
         address for the leader."""
-        self._sessions: dict[SessionStream, asyncio.Task[None]] = {}
+        self._sessions: dict[Session, asyncio.Task[None]] = {}
         self._waiting: dict[int, PendingCall] = {}
         self._stagger: asyncio.TimerHandle | None = None
         self._heard_at = 0.0
         """When the client last received a message on a stream that has ended since."""
         self.last_failure: Exception | None = None
-        self.is_partition = False
-        """The sessions of a partition collect calls for longer: see session_stream.py."""
 
     @property
     def heard_at(self) -> float:
@@ -104,7 +105,14 @@ class LeaderSearch:
 
     def wait_for_leader(self, pending: PendingCall) -> None:
         pending.sent = False
-        pending.move(self._waiting, next(self._ids))
+        if pending.is_write:
+            self._take_back(pending)
+        else:
+            pending.move(self._waiting, next(self._ids))
+
+    def session_for_write(self) -> Session | None:
+        """Return the stream to the leader, or else an idle one to a node that may be the leader."""
+        return self.leader or next(self.nodes.sessions_to_probe(self.view, self._loop.time()), None)
 
     def prefer_last_leader(self) -> None:
         """Connect only to the last known leader, unless it does not answer soon."""
@@ -147,14 +155,14 @@ class LeaderSearch:
 
     # What the nodes say.
 
-    def on_leadership(self, session: SessionStream, leadership: Leadership) -> None:
+    def on_leadership(self, session: Session, leadership: Leadership) -> None:
         self.nodes.note_answer(session, leadership)
         if session is self.leader and leadership.term >= self.view.term and not leadership.leader:
             self.view.disclaim()
         is_own = session.address == leadership.address or session.member == leadership.leader
         self.observe(leadership.term, leadership.leader, leadership.address, is_own=is_own)
 
-    def on_refusal(self, session: SessionStream, error: KvorumError) -> None:
+    def on_refusal(self, session: Session, error: KvorumError) -> None:
         """Handle a node's answer that it is not the leader. The answer may name the leader."""
         address = error.metadata.get("address", "")
         if address == session.address and not session.member:
@@ -173,7 +181,7 @@ class LeaderSearch:
         if address and address != session.address:
             self.observe(term, error.metadata.get("leader", ""), address)
 
-    def _leave_wrong_node(self, session: SessionStream) -> None:
+    def _leave_wrong_node(self, session: Session) -> None:
         """The address of the leader has led to another node. Use a relay, and connect again."""
         node = self.nodes.of(session)
         if node.session is session:
@@ -181,7 +189,7 @@ class LeaderSearch:
             self.retire(session)
             self._channels.forget(session.address)
 
-    def note_leader(self, session: SessionStream) -> None:
+    def note_leader(self, session: Session) -> None:
         """Take a node that has answered a call for the leader, unless the node can relay.
 
         A node that cannot relay answers such a call only if it is the leader.
@@ -259,18 +267,21 @@ class LeaderSearch:
             return
         waiting = tuple(self._waiting.values())
         if self.leader is not None and session is not self.leader:
-            waiting += self.leader.release_stale_reads()
+            sent = tuple(one for one in self.leader.calls.in_flight.values() if one.any_node)
+            if sent:  # The leader still owes an answer.
+                self.leader.note_owed(sent[0].sent_at)
+            waiting += sent + self.leader.calls.unsent()
         for pending in waiting:
             if pending.any_node:
                 session.submit(pending)
 
-    def _find_answering(self) -> SessionStream | None:
+    def _find_answering(self) -> Session | None:
         """Return a stream to a node that answers. This is the leader's if the leader answers."""
         if self.leader is not None and self.leader.silent_for() <= PATIENCE_SECONDS:
             return self.leader
         return self.nodes.least_silent_session(self._loop.time()) or self.leader
 
-    def find_leader(self, now: float) -> SessionStream | None:
+    def find_leader(self, now: float) -> Session | None:
         return self.nodes.session_to(self.view, now) or self._proven_leader
 
     def _open_sessions(self, now: float) -> None:
@@ -307,22 +318,15 @@ class LeaderSearch:
     def _open(self, node: KnownNode, now: float) -> None:
         if not self.nodes.may_connect(node, now):
             return
-        session = node.session = SessionStream(
-            node.address,
-            node.member,
-            self._channels.to(node.address),
-            self._owner,
-            self._ids,
-            group=self._group,
-            is_partition=self.is_partition,
-        )
+        route, channel = Route(node.address, node.member), self._channels.to(node.address)
+        session = node.session = SessionStream(route, channel, self._owner, group=self._group)
         self._channels.count_stream(node.address, self._group, 1)
         node.asked_at = now
         self._sessions[session] = self._loop.create_task(
             self._serve(node, session), name=f"kvorum session to {node.address}"
         )
 
-    async def _serve(self, node: KnownNode, session: SessionStream) -> None:
+    async def _serve(self, node: KnownNode, session: Session) -> None:
         cause: Exception | None = None
         try:
             cause = await session.run()
@@ -339,7 +343,7 @@ class LeaderSearch:
             self._forget(node, session, cause)
             self._on_ended(session, cause)
 
-    def _forget(self, node: KnownNode, session: SessionStream, cause: Exception | None) -> None:
+    def _forget(self, node: KnownNode, session: Session, cause: Exception | None) -> None:
         if node.session is session:
             node.session = None
         if session is self._proven_leader:
@@ -350,7 +354,7 @@ class LeaderSearch:
         if cause is not None and not is_refusal(cause):
             self._note_failure(node, session, cause)
 
-    def _note_failure(self, node: KnownNode, session: SessionStream, cause: Exception) -> None:
+    def _note_failure(self, node: KnownNode, session: Session, cause: Exception) -> None:
         # A member that the client has never reached must not hide why the relay has failed.
         is_expected = self._connections.cluster.is_out_of_reach(node.endpoint)
         if self.last_failure is None or not is_expected:
@@ -362,10 +366,10 @@ class LeaderSearch:
         node.note_failure(cause, was_open=session.is_open)
         if not (session.is_open or node.member):
             self._channels.doubt(node.address)
-        for pending in (*session.in_flight.values(), *session.unexecuted_calls()):
+        for pending in (*session.calls.in_flight.values(), *session.calls.unsent()):
             pending.breaks += 1
 
-    def _retire_others(self, leader: SessionStream, now: float) -> None:
+    def _retire_others(self, leader: Session, now: float) -> None:
         """Keep only the stream to the leader, and the attempts to reach it without a relay."""
         named = self.nodes.direct.get(self.view.address) if leader.member else None
         for node in self.nodes:
@@ -378,7 +382,7 @@ class LeaderSearch:
             elif node.session is not leader and node is not named:
                 self.retire(node.session)
 
-    def retire(self, session: SessionStream) -> None:
+    def retire(self, session: Session) -> None:
         """Send no further calls on this stream."""
         node = self.nodes.of(session)
         if node.session is session:
@@ -391,8 +395,8 @@ class LeaderSearch:
         silent = session.silent_for() > PATIENCE_SECONDS
         session.retire(grace_seconds=0.0 if silent else GRACE_SECONDS)
 
-    def requeue(self, session: SessionStream) -> None:
+    def requeue(self, session: Session) -> None:
         """Let all calls of the stream wait for another one, except for writes that were sent."""
-        reads = [pending for pending in session.in_flight.values() if not pending.is_write]
-        for pending in (*reads, *session.unexecuted_calls()):
+        reads = [pending for pending in session.calls.in_flight.values() if not pending.is_write]
+        for pending in (*reads, *session.calls.unsent()):
             self.wait_for_leader(pending)

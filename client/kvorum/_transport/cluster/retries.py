@@ -1,4 +1,4 @@
-"""Limits how often a store retries calls that a cluster refuses.
+"""Says which errors are retried, and limits how often a store retries the calls of a group.
 
 Each call waits longer before each attempt (_shared/backoff.py), but a thousand calls could still
 overload a cluster that has problems. All calls to a group therefore share a budget: a retry takes a
@@ -9,18 +9,19 @@ cluster has recovered, each answered retry pays for the next one, so the waiting
 fast as the cluster answers them.
 
 No call fails because of the budget: calls wait for a token until their deadlines. First attempts
-need no token, because only the program decides how many there are.
+need no token, because only the program decides how many there are. Writes keep their order, so they
+wait for their tokens in write_queue.py.
 """
 
 import asyncio
 import logging
 from collections.abc import Callable
+from enum import Enum, auto
 from itertools import count
 from typing import Final
 
 import grpc.aio
 
-from kvorum._shared.backoff import backoff_seconds
 from kvorum._shared.status import describe, from_rpc_error
 from kvorum._transport.pending import PendingCall
 from kvorum.errors import (
@@ -28,8 +29,11 @@ from kvorum.errors import (
     DeadlineExceeded,
     KvorumError,
     NamespaceNotFound,
+    NoLeader,
+    NotLeader,
     OutcomeUnknown,
     PermissionDenied,
+    ShuttingDown,
     Unauthenticated,
 )
 
@@ -39,10 +43,29 @@ RETRIES_PER_SECOND: Final = 10
 logger = logging.getLogger("kvorum.client")
 
 
-def is_final(error: KvorumError) -> bool:
-    """Return whether this answer to a first attempt is the result of the call."""
-    retried = OutcomeUnknown | DeadlineExceeded | Unauthenticated | ClientForgotten
-    return not (error.retryable or isinstance(error, retried))
+class Outcome(Enum):
+    """What an error in a reply means for the call."""
+
+    FINAL = auto()
+    """The error is the result of the call."""
+    WRONG_NODE = auto()
+    """The call was not applied, and another node may execute it at once."""
+    REFUSED = auto()
+    """The call was not applied, and may succeed later."""
+    UNKNOWN = auto()
+    """A write may have been applied."""
+
+
+def outcome_of(error: KvorumError) -> Outcome:
+    match error:
+        case NotLeader() | NoLeader() | ShuttingDown():
+            return Outcome.WRONG_NODE
+        case KvorumError(retryable=True) | Unauthenticated() | ClientForgotten():
+            return Outcome.REFUSED
+        case OutcomeUnknown() | DeadlineExceeded():
+            return Outcome.UNKNOWN
+        case _:
+            return Outcome.FINAL
 
 
 def is_refusal(cause: Exception | None) -> bool:
@@ -80,11 +103,8 @@ class Retries:
         self._is_warned = False
         """The log already has a warning about delayed retries."""
 
-    def add(self, pending: PendingCall, asked_seconds: float | None) -> None:
-        """Retry the call after a delay. `asked_seconds` is what the node has asked for."""
-        delay = backoff_seconds(pending.attempts, asked_seconds)
-        pending.attempts += 1
-        pending.sent = False
+    def add(self, pending: PendingCall, delay: float) -> None:
+        """Retry the call after a delay."""
         pending.move(self._delayed, next(self._ids))
         self._loop.call_later(delay, self._resume, pending)
 
@@ -96,17 +116,23 @@ class Retries:
 
     def send(self) -> None:
         """Send as many retries as the budget allows, in the order in which they became due."""
-        now = self._loop.time()
-        while self.held_back and self._budget.take(now):
+        while self.held_back and self.take_token():
             self._route(next(iter(self.held_back.values())))
-        if self.held_back and not self._is_warned:
+
+    def take_token(self) -> bool:
+        """Take a token for a retry. Returns False if there is none."""
+        self._is_warned &= not self._budget.is_full
+        if self._budget.take(self._loop.time()):
+            return True
+        if not self._is_warned:
+            self._is_warned = True
             logger.warning(
                 "the cluster refuses calls%s: this client sends at most %d retries per second, and"
                 " one for each answered call",
                 because(self._last_failure()),
                 RETRIES_PER_SECOND,
             )
-        self._is_warned = bool(self.held_back) or (self._is_warned and not self._budget.is_full)
+        return False
 
     def _resume(self, pending: PendingCall) -> None:
         if pending.home is self._delayed:

@@ -34,11 +34,11 @@ from kvorum import limits
 from kvorum._shared.backoff import asked_delay
 from kvorum._shared.namespaces import stream_metadata
 from kvorum._shared.network.relaying import ACCEPTS_REDIRECTS, addressed_to
+from kvorum._shared.network.session_stream import check_group
 from kvorum._shared.status import from_rpc_error
 from kvorum._transport.assembly import Assembly
 from kvorum._transport.backend import Feed
 from kvorum._transport.cluster.connections import Connections
-from kvorum._transport.cluster.session_stream import check_group
 from kvorum._transport.pending import check_loop
 from kvorum.errors import (
     Closed,

@@ -1,48 +1,80 @@
-"""Numbers the writes of a client, so that the cluster applies each of them only once.
+"""Numbers the writes of a store, so that the cluster applies each of them only once, and not late.
 
 A window belongs to one registered client ID. A write gets a number once, and keeps it in all
 attempts. The number is *settled* when the write will not be sent again, because it was answered or
-its caller has given up. `acknowledged` is the number up to which all writes are settled. It is sent
-with each write, and the cluster then deletes the results up to this number. A write whose caller
-has given up therefore does not block others.
+its caller has given up. `acknowledged` is the number up to which all writes are settled, and is
+sent with each write. When the cluster applies this write, it deletes the results up to that number,
+and refuses these numbers from then on. This is the *fence* against a write that was given up, and
+that is still on its way.
+
+The window belongs to the event loop. While no write is unsettled, one other thread may take the
+next number (blocking_sessions.py). The event loop never waits for that thread, which a signal
+handler can interrupt anywhere.
 """
 
+from collections import OrderedDict
+from itertools import count
+from typing import Final
+
 from kvorum import limits
+from kvorum._platform.primitives import new_lock
 
 
 class Window:
     """The numbers of one client ID, from 1."""
 
-    __slots__ = ("_settled", "abandoned", "acknowledged", "client_id", "last")
-
     def __init__(self, client_id: int) -> None:
-        self.client_id = client_id
-        self.last = 0
-        """The last number that was assigned."""
-        self.acknowledged = 0
+        self.client_id: Final = client_id
+        self.outside: Final = new_lock()
+        """Another thread holds this lock until its write is settled."""
+        self._numbers = count(1)
+        """Taking the next number is atomic."""
+        self._last = self._acknowledged = 0
+        self._abandoned = 0
+        """The last write that was given up, although the cluster may still apply it."""
+        self._unsettled = OrderedDict[int, None]()
+
+    @property
+    def acknowledged(self) -> int:
         """All writes up to this number are settled."""
-        self.abandoned = 0
-        """The last write that was given up without an answer. Until a later write acknowledges it,
-        the cluster may still apply it."""
-        self._settled: set[int] = set()
-        """The settled numbers above `acknowledged`."""
+        settled = next(iter(self._unsettled), self._last + 1) - 1
+        if not self.outside.locked():  # Check this last, because the thread may change `_last`.
+            self._acknowledged = settled
+        return self._acknowledged
 
     @property
     def is_full(self) -> bool:
         """True if the cluster would refuse the next number, because it is too far ahead."""
-        return self.last - self.acknowledged >= limits.MAX_CLIENT_WINDOW
+        return self._last - self.acknowledged >= limits.MAX_CLIENT_WINDOW
+
+    def is_fenced(self, sequence: int) -> bool:
+        """Return whether this write would acknowledge all earlier ones that were given up."""
+        return not self.acknowledged < self._abandoned < sequence
 
     def take(self) -> int:
         """Return the number of the next write. The window must not be full."""
-        self.last += 1
-        return self.last
+        sequence = next(self._numbers)
+        self._unsettled[sequence] = None
+        self._last = sequence
+        return sequence
 
-    def settle(self, sequence: int) -> None:
+    def settle(self, sequence: int, *, is_abandoned: bool = False) -> None:
         """Note that the write will not be sent again."""
-        if sequence != self.acknowledged + 1:
-            self._settled.add(sequence)
-            return
-        self.acknowledged = sequence
-        while self.acknowledged + 1 in self._settled:
-            self.acknowledged += 1
-            self._settled.remove(self.acknowledged)
+        self._unsettled.pop(sequence, None)
+        if is_abandoned:
+            self._abandoned = max(self._abandoned, sequence)
+
+    def next_if_settled(self) -> int:
+        """Return the next number if all writes are settled, and else 0. Any thread may ask."""
+        last = self._last
+        if self._unsettled or self.outside.locked():
+            return 0
+        self._acknowledged = last
+        return last + 1
+
+    def take_outside(self, sequence: int) -> bool:
+        """Take the result of `next_if_settled`, unless another write was faster. Hold `outside`."""
+        if next(self._numbers) != sequence:
+            return False
+        self._last = sequence
+        return True

@@ -275,7 +275,7 @@ class EmbeddedBackend(GroupBackend, RootBackend):
         self._whole = node
         self._groups: dict[int, GroupBackend] = {}
 
-    async def group(self, info: GroupInfo, *, is_partition: bool) -> GroupBackend:
+    async def group(self, info: GroupInfo) -> GroupBackend:
         opened = await self._whole.open_group(info.id)
         if self._closed:
             raise Closed("the store was closed")

@@ -25,8 +25,8 @@ from kvorum._shared.namespaces import DEFAULT_GROUP
 from kvorum._transport.backend import Backend, Feed, Wait
 from kvorum._transport.cluster.backend import ClusterBackend
 from kvorum._transport.cluster.connections import Connections
+from kvorum._transport.cluster.known_node import Session
 from kvorum._transport.cluster.retries import because
-from kvorum._transport.cluster.session_stream import SessionStream
 from kvorum._transport.embedded.backend import EmbeddedBackend
 from kvorum._transport.embedded.node_thread import own_in_thread, refuse_own_thread
 from kvorum._transport.pending import Attempt, PendingCall, check_loop
@@ -96,10 +96,10 @@ class GuestBackend(ClusterBackend):
     def _create_group(self, info: GroupInfo) -> ClusterBackend:
         return GuestBackend(self._owner, (self._connections, info))
 
-    async def group(self, info: GroupInfo, *, is_partition: bool) -> Backend:
+    async def group(self, info: GroupInfo) -> Backend:
         if self._owner.embedded is not None:
-            return await self._owner.embedded.group(info, is_partition=is_partition)
-        return await super().group(info, is_partition=is_partition)
+            return await self._owner.embedded.group(info)
+        return await super().group(info)
 
     async def call(
         self, call: Call, *, timeout_seconds: float, attempt: Attempt | None = None
@@ -112,10 +112,7 @@ class GuestBackend(ClusterBackend):
                 # If the disk is too slow, the call goes through the socket, which reports that.
                 with suppress(TimeoutError):
                     async with asyncio.timeout(min(RETRY_SECONDS, timeout_seconds / 10)):
-                        info = GroupInfo(id=self._group)
-                        self._owned = await embedded.group(
-                            info, is_partition=self._search.is_partition
-                        )
+                        self._owned = await embedded.group(GroupInfo(id=self._group))
             if self._owned is not None:
                 return await self._owned.call(call, timeout_seconds=timeout_seconds)
             self._check_place()
@@ -267,7 +264,7 @@ class GuestBackend(ClusterBackend):
 
     # These methods handle the differences between an owner and a node of a cluster.
 
-    def on_leadership(self, session: SessionStream, leadership: Leadership) -> None:
+    def on_leadership(self, session: Session, leadership: Leadership) -> None:
         # An embedded node has no address of its own.
         leadership.address = leadership.members[0] = session.address
         super().on_leadership(session, leadership)

@@ -1,0 +1,167 @@
+"""Numbers the writes of a store to one group, and sends them in the order in which they began.
+
+Every write passes this queue, usually without waiting. The first write in the queue holds up all
+later ones while it waits for one of these conditions:
+
+- The client is registered, and its window has room for another number (window.py).
+- The write carries the fence against all writes that were given up before it.
+- All unanswered writes are on the stream that this write needs. A stream keeps their order, so the
+  writes change to another stream only after the former one has drained.
+- A retry has had its pause, and has a token of the budget (retries.py).
+
+Only the renewal of a lease overtakes waiting writes.
+"""
+
+import asyncio
+import logging
+import math
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Final
+
+from kvorum._shared.operations import is_renewal
+from kvorum._transport.cluster.known_node import Session
+from kvorum._transport.cluster.window import Window
+from kvorum._transport.pending import Deadlines, PendingCall, Registration
+from kvorum.errors import DeadlineExceeded, KvorumError, NoNodeReachable
+from kvorumpb.v1.kv_pb2 import Reply
+
+_TIMER_SECONDS: Final = 0.001
+"""A timer can fire this much early."""
+
+logger = logging.getLogger("kvorum.client")
+
+
+class WriteQueue:
+    """The client ID of one backend, and its unanswered writes."""
+
+    def __init__(
+        self,
+        deadlines: Deadlines,
+        *,
+        choose: Callable[[PendingCall, Session | None], Session | None],
+        send_to_leader: Callable[[PendingCall], None],
+        take_token: Callable[[], bool],
+    ) -> None:
+        """Begin without a client ID.
+
+        Args:
+            choose: returns the stream for a write, if there is one now. It also gets the stream
+                that has unanswered writes.
+            send_to_leader: sends the registration.
+            take_token: returns whether the budget allows a retry.
+        """
+        self.window: Window | None = None
+        self._loop = asyncio.get_running_loop()
+        self._deadlines = deadlines
+        self._choose, self._send_to_leader, self._take_token = choose, send_to_leader, take_token
+        self._registration: Registration | None = None
+        self._new = OrderedDict[int, PendingCall]()
+        self._returned = OrderedDict[int, PendingCall]()
+        """The writes that must be sent again. They precede the new ones."""
+        self._is_sorted = True
+        self._resume_at = 0.0
+        self._sent: set[PendingCall] = set()
+        self._stream: Session | None = None
+        """The stream of the `_sent` writes. None if they must end before others are sent."""
+
+    def add(self, pending: PendingCall) -> None:
+        """Send a new write after all earlier ones."""
+        is_blocked = bool(self._new or self._returned)
+        pending.move(self._new, pending.place)
+        if not is_blocked:
+            self.send()
+        elif (
+            is_renewal(pending.call)
+            and self._number(pending)
+            and (stream := self._choose(pending, None))
+        ):
+            stream.submit(pending)
+
+    def take_back(self, pending: PendingCall, pause_seconds: float = 0.0) -> None:
+        """Send a write again. The later ones on its stream may return too, so wait for them."""
+        pending.sent = False
+        pending.move(self._returned, pending.place)
+        self._sent.discard(pending)
+        self._stream, self._is_sorted = None, False
+        self._resume_at = max(self._resume_at, self._loop.time() + pause_seconds - _TIMER_SECONDS)
+        self._loop.call_later(pause_seconds, self.send)
+
+    def end(self, pending: PendingCall) -> None:
+        """Note that the write will not be sent again, or only with a new number."""
+        pending.settle()
+        self.release(pending)
+
+    def release(self, pending: PendingCall) -> None:
+        """Let later writes go on without this one, which has left its stream."""
+        self._sent.discard(pending)
+        if not self._sent:
+            self._stream = None  # It must not keep the objects of gRPC alive (forks.py).
+        self.send()
+
+    def send(self) -> None:
+        """Send the waiting writes, up to the first one that has to wait longer."""
+        if self._returned and self._stream is None:
+            if self._sent or self._loop.time() < self._resume_at:
+                return
+            if not self._is_sorted:
+                self._is_sorted = True
+                for pending in sorted(self._returned.values(), key=_order_of_retries):
+                    self._returned.move_to_end(pending.id)
+        while queue := self._returned or self._new:
+            pending = next(iter(queue.values()))
+            if pending.future.done():
+                pending.move(None)
+                continue
+            stream = self._choose(pending, self._stream) if self._number(pending) else None
+            if stream is None or (self._sent and stream is not self._stream):
+                return
+            if pending.needs_token and not self._take_token():
+                return
+            self._stream, pending.needs_token = stream, False
+            self._sent.add(pending)
+            stream.submit(pending)
+
+    def on_forgotten(self, window: Window | None) -> None:
+        """The group does not know the client of this window. Further writes get a new client ID."""
+        if window is self.window:
+            logger.warning("the cluster has forgotten this client, which registers again")
+            self.window = None
+
+    def _number(self, pending: PendingCall) -> bool:
+        """Give the write a number if it has none. Returns whether it may be sent with it."""
+        if pending.window is None:
+            if self.window is None:
+                self._register()
+            elif not self.window.is_full:
+                pending.number(self.window)
+        return pending.window is not None and pending.window.is_fenced(pending.sequence)
+
+    def _register(self) -> None:
+        if self._registration is None:
+            self._registration = Registration(self._loop)
+            self._deadlines.add(self._registration)
+            self._registration.future.add_done_callback(self._on_registered)
+            self._send_to_leader(self._registration)
+
+    def _on_registered(self, future: "asyncio.Future[Reply]") -> None:
+        registration, self._registration = self._registration, None
+        if registration is None:
+            raise AssertionError("there is no registration")
+        self._deadlines.calls.discard(registration)
+        registration.move(None)
+        error = future.exception()
+        if error is None:
+            self.window = Window(registration.client_id)
+        elif isinstance(error, KvorumError) and not isinstance(
+            error, DeadlineExceeded | NoNodeReachable
+        ):
+            for pending in (*self._returned.values(), *self._new.values()):
+                if pending.window is None:
+                    pending.fail(error)
+        self.send()
+
+
+def _order_of_retries(pending: PendingCall) -> tuple[float, int]:
+    """Return the key that sorts by number. A write whose client was forgotten has none."""
+    return pending.sequence or math.inf, pending.place
