@@ -2,6 +2,7 @@
 
 dispatch.py        admits calls, and separates reads from writes
 message.py         what the calls of one dispatch have in common
+backlog.py         the writes that wait while their group is overloaded
 reads.py           executes reads when the state is new enough
 writes.py          submits writes to the log
 translation.py     validates a call, and turns it into a command or a read

@@ -5,31 +5,38 @@ share a log entry for their writes and a read round for their reads. A refused c
 the others. An embedded store also has shortcuts, for short reads (direct_reads.py) and for a write
 that is alone (`Driver.commit_alone`). Their calls still pass `Dispatcher.admit`.
 
-Calls are started in the order of their arrival, for one slice per iteration of the event loop
-(pacing.py). Admitted calls continue in reads.py and writes.py.
+Calls are handled in the order of their arrival, for one slice per iteration of the event loop
+(pacing.py). Each call is admitted, and sorted once:
+
+    a read     continues in reads.py
+    a write    continues in writes.py, after the backlog if the group is overloaded (backlog.py)
+    a wait     needs a higher feature level or the newest state, and is then a read or a write
 
 This module makes no decisions about data: validation/ checks the requests, the state machine
 executes them, and kvorum/_shared/status.py encodes errors.
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Sequence
-from copy import copy
+from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
 from google.rpc.status_pb2 import Status
 
 from kvorum._shared.declined import DECLINED, Declined
+from kvorum._shared.operations import is_renewal
 from kvorum._shared.status import to_status
 from kvorum.errors import (
     KvorumError,
+    Overloaded,
     PermissionDenied,
     ShuttingDown,
     TooStale,
+    Unavailable,
 )
 from kvorum_node import validation
 from kvorum_node.access.audit import Audit
-from kvorum_node.access.authorizer import Caller, permissions_of
+from kvorum_node.access.authorizer import Caller
 from kvorum_node.access.calls import require_call
 from kvorum_node.access.permissions import EVERYTHING, Permissions
 from kvorum_node.group.group import Group
@@ -38,10 +45,11 @@ from kvorum_node.machine.steps import Steps
 from kvorum_node.pacing import Pacer
 from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.auditing import audited
+from kvorum_node.requests.backlog import Backlog
 from kvorum_node.requests.level_gate import LevelGate
 from kvorum_node.requests.limiter_keys import LimiterKeys
 from kvorum_node.requests.limiter_reads import result_without_change
-from kvorum_node.requests.message import Emit, Message, timeout_seconds
+from kvorum_node.requests.message import Emit, Message, timeout_seconds, too_late
 from kvorum_node.requests.reads import Reads
 from kvorum_node.requests.replies import (
     deliver_replies,
@@ -56,7 +64,7 @@ from kvorum_node.requests.translation import (
     validated_read,
 )
 from kvorum_node.requests.writes import Writes
-from kvorum_node.stats import Stats, clock
+from kvorum_node.stats import Calls, Stats, clock
 from kvorum_node.storage.engine import is_damage
 from kvorumpb.v1.command_pb2 import (
     CommandBatch,
@@ -104,17 +112,20 @@ class Dispatcher:
         self._reads = Reads(group, self._admission, self._stats.reads, self._refusal)
         self._writes = Writes(group, self._admission, self._stats.writes, audit, self._limiter_keys)
         self._calls = Pacer()
+        self._backlog = Backlog(self._calls, partial(self._write, has_waited=True))
         self.replies = Pacer()
         """Sessions share it while they create replies."""
 
     def drain(self) -> None:
         """Refuse new calls. Calls in progress continue."""
         self._draining = True
+        self._backlog.close()
         self._admission.bulk.flush()
 
     async def close(self) -> None:
         """Refuse new calls, and end long reads with an error."""
         self._draining = True
+        self._backlog.close()
         if self._gate is not None:
             await self._gate.close()
         await self._reads.close()
@@ -124,7 +135,7 @@ class Dispatcher:
 
     def dispatch(
         self,
-        calls: Iterable[Call],
+        calls: Sequence[Call],
         emit: Emit,
         *,
         known: bool = False,
@@ -142,75 +153,133 @@ class Dispatcher:
             known: the calls have no fields that this version does not know, so skip this check.
             caller: whose permissions are checked. None: everything is allowed.
         """
-        self._calls.run(self._start(calls, emit, clock(), known=known, caller=caller))
+        now = asyncio.get_running_loop().time()
+        timeout = max(map(timeout_seconds, {call.timeout_ms for call in calls}), default=0)
+        message = Message(clock(), now, now + timeout, emit, queued_at=now, caller=caller)
+        self._calls.run(self._receive(calls, message, known=known))
 
-    def _start(  # noqa: PLR0912 - one branch for each kind of call, on the hot path
-        self,
-        calls: Iterable[Call],
-        emit: Emit,
-        began: float,
-        *,
-        known: bool,
-        caller: Caller | None,
-        is_confirmed: bool = False,
-    ) -> Steps[None]:
-        """Admit the calls, one in each step, and start their reads and writes.
-
-        `is_confirmed` says that a read round has confirmed this leader since the calls arrived.
-        """
-        if caller is not None and not caller.is_settled:
-            self._start_when_confirmed(tuple(calls), emit, began, known=known, caller=caller)
-            return
-        plain_emit = emit
+    def _receive(self, calls: Sequence[Call], message: Message, *, known: bool) -> Steps[None]:
+        """Sort the calls, as soon as this node knows the newest permissions of their caller."""
         if self._audit is not None and self._audit.includes_data:
-            calls = tuple(calls)
-            emit = audited(self._audit, calls, caller, emit)
-        answered: list[Reply] = []
-        later: list[Call] = []
+            message.emit = audited(self._audit, calls, message.caller, message.emit)
+        if message.caller is None or message.caller.is_settled:
+            yield from self._sort(calls, message, known=known)
+        else:
+            self._after_read_round(calls, message, partial(self._sort, known=known))
+
+    def _sort(self, calls: Sequence[Call], message: Message, *, known: bool) -> Steps[None]:
+        """Admit the calls, one in each step, and pass them on as reads, writes and waits."""
         reads: list[PendingRead] = []
-        writes: list[PendingWrite] = []
-        commands, shortage = CommandBatch(), self._shortage()
-        allowed, rejection = permissions_of(caller)
-        rules = None if caller is None else caller.rules
-        timeouts_ms: set[int] = set()
-        for call in calls:
-            if timeouts_ms:  # not before the first call
+        writes: list[Call] = []
+        waits: list[Call] = []
+        refused: list[Reply] = []
+        shortage, rejection = self._shortage(), message.load_permissions()
+        for position, call in enumerate(self._in_time(calls, message)):
+            if position:
                 yield
             request = call.WhichOneof("request")
-            timeouts_ms.add(call.timeout_ms)
             try:
-                if not self.admit(call, request, shortage, allowed, rejection, known=known):
+                if not self.admit(call, request, shortage, message.allowed, rejection, known=known):
                     assert self._gate is not None  # noqa: S101 - only the gate holds calls back
-                    self._gate.wait(call, partial(self._after_gate, call, plain_emit, emit, caller))
+                    self._gate.wait(call, partial(self._after_gate, call, message))
                 elif only_reads(call, request):
                     reads.append(validated_read(call, request))
-                elif request == "txn" and self._limiter_keys.holds_back(call.txn.transaction):
-                    later.append(call)
-                elif request != "txn" or not (
-                    result := result_without_change(self._group, call.txn)
-                ):
-                    writes.append(self._writes.add(call, request, commands, allowed, caller))
-                elif is_confirmed:
-                    answered.append(result_reply(call.id, request, result, self._stats.reads))
-                    self._stats.reads.seconds.observe(clock() - began)
+                elif request == "txn" and self._needs_read_round(call):
+                    waits.append(call)
                 else:
-                    later.append(call)
+                    writes.append(call)
             except KvorumError as error:
-                answered.append(Reply(id=call.id, error=self._refusal(call, caller, error)))
-                stats = self._stats.reads if only_reads(call, request) else self._stats.writes
-                stats.refuse(error.code)
-        arrived = asyncio.get_running_loop().time()
-        deadline = arrived + max(map(timeout_seconds, timeouts_ms), default=0)
-        message = Message(began, arrived, deadline, emit, allowed, caller, rules)
+                refused.append(self._refuse(call, message, error))
+        if writes and self._backlog.must_wait:
+            self._backlog.add([call for call in writes if not is_renewal(call)], message)
+            writes = list(filter(is_renewal, writes))
         if writes:
-            yield from self._writes.submit(writes, commands, message)
+            yield from self._write(writes, message)
         if reads:
-            self._admission.bulk.note_single_call(arrived)
-            self._reads.start(reads, copy(message) if writes else message)  # Reads change it.
-        if later:
-            self._start_when_confirmed(later, plain_emit, began, known=True, caller=caller)
+            self._admission.bulk.note_single_call(message.arrived)
+            self._reads.start(reads, replace(message))  # Reads change it.
+        if waits:
+            self._after_read_round(waits, message, self._end_wait)
+        if refused:
+            message.emit(refused)
+
+    def _needs_read_round(self, call: Call) -> bool:
+        """Whether a check of a rate limit needs the newest state, to get its key or its answer."""
+        return self._limiter_keys.holds_back(call.txn.transaction) or bool(
+            result_without_change(self._group, call.txn)
+        )
+
+    def _end_wait(self, calls: Sequence[Call], message: Message) -> Steps[None]:
+        """Continue after a read round. A check that changes nothing is answered like a read."""
+        writes, answered = list[Call](), list[Reply]()
+        for call in self._admitted_again(calls, message):
+            if only_reads(call, "txn"):
+                self._reads.start([validated_read(call, "txn")], replace(message))
+            elif result := result_without_change(self._group, call.txn):
+                answered.append(result_reply(call.id, "txn", result, self._stats.reads))
+                self._stats.reads.seconds.observe(clock() - message.began)
+            else:
+                writes.append(call)
+            yield
+        if writes:
+            yield from self._write(writes, message)
         if answered:
-            emit(answered)
+            message.emit(answered)
+
+    def _write(
+        self, calls: Sequence[Call], message: Message, *, has_waited: bool = False
+    ) -> Steps[None]:
+        """Turn admitted calls into commands, one in each step, and submit them."""
+        if has_waited:
+            message = replace(message)
+            calls = self._admitted_again(calls, message)
+        writes, refused, commands = list[PendingWrite](), list[Reply](), CommandBatch()
+        for position, call in enumerate(calls):
+            if position:
+                yield
+            request = call.WhichOneof("request")
+            try:
+                if request == "txn" and self._limiter_keys.holds_back(call.txn.transaction):
+                    raise Unavailable("the leader has changed during the call: retry")
+                allowed, caller = message.allowed, message.caller
+                writes.append(self._writes.add(call, request, commands, allowed, caller))
+            except KvorumError as error:
+                refused.append(self._refuse(call, message, error))
+        if writes:
+            running = self._backlog.running(len(writes), message)
+            yield from self._writes.submit(writes, commands, running)
+        if refused:
+            message.emit(refused)
+
+    def _in_time(self, calls: Sequence[Call], message: Message) -> Sequence[Call]:
+        """Drop the calls that have waited too long, and return the others."""
+        now = asyncio.get_running_loop().time()
+        if now <= message.queued_at:
+            return calls
+        others, late = list[Call](), list[int]()
+        for call in calls:
+            if message.is_late(call, now):
+                late.append(call.id)
+                self._stats_of(call).refuse(Overloaded.code)
+            else:
+                others.append(call)
+        if late:
+            message.emit(refusals(late, too_late()))
+        return others
+
+    def _admitted_again(self, calls: Sequence[Call], message: Message) -> list[Call]:
+        """Refuse the calls that may no longer run after their wait, and return the others."""
+        others, refused = list[Call](), list[Reply]()
+        shortage, rejection = self._shortage(), message.load_permissions()
+        for call in self._in_time(calls, message):
+            try:
+                self.admit(call, call.WhichOneof("request"), shortage, message.allowed, rejection)
+                others.append(call)
+            except KvorumError as error:
+                refused.append(self._refuse(call, message, error))
+        if refused:
+            message.emit(refused)
+        return others
 
     def write_alone(
         self, call: Call, commit: Callable[[Group, CommandBatch], list[TransactionResult] | None]
@@ -225,9 +294,7 @@ class Dispatcher:
         try:
             if not self.admit(call, request, self._shortage()):
                 return DECLINED
-            if request == "txn" and self._limiter_keys.holds_back(call.txn.transaction):
-                return DECLINED
-            if request == "txn" and result_without_change(self._group, call.txn):
+            if request == "txn" and self._needs_read_round(call):
                 return DECLINED
             write = self._writes.add(call, request, commands, EVERYTHING, None)
         except KvorumError:
@@ -240,14 +307,20 @@ class Dispatcher:
             else result_reply(0, request, results[0], self._stats.writes)
         )
 
-    def _after_gate(
-        self, call: Call, emit: Emit, refuse: Emit, caller: Caller | None, error: KvorumError | None
-    ) -> None:
+    def _after_gate(self, call: Call, message: Message, error: KvorumError | None) -> None:
         """Continue with a call that has waited for the feature level."""
         if error is None:
-            self.dispatch([call], emit, known=True, caller=caller)
+            self._after_read_round([call], message, self._end_wait)
         else:
-            refuse(refusals([call.id], error))
+            message.emit(refusals([call.id], error))
+
+    def _stats_of(self, call: Call) -> Calls:
+        is_read = only_reads(call, call.WhichOneof("request"))
+        return self._stats.reads if is_read else self._stats.writes
+
+    def _refuse(self, call: Call, message: Message, error: KvorumError) -> Reply:
+        self._stats_of(call).refuse(error.code)
+        return Reply(id=call.id, error=self._refusal(call, message.caller, error))
 
     def _refusal(self, call: Call, caller: Caller | None, error: KvorumError) -> Status:
         """Return the error for the reply. Logs the call if the caller lacks the permission."""
@@ -257,28 +330,27 @@ class Dispatcher:
             self._audit.refuse(call, caller, error)
         return to_status(error)
 
-    def _start_when_confirmed(
-        self, calls: Sequence[Call], emit: Emit, began: float, *, known: bool, caller: Caller | None
+    def _after_read_round(
+        self,
+        calls: Sequence[Call],
+        message: Message,
+        then: Callable[[Sequence[Call], Message], Steps[None]],
     ) -> None:
-        """Start the calls after a read round, which ensures that the state is the newest."""
-        timeout = max((timeout_seconds(call.timeout_ms) for call in calls), default=0)
-        deadline = asyncio.get_running_loop().time() + timeout
+        """Continue after a read round, which ensures that the state is the newest."""
         try:
-            settled = self._group.read(deadline=deadline)
+            confirmed = self._group.read(deadline=message.deadline)
         except KvorumError as error:
-            emit(refusals([call.id for call in calls], error))
+            message.emit(refusals([call.id for call in calls], error))
             return
 
-        def begin(settled: Read) -> None:
-            error = settled.exception()
-            if error is None:
-                self._calls.run(
-                    self._start(calls, emit, began, known=known, caller=caller, is_confirmed=True)
-                )
+        def resume(confirmed: Read) -> None:
+            if (error := confirmed.exception()) is None:
+                now = confirmed.get_loop().time()
+                self._calls.run(then(calls, replace(message, queued_at=now)))
             else:
-                emit(refusals([call.id for call in calls], error))
+                message.emit(refusals([call.id for call in calls], error))
 
-        settled.add_done_callback(begin)
+        confirmed.add_done_callback(resume)
 
     def admit(
         self,

@@ -1,11 +1,17 @@
-"""What the calls of one dispatch have in common, and how they are answered."""
+"""What the calls of one dispatch have in common, and how they are answered.
+
+In an overloaded queue, the oldest call has almost no time left. A node that started it would work
+only for callers that are gone when it answers. A call that has waited is therefore dropped shortly
+before its deadline. Like CoDel, this drops at the head of a queue, and by time instead of length.
+"""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from typing import Final
 
 from kvorum import limits
-from kvorum.errors import Unavailable
-from kvorum_node.access.authorizer import Caller
+from kvorum.errors import KvorumError, Overloaded, Unavailable
+from kvorum_node.access.authorizer import Caller, permissions_of
 from kvorum_node.access.calls import require_call
 from kvorum_node.access.permissions import EVERYTHING, Permissions
 from kvorum_node.access.rules import Rules
@@ -17,6 +23,9 @@ again, and then executes the read again. It returns None for a long read, whose 
 later."""
 
 Emit = Callable[[Iterable[Answer]], None]
+
+RESERVE_SECONDS: Final = 1.0
+"""A call is dropped if it has less time left, and has spent more than half of its time waiting."""
 
 
 @dataclass(slots=True)
@@ -30,6 +39,8 @@ class Message:
     deadline: float
     """The latest deadline of all calls, on the event loop's clock."""
     emit: Emit
+    queued_at: float
+    """Since when the calls have waited for this node, and not for other nodes."""
     allowed: Permissions = EVERYTHING
     """The permissions of the user that has made the calls."""
     caller: Caller | None = None
@@ -39,6 +50,17 @@ class Message:
     """The number of reads that will be answered separately, since `Reads` last reset it."""
     arrived_ms: int = 0
     """The log time of the leader when it has first confirmed reads of this message."""
+
+    def is_late(self, call: Call, now: float) -> bool:
+        """Whether the call has waited so long that its answer would probably come too late."""
+        left = self.arrived + timeout_seconds(call.timeout_ms) - now
+        return left < RESERVE_SECONDS and left <= now - self.queued_at
+
+    def load_permissions(self) -> KvorumError | None:
+        """Look up the permissions of the caller. Returns the error if it has lost its access."""
+        self.allowed, rejection = permissions_of(self.caller)
+        self.rules = None if self.caller is None else self.caller.rules
+        return rejection
 
     def require_allowed(self, call: Call) -> None:
         """Check the permission for a read again if the access rules have changed."""
@@ -51,6 +73,13 @@ class Message:
         caller = self.caller
         if caller is not None and not (caller.rules is self.rules and caller.is_settled):
             raise Unavailable("the access rules may have changed during the call: retry")
+
+
+def too_late() -> Overloaded:
+    """The error for a dropped call. Its delay prevents a retry before the deadline."""
+    error = Overloaded("the node is overloaded: the call has waited too long to end in time")
+    error.retry_delay_seconds = RESERVE_SECONDS
+    return error
 
 
 def timeout_seconds(timeout_ms: int) -> float:

@@ -25,7 +25,7 @@ from kvorum_node.machine.steps import Steps, advance, always
 from kvorum_node.pacing import begin_slice
 from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.long_reads import LongReads, counts_by_index
-from kvorum_node.requests.message import Answer, Message, timeout_seconds
+from kvorum_node.requests.message import Answer, Message, timeout_seconds, too_late
 from kvorum_node.requests.replies import (
     count_down_leases,
     refusals,
@@ -107,6 +107,7 @@ class Reads:
             error = future.exception()
             if error is None:
                 message.arrived_ms = message.arrived_ms or future.result()
+                message.queued_at = future.get_loop().time()
                 message.emit(self._answers(reads, message, self._current_reply))
             else:
                 stats.seconds.observe(clock() - message.began, len(reads))
@@ -124,8 +125,12 @@ class Reads:
         make: Callable[[PendingRead, Message], Reply | None],
     ) -> Iterator[Answer]:
         """Functions that create the replies to reads. Call each one before taking the next one."""
+        now = asyncio.get_running_loop().time
         for read in reads:
-            yield partial(make, read, message)
+            if read.is_long or not message.is_late(read.call, now()):
+                yield partial(make, read, message)
+            else:
+                yield from refusals([read.call.id], too_late(), self._stats)
         count, message.answered_separately = len(reads) - message.answered_separately, 0
         self._stats.seconds.observe(clock() - message.began, count)
 
