@@ -35,6 +35,7 @@ NODE_LAYERS = (
     "stats",
     "pacing",
     "load",
+    "budget",
     "background",
     "listeners",
     "problems",

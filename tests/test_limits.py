@@ -336,7 +336,7 @@ async def test_updates_of_a_message(count: int, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_budget_of_a_node_is_that_of_the_page() -> None:
-    """test_admission.py tests a budget at its maximum, above it and at zero."""
+    """test_budget.py tests a budget at its maximum, above it and at zero."""
     admission = Admission()
     assert admission.calls.maximum_bytes == limits.MAX_CALL_BYTES_UNDER_WAY
     assert admission.replies.maximum_bytes == limits.MAX_REPLY_BYTES_UNDER_WAY

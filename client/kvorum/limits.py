@@ -52,9 +52,9 @@ write to the database."""
 MAX_ENTRY_REPLACED_BYTES: Final = 128 * MIB
 """The same for all transactions in one log entry. A transaction beyond this limit has to be
 retried."""
-MAX_READING_TRANSACTIONS: Final = 8
-"""How many transactions with `get` or `list` a node runs at a time. Each of them can return
-`MAX_RESULT_BYTES`."""
+MAX_READING_TRANSACTIONS: Final = 4
+"""How many writing transactions with `get` or `list` a group runs without reserving memory. Each
+further one reserves the size of the records that it reads."""
 
 # Lists.
 MAX_PAGE_RECORDS: Final = 10_000
@@ -183,25 +183,24 @@ MAX_SNAPSHOTS_BEING_SAVED: Final = 2
 """How many backups a node sends at a time. While it sends one, data that changes is stored
 twice."""
 
-# The memory of a node for its clients. Beyond these limits, it answers with `Overloaded`.
+# The memory of a node for its clients. Beyond these limits, it answers with `Overloaded`. Calls,
+# arrivals and replies share a quarter of `memory_bytes`, so each can get less than its limit.
 MAX_UNCOMMITTED_BYTES: Final = 128 * MIB
 MAX_LARGE_ENTRIES: Final = 2
 """How many log entries with a command above `MAX_BATCH_BYTES` a leader processes at a time. One is
 written while another one is applied. A small write waits for at most this number of them."""
 MAX_CALL_BYTES_UNDER_WAY: Final = 128 * MIB
-"""For calls above `MAX_BATCH_BYTES`, from their first part to their answer. This is the same as
-`MAX_UNCOMMITTED_BYTES`, so that calls are refused before their data has arrived, and almost never
-after it."""
+"""For calls, from their first part to their answer. This is the same as `MAX_UNCOMMITTED_BYTES`, so
+that large calls are refused before their data has arrived, and almost never after it."""
 MAX_ARRIVING_REQUESTS: Final = 32
 """How many requests of unary calls a node receives at a time, because each of them can be large.
 With a lower limit, small calls reach the dispatcher one after another, and fewer of them share a
 log entry."""
 MAX_ARRIVAL_BYTES: Final = 160 * MIB
-"""For requests of unary calls that arrive slowly. Their size is unknown until they are complete, so
-each counts as `MAX_MESSAGE_BYTES`."""
+"""For messages of sessions that wait for memory, and for unary requests that arrive slowly. The
+size of such a request is unknown until it is complete, so it counts as `MAX_MESSAGE_BYTES`."""
 MAX_REPLY_BYTES_UNDER_WAY: Final = 128 * MIB
-"""For replies above `MAX_BATCH_BYTES` until they are sent. They are counted apart from calls, so
-that clients that do not read their replies do not block the writes of others."""
+"""For replies and the events of watches, until they are sent."""
 MAX_SESSION_CALLS: Final = 8192
 """If a session has this number of unanswered calls, the node stops reading from it."""
 

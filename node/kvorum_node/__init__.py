@@ -30,6 +30,7 @@ The layers, from the top. Each one imports only from those below it:
     problems.py        the faults that the status, the log and the alerts report
     listeners.py       functions and tasks that wait for an event
     background.py      tasks that run until the node stops
+    budget.py          limits the memory for calls, replies and events
     load.py            measures how much of its CPU time the node uses
     pacing.py          divides long work into slices
     stats.py           the counters and histograms behind the metrics

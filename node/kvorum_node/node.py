@@ -17,6 +17,7 @@ from kvorum._shared.change_table import ChangeTable
 from kvorum.errors import KvorumError, NamespaceNotFound, StorageError
 from kvorum_node.access.audit import Audit
 from kvorum_node.background import BackgroundTasks
+from kvorum_node.budget import DEFAULT_BUDGET_BYTES
 from kvorum_node.catalogue.announcer import Announcer
 from kvorum_node.catalogue.balancer import Balancer
 from kvorum_node.catalogue.gate import Gate
@@ -74,6 +75,7 @@ class Node:
         audit: Audit | None = None,
         placement: PlacementSettings = PlacementSettings(),  # noqa: B008 - it is frozen
         environment: Environment | None = None,
+        message_bytes: int = DEFAULT_BUDGET_BYTES,
     ) -> None:
         """Create a node with an open storage.
 
@@ -89,6 +91,7 @@ class Node:
             security: the TLS settings for connections to other nodes; None: no encryption.
             max_feature_level: the leader does not raise the level above this; 0: no limit.
             audit: the audit log for calls on data, which the caller closes.
+            message_bytes: the memory for calls, replies and events.
 
         Raises:
             StorageError: the log or the state is damaged.
@@ -105,7 +108,7 @@ class Node:
         self._transport = self._make_transport(peer_port, report)
         self._throttle = Throttle(snapshot_rate_bytes)
         self.driver = self._make_driver(timing, log_max_bytes, log_max_entries, bounds)
-        self.admission = Admission()
+        self.admission = Admission(message_bytes)
         self.space_monitor = self._make_space_monitor(bounds)
         self._notices: dict[NodeId, PeerNotice] = {}
         self.change_table: ChangeTable | None = None

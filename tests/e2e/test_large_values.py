@@ -4,6 +4,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from contextlib import AsyncExitStack
+from functools import partial
 from itertools import islice
 from typing import Self, TypeVar
 
@@ -188,6 +189,33 @@ async def test_one_byte_more_is_refused_by_every_way_in(three_nodes: LocalCluste
             with pytest.raises(grpc.aio.AioRpcError) as refused:
                 await client.kv(request, seconds=30)
             assert details(refused.value)[0].reason == "LIMIT_EXCEEDED"
+
+
+async def test_medium_values_of_many_clients_stay_within_the_memory_limit(
+    empty_cluster: LocalCluster,
+) -> None:
+    """Together, the events and the replies are larger than the memory of the node."""
+    await empty_cluster.up(nodes=1, base_port=0, flags=["--memory-bytes", "384MiB"])
+    [node] = empty_cluster.nodes
+    assert node.process is not None
+    process, peak = psutil.Process(node.process.pid), 0
+
+    async def receive(kv: kvorum.KV, watch: AsyncIterator[object]) -> None:
+        nonlocal peak
+        await anext(watch)
+        await kv.get("page", type="bytes")
+        peak = max(peak, process.memory_info().rss)
+
+    async with AsyncExitStack() as stack:
+        receivers = []
+        for _ in range(200):
+            kv = await stack.enter_async_context(kvorum.open(empty_cluster.target, timeout=100))
+            watch = await stack.enter_async_context(kv.watch("document", type="bytes"))
+            receivers.append(partial(receive, kv, watch))
+        await kv.put("page", bytes(MIB - 1000), type="bytes")
+        await kv.put("document", bytes(2 * MIB), type="bytes")
+        await asyncio.gather(*(receiver() for receiver in receivers))
+    assert peak < 384 * MIB
 
 
 async def test_a_paused_majority_costs_a_bounded_amount_of_memory(

@@ -7,6 +7,7 @@ from typing import Any
 
 from google.rpc.error_details_pb2 import ErrorInfo
 
+from kvorum_node.budget import Share
 from kvorum_node.watches import WatchHub, WatchStream
 from kvorum_node.watches.watch import State, Watch
 from kvorumpb.v1.watch_pb2 import (
@@ -86,8 +87,8 @@ class Heard:
 class Client:
     """One stream of a hub. It is read only when the test calls a method."""
 
-    def __init__(self, hub: WatchHub) -> None:
-        self.stream: WatchStream = hub.open_stream()
+    def __init__(self, hub: WatchHub, budget: Share | None = None) -> None:
+        self.stream: WatchStream = hub.open_stream(budget=budget)
         self.heard: dict[int, Heard] = defaultdict(Heard)
         self.responses: list[WatchResponse] = []
         self.keep_responses = False

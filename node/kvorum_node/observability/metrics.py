@@ -427,20 +427,16 @@ class _NodeCollector(Collector):
         labels = ["budget"]
         reserved = _gauge(
             "server_admission_reserved_bytes",
-            "Memory that is reserved for large messages, by budget: calls, arrivals, replies.",
+            "Memory that messages have reserved, by share: calls, arrivals, replies.",
             labels=labels,
         )
         refusals = CounterMetricFamily(
             "kvorum_server_admission_refusals",
-            "Large calls that were refused because the budget was exhausted.",
+            "Messages that were refused because their share of the budget was exhausted.",
             labels=labels,
         )
-        budgets = {
-            "calls": admission.calls,
-            "arrivals": admission.arrivals,
-            "replies": admission.replies,
-        }
-        for name, budget in budgets.items():
+        for name in ("calls", "arrivals", "replies"):
+            budget = getattr(admission, name)
             reserved.add_metric([name], budget.reserved_bytes)
             refusals.add_metric([name], budget.refusals)
         yield reserved

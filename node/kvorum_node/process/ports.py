@@ -31,7 +31,7 @@ from kvorum_node.services import access, cluster, health, kv, peers, watch
 from kvorum_node.services.arrival import Arrivals
 from kvorum_node.services.authentication import Authenticator
 from kvorum_node.services.observer import Observer
-from kvorum_node.services.options import PING_OPTIONS, SERVER_OPTIONS
+from kvorum_node.services.options import PEER_OPTIONS, PING_OPTIONS, SERVER_OPTIONS
 from kvorum_node.services.reflection import serve_reflection
 from kvorum_node.services.relay import Relay
 from kvorumpb.v1 import (  # noqa: F401 - reflection describes them
@@ -101,7 +101,7 @@ class Ports:
         self._peers: list[grpc.aio.Server] = []
         if config.peer_port:
             observer = Observer(node.stats, self._authenticator, arrivals, self._relay)
-            self._peers = [_make_server(observer, self._max_peers)]
+            self._peers = [_make_server(observer, self._max_peers, is_for_peers=True)]
             self._peers[0].add_generic_rpc_handlers([raft, *clients] if tls else [raft])
         if not config.peer_port or is_optional:
             # While TLS is optional, some peers may not know the peer port yet.
@@ -188,7 +188,9 @@ class Ports:
         return server.add_secure_port(address, credentials)
 
 
-def _make_server(observer: Observer, connections: int, sharing: int = 1) -> grpc.aio.Server:
+def _make_server(
+    observer: Observer, connections: int, sharing: int = 1, *, is_for_peers: bool = False
+) -> grpc.aio.Server:
     """Create a gRPC server without services or ports.
 
     `sharing` is the number of servers that share the port and the limit on connections.
@@ -197,7 +199,7 @@ def _make_server(observer: Observer, connections: int, sharing: int = 1) -> grpc
     return uninstrumented.server(
         interceptors=[observer],
         options=[
-            *SERVER_OPTIONS,
+            *(dict(SERVER_OPTIONS) | (PEER_OPTIONS if is_for_peers else {})).items(),
             *PING_OPTIONS,
             ("grpc.so_reuseport", int(sharing > 1)),
             ("grpc.max_allowed_incoming_connections", connections // sharing),

@@ -214,9 +214,8 @@ def _open_node(config: NodeConfig, identity: Identity) -> tuple[Node, Audit]:
     RocksDB holds the GIL while it reads its write-ahead log (0.2 s for 95 MiB; at most 128 MiB),
     and probes have to wait. Other threads can run during the rest of this function.
     """
-    storage = Storage.open(
-        config.data_dir, identity, fsync=config.fsync, budget=MemoryBudget.of(config.memory_bytes)
-    )
+    budget = MemoryBudget.of(config.memory_bytes)
+    storage = Storage.open(config.data_dir, identity, fsync=config.fsync, budget=budget)
     with ExitStack() as on_error:
         on_error.callback(storage.close)
         audit = _open_audit(config, storage.identity)  # its file may be in the data directory
@@ -235,6 +234,7 @@ def _open_node(config: NodeConfig, identity: Identity) -> tuple[Node, Audit]:
             security=config.peer_security,
             max_feature_level=config.max_feature_level,
             audit=audit,
+            message_bytes=budget.message_bytes,
             placement=PlacementSettings(
                 config.host or os.environ.get("KUBERNETES_NODE_NAME") or socket.gethostname(),
                 config.zone or os.environ.get("KUBERNETES_ZONE", ""),

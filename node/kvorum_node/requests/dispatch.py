@@ -296,10 +296,9 @@ class Dispatcher:
                 return DECLINED
             if request == "txn" and self._needs_read_round(call):
                 return DECLINED
-            write = self._writes.add(call, request, commands, EVERYTHING, None)
+            self._writes.add(call, request, commands, EVERYTHING, None)
         except KvorumError:
             return DECLINED
-        self._writes.forget(write)  # No other call begins before it has ended.
         results = commit(self._group, commands)
         return (
             DECLINED

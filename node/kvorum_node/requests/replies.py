@@ -26,9 +26,9 @@ from kvorum.errors import (
 from kvorum_node import validation
 from kvorum_node.access.permissions import EVERYTHING, Permissions
 from kvorum_node.machine.steps import Steps
-from kvorum_node.pacing import Pacer
+from kvorum_node.pacing import SLICE_SECONDS, Pacer
 from kvorum_node.requests.message import Answer
-from kvorum_node.stats import Calls
+from kvorum_node.stats import Calls, clock
 from kvorumpb.v1.command_pb2 import LeaseResult, OperationError, TransactionResult
 from kvorumpb.v1.kv_pb2 import Reply
 
@@ -152,30 +152,25 @@ def refusals(calls: list[int], error: BaseException, stats: Calls | None = None)
 def deliver_replies(
     pacer: Pacer, deliver: Callable[[Sequence[Reply]], None], answers: Iterable[Answer]
 ) -> None:
-    """Execute the reads in slices, then deliver all replies. Those of long reads come later."""
+    """Execute the reads in slices, and deliver their replies. Those of long reads come later."""
     pacer.run(_create_replies(answers, deliver))
 
 
 def _create_replies(
     answers: Iterable[Answer], deliver: Callable[[list[Reply]], None]
 ) -> Steps[None]:
-    replies, has_read = [], False
+    replies: list[Reply] = []
+    has_read, began = False, clock()
     for answer in answers:
         if not callable(answer):
             replies.append(answer)
             continue
         if has_read:
+            if replies and clock() > began + SLICE_SECONDS:  # The budget does not count them yet.
+                deliver(replies)
+                replies, began = [], clock()
             yield
         has_read = True
         if (reply := answer()) is not None:
             replies.append(reply)
     deliver(replies)
-
-
-def too_many_reading_transactions() -> Overloaded:
-    return Overloaded(
-        "the node has reached its limit for concurrent transactions that return records: retry"
-        " later",
-        limit="MAX_READING_TRANSACTIONS",
-        maximum=limits.MAX_READING_TRANSACTIONS,
-    )

@@ -9,7 +9,8 @@ from kvorum.errors import InvalidArgument
 from kvorum_node import validation
 from kvorum_node.access.audit import Action
 from kvorum_node.access.permissions import Permissions
-from kvorum_node.requests.limiter_keys import Reservation
+from kvorum_node.budget import Reservation
+from kvorum_node.requests import limiter_keys
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, Transaction
 from kvorumpb.v1.kv_pb2 import (
     LEASE,
@@ -40,8 +41,11 @@ class PendingWrite:
     """For the audit log, if the state machine can deny the write."""
     weight: int = 0
     """See `bulk.weight_of`."""
-    reservations: Sequence[Reservation] = ()
+    reservations: Sequence[limiter_keys.Reservation] = ()
     """The reserved keys of rate limits (limiter_keys.py). Freeing this object releases them."""
+    is_renewal: bool = False
+    memory: Reservation | None = None
+    """For the records that it may return."""
 
 
 @dataclass(slots=True)
@@ -176,6 +180,17 @@ def returns_records(transaction: Transaction) -> bool:
         for branch in (transaction.operations, transaction.otherwise)
         for operation in branch
     )
+
+
+def reads_of(transaction: Transaction) -> Transaction:
+    """A transaction that only reads the records that both branches may return."""
+    reads = Transaction()
+    for operation in (*transaction.operations, *transaction.otherwise):
+        if operation.WhichOneof("operation") in READING:
+            reads.operations.append(operation)
+        elif (deletion := operation.delete_range).return_previous:
+            reads.operations.add(list={"range": deletion.range, "limit": deletion.limit})
+    return reads
 
 
 def validated_read(call: Call, request: str | None) -> PendingRead:

@@ -1,50 +1,50 @@
 """Turns the writes of a dispatch into log entries, and their results into replies.
 
 The writes share an entry if they fit into one. A bulk write may first wait in bulk.py.
+
+A transaction that returns records cannot run again when there is room for its reply. Only
+limits.MAX_READING_TRANSACTIONS of them run without a reservation. For each further one, the node
+first executes the reads, and reserves the size of their result.
 """
 
 import asyncio
+from contextlib import closing, suppress
 from functools import partial
+from itertools import count
 
 from kvorum import limits
-from kvorum._shared.operations import level_of
-from kvorum.errors import (
-    KvorumError,
-)
+from kvorum._shared.operations import is_renewal, level_of
+from kvorum.errors import KvorumError, Overloaded
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.authorizer import Caller
 from kvorum_node.access.permissions import Permissions
+from kvorum_node.budget import SMALL_BYTES
 from kvorum_node.group.group import Group
 from kvorum_node.group.submissions import Write
 from kvorum_node.machine.commands import KEY_LEASES_FORMAT, SHORT_SEARCHES_FORMAT
 from kvorum_node.machine.levels import KEY_LEASES, SHORT_SEARCHES
-from kvorum_node.machine.steps import Steps
+from kvorum_node.machine.steps import Steps, advance
 from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.auditing import audit_denials
 from kvorum_node.requests.bulk import weight_of
 from kvorum_node.requests.limiter_keys import LimiterKeys
 from kvorum_node.requests.message import Message
-from kvorum_node.requests.replies import (
-    refusals,
-    result_reply,
-    too_many_reading_transactions,
-)
+from kvorum_node.requests.replies import refusals, result_reply
 from kvorum_node.requests.translation import (
     PendingWrite,
     add_command,
     changes_of,
+    reads_of,
     restrict_leases,
     returns_records,
     searches_history,
 )
 from kvorum_node.stats import Calls, clock
-from kvorumpb.v1.command_pb2 import (
-    CommandBatch,
-    TransactionResult,
-)
-from kvorumpb.v1.kv_pb2 import (
-    Call,
-)
+from kvorumpb.v1.command_pb2 import CommandBatch, Transaction, TransactionResult
+from kvorumpb.v1.kv_pb2 import Call
+
+_MEASURING_STEPS = 1_000
+"""A transaction whose reads take more steps reserves the largest possible result."""
 
 
 class Writes:
@@ -63,7 +63,10 @@ class Writes:
         self._stats = stats
         self._audit = audit
         self._limiter_keys = limiter_keys
-        self._reading_transactions = 0
+        self._unmeasured = 0
+        """The number of transactions in progress that return records without a reservation."""
+        self._submitted: dict[Write, int] = {}
+        """The size of each submission that is not applied yet."""
 
     def add(
         self,
@@ -78,25 +81,19 @@ class Writes:
         if request == "txn":
             transaction = call.txn.transaction
             reading, changes = returns_records(transaction), changes_of(transaction)
-            if reading and self._refuses_reading_transactions():
-                raise too_many_reading_transactions()
         add_command(call, request, commands)
         if request == "txn" and level_of(call.txn.transaction) >= KEY_LEASES:
             commands.format = max(commands.format, KEY_LEASES_FORMAT)
             if restrict_leases(commands.commands[-1], allowed) and self._audit is not None:
                 action = self._audit.describe(call, caller)
-        self._reading_transactions += reading
         write = PendingWrite(call.id, request, reading, changes, action)
         if request == "txn":
             if searches_history(call.txn.transaction, may_list=reading):
                 self._allow_short_searches(commands)
+            write.is_renewal = reading and is_renewal(call)
             write.weight = weight_of(call.txn.transaction)
             write.reservations = self._limiter_keys.choose(commands.commands[-1].transaction)
         return write
-
-    def forget(self, write: PendingWrite) -> None:
-        """Stop counting a write that was added, but will not be submitted."""
-        self._reading_transactions -= write.reading
 
     def _allow_short_searches(self, commands: CommandBatch) -> None:
         """Set the field of the last command, if every node that applies the log knows it.
@@ -108,18 +105,12 @@ class Writes:
             commands.format = SHORT_SEARCHES_FORMAT
             commands.commands[-1].short_searches = True
 
-    def _refuses_reading_transactions(self) -> bool:
-        """Whether to refuse transactions that return records.
-
-        Unlike a read, such a transaction cannot run again when there is room for its reply.
-        """
-        too_many = self._reading_transactions >= limits.MAX_READING_TRANSACTIONS
-        return too_many or self._admission.replies.is_exhausted
-
     def submit(
         self, writes: list[PendingWrite], commands: CommandBatch, message: Message
     ) -> Steps[None]:
         """Submit the writes in parts that each fit into one log entry."""
+        if reading := [position for position, write in enumerate(writes) if write.reading]:
+            yield from self._reserve_results(reading, writes, commands, message)
         if held := self._admission.bulk.select(writes, message.arrived):
             for position in held:
                 write, own = writes[position], _part(commands, slice(position, position + 1))
@@ -127,8 +118,8 @@ class Writes:
                 self._admission.bulk.add(own.commands[0].client_id, write.weight, start)
             for position in reversed(held):
                 del writes[position], commands.commands[position]
-            if not writes:
-                return
+        if not writes:
+            return
         first = changes = 0
         for position, write in enumerate(writes):
             changes += write.changes
@@ -139,6 +130,55 @@ class Writes:
                 yield
         rest = _part(commands, slice(first, None)) if first else commands
         self._write(writes[first:], rest, message)
+
+    def _reserve_results(
+        self,
+        reading: list[int],
+        writes: list[PendingWrite],
+        commands: CommandBatch,
+        message: Message,
+    ) -> Steps[None]:
+        """Reserve memory for the writes at these positions, or refuse and remove them."""
+        replies, refused, written_bytes = self._admission.replies, list[int](), 0
+        for position in reading:
+            write = writes[position]
+            is_free = (
+                self._unmeasured < limits.MAX_READING_TRANSACTIONS and not replies.is_exhausted
+            )
+            if is_free or not self._group.leads:
+                self._unmeasured += 1
+                continue
+            # Writes that are not applied yet can enlarge each record.
+            written_bytes = written_bytes or max((commands.ByteSize(), *self._submitted.values()))
+            reads = reads_of(commands.commands[position].transaction)
+            size_bytes = self._measure(reads)
+            most = min(size_bytes + len(reads.operations) * written_bytes, limits.MAX_RESULT_BYTES)
+            try:
+                is_urgent = write.is_renewal and size_bytes <= SMALL_BYTES
+                write.memory = replies.take(size_bytes) if is_urgent else replies.reserve(most)
+            except Overloaded as error:
+                self._stats.refuse(error.code)
+                message.emit(refusals([write.call], error))
+                refused.append(position)
+            yield
+        for position in reversed(refused):
+            del writes[position], commands.commands[position]
+
+    def _measure(self, reads: Transaction) -> int:
+        """The size of the result in the current state, or its limit if that is unknown."""
+        steps, taken = self._group.machine.read_in_steps(reads), count()
+        with suppress(KvorumError), closing(steps):
+            result = advance(steps, lambda: next(taken) >= _MEASURING_STEPS)
+            if result is not None and not result.HasField("error"):
+                return result.ByteSize()
+        return limits.MAX_RESULT_BYTES
+
+    def _release(self, writes: list[PendingWrite]) -> None:
+        for write in writes:
+            if write.memory is not None:
+                write.memory.release()
+            elif write.reading:
+                self._unmeasured -= 1
 
     def _write(
         self, writes: list[PendingWrite], commands: CommandBatch, message: Message
@@ -151,7 +191,6 @@ class Writes:
             for part in (slice(half), slice(half, None)):
                 self._write(writes[part], _part(commands, part), message)
             return None
-        reading = sum(write.reading for write in writes)
         changes = sum(write.changes for write in writes)
         try:
             message.require_same_rules()
@@ -159,13 +198,13 @@ class Writes:
                 data, len(writes), deadline=message.deadline, changes=changes
             )
         except KvorumError as error:
-            self._reading_transactions -= reading
+            self._release(writes)
             self._stats.refuse(error.code, len(writes))
             message.emit(refusals([write.call for write in writes], error))
             return None
 
         def answer(future: asyncio.Future[list[TransactionResult]]) -> None:
-            self._reading_transactions -= reading
+            del self._submitted[future]
             stats, error = self._stats, future.exception()
             stats.seconds.observe(clock() - message.began, len(writes))
             if error is None:
@@ -179,7 +218,9 @@ class Writes:
                 )
             else:
                 message.emit(refusals([write.call for write in writes], error, stats))
+            self._release(writes)  # A session has reserved memory for the replies by now.
 
+        self._submitted[future] = len(data)
         future.add_done_callback(answer)
         return future
 

@@ -17,7 +17,7 @@ import grpc.aio
 
 from kvorum import limits
 from kvorum.errors import InvalidArgument, KvorumError, Overloaded
-from kvorum_node.requests.admission import ByteBudget, Reservation
+from kvorum_node.budget import Reservation, Share
 
 CHECK_SECONDS: Final = 0.01
 """The time between two checks of the requests that are being read."""
@@ -31,7 +31,7 @@ Context = grpc.aio.ServicerContext[Any, Any]
 class Arrivals:
     """Reads the requests of one node's unary calls."""
 
-    def __init__(self, budget: ByteBudget, *, timeout_seconds: float | None = None) -> None:
+    def __init__(self, budget: Share, *, timeout_seconds: float | None = None) -> None:
         """`budget` limits the memory of slow requests. The timeout applies to each request."""
         self._budget = budget
         self._timeout_seconds = timeout_seconds

@@ -59,6 +59,7 @@ class KvService:
         await self._forwarder.close()
 
     async def _session(self, messages: AsyncIterator[bytes], context: Context) -> None:
+        del messages  # This iterator would keep the last message in memory.
         group = await group_of_stream(self._node, "KV/Session", context)
         caller = current_caller()
         metadata = dict(context.invocation_metadata() or ())
@@ -82,13 +83,15 @@ class KvService:
         try:
             async with asyncio.TaskGroup() as tasks:
                 writer = tasks.create_task(session.write())
-                async for message in messages:
+                while isinstance(message := await context.read(), bytes):
                     self.running.is_called_by_peers |= is_of_peer
                     try:
                         await session.take(message)
                     except DecodeError:
                         error = InvalidArgument("the message is not a SessionRequest")
                         break  # earlier calls are still answered
+                    del message  # An idle session must not keep its last message in memory.
+                    await session.wait_for_room()
                 await session.finish()
                 await writer
         except* grpc.aio.BaseError:

@@ -14,10 +14,9 @@ from typing import Any, Final, TypeAlias, TypeVar
 import grpc
 import grpc.aio
 
-from kvorum import limits
 from kvorum._shared.status import to_status
 from kvorum.errors import KvorumError
-from kvorum_node.requests.admission import RETRY_DELAY_MS, ByteBudget
+from kvorum_node.budget import RETRY_DELAY_MS, Budget
 from kvorum_node.services.arrival import Arrivals
 from kvorum_node.services.authentication import METHODS, Authenticator, Level
 from kvorum_node.services.errors import abort
@@ -55,11 +54,11 @@ class Observer(grpc.aio.ServerInterceptor):
         """
         self._stats = stats
         self._authenticator = authenticator
-        self._arrivals = arrivals or Arrivals(ByteBudget("requests", limits.MAX_MESSAGE_BYTES))
+        self._arrivals = arrivals or Arrivals(Budget().arrivals)
         # Health checks need no credentials. They have limits of their own: clients that connect but
         # never send a request must not block authenticated calls.
         self._anonymous_arrivals = Arrivals(
-            ByteBudget("requests", limits.MAX_MESSAGE_BYTES), timeout_seconds=ANONYMOUS_SECONDS
+            Budget(budget_bytes=0).arrivals, timeout_seconds=ANONYMOUS_SECONDS
         )
         self._relay = relay
         self._observed: dict[tuple[str, Relay | None], Handler] = {}

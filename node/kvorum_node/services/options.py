@@ -7,7 +7,8 @@ SERVER_OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_send_message_length", limits.MAX_MESSAGE_BYTES),
     ("grpc.max_receive_message_length", limits.MAX_MESSAGE_BYTES),
     ("grpc.http2.bdp_probe", 0),  # as in kvorum/_shared/network/channels.py
-    ("grpc.http2.lookahead_bytes", 4 * limits.MIB),
+    # gRPC buffers this much for each stream before the node reads it, outside of any budget.
+    ("grpc.http2.lookahead_bytes", 512 * limits.KIB),
     # After 30 s, gRPC would end a call that waits to be accepted as CANCELLED.
     ("grpc.server_max_unrequested_time_in_server", 24 * 3600),
     ("grpc.keepalive_permit_without_calls", 1),
@@ -17,6 +18,9 @@ SERVER_OPTIONS: list[tuple[str, int]] = [
 ]
 """The options of every server. The server of a shared directory needs no pings in addition, because
 the kernel reports when a guest ends."""
+
+PEER_OPTIONS = {"grpc.http2.lookahead_bytes": 4 * limits.MIB}
+"""A stream transfers at most this much per round trip. The peer port has only a few streams."""
 
 PING_OPTIONS: list[tuple[str, int]] = [
     ("grpc.keepalive_time_ms", 10_000),

@@ -11,29 +11,29 @@ Rules:
   relayed method for nodes would give every client the rights of a node.
 - An RPC is relayed once, because the member does not get the metadata that names it.
 - An RPC that a node has sent to the wrong node is refused. The sender then connects again.
+- A message of a stream cannot be refused. It counts in the budget, and the node refuses others.
 - Errors are passed on unchanged. A broken connection to the member looks like a broken connection
   of the client: the outcome of a write is unknown.
 """
 
 import asyncio
 from collections.abc import Iterable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Final, NoReturn
 
 import grpc
 import grpc.aio
 
-from kvorum import limits
 from kvorum._shared import namespaces
 from kvorum._shared.network.channels import Channels
 from kvorum._shared.network.relaying import ACCEPTS_REDIRECTS, MEMBER
 from kvorum._shared.network.stream_errors import original_error
 from kvorum._shared.status import DETAILS_KEY, describe, to_status
 from kvorum.errors import Overloaded, Unavailable
+from kvorum_node.budget import RETRY_DELAY_MS, SMALL_BYTES
 from kvorum_node.node import Node
 from kvorum_node.raft.types import node_name
-from kvorum_node.requests.admission import RETRY_DELAY_MS, ByteBudget
 from kvorum_node.services.authentication import (
     METHODS,
     RECIPIENT,
@@ -46,9 +46,6 @@ from kvorum_node.services.authentication import (
 )
 from kvorum_node.services.errors import abort
 from kvorum_node.services.watch import accepts_redirects
-
-_SMALL_MESSAGE_BYTES: Final = 2 * limits.MAX_BATCH_BYTES
-"""A message up to this size needs no reservation. Sessions send larger calls in parts."""
 
 _RETURN_RECORDS: Final = frozenset(f"/kvorumpb.v1.KV/{name}" for name in ("Get", "List", "Txn"))
 """These methods are refused while the budget for replies is exhausted."""
@@ -85,11 +82,12 @@ class Relay:
 
     async def _relay_request(self, method: str, request: bytes, context: Context) -> None:
         address = await self._address(context)
-        channel = self._channels.to(address)
+        channel, calls = self._channels.to(address), self._node.admission.calls
         try:
             if method in _RETURN_RECORDS:
                 self._node.admission.replies.reserve(1).release()
-            with self._reserve(request):
+            # The member decides about a small call, which may be the renewal of a lease.
+            with (calls.take if len(request) <= SMALL_BYTES else calls.reserve)(len(request)):
                 rpc: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(method)
                 upstream = rpc(
                     request,
@@ -146,7 +144,7 @@ class Relay:
         # If the stream has ended, `_copy_responses` gets the reason.
         with suppress(grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidStateError):
             while isinstance(request := await context.read(), bytes):
-                with _count(request, self._node.admission.calls):
+                with self._node.admission.calls.take(len(request)):
                     await upstream.write(request)
                 del request
             await upstream.done_writing()
@@ -161,7 +159,7 @@ class Relay:
         try:
             with original_error(upstream) if has_writer else nullcontext():
                 while isinstance(response := await upstream.read(), bytes):
-                    with _count(response, self._node.admission.replies):
+                    with self._node.admission.replies.take(len(response)):
                         await context.write(response)
                     del response
         except grpc.aio.AioRpcError as error:
@@ -181,20 +179,6 @@ class Relay:
         await context.abort(
             error.code(), f"{self._name} cannot relay the call to {member}: {describe(error)}"
         )
-
-    def _reserve(self, request: bytes) -> AbstractContextManager[object]:
-        """Reserve memory for a large request. Raises Overloaded."""
-        if len(request) <= _SMALL_MESSAGE_BYTES:
-            return nullcontext()
-        return self._node.admission.calls.reserve(len(request))
-
-
-def _count(message: bytes, budget: ByteBudget) -> AbstractContextManager[object]:
-    """Count a large message against the memory budget, even if that exceeds the budget.
-
-    This message cannot be refused, but the node then refuses other ones.
-    """
-    return nullcontext() if len(message) <= _SMALL_MESSAGE_BYTES else budget.take(len(message))
 
 
 def _member(metadata: Iterable[tuple[str, str | bytes]] | None) -> str:

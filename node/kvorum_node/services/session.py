@@ -1,22 +1,24 @@
 """One session stream: receives calls, tracks them until they are answered, and sends the replies.
 
 Calls and replies above limits.MAX_BATCH_BYTES are sent in parts. Each message contains at most one
-part, next to small calls or replies, so a large value does not delay the others. Large calls and
-replies reserve memory in the budgets of the node (requests/admission.py) from their first part to
-their last.
+part, next to small calls or replies, so a large value does not delay the others. Calls reserve
+memory (budget.py) until they are answered, and replies until they are written.
 
 Rules:
 
 - A call is pending until its reply was written. If a client does not read its replies, the node
   soon stops reading its calls.
-- A reply to a read is built when there is room for it in a message. If a large reply has to wait
-  for memory, it is discarded and built again later.
+- Without memory, a small message is refused. A larger one waits, and its stream is not read
+  meanwhile: receiving its retries would take the time that the node needs to free memory.
+- A reply to a read is built when there is room for it in a message. If it has to wait for memory,
+  it is discarded and built again later.
 - When the session ends, it releases all its reservations.
 """
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,13 +27,14 @@ from google.protobuf.message import DecodeError
 
 from kvorum import limits
 from kvorum._shared.framing import element_header
+from kvorum._shared.operations import is_renewal
 from kvorum._shared.status import to_status
 from kvorum.errors import InvalidArgument, KvorumError, LimitExceeded, Overloaded, Unavailable
 from kvorum_node.access.authorizer import Caller
+from kvorum_node.budget import RETRY_DELAY_MS, SMALL_BYTES, Reservation, Share, give_up
 from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
-from kvorum_node.requests.admission import RETRY_DELAY_MS, ByteBudget, Reservation
-from kvorum_node.requests.message import Answer, Emit
+from kvorum_node.requests.message import Answer, Emit, timeout_seconds
 from kvorum_node.requests.spreading import FEW_CALLS, Client
 from kvorum_node.services.forwarder import Forwarder
 from kvorum_node.unknown_fields import is_all_known
@@ -45,10 +48,10 @@ from kvorumpb.v1.kv_pb2 import (
 )
 
 PART_TIMEOUT_SECONDS = limits.MAX_CALL_TIMEOUT_MS / 1000
-"""The timeout for the next part of a call, and for a large reply that waits for memory."""
+"""The timeout for the next part of a call, and for a reply that waits for memory."""
 
-_SMALL_MESSAGE_BYTES = 2 * limits.MAX_BATCH_BYTES
-"""Only a message with a large call exceeds this size. A full batch and one part are smaller."""
+_CALL_BYTES = limits.KIB
+"""The memory of a pending call besides its data."""
 
 FILL_SECONDS = 0.005
 """After this time, no more replies are added to a message, so that other sessions get a turn."""
@@ -84,9 +87,7 @@ class ServerSession:
         self._caller = caller
         self._context = context
         self._pending = 0
-        self._arriving = Assembly(
-            node.admission.calls, whole=self._start_large, refuse=self._refuse
-        )
+        self._arriving = Assembly(node.admission.calls, whole=self._start, refuse=self._refuse)
         self._has_work = asyncio.Event()
         self._replies = _Replies(node.admission.replies, wake=self._has_work.set)
         self._leadership: Leadership | None = None
@@ -96,6 +97,9 @@ class ServerSession:
         self._keep_alive_timer: asyncio.TimerHandle | None = None
         self._must_send = False
         """True if the next message is sent even if it has no replies."""
+        self._is_writing = False
+        self._refused_bytes = 0
+        """The size of the last message, if it could not even wait for memory."""
         self._ending = False
         self._error: KvorumError | None = None
         self._drained = asyncio.Event()
@@ -118,27 +122,35 @@ class ServerSession:
         self._has_work.set()
 
     async def take(self, message: bytes) -> None:
-        """Start the calls of a SessionRequest. Wait if the session has too many pending calls."""
+        """Start the calls of a SessionRequest. Call `wait_for_room` before the next one."""
         request = SessionRequest.FromString(message)
         self._heard_at = self._now()
         if request.keep_alive and self._keep_alive_timer is None:
             self._keep_alive()
         if request.HasField("part"):
             self._arriving.take(request.part)
-        if len(message) > _SMALL_MESSAGE_BYTES:
-            self._start_reserved(request.calls, len(message))
+        budget, size = self._node.admission.calls, len(message) + len(request.calls) * _CALL_BYTES
+        # The memory of incomplete calls is released only if the stream is read.
+        may_wait = len(message) > SMALL_BYTES and self._arriving.is_empty
+        if request.calls and may_wait and not budget.has_room(size):
+            seconds = min(timeout_seconds(call.timeout_ms) for call in request.calls)
+            del request
+            await self._admit_later(message, size, seconds)
         elif request.calls:
-            known = is_all_known(request, message)
-            if not known:
-                request = SessionRequest.FromString(message)
-            if request.calls[0].source:  # Check this first, because forwarding sets it too.
-                self._replies.may_wait = False
-            elif len(request.calls) <= FEW_CALLS:
-                self._advise()
-            self._start(request.calls, self._emit, known=known)
-        # Otherwise, large calls would stay in memory while this method waits.
-        del message, request
-        if self._pending >= limits.MAX_SESSION_CALLS:
+            try:
+                self._admit(request, message, budget.reserve(size))
+            except Overloaded as error:
+                self._admit_renewals(request, error)
+
+    async def wait_for_room(self) -> None:
+        """Wait until the next message may be read."""
+        if size_bytes := self._refused_bytes:
+            self._refused_bytes, calls = 0, self._node.admission.calls
+            with suppress(Overloaded):
+                (await calls.acquire(size_bytes, timeout_seconds=PART_TIMEOUT_SECONDS)).release()
+        if self._pending >= limits.MAX_SESSION_CALLS or (
+            self._is_writing and self._node.admission.replies.is_exhausted
+        ):
             self._drained.clear()
             await self._drained.wait()
 
@@ -179,12 +191,15 @@ class ServerSession:
             if not (self._must_send or response.replies or response.HasField("part")):
                 if self._replies.has_small_replies:
                     await asyncio.sleep(0)
-                elif not self._replies.is_empty:  # a large reply waits for memory
+                elif not self._replies.is_empty:  # a reply waits for memory
                     self._has_work.clear()
                     await self._has_work.wait()
                 continue
-            self._leadership, self._must_send = None, False
+            self._leadership, self._must_send, self._is_writing = None, False, True
             await self._context.write(response)
+            del response  # An idle session must not keep its last message in memory.
+            self._replies.release_message()
+            self._is_writing = False
             self._pending -= answered
             if self._pending < limits.MAX_SESSION_CALLS // 2:
                 self._drained.set()
@@ -196,8 +211,48 @@ class ServerSession:
             loop = asyncio.get_running_loop()
             self._keep_alive_timer = loop.call_later(KEEP_ALIVE_SECONDS, self._keep_alive)
 
-    def _start(self, calls: Iterable[Call], emit: Emit, *, known: bool = False) -> None:
-        calls = list(calls)
+    async def _admit_later(self, message: bytes, size_bytes: int, seconds: float) -> None:
+        """Start the calls when there is memory. Meanwhile, the message counts as an arrival."""
+        admission, began = self._node.admission, self._now()
+        try:
+            with admission.arrivals.reserve(len(message)):
+                reservation = await admission.calls.acquire(size_bytes, timeout_seconds=seconds)
+        except Overloaded as error:
+            self._admit_renewals(SessionRequest.FromString(message), error)
+            self._refused_bytes = size_bytes
+            return
+        self._admit(SessionRequest.FromString(message), message, reservation, self._now() - began)
+
+    def _admit_renewals(self, request: SessionRequest, error: Overloaded) -> None:
+        """Refuse all calls that do not renew a lease."""
+        for call in request.calls:
+            if is_renewal(call) and len(data := call.SerializeToString()) <= SMALL_BYTES:
+                # A copy does not keep the whole message in memory.
+                reservation = self._node.admission.calls.take(len(data) + _CALL_BYTES)
+                self._start([Call.FromString(data)], reservation)
+            else:
+                self._refuse(call.id, error)
+
+    def _admit(
+        self, request: SessionRequest, message: bytes, reservation: Reservation, waited: float = 0
+    ) -> None:
+        known = False
+        if len(message) <= 2 * limits.MAX_BATCH_BYTES:  # The check would copy a large call.
+            known = is_all_known(request, message)
+            if not known:
+                request = SessionRequest.FromString(message)
+        for call in request.calls if waited else ():
+            call.timeout_ms = max(1, int((timeout_seconds(call.timeout_ms) - waited) * 1000))
+        if request.calls[0].source:  # Check this first, because forwarding sets it too.
+            self._replies.may_wait = False
+        elif len(request.calls) <= FEW_CALLS:
+            self._advise()
+        self._start(request.calls[:], reservation, known=known)
+
+    def _start(
+        self, calls: Sequence[Call], reservation: Reservation, *, known: bool = False
+    ) -> None:
+        emit = self._emit_and_release(reservation, len(calls))
         self._pending += len(calls)
         if known and self._forwarder is not None:
             calls = self._forwarder.forward_writes(self._group, calls, emit, self._caller)
@@ -216,39 +271,36 @@ class ServerSession:
             self._leadership.MergeFrom(announced)
             self._must_send = True
 
-    def _start_large(self, call: Call, reservation: Reservation) -> None:
-        """Start a call that was received in parts."""
-        self._start((call,), self._emit_and_release(reservation, 1))
-
-    def _start_reserved(self, calls: Iterable[Call], size_bytes: int) -> None:
-        """Start large calls that were received in one message, if the node has memory for them."""
-        calls = tuple(calls)
-        try:
-            reservation = self._node.admission.calls.reserve(size_bytes)
-        except Overloaded as error:
-            for call in calls:
-                self._refuse(call.id, error)
-        else:
-            self._start(calls, self._emit_and_release(reservation, len(calls)))
-
     def _refuse(self, call: int, error: KvorumError) -> None:
         self._pending += 1
         self._emit([Reply(id=call, error=to_status(error, retry_delay_ms=RETRY_DELAY_MS))])
 
     def _emit_and_release(self, reservation: Reservation, count: int) -> Emit:
         """Return a function that answers `count` calls and then releases the reservation."""
-        left = count
+        admission = self._node.admission
+
+        def count_down(answered: int) -> None:
+            nonlocal count
+            count -= answered
+            if count <= 0:  # a long read is emitted more than once
+                reservation.release()
+
+        def on_demand(reads: Iterable[Answer]) -> Iterator[Answer]:
+            taken = 0
+            for read in reads:
+                taken += 1
+                yield read
+            count_down(taken)
+            reservation.move_to(admission.calls)
 
         def emit(answers: Iterable[Answer]) -> None:
-            nonlocal left
-            given = list(answers)
-            left -= len(given)
-            if left <= 0:  # a long read is emitted more than once
-                reservation.release()
-            self._emit(given)
+            if isinstance(answers, list):
+                count_down(len(answers))
+                self._emit(answers)
+            else:  # These reads wait for the client, which must not block the calls of others.
+                reservation.move_to(admission.replies)
+                self._emit(on_demand(answers))
 
-        if not count:
-            reservation.release()
         return emit
 
     def _emit(self, answers: Iterable[Answer]) -> None:
@@ -269,9 +321,9 @@ class Assembly:
 
     def __init__(
         self,
-        budget: ByteBudget,
+        budget: Share,
         *,
-        whole: Callable[[Call, Reservation], None],
+        whole: Callable[[list[Call], Reservation], None],
         refuse: Callable[[int, KvorumError], None],
     ) -> None:
         """Begin without calls.
@@ -286,6 +338,10 @@ class Assembly:
         self._calls: dict[int, _ArrivingCall] = {}
         self._refused: dict[int, int] = {}
         """The number of bytes that may still arrive for each refused call, oldest first."""
+
+    @property
+    def is_empty(self) -> bool:
+        return not self._calls
 
     def take(self, part: CallPart) -> None:
         """Add a part to its call. The first part decides whether the call is admitted."""
@@ -358,7 +414,7 @@ class Assembly:
             return
         call.buffer = bytearray()  # the call has its own copy, and more parts may follow
         complete.id = part.id
-        self._whole(complete, call.reservation)
+        self._whole([complete], call.reservation)
 
     def _ignore_part(self, part: CallPart) -> None:
         self._refused[part.id] -= len(part.data)
@@ -386,7 +442,7 @@ class Assembly:
 
 @dataclass(slots=True)
 class _LargeReply:
-    """A reply that is sent in parts. Either it has its data, or `make` can build it again."""
+    """A reply that is sent in parts or waits. Either it has its data, or `make` builds it."""
 
     id: int
     size_bytes: int
@@ -399,15 +455,19 @@ class _LargeReply:
 class _Replies:
     """The replies that one stream has to send. Large replies are sent one after the other."""
 
-    def __init__(self, budget: ByteBudget, *, wake: Callable[[], None]) -> None:
+    def __init__(self, budget: Share, *, wake: Callable[[], None]) -> None:
         """`wake` is called when `fill` may have something to send again."""
         self._budget = budget
         self._wake = wake
         self.may_wait = True
-        """Whether a large reply waits for memory. On the stream of a forwarding node, it would hold
-        up the replies for other clients, so it is refused like that of a unary call."""
-        self._built: deque[Iterator[Answer]] = deque()
+        """Whether a reply waits for memory. On the stream of a forwarding node, it would hold up
+        the replies for other clients, so it is refused like that of a unary call."""
+        self._built: deque[bytes] = deque()
         """Replies that already use memory. They are sent before further reads begin."""
+        self._unsent = budget.take(0)
+        """For `_built`, and for the message that is being written."""
+        self._message_bytes = 0
+        self._is_closed = False
         self._small: deque[Iterator[Answer]] = deque()
         self._large: deque[_LargeReply] = deque()
         """The first reply is being sent, or waits for memory."""
@@ -423,45 +483,74 @@ class _Replies:
         return bool(self._built or self._small)
 
     def add(self, answers: Iterable[Answer]) -> None:
-        is_built = isinstance(answers, list) and not any(map(callable, answers))
-        (self._built if is_built else self._small).append(iter(answers))
+        if self._is_closed:
+            deque(answers, maxlen=0)  # Taking the reads releases the memory of their calls.
+        elif isinstance(answers, list) and not any(map(callable, answers)):
+            size = 0
+            for reply in answers:
+                data = reply.SerializeToString()
+                if len(data) > limits.MAX_BATCH_BYTES:
+                    self._add_large(reply, reply.id, data)
+                else:
+                    self._built.append(data)
+                    size += len(data)
+            self._unsent.resize(self._unsent.size_bytes + size)
+        else:
+            self._small.append(iter(answers))
 
     def fill(self, response: SessionResponse) -> int:
         """Add the next replies to the message. Returns how many replies it completes."""
         now = asyncio.get_running_loop().time
-        size, until = 0, now() + FILL_SECONDS
+        size, until, small = 0, now() + FILL_SECONDS, self._small
         fields: list[bytes] = []
-        while (queue := self._built or self._small) and size < limits.MAX_BATCH_BYTES:
-            answer = next(queue[0], None)
+        while self._built and size < limits.MAX_BATCH_BYTES:
+            data = self._built.popleft()
+            size += len(data)
+            fields += (element_header(len(data)), data)
+        counted = size
+        while small and size < limits.MAX_BATCH_BYTES:
+            answer = next(small[0], None)
             if answer is None:
-                queue.popleft()
+                small.popleft()
                 continue
             reply = answer() if callable(answer) else answer
             if reply is None:
                 break  # the read takes long, and its reply will be added later
             data = reply.SerializeToString()  # `ByteSize` would cost as much
-            if len(data) > limits.MAX_BATCH_BYTES:
+            total = size + len(data)
+            is_short = total > SMALL_BYTES and not self._budget.has_room(total)
+            if len(data) > (
+                SMALL_BYTES if is_short and callable(answer) else limits.MAX_BATCH_BYTES
+            ):
                 self._add_large(answer, reply.id, data)
                 break  # building it took a while, so send the small replies first
-            size += len(data)
+            size = total
             fields += (element_header(len(data)), data)
-            if now() >= until:
+            if is_short or now() >= until:
                 break
+        self._message_bytes = size
+        self._unsent.resize(self._unsent.size_bytes + size - counted)
         response.MergeFromString(b"".join(fields))
         completed = self._fill_part(response)
         return len(response.replies) + completed
 
+    def release_message(self) -> None:
+        """Release the memory of the last message, which has been written."""
+        self._unsent.resize(self._unsent.size_bytes - self._message_bytes)
+
     def close(self) -> None:
         """Release all reservations."""
-        memory, self._memory = self._memory, None
-        if memory is not None and not memory.cancel() and memory.exception() is None:
-            memory.result().release()
+        self._is_closed, self._message_bytes = True, 0
+        give_up(self._memory)
+        self._memory = None
         for large in self._large:
             if large.reservation is not None:
                 large.reservation.release()
         self._large.clear()
         self._built.clear()
-        self._small.clear()
+        self._unsent.release()
+        while self._small:
+            self.add(self._small.popleft())
 
     def _add_large(self, answer: Answer, call: int, data: bytes) -> None:
         large = _LargeReply(call, len(data))
@@ -469,12 +558,9 @@ class _Replies:
             large.data, large.reservation = data, self._budget.take(len(data))
         else:
             large.make = answer
-            if not self._large:
-                try:
-                    large.reservation = self._budget.reserve(len(data))
-                    large.data = data
-                except Overloaded:
-                    pass  # the reply is built again when there is memory
+            if not self._large and len(data) > limits.MAX_BATCH_BYTES:
+                with suppress(Overloaded):  # the reply is built again when there is memory
+                    large.reservation, large.data = self._budget.reserve(len(data)), data
         self._large.append(large)
 
     def _fill_part(self, response: SessionResponse) -> int:
@@ -484,15 +570,8 @@ class _Replies:
         if not self._large:
             return 0
         large = self._large[0]
-        if large.reservation is None:
-            if not self._has_memory(large):
-                return 0
-            reply = self._build(large)
-            if not large.data:
-                self._large.popleft()
-                if reply is not None:
-                    response.replies.append(reply)
-                return 0
+        if large.reservation is None and not self._build(large):
+            return 0
         response.part.id = large.id
         response.part.data = large.data[large.sent : large.sent + limits.MAX_PART_BYTES]
         if not large.sent:
@@ -505,35 +584,31 @@ class _Replies:
         self._large.popleft()
         return 1
 
-    def _has_memory(self, large: _LargeReply) -> bool:
-        """Whether memory for the reply is reserved. If not, `wake` is called when it is."""
+    def _build(self, large: _LargeReply) -> bool:
+        """Build the first reply again if there is memory. Returns whether it is sent in parts now.
+
+        `wake` is called when the memory is reserved. A reply that needs no parts joins the small
+        ones. A read that takes long now adds its reply later.
+        """
         if self._memory is None:
             seconds = PART_TIMEOUT_SECONDS if self.may_wait else 0
             self._memory = self._budget.wait(large.size_bytes, timeout_seconds=seconds)
             self._memory.add_done_callback(lambda _: self._wake())
-        return self._memory.done()
-
-    def _build(self, large: _LargeReply) -> Reply | None:
-        """Build the reply for which memory was reserved. Returns the reply if it is small now.
-
-        Returns None if the reply is large: its data is then in `large`. Also returns None, without
-        data, if the read takes long now. Its reply will then be added later.
-        """
-        assert self._memory is not None and large.make is not None  # noqa: S101, PT018 - it waited
+        if not self._memory.done():
+            return False
         memory, self._memory = self._memory, None
-        error = memory.exception()
-        if error is not None:
-            assert isinstance(error, Overloaded)  # noqa: S101 - a wait fails only with Overloaded
-            return Reply(id=large.id, error=to_status(error, retry_delay_ms=RETRY_DELAY_MS))
-        reservation = memory.result()
-        reply = large.make()
-        if reply is None:
-            reservation.release()
-            return None
-        data = reply.SerializeToString()
-        if len(data) <= limits.MAX_BATCH_BYTES:
-            reservation.release()
-            return reply
-        reservation.resize(len(data))  # the records may have changed since the size was reserved
-        large.data, large.reservation = data, reservation
-        return None
+        self._large.popleft()
+        if isinstance(error := memory.exception(), Overloaded):
+            self.add([Reply(id=large.id, error=to_status(error, retry_delay_ms=RETRY_DELAY_MS))])
+            return False
+        assert large.make is not None  # noqa: S101 - only a read waits
+        with memory.result():  # The reply reserves its own size, which may have changed.
+            if (reply := large.make()) is None:
+                return False
+            data = reply.SerializeToString()
+            if len(data) <= limits.MAX_BATCH_BYTES:
+                self.add([reply])
+                return False
+            large.data, large.reservation = data, self._budget.take(len(data))
+        self._large.appendleft(large)
+        return True

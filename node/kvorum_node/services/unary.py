@@ -11,7 +11,6 @@ Rules:
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext
 from functools import partial
 from typing import Any, Final, NamedTuple, cast
 
@@ -25,6 +24,7 @@ from kvorum._shared import namespaces
 from kvorum._shared.merged_list import MergedList
 from kvorum._shared.namespaces import OF_THE_CATALOGUE
 from kvorum._shared.network.cluster_view import Route
+from kvorum._shared.operations import is_renewal
 from kvorum._shared.partitions import partition_of_call
 from kvorum._shared.status import from_status, to_status
 from kvorum.errors import (
@@ -33,12 +33,13 @@ from kvorum.errors import (
     NoLeader,
     NotLeader,
     OutcomeUnknown,
+    Overloaded,
     ShuttingDown,
     Unavailable,
 )
+from kvorum_node.budget import RETRY_DELAY_MS, SMALL_BYTES, Reservation
 from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
-from kvorum_node.requests.admission import RETRY_DELAY_MS
 from kvorum_node.requests.batches import Batches
 from kvorum_node.requests.translation import only_reads
 from kvorum_node.services.authentication import (
@@ -74,7 +75,8 @@ METHODS: Final = (
     Method("ChangeNamespaces", "change_namespaces"),
 )
 
-_NO_RESERVATION: Final = nullcontext()
+_CALL_BYTES: Final = 16 * limits.KIB
+"""The memory of a unary call besides its request, in gRPC and in Python."""
 
 _WRONG_NODE: Final = (NotLeader, NoLeader, ShuttingDown, Unavailable)
 """After these errors, the call was not applied, and another node may execute it."""
@@ -154,7 +156,7 @@ class UnaryCalls:
     def handler(self, method: Method) -> Callable[[bytes, Context], Awaitable[bytes]]:
         async def serve(data: bytes, context: Context) -> bytes:
             try:
-                with self._reserve_for_request(len(data)):
+                with self._reserve_for_request(method, data, context):
                     outcome = await self._execute_until_shutdown(_Request(method, data, context))
             except KvorumError as refusal:
                 outcome = to_status(refusal, retry_delay_ms=RETRY_DELAY_MS)
@@ -273,27 +275,24 @@ class UnaryCalls:
             return Route(others[attempts // 2 % len(others)])
         return route
 
-    def _reserve_for_request(self, size_bytes: int) -> AbstractContextManager[object]:
-        """Reserve memory for a large request. Raises Overloaded."""
-        if size_bytes <= limits.MAX_BATCH_BYTES:
-            return _NO_RESERVATION
-        return self._node.admission.calls.reserve(size_bytes)
+    def _reserve_for_request(self, method: Method, data: bytes, context: Context) -> Reservation:
+        """Reserve memory for a call. Raises Overloaded, but not for the renewal of a lease."""
+        calls, size_bytes = self._node.admission.calls, len(data) + _CALL_BYTES
+        try:
+            return calls.reserve(size_bytes)
+        except Overloaded:
+            if len(data) > SMALL_BYTES or not is_renewal(_Request(method, data, context).call):
+                raise
+        return calls.take(size_bytes)
 
     def _reserve_for_response(
         self, size_bytes: int, context: Context, *, may_be_refused: bool
     ) -> None:
-        """Reserve memory for a large response until it is sent. Raises Overloaded."""
-        if size_bytes > limits.MAX_BATCH_BYTES:
+        """Reserve memory for a response until it is sent. Raises Overloaded."""
+        if size_bytes > SMALL_BYTES:
             replies = self._node.admission.replies
-            reservation = (
-                replies.reserve(size_bytes) if may_be_refused else replies.take(size_bytes)
-            )
-
-            def on_sent(ctx: Context) -> None:
-                del ctx
-                reservation.release()
-
-            context.add_done_callback(on_sent)  # type: ignore[arg-type]  # the stub expects a class
+            reservation = (replies.reserve if may_be_refused else replies.take)(size_bytes)
+            context.add_done_callback(lambda _: reservation.release())  # type: ignore[arg-type]  # the stub expects a class
 
 
 def _remaining_ms(context: Context) -> int:

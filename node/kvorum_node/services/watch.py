@@ -112,7 +112,8 @@ class _Rpc:
             node.catalogue.current.namespace_of(group).name
         )
         access = _Access(caller, node.replica.authorizer, self._audit)
-        part = node.replicas[group].watches.open_stream(access.authorize, access.report)
+        hub = node.replicas[group].watches
+        part = hub.open_stream(access.authorize, access.report, node.admission.replies)
         part.accepts_redirects = accepts_redirects(self._context)
         self._parts[group] = part
         return part, access
@@ -164,11 +165,13 @@ class _Rpc:
         Raises Unavailable if the permissions have changed. The client then begins its watches
         again, and their permissions are checked again.
         """
-        while (response := await part.next()) is not None:
-            if group != DEFAULT_GROUP and self._caller is not None:
-                await self._node.gate.wait_until_current()
-            access.require_unchanged()
-            await self._send(response)
+        with part.memory:
+            while (response := await part.next()) is not None:
+                if group != DEFAULT_GROUP and self._caller is not None:
+                    await self._node.gate.wait_until_current()
+                access.require_unchanged()
+                await self._send(response)
+                del response  # An idle stream must not keep its last message in memory.
 
     async def _send(self, response: watch_pb2.WatchResponse) -> None:
         async with self._writing:  # gRPC allows one write at a time

@@ -7,6 +7,7 @@ groups share the budget of one engine.
     memory_bytes               the memory limit of the process, for example of its container
     memory for RocksDB         half of (memory_bytes - PROCESS_BYTES). The rest is for the
                                interpreter, messages and values in progress, and the allocator
+    budget for messages        a quarter of memory_bytes (budget.py)
 
     write buffer of an engine  1/12 of the memory for RocksDB, at most DEFAULT_WRITE_BUFFER_BYTES:
                                larger ones only make flushes longer
@@ -14,13 +15,14 @@ groups share the budget of one engine.
     cache of the state         the remainder
 
 With 1 GiB, these are the default sizes. The budget does not include the page cache of the operating
-system, which uses free memory, and values of many MiB in progress, which limits.py restricts.
+system, which uses free memory.
 """
 
 from dataclasses import dataclass
 from typing import Final, Self
 
 from kvorum.limits import MIB
+from kvorum_node.budget import DEFAULT_BUDGET_BYTES
 
 MAX_WRITE_BUFFERS: Final = 4
 """The number of write buffers of an engine. When all are full, writes wait for a flush."""
@@ -49,10 +51,11 @@ class EngineBudget:
 
 @dataclass(frozen=True, slots=True)
 class MemoryBudget:
-    """The memory of the log, and of all state databases together."""
+    """The memory of the log, of all state databases together, and of messages."""
 
     log: EngineBudget = EngineBudget()
     state: EngineBudget = EngineBudget()
+    message_bytes: int = DEFAULT_BUDGET_BYTES
 
     @classmethod
     def of(cls, memory_bytes: int) -> Self:
@@ -72,4 +75,4 @@ class MemoryBudget:
         write_buffer = min(total // 12, DEFAULT_WRITE_BUFFER_BYTES)
         log = EngineBudget(write_buffer, min(total // 6, DEFAULT_CACHE_BYTES))
         state_cache = total - log.total_bytes - MAX_WRITE_BUFFERS * write_buffer
-        return cls(log, EngineBudget(write_buffer, state_cache))
+        return cls(log, EngineBudget(write_buffer, state_cache), memory_bytes // 4)

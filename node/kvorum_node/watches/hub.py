@@ -22,6 +22,7 @@ from kvorum.errors import (
     ShuttingDown,
     StorageError,
 )
+from kvorum_node.budget import Budget, Share
 from kvorum_node.machine import Machine, Transition
 from kvorum_node.machine.steps import Steps
 from kvorum_node.pacing import Pacer
@@ -192,12 +193,15 @@ class WatchHub:
     # Calls from the streams.
 
     def open_stream(
-        self, authorize: Authorize | None = None, report: Report | None = None
+        self,
+        authorize: Authorize | None = None,
+        report: Report | None = None,
+        budget: Share | None = None,
     ) -> WatchStream:
         """Create a stream for the watches of one client. Raises ShuttingDown."""
         if self._closed is not None:
             raise self._closed.with_traceback(None)
-        stream = WatchStream(self, authorize, report)
+        stream = WatchStream(self, authorize, report, budget or Budget().replies)
         self._streams[stream] = None
         return stream
 

@@ -2,11 +2,15 @@
 
 A message is created when the client can receive it. The watches take turns, so that a busy watch
 does not delay the others. The stream only reads more requests while the client reads the responses.
+
+A message counts in the node's budget until the next one is requested. While memory is short,
+messages are small, and a stream with a larger change waits for its turn.
 """
 
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from google.rpc.status_pb2 import Status
@@ -15,6 +19,7 @@ from kvorum import limits
 from kvorum._shared.status import to_status
 from kvorum.errors import InvalidArgument, KvorumError
 from kvorum_node import validation
+from kvorum_node.budget import SMALL_BYTES, Reservation, Share, give_up
 from kvorum_node.watches.watch import Watch
 from kvorumpb.v1.watch_pb2 import BeginWatch, WatchRequest, WatchResponse, WatchUpdate
 
@@ -30,6 +35,9 @@ Report = Callable[[BeginWatch, KvorumError | None], None]
 _MAX_NOTICES: Final = 1_000
 """Maximum number of waiting notices. At this limit, the stream stops reading requests."""
 
+MEMORY_SECONDS = limits.MAX_CALL_TIMEOUT_MS / 1000
+"""A watch that has waited this long for memory ends with Overloaded."""
+
 
 class WatchStream:
     """The watches of one client on one stream.
@@ -37,8 +45,16 @@ class WatchStream:
     `WatchHub.open_stream` creates it. Either side can end it with `close`.
     """
 
-    def __init__(self, hub: "WatchHub", authorize: Authorize | None, report: Report | None) -> None:
+    def __init__(
+        self, hub: "WatchHub", authorize: Authorize | None, report: Report | None, budget: Share
+    ) -> None:
         self.accepts_redirects = True
+        self.message_bytes = limits.MAX_WATCH_MESSAGE_BYTES
+        self.memory: Final = budget.take(0)
+        """For the last message. A caller of `next` that stops early must release it."""
+        self._budget = budget
+        self._request: asyncio.Future[Reservation] | None = None
+        """The memory for the next change, from the start of the wait until the change is added."""
         self._hub = hub
         self._authorize = authorize
         self._report = report or (lambda _begin, _error: None)
@@ -88,6 +104,7 @@ class WatchStream:
         """The next message, as soon as there are updates. None if the stream has ended."""
         loop = asyncio.get_running_loop()
         while True:
+            self.memory.release()
             if (wait := self._next_message_time - loop.time()) > 0 and not self._is_closed:
                 await asyncio.sleep(wait)
             while self._hub.sending.is_spent:  # noqa: ASYNC110 - until an iteration has time
@@ -100,7 +117,7 @@ class WatchStream:
                 return response
             if self._is_closed:
                 return None
-            if self._ready:
+            if self._ready and self._request is None:
                 await asyncio.sleep(0)  # The watch is skipping many events that it does not select.
             else:
                 self._filled.clear()
@@ -115,11 +132,28 @@ class WatchStream:
         elif self._watches:
             self._hub.sending.run(map(self._forget, tuple(self._watches.values())))
         self._hub.forget_stream(self)
-        self._is_closed = True
+        give_up(self._request)
+        self._is_closed, self._request = True, None
         self._drained.set()
         self._filled.set()
 
     # Calls from the hub and the watches.
+
+    def has_room(self, watch: Watch, size_bytes: int) -> bool:
+        """Whether there is memory for values of this size. If not, the stream waits for it."""
+        is_covered = size_bytes <= max(SMALL_BYTES, self.memory.size_bytes)
+        if is_covered or self._budget.has_room(size_bytes):
+            return True
+        self._request = self._budget.wait(size_bytes, timeout_seconds=MEMORY_SECONDS)
+        self._request.add_done_callback(partial(self._on_memory, watch))
+        return False
+
+    def _on_memory(self, watch: Watch, request: asyncio.Future[Reservation]) -> None:
+        self._filled.set()
+        if not request.cancelled() and watch in self._ready:
+            self._ready.move_to_end(watch, last=False)
+            if isinstance(error := request.exception(), KvorumError):
+                self.end(watch, to_status(error))
 
     def mark_ready(self, watch: Watch) -> None:
         """Called when the watch has changes to send."""
@@ -204,12 +238,19 @@ class WatchStream:
             response.updates.append(self._notices.popleft())
         if len(self._notices) < _MAX_NOTICES:
             self._drained.set()
-        size = 0
+        if (request := self._request) is not None and request.done():
+            if request.exception() is None:
+                self.memory.resize(request.result().size_bytes)
+            give_up(request)
+            self._request = None
+        size, most = 0, limits.MAX_WATCH_MESSAGE_BYTES
+        self.message_bytes = most if self._budget.has_room(most) else SMALL_BYTES
         for _ in range(limits.MAX_WATCH_UPDATES):
-            if not self._ready or size >= limits.MAX_WATCH_MESSAGE_BYTES:
+            if not self._ready or size >= self.message_bytes or self._request is not None:
                 break
             watch, _ = self._ready.popitem(last=False)
             size += self._add_changes(watch, response)
+        self.memory.resize(size)
         if self._due and not self._hub.connected():
             self._due.clear()
             self._hub.postpone_progress()

@@ -52,11 +52,14 @@ def add_changes(watch: Watch, machine: Machine, cache: Cache, response: WatchRes
             if skipped >= limits.MAX_WATCH_SCAN_EVENTS:
                 break
             continue
-        if size >= limits.MAX_WATCH_MESSAGE_BYTES:
+        if size >= watch.owner.message_bytes:
             break
         if changes is None:
             changes = _begin_changes(response, watch, log_time_ms)
-        size += _add(changes, event, watch, machine)
+        if (added := _add(changes, event, watch, machine)) is None:
+            _remove_last_change(response)
+            break
+        size += added
         size += _PAST_BYTES if transition is None else 0
         if watch.offset:
             break
@@ -89,6 +92,13 @@ def _begin_changes(response: WatchResponse, watch: Watch, log_time_ms: int) -> C
     return changes
 
 
+def _remove_last_change(response: WatchResponse) -> None:
+    changes = response.updates[-1].changes.changes
+    del changes[-1]
+    if not changes:
+        del response.updates[-1]
+
+
 def _from_history(machine: Machine, watch: Watch) -> tuple[int, Iterable[Event]]:
     """The log time of the revision, and its remaining events, which are read one by one."""
     revision = watch.pending[0]
@@ -118,8 +128,8 @@ def _require_kept(revision: int, machine: Machine) -> None:
         raise compacted(revision - 1, machine.oldest_revision)
 
 
-def _add(changes: Changes, event: Event, watch: Watch, machine: Machine) -> int:
-    """Add the change, or the next part of it. Returns the approximate number of bytes."""
+def _add(changes: Changes, event: Event, watch: Watch, machine: Machine) -> int | None:
+    """Add the change, or its next part. Returns about its size, or None if it lacks memory."""
     change = changes.changes.add(kind=CHANGE_KINDS[event.kind], key=event.key)
     entry_bytes = len(event.key) + _FRAME_BYTES
     size, is_apart = entry_bytes, False
@@ -129,9 +139,8 @@ def _add(changes: Changes, event: Event, watch: Watch, machine: Machine) -> int:
     if event.previous is not None and watch.previous:
         size += len(event.previous) + entry_bytes
         is_apart |= _fill(change.previous, event.previous, event.key, watch)
-    if is_apart:
-        size += _add_values(change, watch, machine)
-    return size
+    values_bytes = _add_values(change, watch, machine) if is_apart else 0
+    return None if values_bytes is None else size + values_bytes
 
 
 def _fill(record: Record, stored: bytes, key: bytes, watch: Watch) -> bool:
@@ -144,20 +153,21 @@ def _fill(record: Record, stored: bytes, key: bytes, watch: Watch) -> bool:
     return record.value_apart
 
 
-def _add_values(change: Change, watch: Watch, machine: Machine) -> int:
+def _add_values(change: Change, watch: Watch, machine: Machine) -> int | None:
     """Add the values that are stored separately, or the next part of them.
 
-    Only the first part contains the other fields. Returns the number of bytes of the values.
+    Only the first part contains the other fields. Returns the size of the values, like `_add`.
     """
     _require_kept(watch.pending[0], machine)
     history = machine.read_history()
     start, position = watch.offset, 0
     end = start + limits.MAX_WATCH_PART_BYTES
-    for field in ("record", "previous"):
-        if not change.HasField(field):
-            continue
-        record: Record = getattr(change, field)
-        value = history.value_of(record, change.key) if record.value_apart else b""
+    present = [getattr(change, field) for field in ("record", "previous") if change.HasField(field)]
+    values = [history.value_of(one, change.key) if one.value_apart else b"" for one in present]
+    size = min(sum(map(len, values)), end) - start
+    if not watch.owner.has_room(watch, size):
+        return None
+    for record, value in zip(present, values, strict=True):
         if start:
             record.Clear()
         record.ClearField("value_apart")
@@ -166,4 +176,4 @@ def _add_values(change: Change, watch: Watch, machine: Machine) -> int:
         position += len(value)
     change.continued = start > 0
     watch.offset = end if position > end else 0
-    return min(position, end) - start
+    return size

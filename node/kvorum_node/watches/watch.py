@@ -36,6 +36,12 @@ class Owner(Protocol):
     accepts_redirects: bool
     """False if the client may know only this node. Late changes are then better than none."""
 
+    message_bytes: int
+    """A message of this size gets no further changes."""
+
+    def has_room(self, watch: "Watch", size_bytes: int) -> bool:
+        """Whether there is memory for values of this size. If not, the watch tries again later."""
+
     def mark_ready(self, watch: "Watch") -> None:
         """Called when the watch has changes to send."""
 

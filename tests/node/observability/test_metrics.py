@@ -273,8 +273,8 @@ async def test_alarms_and_refusals_are_reported() -> None:
         assert told["kvorum_mvcc_db_total_size_in_bytes"] == 11
         assert told["kvorum_disk_free_bytes"] == 5
         held = calls.take(calls.maximum_bytes)
-        with pytest.raises(Exception, match="limit for large calls"):
-            calls.reserve(1)
+        with pytest.raises(Exception, match="memory limit for calls"):
+            calls.reserve(calls.maximum_bytes)
         told = reading(leader)
         assert told.of("kvorum_server_admission_refusals_total", budget="calls") == 1
         assert told["kvorum_server_admission_reserved_bytes"] == calls.maximum_bytes

@@ -30,6 +30,7 @@ from kvorum.toolkit import DECLINED
 from kvorum_node.embedded import EmbeddedNode
 from kvorum_node.raft.messages import AppendEntries, Heartbeat, HeartbeatReply
 from kvorum_node.raft.types import Index, Term
+from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.message import Answer
 from kvorumpb.v1.command_pb2 import (
@@ -453,25 +454,28 @@ async def test_reads_run_when_their_replies_are_requested(
     ],
     ids=["get", "list"],
 )
+@pytest.mark.parametrize("record", ["small", "large", "becomes large"])
 async def test_concurrent_writes_that_return_records_are_limited(
-    operation: Operation,
+    operation: Operation, record: str
 ) -> None:
-    """Each of them may return 32 MiB, which stay in memory until the entry is applied."""
-
-    def read_in_transaction(call: int) -> Call:
-        transaction = commands.transaction(operation, commands.put(b"%d" % call))
-        return Call(id=call, txn=TxnRequest(transaction=transaction))
-
+    """They are limited by the size of their results, which stay in memory until they are sent."""
+    transaction = commands.transaction(operation, commands.put(b"other"))
+    reading = [Call(id=call, txn=TxnRequest(transaction=transaction)) for call in range(100)]
+    value = bytes(10 if record == "small" else 100_000)
+    admission = Admission(2 * limits.MIB)
     async with DrivenNode(voters=1) as n1:
-        dispatcher = Dispatcher(n1.group)
+        dispatcher = Dispatcher(n1.group, admission)
         await eventually(lambda: n1.leads)
-        most = limits.MAX_READING_TRANSACTIONS
         for _ in range(2):  # in the second round, the first calls are finished
-            calls = [read_in_transaction(number) for number in range(most + 1)]
-            replies = await dispatcher.execute([*calls, put(most + 1, b"other")])
+            await dispatcher.execute([put(0, b"k", value if record == "large" else b"")])
+            first = [] if record == "large" else [put(100, b"k", value)]
+            replies = await dispatcher.execute([*first, *reading, put(101, b"last")])
             refused = [reply for reply in replies if reply.HasField("error")]
-            assert [reply.id for reply in refused] == [most]
-            assert isinstance(error_of(refused[0]), Overloaded)
+            assert bool(refused) == (record != "small")
+            assert all(reply.id < 100 and type(error_of(reply)) is Overloaded for reply in refused)
+            assert 100 - len(refused) > limits.MAX_READING_TRANSACTIONS
+            assert sum(reply.ByteSize() for reply in replies) < 2 * limits.MIB
+            assert admission.replies.reserved_bytes == 0
 
 
 async def test_a_past_revision(dispatcher: Dispatcher) -> None:

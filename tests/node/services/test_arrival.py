@@ -9,7 +9,7 @@ import pytest
 
 from kvorum import limits
 from kvorum.errors import InvalidArgument, Overloaded
-from kvorum_node.requests.admission import ByteBudget
+from kvorum_node.budget import Budget, Share
 from kvorum_node.services import arrival
 from kvorum_node.services.arrival import Arrivals
 from tests.support.eventually import eventually
@@ -32,12 +32,12 @@ class Caller:
 
 
 @pytest.fixture
-def budget() -> ByteBudget:
-    return ByteBudget("MAX_ARRIVAL_BYTES", ROOM * limits.MAX_MESSAGE_BYTES)
+def budget() -> Share:
+    return Budget(2 * ROOM * limits.MAX_MESSAGE_BYTES).arrivals
 
 
 @pytest.fixture
-def arrivals(budget: ByteBudget) -> Arrivals:
+def arrivals(budget: Share) -> Arrivals:
     return Arrivals(budget)
 
 
@@ -66,7 +66,7 @@ async def test_few_are_read_at_a_time(arrivals: Arrivals, never: None) -> None:
 
 
 async def test_slow_requests_reserve_memory_instead_of_a_place(
-    budget: ByteBudget, soon: None, monkeypatch: pytest.MonkeyPatch
+    budget: Share, soon: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(limits, "MAX_ARRIVING_REQUESTS", ROOM)
     arrivals = Arrivals(budget)
@@ -83,7 +83,7 @@ async def test_slow_requests_reserve_memory_instead_of_a_place(
 
 
 async def test_slow_requests_beyond_the_budget_are_refused(
-    arrivals: Arrivals, budget: ByteBudget, soon: None
+    arrivals: Arrivals, budget: Share, soon: None
 ) -> None:
     slow = [Caller(arrivals) for _ in range(ROOM)]
     await eventually(lambda: budget.reserved_bytes == ROOM * limits.MAX_MESSAGE_BYTES)
@@ -113,7 +113,7 @@ async def test_pauses_of_the_node_do_not_make_requests_slow(
 
 
 async def test_a_disconnected_caller_releases_its_memory(
-    arrivals: Arrivals, budget: ByteBudget, never: None
+    arrivals: Arrivals, budget: Share, never: None
 ) -> None:
     callers = [Caller(arrivals) for _ in range(limits.MAX_ARRIVING_REQUESTS)]
     await eventually(lambda: all(one.is_read for one in callers))

@@ -14,9 +14,8 @@ import pytest
 import pytest_asyncio
 
 from kvorum import limits
-from kvorum.errors import Overloaded
 from kvorum.local_cluster.processes import free_ports
-from kvorum_node.requests.admission import ByteBudget
+from kvorum_node.budget import Budget, Share
 from kvorum_node.services.session import ServerSession
 from kvorumpb.v1 import kv_pb2
 from kvorumpb.v1.command_pb2 import Transaction
@@ -193,7 +192,7 @@ async def test_incomplete_unary_calls_are_limited_and_do_not_delay_others(
         client.channel.stream_unary("/kvorumpb.v1.KV/Put")(timeout=DEADLINE_SECONDS)
         for _ in range(20)
     ]
-    room = limits.MAX_ARRIVAL_BYTES // limits.MAX_MESSAGE_BYTES
+    room = Budget().arrivals.maximum_bytes // limits.MAX_MESSAGE_BYTES
     try:
         await eventually(lambda: sum(call.done() for call in slow) == len(slow) - room)
         for call in slow:
@@ -236,12 +235,9 @@ async def test_large_unary_calls_reserve_and_release_memory(
 async def test_a_refused_response_is_freed_without_garbage_collection(
     client: WireClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def refuse(*_: object) -> None:
-        raise Overloaded("there is no memory")
-
     size = 4 * limits.MIB
     await client.kv(kv_pb2.PutRequest(key=b"k", value=bytes(size)), seconds=60)
-    monkeypatch.setattr(ByteBudget, "reserve", refuse)
+    monkeypatch.setattr(Share, "has_room", lambda _, size_bytes: size_bytes < size)
     gc.disable()
     tracemalloc.start()
     try:

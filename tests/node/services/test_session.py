@@ -94,6 +94,7 @@ class Stream:
     async def send(self, *calls: Call, part: CallPart | None = None) -> None:
         request = SessionRequest(calls=calls, part=part)
         await self.session.take(request.SerializeToString())
+        await self.session.wait_for_room()
 
     async def send_parts(self, call: Call, size_bytes: int = limits.MAX_PART_BYTES) -> None:
         for part in in_parts(call, size_bytes):
@@ -208,16 +209,68 @@ async def test_a_call_reserves_memory_from_its_first_part_to_its_reply(stream: S
     assert budget.reserved_bytes == 0
 
 
-async def test_a_large_call_in_one_message_reserves_memory(stream: Stream) -> None:
-    budget = stream.admission.calls
-    held = budget.reserve(budget.maximum_bytes)
-    await stream.send(put(1, b"large", bytes(LARGE)), put(2, b"beside it"))
-    assert type(await stream.error(1)) is type(await stream.error(2)) is Overloaded
-    held.release()
-    await stream.send(put(3, b"large", bytes(LARGE)))
-    assert budget.reserved_bytes > LARGE
-    assert (await stream.reply(3)).HasField("put")
-    assert budget.reserved_bytes == 0
+@pytest.mark.parametrize("size_bytes", [100_000, LARGE])
+async def test_a_message_waits_for_memory_and_reserves_it(stream: Stream, size_bytes: int) -> None:
+    calls, arrivals = stream.admission.calls, stream.admission.arrivals
+    with calls.take(2 * calls.maximum_bytes):
+        sending = asyncio.create_task(stream.send(put(1, b"k", bytes(size_bytes))))
+        await eventually(lambda: arrivals.reserved_bytes > size_bytes)
+    await sending
+    assert calls.reserved_bytes > size_bytes
+    assert (await stream.reply(1)).HasField("put")
+    assert calls.reserved_bytes == arrivals.reserved_bytes == 0
+
+
+async def test_a_message_waits_for_memory_only_until_its_timeout(stream: Stream) -> None:
+    call, calls = put(1, b"k", bytes(100_000)), stream.admission.calls
+    call.timeout_ms = 10
+    with calls.take(2 * calls.maximum_bytes):
+        await stream.session.take(SessionRequest(calls=[call]).SerializeToString())
+        assert type(await stream.error(1)) is Overloaded
+
+
+async def test_a_stream_is_not_read_after_a_message_that_could_not_wait(stream: Stream) -> None:
+    """Otherwise, the node would spend its time on receiving retries."""
+    with stream.admission.calls.take(1024 * MIB), stream.admission.arrivals.take(1024 * MIB):
+        sending = asyncio.create_task(stream.send(put(1, b"k", bytes(100_000))))
+        assert type(await stream.error(1)) is Overloaded
+        assert not sending.done()
+    await sending
+
+
+async def test_only_renewals_pass_a_full_budget(stream: Stream) -> None:
+    renewal = Transaction(
+        checks=[{"key": b"lock", "exists": True}],
+        operations=[commands.touch(b"lock", 1000)],
+        otherwise=[commands.get(b"lock")],
+    )
+    with stream.admission.calls.take(1024 * MIB), stream.admission.replies.take(1024 * MIB):
+        await stream.send(put(1, b"k"), Call(id=2, txn=TxnRequest(transaction=renewal)))
+        assert type(await stream.error(1)) is Overloaded
+        assert (await stream.reply(2)).HasField("txn")
+
+
+async def test_unread_replies_of_any_size_are_limited_and_do_not_block_writes(
+    n1: DrivenNode,
+) -> None:
+    admission, size = Admission(8 * MIB), 300_000
+    async with AsyncExitStack() as stack:
+        stalled = [Stream(n1, admission) for _ in range(40)]
+        writer = await stack.enter_async_context(Stream(n1, admission))
+        await store(writer, medium=bytes(size))
+        for stream in stalled:
+            stream.may_write.clear()
+            await stack.enter_async_context(stream)
+            await stream.send(get(1, b"medium"))
+        stack.callback(lambda: [stream.die() for stream in stalled])
+        await eventually(lambda: admission.replies.is_exhausted or admission.replies._waiting)
+        await writer.send(put(1, b"other", bytes(size)))
+        assert (await writer.reply(1)).HasField("put")
+        assert 3 * MIB < admission.replies.reserved_bytes < 5 * MIB
+        for stream in stalled:
+            stream.may_write.set()
+        for stream in stalled:
+            assert len((await stream.reply(1)).get.record.value) == size
 
 
 async def test_an_abandoned_call_gets_no_reply(stream: Stream) -> None:
@@ -319,11 +372,12 @@ async def test_parts_of_an_invalid_call_are_refused(stream: Stream) -> None:
 
 async def test_the_number_of_incomplete_calls_is_limited(stream: Stream) -> None:
     budget = stream.admission.calls
-    most = budget.maximum_bytes // limits.MAX_BATCH_BYTES
-    for number in range(most + 200):
+    count = budget.maximum_bytes // limits.MAX_BATCH_BYTES + 200
+    for number in range(count):
         await stream.send(part=CallPart(id=1 + number, data=b"x", total_bytes=10))
-    assert budget.reserved_bytes <= budget.maximum_bytes
-    await eventually(lambda: len(stream.replies) == 200)
+    assert budget.reserved_bytes <= 1.25 * budget.maximum_bytes
+    admitted = budget.reserved_bytes // limits.MAX_BATCH_BYTES
+    await eventually(lambda: len(stream.replies) == count - admitted)
     assert len(stream.session._arriving._refused) <= 64
 
 
@@ -339,6 +393,7 @@ async def store(stream: Stream, **values: bytes) -> None:
     for number, (key, value) in enumerate(values.items(), 1_000_000):
         await stream.send_parts(put(number, key.encode(), value))
         await stream.reply(number)
+    await eventually(lambda: not stream.admission.replies.reserved_bytes)
     stream.responses.clear()
     stream.replies.clear()
 
@@ -435,8 +490,11 @@ async def test_the_reply_to_a_transaction_is_kept_in_memory(stream: Stream) -> N
     call = TxnRequest(transaction=read)
     await stream.send(Call(id=1, txn=call))
     await eventually(lambda: replies.is_exhausted)
-    await stream.send(Call(id=2, txn=call))
+    sending = asyncio.create_task(stream.send(Call(id=2, txn=call)))
+    await eventually(lambda: replies.refusals)
+    assert not sending.done()  # The client must read first.
     stream.may_write.set()
+    await sending
     assert type(await stream.error(2)) is Overloaded
     result = (await stream.reply(1)).txn.result
     assert len(result.results[0].get.record.value) == LARGE

@@ -1,8 +1,11 @@
 """Clients that do not read, large numbers of watches, and large changes."""
 
+import asyncio
+
 import pytest
 
 from kvorum import limits
+from kvorum_node.budget import Budget
 from kvorum_node.machine import Machine
 from kvorum_node.watches import WatchHub
 from kvorum_node.watches.cache import Cache
@@ -55,6 +58,41 @@ async def test_the_revision_numbers_of_all_watches_are_limited(
         assert [one.revision for one in heard.revisions] == [*range(1, 201)]
     clients[0].stream.close()
     assert hub._budget.noted == 0
+
+
+async def test_the_messages_of_all_streams_share_a_budget(machine: Machine, hub: WatchHub) -> None:
+    budget, value = Budget(8 * limits.MIB).replies, bytes(1_500_000)
+    clients = [Client(hub, budget) for _ in range(10)]
+    for client in clients:
+        await client.begin()
+        await client.read()
+    write(machine, put(b"a", b"small"), put(b"b", value))
+    reading = {asyncio.create_task(client.read_until(1)): client for client in clients}
+    while reading:
+        done, _ = await asyncio.wait(reading, return_when=asyncio.FIRST_COMPLETED)
+        assert len(done) <= 2
+        assert budget.reserved_bytes <= budget.maximum_bytes
+        for task in done:
+            [revision] = task.result().revisions
+            assert [change.record.value for change in revision.changes] == [b"small", value]
+            reading.pop(task).stream.memory.release()
+    assert budget.reserved_bytes == 0
+
+
+async def test_without_memory_small_changes_are_sent_and_a_larger_one_ends_the_watch(
+    machine: Machine, hub: WatchHub, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum_node.watches.stream.MEMORY_SECONDS", 0.01)
+    budget = Budget().replies
+    client = Client(hub, budget)
+    await client.begin()
+    with budget.take(2 * budget.maximum_bytes):
+        write(machine, put(b"a", bytes(10_000)))
+        write(machine, put(b"a", bytes(100_000)))
+        heard = await client.read_until(2)
+    assert [one.revision for one in heard.revisions] == [1]
+    assert heard.ended is not None
+    assert budget.refusals == 1
 
 
 async def test_the_cache_is_bounded(machine: Machine, hub: WatchHub) -> None:

@@ -1,4 +1,4 @@
-"""Tests the budgets for large calls and replies."""
+"""Tests the budget for calls, replies and events."""
 
 import asyncio
 
@@ -6,14 +6,14 @@ import pytest
 
 from kvorum import limits
 from kvorum.errors import Overloaded
-from kvorum_node.requests.admission import Admission, ByteBudget
+from kvorum_node.budget import Budget, Share
 from tests.support.eventually import DEADLINE_SECONDS
 
 NEVER_SECONDS = 3600.0
 
 
-def budget(maximum_bytes: int = 100) -> ByteBudget:
-    return ByteBudget("LIMIT", maximum_bytes)
+def budget(maximum_bytes: int = 100) -> Share:
+    return Budget(2 * maximum_bytes).calls
 
 
 def test_bytes_are_reserved_until_they_are_released() -> None:
@@ -21,8 +21,8 @@ def test_bytes_are_reserved_until_they_are_released() -> None:
     first, second = some.reserve(60), some.reserve(40)
     assert some.is_exhausted
     with pytest.raises(Overloaded) as caught:
-        some.reserve(1)
-    assert caught.value.metadata == {"limit": "LIMIT", "maximum": "100"}
+        some.reserve(2)
+    assert caught.value.metadata == {"limit": "MAX_CALL_BYTES_UNDER_WAY", "maximum": "100"}
     first.release()
     first.release()  # a second release has no effect
     assert some.reserved_bytes == 40
@@ -39,6 +39,27 @@ def test_a_request_larger_than_the_budget_is_admitted_alone() -> None:
     some.reserve(1)
     with pytest.raises(Overloaded):
         some.reserve(150)
+
+
+async def test_a_share_grows_into_free_memory_and_always_keeps_a_quarter() -> None:
+    whole = Budget(400)
+    assert whole.calls.maximum_bytes == 200
+    with whole.replies.take(1000), whole.calls.reserve(100):
+        assert whole.calls.maximum_bytes == 100
+    with whole.calls.reserve(100):
+        with whole.replies.reserve(200):
+            waiting = whole.calls.wait(100, timeout_seconds=NEVER_SECONDS)
+            assert not waiting.done()
+        assert waiting.done()
+
+
+def test_larger_messages_leave_room_for_smaller_ones() -> None:
+    calls = Budget().calls
+    for size_bytes in (4 * limits.MIB, limits.MIB, 64 * limits.KIB, limits.KIB):
+        calls.reserve(size_bytes)
+        while calls.has_room(size_bytes):
+            calls.reserve(size_bytes)
+    assert calls.reserved_bytes <= 1.25 * calls.maximum_bytes
 
 
 def test_bytes_in_memory_can_exceed_the_budget() -> None:
@@ -67,12 +88,12 @@ async def test_waiting_requests_are_admitted_in_order() -> None:
     assert some.reserved_bytes == 60
 
 
-async def test_a_later_request_does_not_overtake_waiting_ones() -> None:
-    some = budget()
-    some.reserve(50)
-    some.wait(60, timeout_seconds=NEVER_SECONDS)
+async def test_a_later_large_request_does_not_overtake_waiting_ones() -> None:
+    some = budget(100 * limits.MIB)
+    some.reserve(50 * limits.MIB)
+    some.wait(60 * limits.MIB, timeout_seconds=NEVER_SECONDS)
     with pytest.raises(Overloaded):
-        some.reserve(10)
+        some.reserve(10 * limits.MIB)
 
 
 async def test_a_cancelled_request_does_not_block_others() -> None:
@@ -98,7 +119,7 @@ async def test_a_timeout_admits_the_next_request() -> None:
 
 def test_admitted_calls_fit_into_the_limit_for_uncommitted_writes() -> None:
     """Otherwise, a call could be refused after all of its data has arrived."""
-    admission = Admission()
+    admission = Budget()
     assert admission.calls.maximum_bytes <= limits.MAX_UNCOMMITTED_BYTES
     for one in (admission.calls, admission.replies):
         assert one.maximum_bytes >= 2 * limits.MAX_MESSAGE_BYTES
