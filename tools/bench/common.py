@@ -232,11 +232,12 @@ def run(title: str, bench: Coroutine[None, None, Sequence[Row]], *, as_json: boo
     if len(names) > max(MAX_COLUMNS, len(lines)):  # one line for each name instead
         names, *lines = map(list, zip(names, *lines, strict=True))
     table = Table(title=title, box=box.SIMPLE_HEAD, collapse_padding=True, pad_edge=False)
-    for name in names:
-        table.add_column(name, justify="right")
+    for column in zip(names, *lines, strict=True):
+        longest_word = max(map(len, " ".join(column).split()))
+        table.add_column(column[0], justify="right", min_width=longest_word)
     for line in lines:
         table.add_row(*line)
-    Console().print(table)
+    Console().print(table, crop=False)
 
 
 def _text(value: str | float) -> str:

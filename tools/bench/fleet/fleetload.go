@@ -198,7 +198,7 @@ func openLoop(timeout float64, phases []string, put func(ctx context.Context, wo
 		running.Go(func() {
 			ctx, cancel := context.WithDeadline(context.Background(), at(call.Due+timeout))
 			defer cancel()
-			if ctx.Err() != nil {
+			if time.Now().After(at(call.Due + timeout/4)) {
 				return
 			}
 			call.Sent = time.Since(start).Seconds()

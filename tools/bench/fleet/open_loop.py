@@ -1,7 +1,8 @@
 """An open loop begins each call when it is due, whether or not earlier calls have ended.
 
-The timeout of a call counts from when the call was due. A call whose timeout has passed before the
-client can send it fails without being sent. fleetload.go follows the same rules.
+The timeout of a call counts from when the call was due. A call that the client cannot send in the
+first quarter of this time fails without being sent. A client that is behind its schedule would
+otherwise send only calls that have no time left. fleetload.go follows the same rules.
 """
 
 import asyncio
@@ -10,11 +11,9 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import Executor
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import TypeVar
 
 from kvorum.errors import KvorumError
-
-MAX_BURST: Final = 256
 
 Begun = TypeVar("Begun")
 
@@ -75,10 +74,8 @@ class OpenLoop:
 
     async def _begin_each(self, begin: Callable[[Call], Begun]) -> list[Begun]:
         begun = []
-        for number, call in enumerate(self._calls):
-            early = call.due - self._now()
-            # A loop that is behind its schedule must still let the calls run.
-            if early > 0 or number % MAX_BURST == 0:
+        for call in self._calls:
+            if (early := call.due - self._now()) > 0:
                 await asyncio.sleep(early)
             begun.append(begin(call))
         return begun
@@ -86,9 +83,10 @@ class OpenLoop:
     def _send(self, call: Call) -> float:
         """Note that the call is sent, and return the time that it has left. 0 if it is too late."""
         now = self._now()
-        left = max(call.due + self._timeout_seconds - now, 0)
-        call.sent = now if left else None
-        return left
+        if now - call.due > self._timeout_seconds / 4:
+            return 0
+        call.sent = now
+        return call.due + self._timeout_seconds - now
 
     def _now(self) -> float:
         return time.perf_counter() - self._start
