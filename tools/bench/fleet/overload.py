@@ -68,7 +68,9 @@ from tools.support.plain_http import ask
 
 SERVICE_CONFIG: Final = Path(__file__).parents[3] / "examples/go/service_config.json"
 MEMORY_BYTES: Final = 1024 * MIB
-STORES: Final = 32
+ASYNCIO_STORES: Final = 32
+BLOCKING_STORES: Final = 4
+"""Each has a thread. With 32 of these threads in one process, a call costs twice the CPU time."""
 FACTORS: Final = (0.5, 1, 3, 10)
 NORMAL_FACTOR: Final = 0.5
 PATIENCE_SECONDS: Final = 20.0
@@ -147,8 +149,8 @@ async def start_nodes(stack: AsyncExitStack, setup: Setup, client: Client) -> No
     return Nodes(addresses, processes_of(cluster), admins, "kvorum_raft_term")
 
 
-def targets(nodes: Nodes) -> Iterator[str]:
-    for _ in range(STORES):
+def targets(nodes: Nodes, count: int) -> Iterator[str]:
+    for _ in range(count):
         yield "kvorum://" + ",".join(random.sample(nodes.addresses, len(nodes.addresses)))
 
 
@@ -159,7 +161,8 @@ def put_to_any(stores: Sequence[kvorum.KV | kvorum.SyncKV], timeout: float) -> A
 
 
 async def asyncio_load(stack: AsyncExitStack, setup: Setup, nodes: Nodes) -> Load:
-    stores = [await stack.enter_async_context(kvorum.open(one)) for one in targets(nodes)]
+    openings = map(kvorum.open, targets(nodes, ASYNCIO_STORES))
+    stores = [await stack.enter_async_context(opening) for opening in openings]
     for kv in stores:
         await put_to_any([kv], PATIENCE_SECONDS)
     put = partial(put_to_any, stores)
@@ -170,7 +173,7 @@ async def asyncio_load(stack: AsyncExitStack, setup: Setup, nodes: Nodes) -> Loa
 
 
 def blocking_load(stack: AsyncExitStack, setup: Setup, nodes: Nodes) -> Load:
-    stores = [stack.enter_context(kvorum.open_sync(one)) for one in targets(nodes)]
+    stores = [stack.enter_context(kvorum.open_sync(one)) for one in targets(nodes, BLOCKING_STORES)]
     threads = stack.enter_context(ThreadPoolExecutor(setup.threads))
     # The pool would otherwise start its threads during the spike, which delays the calls.
     all_started = Barrier(setup.threads)
