@@ -8,7 +8,7 @@ SERVER_OPTIONS: list[tuple[str, int]] = [
     ("grpc.max_receive_message_length", limits.MAX_MESSAGE_BYTES),
     ("grpc.http2.bdp_probe", 0),  # as in kvorum/_shared/network/channels.py
     # gRPC buffers this much for each stream before the node reads it, outside of any budget.
-    ("grpc.http2.lookahead_bytes", 512 * limits.KIB),
+    ("grpc.http2.lookahead_bytes", 256 * limits.KIB),
     # After 30 s, gRPC would end a call that waits to be accepted as CANCELLED.
     ("grpc.server_max_unrequested_time_in_server", 24 * 3600),
     ("grpc.keepalive_permit_without_calls", 1),

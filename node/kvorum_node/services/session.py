@@ -52,6 +52,8 @@ PART_TIMEOUT_SECONDS = limits.MAX_CALL_TIMEOUT_MS / 1000
 
 _CALL_BYTES = limits.KIB
 """The memory of a pending call besides its data."""
+_MAX_COPIES_BYTES = 4 * limits.MIB
+"""A write is copied into a command and a log entry. Large calls reach the log two at a time."""
 
 FILL_SECONDS = 0.005
 """After this time, no more replies are added to a message, so that other sessions get a turn."""
@@ -129,7 +131,8 @@ class ServerSession:
             self._keep_alive()
         if request.HasField("part"):
             self._arriving.take(request.part)
-        budget, size = self._node.admission.calls, len(message) + len(request.calls) * _CALL_BYTES
+        budget, copies = self._node.admission.calls, min(2 * len(message), _MAX_COPIES_BYTES)
+        size = len(message) + copies + len(request.calls) * _CALL_BYTES
         # The memory of incomplete calls is released only if the stream is read.
         may_wait = len(message) > SMALL_BYTES and self._arriving.is_empty
         if request.calls and may_wait and not budget.has_room(size):
