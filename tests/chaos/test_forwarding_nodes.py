@@ -1,16 +1,19 @@
-"""Nodes fail while they forward the calls of a fleet of web workers."""
+"""Nodes fail and routes change while followers forward the calls of clients."""
 
 import os
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
 
 import pytest
 
-from kvorum._transport.cluster import advice
+from kvorum._transport.cluster import advice, blocking_sessions
 from kvorum.security.connection import Security
+from tests.support.backends import follower_in_use
 from tests.support.eventually import eventually
 from tests.support.fleet import running_fleet
+from tests.support.write_order import Writer, running_writers, until_each
 from tools.chaos.disks import Disks
-from tools.chaos.network import BLOCKED, between
+from tools.chaos.network import BLOCKED, Quality, between
 from tools.chaos.nodes import Nodes
 from tools.chaos.proxies import Proxies
 
@@ -21,12 +24,15 @@ WORKERS = int(os.environ.get("FLEET_WORKERS", "32"))
 """They share one process, so the 128 workers of the benchmark need an idle machine."""
 FLAGS = ("--election-timeout-ms", "3000")
 """The proxies between the nodes share their event loop with the clients."""
+FAULTS = ("kill", "freeze", "cut off", "lose replies", "freeze the leader")
+SLOW = Quality(delay_ms=150)
+"""Longer than the timeouts of abandoned writes. A client does not yet consider the node silent."""
+
+Cluster = tuple[Nodes, Proxies]
 
 
-@pytest.mark.timeout(400)
-async def test_histories_stay_linearizable_and_counters_exact(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.fixture
+async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
     monkeypatch.setattr(advice, "AVOID_SECONDS", 1.0)
     async with Proxies(NAMES, lambda name: nodes.pid_of(name)) as network:  # noqa: PLW0108 - the nodes do not exist yet
         disks = Disks(tmp_path, NAMES, may_mount=False)
@@ -37,29 +43,87 @@ async def test_histories_stay_linearizable_and_counters_exact(
         try:
             await nodes.revive()
             await nodes.leader()
-            async with running_fleet(
-                [nodes.places[name].address for name in NAMES], WORKERS
-            ) as fleet:
-                for fault in ("kill", "freeze", "cut off", "lose replies", "freeze the leader"):
-                    name = (await nodes.followers())[0]
-                    address = nodes.places[name].address
-                    await eventually(
-                        lambda address=address: fleet.clients_of(address) > WORKERS // 6
-                    )
-                    match fault:
-                        case "kill":
-                            nodes.kill(name)
-                        case "freeze":
-                            nodes.pause(name)
-                        case "cut off":
-                            await network.set(between((name,), tuple(set(NAMES) - {name})))
-                        case "lose replies":
-                            await network.set({(await nodes.leader(), name): BLOCKED})
-                        case _:
-                            nodes.pause(await nodes.leader())
-                    await fleet.progress()
-                    await network.set({})
-                    await nodes.revive()
+            yield nodes, network
         finally:
             nodes.kill_all()
             await nodes.admin.close()
+
+
+async def inject(fault: str, follower: str, nodes: Nodes, network: Proxies) -> None:
+    match fault:
+        case "kill":
+            nodes.kill(follower)
+        case "freeze":
+            nodes.pause(follower)
+        case "cut off":
+            await network.set(between((follower,), tuple(set(NAMES) - {follower})))
+        case "lose replies":
+            await network.set({(await nodes.leader(), follower): BLOCKED})
+        case _:
+            nodes.pause(await nodes.leader())
+
+
+@pytest.mark.timeout(400)
+async def test_histories_stay_linearizable_and_counters_exact(cluster: Cluster) -> None:
+    nodes, network = cluster
+    async with running_fleet([nodes.places[name].address for name in NAMES], WORKERS) as fleet:
+        for fault in FAULTS:
+            name = (await nodes.followers())[0]
+            address = nodes.places[name].address
+            await eventually(lambda address=address: fleet.clients_of(address) > WORKERS // 6)
+            await inject(fault, name, nodes, network)
+            await fleet.progress()
+            await network.set({})
+            await nodes.revive()
+
+
+async def abandon_writes_on(
+    follower: str, writers: Sequence[Writer], nodes: Nodes, network: Proxies
+) -> None:
+    """Advise a follower whose link to the leader is slow, until all stores abandon writes there."""
+    await network.set({(follower, await nodes.leader()): SLOW})
+    for writer in writers:
+        writer.advised = nodes.places[follower].address
+    await until_each(writers, lambda one: one.abandoned_on_followers, 1)
+
+
+async def return_to_the_leader(writers: Sequence[Writer]) -> None:
+    for writer in writers:
+        writer.advised = ""
+    await eventually(lambda: not any(follower_in_use(one.kv) for one in writers))
+    await until_each(writers, lambda one: one.rounds, 2)
+
+
+@pytest.mark.timeout(400)
+async def test_writes_keep_their_order_while_routes_change(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A write that has ended is never applied after a write that its store began afterwards.
+
+    While no node fails, the writes of a store are also applied in the order in which they began.
+    """
+    monkeypatch.setattr(advice, "ADVICE_SECONDS", 0.5)
+    monkeypatch.setattr(blocking_sessions, "OPENING_CALLS", 1)
+    nodes, network = cluster
+    async with running_writers(nodes.target) as without_faults:
+        for name in 2 * await nodes.followers():
+            await abandon_writes_on(name, without_faults, nodes, network)
+            await return_to_the_leader(without_faults)
+    async with running_writers(nodes.target) as with_faults:
+        for fault in FAULTS:
+            name = (await nodes.followers())[0]
+            await abandon_writes_on(name, with_faults, nodes, network)
+            await inject(fault, name, nodes, network)
+            await until_each(with_faults, lambda one: one.rounds, 2)
+            await network.set({})
+            await nodes.revive()  # The node may now forward the writes that it has held.
+            await return_to_the_leader(with_faults)
+    writers = (*without_faults, *with_faults)
+    for writer in writers:
+        assert writer.abandoned_on_followers >= 4
+        assert writer.route_changes() >= 8
+    late = [text for one in writers for text in one.late_writes()]
+    swapped = [text for one in without_faults for text in one.swapped_writes()]
+    assert not late + swapped, "\n".join(
+        (f"{len(late)} writes were late, and {len(swapped)} were swapped", *late[:3], *swapped[:3])
+    )
