@@ -6,7 +6,7 @@ import pytest
 
 from kvorum import KV, DeadlineExceeded, Overloaded, limits
 from kvorum._shared import outbox
-from kvorum._transport.cluster import advice, follower_calls
+from kvorum._transport.cluster import advice, backend, follower_calls
 from kvorumpb.v1.kv_pb2 import Call
 from tests.support.backends import advise, follower_in_use
 from tests.support.eventually import eventually
@@ -52,8 +52,9 @@ async def follower(nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch) -> Fak
 
 
 async def test_writes_change_their_route_only_after_it_has_drained(
-    nodes: Nodes, kv: KV, follower: FakeNode
+    nodes: Nodes, kv: KV, follower: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.setattr(backend, "STAY_SECONDS", 3600)
     leader = nodes[0]
     leader.script = silent
     for_the_leader = kv.atomic().put("second", 1).get("second").commit()

@@ -75,8 +75,7 @@ def is_read_only(transaction: Transaction) -> bool:
 
 def is_renewal(call: Call) -> bool:
     """Whether the call only renews a key lease, or the record of a lock or a job that it checks."""
-    transaction = call.txn.transaction
-    if len(transaction.operations) != 1:
+    if not call.HasField("txn") or len((transaction := call.txn.transaction).operations) != 1:
         return False
     name = transaction.operations[0].WhichOneof("operation")
     return name == "renew_lease" or (name == "touch" and bool(transaction.checks))

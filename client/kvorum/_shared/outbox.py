@@ -10,7 +10,8 @@ Rules:
   so that small calls do not wait for all of it. It counts as not sent until its last part.
 - A node stops reading a session with too many calls, and cannot know how long the next ones have
   waited in gRPC's buffers. They wait here instead, where only renewals of leases overtake them.
-- A call whose deadline has passed is not sent.
+- A call whose deadline has passed is not sent. While other calls are in flight, neither is a call
+  that has less time left than an answer usually takes. It would only add to an overload.
 """
 
 import asyncio
@@ -22,12 +23,13 @@ from itertools import count, islice
 from typing import Any, Final, Generic, TypeVar
 
 from kvorum import limits
-from kvorum._shared.batching import MAX_WAIT_SECONDS, Batching, batch_size
+from kvorum._shared.batching import Batching, batch_size
 from kvorum._shared.framing import ReplyAssembly, element_header
 from kvorum._shared.operations import is_renewal
 from kvorumpb.v1.kv_pb2 import Call, CallPart, Reply, SessionRequest, SessionResponse
 
 MAX_CALLS_IN_FLIGHT: Final = limits.MAX_SESSION_CALLS // 2
+_CHECK_SECONDS: Final = 0.05
 MIN_HALF_READS: Final = 32
 MIN_HALF_WRITES: Final = 64
 """Fewer calls are not worth a message of their own. A message with writes costs more, because each
@@ -127,7 +129,7 @@ class Outbox(Generic[C]):
         """
         if self._unsent and len(self.in_flight) < MAX_CALLS_IN_FLIGHT:
             return self.batching.due(len(self._unsent), len(self.in_flight), self._min_half())
-        return now + MAX_WAIT_SECONDS / 10 if self.has_unsent else math.inf
+        return now + _CHECK_SECONDS if self.has_unsent else math.inf
 
     def next_message(self, now: float) -> bytes:
         """Return the next SessionRequest in serialized form. Empty if there is nothing to send."""
@@ -159,9 +161,9 @@ class Outbox(Generic[C]):
     def _take(self, calls: dict[int, C], most: int, now: float) -> bytes:
         """Serialize the oldest calls, which are then in flight."""
         fields: list[bytes] = []
-        size = 0
+        size, answered_at = 0, now + (self.batching.usual_seconds if self.in_flight else 0)
         for pending in tuple(islice(calls.values(), most)):
-            if pending.future.done() or pending.deadline <= now:
+            if pending.future.done() or pending.deadline <= answered_at:
                 pending.move(None)
                 continue
             pending.prepare(now)

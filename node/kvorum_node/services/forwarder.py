@@ -32,7 +32,6 @@ from kvorum._shared.outbox import OutgoingCall
 from kvorum._shared.status import describe, from_rpc_error, to_status
 from kvorum.errors import DeadlineExceeded, KvorumError, OutcomeUnknown, Unavailable
 from kvorum_node.access.authorizer import SEVERAL_SOURCES, Caller, Credentials
-from kvorum_node.group.submissions import overloaded
 from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_name
 from kvorum_node.requests.message import Emit, timeout_seconds
@@ -51,9 +50,8 @@ _SERVICE: Final = "/kvorumpb.v1.KV/"
 class Forwarded(OutgoingCall):
     """One attempt to execute a call on another node. An error is passed on in the reply."""
 
-    __slots__ = ("abandon_at", "credentials", "group", "route", "size_bytes")
+    __slots__ = ("abandon_at", "credentials", "group", "route")
 
-    size_bytes: int
     group: GroupId
     route: Route
     credentials: Credentials
@@ -85,7 +83,6 @@ class Forwarder:
         self._sessions: dict[tuple[Route, Credentials], _Session] = {}
         self._tasks: dict[_Session | Forwarded, asyncio.Task[None]] = {}
         self._pending: dict[asyncio.Future[Reply], Forwarded] = {}
-        self._pending_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
 
     async def close(self) -> None:
@@ -131,12 +128,9 @@ class Forwarder:
         deadline = self._loop.time() + timeout_seconds(call.timeout_ms)
         reply: asyncio.Future[Reply] = self._loop.create_future()
         forwarded = Forwarded(call, deadline, reply, is_write=writes)
-        forwarded.size_bytes, forwarded.group, forwarded.route = size_bytes, group, route
+        forwarded.group, forwarded.route = group, route
         forwarded.credentials = forwarded_credentials(self._node, caller)
         forwarded.abandon_at = math.inf
-        if self._pending_bytes + size_bytes > limits.MAX_UNCOMMITTED_BYTES:
-            forwarded.fail(overloaded())
-            return reply
         request = call.WhichOneof("request") or ""
         if group != DEFAULT_GROUP:
             getattr(call, request).namespace = namespaces.group_reference(group)
@@ -155,7 +149,6 @@ class Forwarder:
         except KvorumError as error:  # The files for TLS are unreadable.
             forwarded.abandon(str(error))
         self._pending[reply] = forwarded
-        self._pending_bytes += size_bytes
         reply.add_done_callback(self._on_ended)
         return reply
 
@@ -188,7 +181,6 @@ class Forwarder:
     def _on_ended(self, reply: asyncio.Future[Reply]) -> None:
         forwarded = self._pending.pop(reply)
         forwarded.move(None)
-        self._pending_bytes -= forwarded.size_bytes
         if (single := self._tasks.get(forwarded)) is not None:
             single.cancel()
 

@@ -9,8 +9,9 @@ SERVER_OPTIONS: list[tuple[str, int]] = [
     ("grpc.http2.bdp_probe", 0),  # as in kvorum/_shared/network/channels.py
     # gRPC buffers this much for each stream before the node reads it, outside of any budget.
     ("grpc.http2.lookahead_bytes", 256 * limits.KIB),
-    # After 30 s, gRPC would end a call that waits to be accepted as CANCELLED.
-    ("grpc.server_max_unrequested_time_in_server", 24 * 3600),
+    # Refusing a unary call in Python costs almost as much as serving it. Under overload, gRPC
+    # therefore ends the calls that have waited so many seconds to be accepted, as CANCELLED.
+    ("grpc.server_max_unrequested_time_in_server", 2),
     ("grpc.keepalive_permit_without_calls", 1),
     # gRPC disconnects clients that ping an idle connection more often, and logs "too many pings".
     # kvorum clients ping every 10 s, so the default of 5 minutes is too long.

@@ -18,7 +18,7 @@ from kvorum import limits
 from kvorum._shared.batching import FEW_CALLS
 from kvorum._shared.network.relaying import WANTS_FORWARDING, addressed_to
 from kvorum._shared.status import to_status
-from kvorum.errors import KvorumError, LimitExceeded, NotLeader, Overloaded
+from kvorum.errors import KvorumError, LimitExceeded, NotLeader
 from kvorum.local_cluster.processes import free_ports
 from kvorum_node.config import NodeConfig
 from kvorum_node.process.server import serve
@@ -246,9 +246,7 @@ async def test_many_calls_of_sessions_and_unary_methods_share_a_message(
 
 
 @in_batches
-async def test_slow_calls_hold_up_no_others_and_their_memory_is_limited(
-    follower: Follower, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_slow_calls_hold_up_no_others(follower: Follower) -> None:
     client, leader = follower
     slow = await send_unanswered(follower, 2 * FEW_CALLS)
     leader.script = echo_size
@@ -257,8 +255,6 @@ async def test_slow_calls_hold_up_no_others_and_their_memory_is_limited(
     assert sum(leader.batches) == 2 * FEW_CALLS, "a large call has its own RPC"
     session = Session(client, (WANTS_FORWARDING,))
     assert (await session.ask(put={"key": b"k"})).HasField("put")
-    monkeypatch.setattr(limits, "MAX_UNCOMMITTED_BYTES", 50)
-    assert type(error_of(await session.ask(put={"key": b"k"}))) is Overloaded
     slow.cancel()
 
 

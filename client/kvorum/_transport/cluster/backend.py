@@ -69,6 +69,10 @@ from kvorumpb.v1.kv_pb2 import Call, Leadership, Reply
 from kvorumpb.v1.namespace_pb2 import GroupInfo
 from kvorumpb.v1.watch_pb2 import BeginWatch
 
+STAY_SECONDS: Final = 0.5
+"""For this time after a write to the leader, further ones join it while its stream has unanswered
+writes. Each change of the stream waits for a drain, so writes must not alternate between two."""
+
 logger = logging.getLogger("kvorum.client")
 
 
@@ -106,6 +110,7 @@ class ClusterBackend(RootBackend):
             send_to_leader=self._search.send,
             take_token=self._retries.take_token,
         )
+        self._prefers_leader_until = 0.0
         self._pace: asyncio.TimerHandle | None = None
         self._closed = self._uses_data = False
         self._is_resting = of is not None
@@ -321,10 +326,13 @@ class ClusterBackend(RootBackend):
         return None if self._connections.is_paused else self._followers.session_for(pending)
 
     def _session_for_write(self, pending: PendingCall, in_use: Session | None) -> Session | None:
-        """Return the stream for a write. Advice is no reason to wait for the leader's to drain."""
-        if in_use is not None and in_use is self._search.leader:
-            return in_use
-        return self._follower_for(pending) or self._search.session_for_write()
+        """Return the stream for a write. `in_use` is the one that has unanswered writes."""
+        follower, now = self._follower_for(pending), self._loop.time()
+        if follower is None:
+            self._prefers_leader_until = now + STAY_SECONDS
+        elif in_use is None or in_use is follower or now >= self._prefers_leader_until:
+            return follower
+        return self._search.session_for_write()
 
     def _retry(self, pending: PendingCall, error: KvorumError | None) -> None:
         """Send the call to the leader after a pause, when the budget allows it."""
