@@ -119,6 +119,7 @@ nav:
       - Architecture:
           - architecture/index.md
           - architecture/client.md
+          - architecture/call-path.md
           - architecture/write-path.md
           - architecture/read-path.md
           - architecture/forwarding.md
