@@ -1,10 +1,13 @@
 """When the next batch of calls is due."""
 
+import asyncio
 import math
 
 import pytest
 
 from kvorum._shared.batching import FEW_CALLS, MAX_WAIT_SECONDS, MIN_WAIT_SECONDS, Batching
+from kvorum._shared.outbox import Outbox, OutgoingCall
+from tests.support.calls import get
 
 
 def after_answers(*seconds: float, delays_few: bool = True) -> Batching:
@@ -46,3 +49,17 @@ def test_a_few_calls_on_a_node_never_wait() -> None:
     batching = after_answers(delays_few=False)
     assert batching.due(1, FEW_CALLS - 1, min_half=32) == -math.inf
     assert batching.due(1, FEW_CALLS, min_half=32) == MIN_WAIT_SECONDS
+
+
+async def test_a_call_is_not_sent_if_its_answer_would_be_late_under_load() -> None:
+    outbox = Outbox(after_answers(*[2] * 4))
+
+    def is_sent(now: float, seconds_left: float) -> bool:
+        call = OutgoingCall(get(0, b"k"), now + seconds_left, asyncio.Future(), is_write=False)
+        outbox.submit(call)
+        return bool(outbox.next_message(now))
+
+    assert not is_sent(now=10, seconds_left=0)
+    assert is_sent(now=20, seconds_left=1)  # Otherwise, an idle store would never learn more.
+    assert not is_sent(now=30, seconds_left=1)
+    assert is_sent(now=40, seconds_left=3)

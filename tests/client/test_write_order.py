@@ -164,3 +164,17 @@ async def test_a_renewal_overtakes_waiting_writes(
     for call in leader.calls[1:3]:
         leader.answer(call)
     await asyncio.gather(*writes)
+
+
+async def test_a_store_that_always_has_unanswered_writes_follows_the_advice(
+    nodes: Nodes, kv: KV, follower: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backend, "STAY_SECONDS", 0)
+    leader = nodes[0]
+    leader.script, follower.script = silent, succeed
+    writes = await begin(kv, kv.put("large", "x" * 100_000), kv.put("small", 1))
+    await eventually(lambda: leader.calls)
+    assert keys(follower) == []
+    leader.answer(leader.calls[0])
+    await asyncio.gather(*writes)
+    assert (keys(leader), keys(follower)) == (["large"], ["small"])
