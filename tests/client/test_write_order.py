@@ -143,7 +143,7 @@ async def test_small_writes_do_not_wait_for_the_retry_of_a_large_one(nodes: Node
     await large
 
 
-@pytest.mark.parametrize("cause", ["a full stream", "a retry"])
+@pytest.mark.parametrize("cause", ["a full stream", "a retry", "the fence"])
 async def test_a_renewal_overtakes_waiting_writes(
     nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch, cause: str
 ) -> None:
@@ -154,6 +154,10 @@ async def test_a_renewal_overtakes_waiting_writes(
     if cause == "a retry":
         leader.answer(leader.calls[2], lambda _: Overloaded("busy"))
         await kv.get("k")
+    elif cause == "the fence":
+        cancelled = writes.pop()
+        cancelled.cancel()
+        await asyncio.wait([cancelled])
     else:
         monkeypatch.setattr(outbox, "MAX_CALLS_IN_FLIGHT", 2)
     leader.script = succeed
@@ -178,3 +182,32 @@ async def test_a_store_that_always_has_unanswered_writes_follows_the_advice(
     leader.answer(leader.calls[0])
     await asyncio.gather(*writes)
     assert (keys(leader), keys(follower)) == (["large"], ["small"])
+
+
+async def test_a_change_of_the_route_does_not_wait_for_a_large_write(
+    nodes: Nodes, kv: KV, follower: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(backend, "STAY_SECONDS", 0)
+    leader = nodes[0]
+    leader.script, follower.script = silent, succeed
+    large = asyncio.create_task(kv.put("large", "x" * limits.MAX_BATCH_BYTES, timeout=3600))
+    await eventually(lambda: leader.calls)
+    await kv.put("small", 1)
+    leader.answer(leader.calls[0])
+    await large
+
+
+async def test_a_write_that_a_former_leader_may_have_applied_goes_to_the_new_leader(
+    nodes: Nodes, kv: KV, follower: FakeNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A refusal that a follower passes on would hide the doubt about the first attempt."""
+    n1, _, n3 = nodes
+    n1.script, follower.script = silent, succeed
+    with monkeypatch.context() as patch:
+        patch.setattr(follower_calls, "is_forwardable_write", lambda _: False)
+        write = asyncio.create_task(kv.put("lost", 1))
+        await eventually(lambda: n1.calls)
+    n3.lead(term=2)
+    n1.follow(n3, term=2)
+    await write
+    assert (keys(follower), keys(n3)) == ([], ["lost"])

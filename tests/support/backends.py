@@ -48,6 +48,7 @@ def is_idle(kv: KV) -> bool:
         unanswered_calls(kv)
         or backend._writes._new
         or backend._writes._returned
+        or backend._writes._renewals
         or backend._search._waiting
         or backend._retries._delayed
         or backend._retries.held_back

@@ -111,6 +111,11 @@ class PendingCall(OutgoingCall):
         """True if this is a write that may have been applied, or may still be applied."""
         return self.is_write and (self.sent or self.lost)
 
+    @property
+    def is_large(self) -> bool:
+        """True if the call is sent in parts, which other calls can overtake."""
+        return self.call.ByteSize() > limits.MAX_BATCH_BYTES
+
     def follow(self, attempt: Attempt) -> None:
         """Continue the call after an attempt outside the event loop."""
         self.attempts = 1

@@ -190,11 +190,8 @@ class Dispatcher:
                     writes.append(call)
             except KvorumError as error:
                 refused.append(self._refuse(call, message, error))
-        if writes and self._backlog.must_wait:
-            self._backlog.add([call for call in writes if not is_renewal(call)], message)
-            writes = list(filter(is_renewal, writes))
         if writes:
-            yield from self._write(writes, message)
+            yield from self._write_in_turn(writes, message)
         if reads:
             self._admission.bulk.note_single_call(message.arrived)
             self._reads.start(reads, replace(message))  # Reads change it.
@@ -222,9 +219,16 @@ class Dispatcher:
                 writes.append(call)
             yield
         if writes:
-            yield from self._write(writes, message)
+            yield from self._write_in_turn(writes, message)
         if answered:
             message.emit(answered)
+
+    def _write_in_turn(self, calls: list[Call], message: Message) -> Steps[None]:
+        """Start the writes, or add them to the backlog. Renewals of leases never wait."""
+        if self._backlog.must_wait:
+            self._backlog.add([call for call in calls if not is_renewal(call)], message)
+            calls = list(filter(is_renewal, calls))
+        yield from self._write(calls, message)
 
     def _write(
         self, calls: Sequence[Call], message: Message, *, has_waited: bool = False

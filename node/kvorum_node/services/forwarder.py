@@ -264,7 +264,8 @@ class Forwarder:
         for key, session in tuple(self._sessions.items()):
             if session.is_unused_for(IDLE_SECONDS):
                 self._tasks[self._sessions.pop(key)].cancel()
-        self._timer = self._loop.call_later(_CHECK_SECONDS, self._check) if self._tasks else None
+        has_work = self._tasks or self._pending
+        self._timer = self._loop.call_later(_CHECK_SECONDS, self._check) if has_work else None
 
     def _is_replaced(self, group: GroupId, route: Route) -> bool:
         if self._node.router.leader_of(group)[1] == self._node.id:

@@ -37,11 +37,11 @@ from typing import Final
 
 import grpc.aio
 
-from kvorum import limits
 from kvorum._platform import forks
 from kvorum._shared.backoff import backoff_seconds, jitter
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum._shared.namespaces import DEFAULT_GROUP, OF_THE_CATALOGUE
+from kvorum._shared.operations import is_renewal
 from kvorum._shared.status import from_rpc_error, from_status
 from kvorum._transport.backend import Backend, Feed, RootBackend, Wait
 from kvorum._transport.cluster.blocking_sessions import BlockingSessions
@@ -103,7 +103,7 @@ class ClusterBackend(RootBackend):
             has_calls=lambda: bool(self._deadlines.calls),
             take_back=lambda pending: self._writes.take_back(pending),  # noqa: PLW0108 - created below
         )
-        self._retries = Retries(self._ids, self._search.send, lambda: self._search.last_failure)
+        self._retries = Retries(self._ids, self._resend, lambda: self._search.last_failure)
         self._writes: Final[WriteQueue] = WriteQueue(
             self._deadlines,
             choose=self._session_for_write,
@@ -322,6 +322,12 @@ class ClusterBackend(RootBackend):
         if self._search.leader is None:
             self._reconcile()
 
+    def _resend(self, pending: PendingCall) -> None:
+        if pending.is_write and pending.window is None:  # Its client was forgotten.
+            self._writes.add(pending)
+        else:
+            self._search.send(pending)
+
     def _follower_for(self, pending: PendingCall) -> Session | None:
         return None if self._connections.is_paused else self._followers.session_for(pending)
 
@@ -422,9 +428,11 @@ def _keeps_its_place(write: PendingCall, error: KvorumError | None) -> bool:
     """Return whether later writes wait for the retry of this one.
 
     Small writes must not wait for a large one, and deletions must be able to free a full quota.
+    A renewal must not wait for the retries of others.
     """
-    is_large = write.call.ByteSize() > limits.MAX_BATCH_BYTES
-    return write.window is None or not (is_large or isinstance(error, QuotaExceeded))
+    if write.is_large or isinstance(error, QuotaExceeded):
+        return False
+    return not is_renewal(write.call)
 
 
 def _namespace_lost() -> NamespaceNotFound:

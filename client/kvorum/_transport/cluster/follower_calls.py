@@ -59,7 +59,7 @@ class FollowerCalls:
     def session_for(self, pending: PendingCall) -> Session | None:
         """Return the stream to the follower, if it is advised and open, and may get this call."""
         address = self.advice.address()
-        if not address or pending.attempts or pending.breaks:
+        if not address or pending.attempts or pending.lost:
             return None
         if not self.accepts(pending.call, pending.request, writes=pending.is_write):
             return None

@@ -37,7 +37,7 @@ class Window:
     @property
     def acknowledged(self) -> int:
         """All writes up to this number are settled."""
-        settled = next(iter(self._unsettled), self._last + 1) - 1
+        settled = next(iter(self._unsettled), max(self._last, self._abandoned) + 1) - 1
         if not self.outside.locked():  # Check this last, because the thread may change `_last`.
             self._acknowledged = settled
         return self._acknowledged
@@ -48,8 +48,11 @@ class Window:
         return self._last - self.acknowledged >= limits.MAX_CLIENT_WINDOW
 
     def is_fenced(self, sequence: int) -> bool:
-        """Return whether this write would acknowledge all earlier ones that were given up."""
-        return not self.acknowledged < self._abandoned < sequence
+        """Return whether a write would acknowledge all earlier ones that were given up.
+
+        `sequence` is 0 for a write that has no number yet.
+        """
+        return self.acknowledged >= self._abandoned or 0 < sequence < self._abandoned
 
     def take(self) -> int:
         """Return the number of the next write. The window must not be full."""

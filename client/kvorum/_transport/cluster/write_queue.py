@@ -9,7 +9,9 @@ later ones while it waits for one of these conditions:
   writes change to another stream only after the former one has drained.
 - A retry has had its pause, and has a token of the budget (retries.py).
 
-Only the renewal of a lease overtakes waiting writes.
+No write waits for a large one to drain. The renewal of a lease needs only a number and a stream,
+and overtakes the waiting writes. A write gets its number when it is first sent. The fence therefore
+never waits for a write that is further back in the queue.
 """
 
 import asyncio
@@ -60,6 +62,7 @@ class WriteQueue:
         self._returned = OrderedDict[int, PendingCall]()
         """The writes that must be sent again. They precede the new ones."""
         self._is_sorted = True
+        self._renewals: dict[int, PendingCall] = {}
         self._resume_at = 0.0
         self._sent: set[PendingCall] = set()
         self._stream: Session | None = None
@@ -67,21 +70,17 @@ class WriteQueue:
 
     def add(self, pending: PendingCall) -> None:
         """Send a new write after all earlier ones."""
-        is_blocked = bool(self._new or self._returned)
         pending.move(self._new, pending.place)
-        if not is_blocked:
+        if len(self._new) == 1:
             self.send()
-        elif (
-            is_renewal(pending.call)
-            and self._number(pending)
-            and (stream := self._choose(pending, None))
-        ):
-            stream.submit(pending)
+        if pending.home is self._new and is_renewal(pending.call):
+            pending.move(self._renewals, pending.place)
+            self.send()
 
     def take_back(self, pending: PendingCall, pause_seconds: float = 0.0) -> None:
         """Send a write again. The later ones on its stream may return too, so wait for them."""
         pending.sent = False
-        pending.move(self._returned, pending.place)
+        pending.move(self._renewals if is_renewal(pending.call) else self._returned, pending.place)
         self._sent.discard(pending)
         self._stream, self._is_sorted = None, False
         self._resume_at = max(self._resume_at, self._loop.time() + pause_seconds - _TIMER_SECONDS)
@@ -101,8 +100,12 @@ class WriteQueue:
 
     def send(self) -> None:
         """Send the waiting writes, up to the first one that has to wait longer."""
+        for pending in tuple(self._renewals.values()):
+            window = None if pending.future.done() else self._window_for(pending)
+            if window is not None and (stream := self._choose(pending, None)) is not None:
+                _submit(pending, window, stream)
         if self._returned and self._stream is None:
-            if self._sent or self._loop.time() < self._resume_at:
+            if not self._is_drained() or self._loop.time() < self._resume_at:
                 return
             if not self._is_sorted:
                 self._is_sorted = True
@@ -113,14 +116,17 @@ class WriteQueue:
             if pending.future.done():
                 pending.move(None)
                 continue
-            stream = self._choose(pending, self._stream) if self._number(pending) else None
-            if stream is None or (self._sent and stream is not self._stream):
+            window = self._window_for(pending)
+            if window is None or not window.is_fenced(pending.sequence):
+                return
+            stream = self._choose(pending, self._stream)
+            if stream is None or not (stream is self._stream or self._is_drained()):
                 return
             if pending.needs_token and not self._take_token():
                 return
             self._stream, pending.needs_token = stream, False
             self._sent.add(pending)
-            stream.submit(pending)
+            _submit(pending, window, stream)
 
     def on_forgotten(self, window: Window | None) -> None:
         """The group does not know the client of this window. Further writes get a new client ID."""
@@ -128,14 +134,19 @@ class WriteQueue:
             logger.warning("the cluster has forgotten this client, which registers again")
             self.window = None
 
-    def _number(self, pending: PendingCall) -> bool:
-        """Give the write a number if it has none. Returns whether it may be sent with it."""
-        if pending.window is None:
-            if self.window is None:
-                self._register()
-            elif not self.window.is_full:
-                pending.number(self.window)
-        return pending.window is not None and pending.window.is_fenced(pending.sequence)
+    def _is_drained(self) -> bool:
+        """Return whether all sent writes have ended, except for large ones."""
+        while self._sent and (pending := next(iter(self._sent))).is_large:
+            self._sent.remove(pending)
+        return not self._sent
+
+    def _window_for(self, pending: PendingCall) -> Window | None:
+        """Return the window in which the write has a number, or can get one now."""
+        if pending.window is not None:
+            return pending.window
+        if self.window is None:
+            self._register()
+        return None if self.window is None or self.window.is_full else self.window
 
     def _register(self) -> None:
         if self._registration is None:
@@ -156,10 +167,20 @@ class WriteQueue:
         elif isinstance(error, KvorumError) and not isinstance(
             error, DeadlineExceeded | NoNodeReachable
         ):
-            for pending in (*self._returned.values(), *self._new.values()):
+            for pending in (
+                *self._renewals.values(),
+                *self._returned.values(),
+                *self._new.values(),
+            ):
                 if pending.window is None:
                     pending.fail(error)
         self.send()
+
+
+def _submit(pending: PendingCall, window: Window, stream: Session) -> None:
+    if pending.window is None:
+        pending.number(window)
+    stream.submit(pending)
 
 
 def _order_of_retries(pending: PendingCall) -> tuple[float, int]:

@@ -249,15 +249,16 @@ class GroupBackend(Backend):
             return
         refusal = from_status(reply.error, write=pending.is_write)
         if isinstance(refusal, Overloaded):
-            self._retry_later(pending)
+            self._retry_later(pending, refusal.retry_delay_seconds or 0)
         else:
             pending.fail(refusal)
 
-    def _retry_later(self, pending: PendingCall) -> None:
+    def _retry_later(self, pending: PendingCall, asked_seconds: float) -> None:
         """Retry the call after a short delay, because the node is overloaded."""
         pending.sent = False
         pending.move(self._delayed, next(self._ids))
-        self._loop.call_later(RETRY_SECONDS, self._resume, pending)
+        if self._loop.time() + asked_seconds < pending.deadline:  # Otherwise, it was dropped.
+            self._loop.call_later(RETRY_SECONDS, self._resume, pending)
 
     def _resume(self, pending: PendingCall) -> None:
         if pending.home is self._delayed:
