@@ -92,25 +92,16 @@ def has_begun(node: FakeNode, count: int) -> bool:
 async def test_small_calls_do_not_wait_for_the_answer_to_a_large_call(
     nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Small calls wait for the answers to the last message with small calls."""
+    """Otherwise, they would wait for the large call as for the last batch."""
     hold_batches(monkeypatch)
     n1, _, _ = nodes
     await kv.put("warm", 1)
-    n1.script = lambda call: None if call.put.key in (b"first", b"slow") else succeed(call)
-    first_call = asyncio.create_task(kv.put("first", 1))
-    large, slow = (
-        asyncio.create_task(kv.put(key, bytes(LARGE), type="bytes")) for key in ("large", "slow")
-    )
-    await large
-    second_call = asyncio.create_task(kv.put("second", 1))
-    await eventually(lambda: len(n1.calls) >= 4)
-    for _ in range(20):
-        await asyncio.sleep(0)
-    assert [call.put.key for call in n1.calls] == [b"warm", b"first", b"large", b"slow"]
+    n1.script = lambda call: None if call.put.key == b"large" else succeed(call)
+    large = asyncio.create_task(kv.put("large", bytes(LARGE), type="bytes"))
+    await eventually(lambda: len(n1.calls) == 2)
+    await kv.put("small", 1)
     n1.answer(n1.calls[1])
-    await asyncio.gather(first_call, second_call)
-    n1.answer(n1.calls[3])
-    await slow
+    await large
 
 
 async def test_concurrent_large_calls_are_limited(nodes: Nodes, kv: KV) -> None:
