@@ -26,6 +26,7 @@
     ├── BatchInterrupted        a bulk operation has ended early; `done` says where to continue
     ├── DecodeError             a value does not have the requested type
     ├── IndexIncomplete         an index of a collection does not contain all records yet
+    ├── IndexRequired           a collection has an index that the writer cannot compute
     ├── UnknownFlag             there is no feature flag with this name
     ├── LockTimeout             a lock was not acquired in time
     ├── LockLost                a lock has expired before it was released
@@ -323,6 +324,16 @@ class IndexIncomplete(KvorumError):
     """A search by this index could miss records. Metadata: `collection` and `index`."""
 
     reason = "INDEX_INCOMPLETE"
+    code = Code.FAILED_PRECONDITION
+
+
+class IndexRequired(KvorumError):
+    """Other programs rely on an index whose entries this one cannot compute. Nothing was written.
+
+    Metadata: `collection` and `index`.
+    """
+
+    reason = "INDEX_REQUIRED"
     code = Code.FAILED_PRECONDITION
 
 

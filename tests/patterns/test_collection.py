@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -25,6 +26,7 @@ from kvorum import (
     UniqueViolation,
 )
 from kvorum.patterns import Collection, Index, Reindexed, Unique
+from kvorum.patterns.collection import Catalogs
 from tests.support.round_trips import RoundTrips
 from tests.support.workload import until
 
@@ -314,36 +316,49 @@ async def test_keys_below_a_record_are_not_records(memory: KV, reverse: bool) ->
     assert await users.reindex() == Reindexed(seen=5, total=5, changed=0, conflicts=())
 
 
-async def test_cost_in_round_trips(users: Collection[Any], round_trips: RoundTrips) -> None:
+async def test_cost_in_round_trips(kv: KV, users: Collection[Any], round_trips: RoundTrips) -> None:
+    """The calls of a search are all sent before the first one is answered."""
     await users.create("0", {})  # the first call also reads and creates the catalog
     assert round_trips.requests == ["get", "list", "txn", "txn"]
-    for cost, operation in (
-        (1, lambda: users.create("1", ALICE)),
-        (1, lambda: users.put("2", BOB)),
-        (1, lambda: users.get("1")),
-        (1, lambda: users.get_by("email", "bob@example.org")),
-        (1, lambda: users.find("city", "Rome", limit=1)),
-        (1, lambda: users.list(limit=2)),
-        (1, lambda: users.count("city", "Rome")),
-        (2, lambda: users.update("1", {"age": 42})),
-        (1, lambda: users.delete("1")),
+    carry, sent_before_answer = kv._backend.call, list[int]()
+
+    async def call(*arguments: Any, **options: Any) -> Any:
+        reply = await carry(*arguments, **options)
+        await asyncio.sleep(0)  # a store in memory answers at once
+        sent_before_answer.append(round_trips.count)
+        return reply
+
+    for cost, calls, operation in (
+        (1, 1, lambda: users.create("1", ALICE)),
+        (1, 1, lambda: users.put("2", BOB)),
+        (1, 1, lambda: users.get("1")),
+        (1, 2, lambda: users.get_by("email", "bob@example.org")),
+        (1, 2, lambda: users.find("city", "Rome", limit=1)),
+        (1, 2, lambda: Collection(kv, "user", indexes=INDEXES).find("city", "Rome")),
+        (1, 3, lambda: users.find("age", start=datetime.now(UTC))),
+        (1, 1, lambda: users.list(limit=2)),
+        (1, 2, lambda: users.count("city", "Rome")),
+        (2, 2, lambda: users.update("1", {"age": 42})),
+        (1, 1, lambda: users.delete("1")),
+        (1, 1, lambda: Catalogs(kv).put("other:1", b"1")),
     ):
         round_trips.reset()
-        await operation()
-        assert round_trips.count == cost
+        sent_before_answer.clear()
+        with patch.object(kv._backend, "call", call):
+            await operation()
+        assert (len(set(sent_before_answer)), round_trips.count) == (cost, calls)
 
 
-async def test_a_second_program_reads_the_catalog_once(
-    kv: KV, three: Collection[Any], round_trips: RoundTrips
+@pytest.mark.parametrize("indexes", [{"city": Index("city")}, {}], ids=["same", "none"])
+async def test_a_second_program_reads_the_catalog_before_its_first_write(
+    kv: KV, round_trips: RoundTrips, indexes: dict[str, Index]
 ) -> None:
-    for first in ("create", "find"):
-        again = Collection(kv, "user", indexes=INDEXES)
+    await Collection(kv, "user", indexes={"city": Index("city")}).put("1", ALICE)
+    again = Collection(kv, "user", indexes=indexes)
+    for requests in (["get", "txn"], ["txn"]):
         round_trips.reset()
-        await (again.create("9", {}) if first == "create" else again.find("city", "Rome"))
-        assert round_trips.count == 2
-        await again.find("city", "Rome")
-        assert round_trips.count == 3
-    assert await three.count() == 4
+        await again.put("2", BOB)
+        assert round_trips.requests == requests
 
 
 def test_a_collection_can_be_created_without_an_event_loop(kv: KV) -> None:

@@ -13,6 +13,7 @@ from kvorum import KV, Conflict, DeadlineExceeded, DecodeError, IndexEntry, Inde
 from kvorum.patterns import Collection, Difference, Index, Reindexed, Unique, UniqueConflict
 from kvorum.patterns.collection import reindexing as module
 from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.round_trips import RoundTrips
 
 OLD = {"email": Unique("email")}
 NEW = {"email": Unique("email"), "name": Unique("name"), "city": Index("city")}
@@ -122,9 +123,12 @@ async def test_correct_records_are_not_written(kv: KV) -> None:
     assert [entry.revision async for entry in users.scan()] == revisions
 
 
-async def test_entries_of_a_removed_index_are_deleted(kv: KV) -> None:
+async def test_entries_are_deleted_only_after_their_index_was_dropped(kv: KV) -> None:
     await fill(new(kv), 3)
     users = old(kv)
+    assert (await users.reindex()).changed == 0
+    assert await new(kv).count("city") == 3
+    assert [await users.drop_index("city") for _ in range(2)] == [True, False]
     assert (await users.reindex()).changed == 3
     assert len(await kv.list(index="user:city")) == 0
     assert not await is_complete(new(kv), "city")
@@ -232,15 +236,39 @@ async def test_an_interrupted_run_is_continued(kv: KV) -> None:
 
 
 @pytest.mark.usefixtures("small_pages")
-async def test_conflicts_of_an_interrupted_run_are_remembered(kv: KV) -> None:
+@pytest.mark.parametrize("is_solved", [False, True])
+async def test_conflicts_are_stored_until_they_are_solved(kv: KV, is_solved: bool) -> None:
     users = old(kv)
     for number in range(25):
         await users.create(f"{number:02}", user(number, name="same" if number < 2 else str(number)))
     await crash_after(new(kv), 1)
-    assert (await new(kv).reindex()).conflicts == ()
-    assert not await is_complete(new(kv), "name")
+    if is_solved:
+        await users.delete("00")
+    expected = () if is_solved else (UniqueConflict("name", "same", "01", "00"),)
+    assert (await new(kv).reindex()).conflicts == expected
+    assert await is_complete(new(kv), "name") == is_solved
     assert await is_complete(new(kv), "city")
-    assert len((await new(kv).reindex(restart=True)).conflicts) == 1
+    assert len(await kv.list("collection:user:")) == len(expected)
+    with pytest.raises(kvorum.UniqueViolation):  # an index with conflicts gets no further ones
+        await users.create("99", user(99, name="same"))
+
+
+@pytest.mark.usefixtures("small_pages")
+async def test_a_crash_cannot_hide_that_an_entry_was_moved(kv: KV) -> None:
+    """The younger record is in a page that the next run does not read again."""
+    await fill(old(kv), 25)
+    await new(kv).create("-", user(99, name="n15"))
+    await crash_after(new(kv), 1)
+    save = module.Reindexing._save
+
+    async def crash(self: Any, version: Any) -> Any:
+        if self._seen > 10:
+            raise Crash
+        return await save(self, version)
+
+    with patch.object(module.Reindexing, "_save", crash), pytest.raises(Crash):
+        await new(kv).reindex()
+    assert (await new(kv).reindex()).conflicts == (UniqueConflict("name", "n15", "-", "0015"),)
 
 
 @pytest.mark.usefixtures("small_pages")
@@ -273,29 +301,36 @@ async def test_the_later_of_two_runs_continues(kv: KV) -> None:
     assert await differences(new(kv)) == []
 
 
-async def test_a_program_that_begins_to_write_without_an_index_makes_it_incomplete(kv: KV) -> None:
-    await fill(new(kv), 2)
-    assert await is_complete(new(kv), "city")
-    await old(kv).find("email")
-    assert await is_complete(new(kv), "city")  # this program has only read so far
-    await old(kv).update("0000", {"city": "new"})
-    users = new(kv)
-    assert not await is_complete(users, "city")
-    assert await is_complete(users, "email")
-    assert (await users.reindex()).changed == 1
-    assert [entry.key for entry in await users.find("city", "new")] == ["0000"]
+@pytest.mark.usefixtures("small_pages")
+async def test_a_running_program_maintains_an_index_from_the_start_of_a_run(
+    kv: KV, round_trips: RoundTrips
+) -> None:
+    """Its writes are behind the cursor. Only the first and the last one see a new catalog."""
+    running, costs = old(kv), []
+    await fill(running, 45)
+
+    async def write(progress: Reindexed) -> None:
+        round_trips.reset()
+        await running.put("0000", user(0, city=f"at {progress.seen}"))
+        costs.append(round_trips.count)
+
+    await new(kv).reindex(progress=write)
+    assert costs == [3, 1, 1, 1, 3]
+    assert await new(kv).count("city", "at 45") == 1
 
 
 @pytest.mark.usefixtures("small_pages")
-async def test_a_write_by_a_program_with_other_indexes_ends_a_run(kv: KV) -> None:
+async def test_a_write_that_cannot_compute_a_new_index_ends_the_run(kv: KV) -> None:
     await fill(old(kv), 25)
+    users = Collection[Any](kv, "user", indexes=OLD | {"size": Index(len)})
 
     async def roll_back(progress: Reindexed) -> None:
         await old(kv).put("0000", user(0))
 
-    with pytest.raises(Conflict, match="a program with other indexes"):
-        await new(kv).reindex(progress=roll_back)
-    assert not await is_complete(new(kv), "city")
+    with pytest.raises(Conflict, match="cannot compute a new index"):
+        await users.reindex(progress=roll_back)
+    assert not await is_complete(users, "size")
+    assert await users.reindex() == Reindexed(seen=25, total=25, changed=16, conflicts=())
 
 
 async def test_an_index_can_become_unique(kv: KV) -> None:
@@ -340,24 +375,16 @@ async def test_writers_can_continue_during_a_run(kv: KV) -> None:
 
 async def test_a_write_during_reindexing_is_not_reverted(kv: KV) -> None:
     await fill(old(kv), 1)
-    users, again = new(kv), new(kv)
-    calls = 0
+    users, places = new(kv), module._places
+    changes = [{"city": "newer"}]
 
-    async def interfere(key: str) -> None:
-        await again.update("0000", {"city": "newer"})
+    async def late(*arguments: Any) -> Any:
+        if changes:
+            await old(kv).update("0000", changes.pop())
+        return await places(*arguments)
 
-    put = module.Reindexing._put_again
-
-    async def late(self: Any, txn: Any, key: str, *rest: Any) -> None:
-        nonlocal calls
-        calls += 1
-        await put(self, txn, key, *rest)
-        if calls == 1:
-            await interfere(key)
-
-    with patch.object(module.Reindexing, "_put_again", late):
+    with patch.object(module, "_places", late):
         await users.reindex()
-    assert calls == 2
     assert [entry.value["city"] for entry in await users.find("city")] == ["newer"]
 
 

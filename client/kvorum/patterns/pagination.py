@@ -6,13 +6,15 @@ Rule of this file: the cursor contains the position of the next page. The store 
 checks it. A page is read with one call, and without additional entries.
 """
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from typing import Any, Final, Generic, Literal, TypeVar, overload
 
+from kvorum import keys
 from kvorum.codecs import Codec, Typed, ValueType, codec_of
 from kvorum.entry import Page
-from kvorum.errors import InvalidArgument
+from kvorum.errors import DecodeError, InvalidArgument, PermissionDenied
 from kvorum.kv import KV
+from kvorum.patterns.collection.catalog import catalog_named, incomplete
 from kvorum.toolkit import check_limit, check_store
 
 T = TypeVar("T")
@@ -25,14 +27,17 @@ class Paginator(Generic[T]):
     """The keys with a prefix, or the records of an index, page by page.
 
     With `index`, records are in the order of their index values. `prefix` or `value` then select
-    index values.
+    index values. The index `city` of the collection `user` has the name "user:city". A page raises
+    `IndexIncomplete` if the catalog of the collection does not have it as a complete index.
 
     Guarantee: an entry that exists all the time is in exactly one page, even if other entries are
-    written or deleted in the meantime. With `snapshot`, all pages show the revision of the first
-    page. They raise `Compacted` when it leaves the history, after an hour by default. Indexes have
-    no history, and therefore no snapshots. `complete` is true for the last page, even if it is
-    full. A cursor is URL-safe and valid on all nodes. A cursor that was changed, or that belongs to
-    another list, direction or mode, raises `InvalidCursor`.
+    written or deleted in the meantime. By index, its index value must stay the same too.
+
+    With `snapshot`, all pages show the revision of the first page. They raise `Compacted` when it
+    leaves the history, after an hour by default. Indexes have no history, and therefore no
+    snapshots. `complete` is true for the last page, even if it is full. A cursor is URL-safe and
+    valid on all nodes. A cursor that was changed, or that belongs to another list, direction or
+    mode, raises `InvalidCursor`.
 
     Cost: one round trip for each page, including values. All pages of a list are equally fast.
     Limits: 10,000 entries or 4 MiB per page. A page of large values can be shorter.
@@ -124,6 +129,8 @@ class Paginator(Generic[T]):
         if self._page_size > max_page_size:
             raise InvalidArgument(f"page_size is {page_size}, but max_page_size is {max_page_size}")
         self._snapshot, self._reverse = snapshot, reverse
+        self._has_catalog = True
+        """False once it is known that the user cannot read a catalog for the index."""
         self._codec: Codec[T] = codec_of(kv.value_type if type is None else type)
 
     async def page(
@@ -140,18 +147,39 @@ class Paginator(Generic[T]):
         `size` is limited to the range from 1 to `max_page_size`. With `count`, `Page.count` is the
         number of all entries. The store reads each of them for this.
         """
-        return await self._kv.list(
-            self._prefix,
-            index=self._index,
-            value=self._value,
-            limit=self._clamp(size),
-            cursor=cursor,
-            reverse=self._reverse,
-            count=count,
-            snapshot=self._snapshot,
-            type=self._codec,
-            timeout=timeout,
-        )
+
+        def read() -> Awaitable[Page[T]]:
+            return self._kv.list(
+                self._prefix,
+                index=self._index,
+                value=self._value,
+                limit=limit,
+                cursor=cursor,
+                reverse=self._reverse,
+                count=count,
+                snapshot=self._snapshot,
+                type=self._codec,
+                timeout=timeout,
+            )
+
+        limit = self._clamp(size)
+        name, _, index = str(self._index).partition(keys.SEPARATOR)
+        if (
+            index
+            and self._has_catalog
+            and (catalog := await catalog_named(self._kv, name, timeout))
+        ):
+            try:
+                [page], version = await catalog.read_with([read], timeout)
+            except (DecodeError, PermissionDenied):  # `read` raises its own errors again
+                page = await read()
+                self._has_catalog = False
+                return page
+            stored = version.indexes.get(index)
+            if version.revision and not (stored and stored.complete):
+                raise incomplete(name, index)
+            return page
+        return await read()
 
     async def pages(
         self, cursor: str | None = None, size: int | None = None, *, timeout: float | None = None

@@ -62,6 +62,9 @@ def put(
     string. This includes numbers that programs would write back differently, such as 3.10, 007 and
     1e5. Numbers inside objects and arrays keep their spelling.
 
+    A record of a collection gets its index entries. If only a program can compute one of them,
+    nothing is written.
+
     Without --ttl, the key never expires, even if it had a TTL before. The exit status is 1 if a
     condition is not met.
     """
@@ -71,9 +74,11 @@ def put(
     exists = False if if_absent else None
 
     async def write(kv: "KV") -> int:
+        from kvorum.patterns.collection import Catalogs  # noqa: PLC0415 - slow to import
+
         if not foreign:
             await require_own_partition(kv, key)
-        return await kv.put(key, data, ttl=ttl, revision=if_revision, exists=exists, type="bytes")
+        return await Catalogs(kv).put(key, data, ttl=ttl, revision=if_revision, exists=exists)
 
     revision = with_store(target, namespace, timeout, write, create=True)
     if as_json:

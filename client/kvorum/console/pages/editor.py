@@ -31,6 +31,7 @@ from kvorum.console.records.differences import compare
 from kvorum.console.records.values import Format
 from kvorum.errors import Conflict, InvalidArgument, KvorumError
 from kvorum.json_lines.fields import read_ttl
+from kvorum.patterns.collection import Catalogs
 
 
 async def new(request: Request) -> Response:
@@ -50,8 +51,8 @@ async def create(request: Request) -> Response:
         require_ordinary(key)
         home = "" if "foreign" in form else await home_if_foreign(request, key)
         kv = console_of(request).kv
-        await (kv.namespace(home) if home else kv).put(
-            key, _value(form), type="bytes", ttl=ttl, exists=False
+        await Catalogs(kv.namespace(home) if home else kv).put(
+            key, _value(form), ttl=ttl, exists=False
         )
     except Conflict:
         problem = "This key exists already. Choose another key, or edit the existing record."
@@ -103,7 +104,7 @@ async def save(request: Request) -> Response:
             lost = ""
             try:
                 if like is None:
-                    await kv.put(key, value, type="bytes", exists=False)
+                    await Catalogs(kv).put(key, value, exists=False)
                 else:
                     lost = await versions.replace(kv, like, value, revision=revision)
             except Conflict:

@@ -7,6 +7,7 @@ from typing import Final
 
 from kvorum import KV, Entry, limits
 from kvorum.console.records.differences import Differences, compare
+from kvorum.patterns.collection import Catalogs
 
 PAGE_VERSIONS: Final = 10
 _PAGE_BYTES: Final = 16 * limits.MIB
@@ -72,6 +73,9 @@ async def read_version(kv: KV, key: bytes, at: int | None = None) -> Entry[bytes
 async def replace(kv: KV, like: Entry[bytes], value: bytes, *, revision: int) -> str:
     """Write a value with the key, the metadata and the index entries of `like`.
 
+    The entries in the indexes of a collection are computed again. Raises `IndexRequired` if that is
+    not possible, unless `like` has them for the same value.
+
     An existing record keeps its expiry time. An absent one gets the TTL that `like` had, so that a
     restored session does not last forever. Raises `Conflict` if the key has another revision.
 
@@ -79,15 +83,15 @@ async def replace(kv: KV, like: Entry[bytes], value: bytes, *, revision: int) ->
     had: the lease has usually ended, and its ID may have another owner.
     """
     lifetime = None if like.expires_at is None else like.expires_at - like.updated_at
-    await kv.put(
+    await Catalogs(kv).put(
         like.key,
         value,
-        type="bytes",
         revision=revision,
         ttl=None if revision else lifetime,
         keep_ttl=True,
         metadata=like.metadata,
         index_entries=like.index_entries,
+        trusted={entry.index for entry in like.index_entries if value == like.value},
     )
     if revision or like.lease is None:
         return ""

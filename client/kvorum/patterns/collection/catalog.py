@@ -1,127 +1,118 @@
-"""Stores which indexes of a collection contain every record.
+"""The catalog of a collection: the indexes that every writer maintains, and that can be searched.
 
-    collection:user    {"indexes": {"email": {"unique": true, "fields": ["email"],
-                                              "complete": true}},
-                        "reindexing": null, or the progress of `reindex`}
+A program remembers the version that it has read last (versions.py). Rules of this file:
 
-An index is complete if the collection was empty when the index was first used, or if `reindex` has
-finished. It stays complete as long as all programs that write define the index. Before a program
-without this definition writes, it marks the index as incomplete.
-
-Each program reads the catalog only once. A page by index therefore needs one round trip. A
-program that may only read cannot create the catalog, and reads it again as long as it is absent.
+- A write has the entries of all binding indexes of a version, and commits only if the catalog still
+  has this version. The check is a part of its transaction.
+- A search counts only if its index was complete at the revision of its page. A list by index cannot
+  be a part of a transaction, so the catalog is read at the same time.
+- A call is refused only because of a version that it has read itself.
+- Only `reindex` and `drop_index` change what is complete.
 """
 
-from collections.abc import Iterator
+import asyncio
+from collections.abc import Awaitable, Callable, Container, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any, Final
 
-from kvorum.entry import Entry
-from kvorum.errors import Conflict, DecodeError, IndexIncomplete, PermissionDenied
-from kvorum.patterns.collection.indexes import Schema
+from kvorum.codecs import JSON, encode_key
+from kvorum.entry import Entry, IndexEntry, Page
+from kvorum.errors import (
+    Conflict,
+    DecodeError,
+    IndexIncomplete,
+    IndexRequired,
+    InvalidArgument,
+    PermissionDenied,
+)
+from kvorum.kv import KV
+from kvorum.patterns.collection.definitions import Definition, Value
+from kvorum.patterns.collection.indexes import Index, IndexedValue, Schema
 from kvorum.patterns.collection.records import Records
+from kvorum.patterns.collection.versions import Version
+from kvorum.toolkit import has_hash_tag, partition_count
 
-if TYPE_CHECKING:
-    from kvorum.kv import KV
+Read = Callable[[], Awaitable[Page[Any]]]
+
+_CREATION_ATTEMPTS: Final = 4
 
 
 class Catalog:
     """What a program knows about the indexes of a collection."""
 
-    def __init__(self, kv: "KV", schema: Schema, records: Records) -> None:
+    def __init__(
+        self, kv: KV, schema: Schema, model: object = None, *, may_write: bool = True
+    ) -> None:
+        """`model` is the `type` of the collection."""
         self._kv = kv
-        self._schema = schema
-        self._records = records
-        self._is_open = False
-        self._may_write = True
-        """False once the store has denied the creation of the catalog. It is not tried again,
+        self.schema = schema
+        self._model = model
+        self.version: Version | None = None
+        self._data: bytes | None = None
+        self._may_write = may_write
+        """False once the store has denied an optional change of the catalog. It is not tried again,
         because each denial adds a line to the audit log."""
-        self._complete: set[str] = set()
 
-    async def open(self, timeout: float | None) -> None:
-        """Called before the first write. Mark indexes as incomplete that this program does not
-        maintain.
+    # Versions
 
-        This also stops a `reindex` by a program with another definition.
-        """
-        while not self._is_open:
-            with self._naming_prefixes("--write"), suppress(Conflict):
-                entry = await self._get_or_create(timeout)
-                if entry is not None and (kept := self._updated(entry.value)) != entry.value:
-                    await self._put(kept, entry.revision, timeout)
-                self._is_open = True
+    async def read(self, timeout: float | None) -> Version:
+        return self._adopt(await self._kv.get(self.key, type="bytes", timeout=timeout))
 
-    async def require(self, index: str, timeout: float | None) -> None:
-        """Raise `IndexIncomplete` if the index may lack a record."""
-        if index in self._complete:
-            return
-        with self._naming_prefixes("--read"):
-            if await self.get(timeout) is None:
-                if await self._records.is_empty(timeout):
-                    await self._create_if_allowed(timeout)
-                    return
-                await self.get(timeout)  # the first record may have been written just now
-        if index not in self._complete:
-            name = self._schema.name
-            raise IndexIncomplete(
-                f"the index {index!r} of {name!r} does not have all records: call reindex first",
-                collection=name,
-                index=index,
-            )
+    @property
+    def key(self) -> str:
+        return self.schema.catalog_key
 
-    async def get(self, timeout: float | None) -> Entry[Any] | None:
-        """Read the catalog, and remember its complete indexes. Raises `DecodeError`."""
-        entry = await self._kv.get(self._schema.catalog_key, type="json", timeout=timeout)
-        if entry is not None:
-            entry = replace(entry, value=_decode(entry))
-        self.remember({"indexes": {}, "reindexing": None} if entry is None else entry.value)
-        return entry
+    async def open(self, timeout: float | None, value: Value | None = None) -> Version:
+        """Read the catalog before a write. Create it if the collection is new."""
+        with self.naming_prefixes("--write"):
+            version = await self.read(timeout)
+            if version.revision or not self.schema.indexes or not self._may_write:
+                return version
+            return await self._create(value, timeout) or await self.read(timeout)
 
-    def remember(self, catalog: dict[str, Any]) -> None:
-        """Remember which indexes are complete."""
-        indexes = self._updated(catalog)["indexes"]
-        self._complete = {name for name, index in indexes.items() if index["complete"]}
+    async def store(self, changed: Version, timeout: float | None) -> Version:
+        """Replace the version from which `changed` was made. Raises `Conflict`."""
+        revision = await self._kv.put(
+            self.key, changed.dump(), revision=changed.revision, type="json", timeout=timeout
+        )
+        return self.remember(replace(changed, revision=revision))
 
-    async def _get_or_create(self, timeout: float | None) -> Entry[Any] | None:
-        """Read the catalog. If it is absent and the collection is empty, create it."""
-        if (entry := await self.get(timeout)) is not None:
-            return entry
-        if await self._records.is_empty(timeout):
-            await self._create(timeout)
-            return None
-        return await self.get(timeout)  # the first record may have been written just now
+    def remember(self, version: Version) -> Version:
+        self.version, self._data = version, JSON.encode(version.dump())
+        return version
 
-    async def _create(self, timeout: float | None) -> None:
-        """Create the catalog with all indexes complete. Raise `Conflict` if it already exists."""
-        definition = self._schema.definition()
-        indexes = {name: {**index, "complete": True} for name, index in definition.items()}
-        catalog = {"indexes": indexes, "reindexing": None}
-        await self._put(catalog, 0, timeout)
-        self.remember(catalog)
+    def _adopt(self, entry: Entry[bytes] | None) -> Version:
+        revision, data = (0, None) if entry is None else (entry.revision, entry.value)
+        if self.version is None or (revision, data) != (self.version.revision, self._data):
+            self.version, self._data = Version.parse(entry), data
+        return self.version
 
-    async def _create_if_allowed(self, timeout: float | None) -> None:
-        """Create the catalog during a read, unless it exists or the user may not write it.
-
-        This is needed because a program may write all records in its own transactions, which do not
-        call `open`.
-        """
-        if self._may_write:
+    async def _create(self, value: Value | None, timeout: float | None) -> Version | None:
+        """Create the catalog with complete indexes. Return None if there are records, or if another
+        program was faster."""
+        indexes = {
+            name: replace(self.define(name, value), complete=True) for name in self.schema.indexes
+        }
+        new, records = Version(indexes=indexes), Records(self._kv, self.schema, "bytes")
+        for _ in range(_CREATION_ATTEMPTS):
+            if (empty_at := await records.empty_at(timeout)) is None:
+                break
+            atomic = self._kv.atomic().check(self.key, revision=0)
+            atomic.check_range(self.schema.prefix, unchanged_since=empty_at)
             try:
-                await self._create(timeout)
-            except Conflict:
-                return
-            except PermissionDenied:
-                self._may_write = False
-
-    async def _put(self, catalog: dict[str, Any], revision: int, timeout: float | None) -> None:
-        key = self._schema.catalog_key
-        await self._kv.put(key, catalog, revision=revision, type="json", timeout=timeout)
+                result = await atomic.put(self.key, new.dump(), type="json").commit(timeout=timeout)
+            except Conflict as error:
+                if error.key == self.key:
+                    break
+            else:
+                return self.remember(replace(new, revision=result.revision))
+        return None
 
     @contextmanager
-    def _naming_prefixes(self, option: str) -> Iterator[None]:
+    def naming_prefixes(self, option: str) -> Iterator[None]:
         """Name all prefixes in `PermissionDenied`. Users do not expect the key of the catalog."""
-        schema = self._schema
+        schema = self.schema
         try:
             yield
         except PermissionDenied as error:
@@ -130,37 +121,289 @@ class Catalog:
                 f"{option} {schema.prefix} {option} {schema.catalog_key}"
             ) from error
 
-    def _updated(self, catalog: dict[str, Any]) -> dict[str, Any]:
-        """The catalog as it has to be when this program writes."""
-        definition = self._schema.definition()
-        indexes = {}
-        for name, index in catalog["indexes"].items():
-            same = definition.get(name) == {"unique": index["unique"], "fields": index["fields"]}
-            indexes[name] = {**index, "complete": index["complete"] and same}
-        reindexing = catalog["reindexing"]
-        if reindexing is not None and reindexing["indexes"] != definition:
-            reindexing = None
-        return {"indexes": indexes, "reindexing": reindexing}
+    # Searches
+
+    async def search(
+        self, name: str, reads: Sequence[Read], timeout: float | None
+    ) -> list[Page[Any]]:
+        """Like `read_with`. Raise `IndexIncomplete` if the first page may lack a record."""
+        while True:
+            with self.naming_prefixes("--read"):
+                pages, version = await self.read_with(reads, timeout)
+                if not version.revision:
+                    if not pages[0].entries and await self._is_new(timeout):
+                        return pages
+                    if (await self.read(timeout)).revision:
+                        continue
+            stored = version.indexes.get(name)
+            own = self._own(name, stored)
+            if own and stored and stored.complete and (stored.unique or not own.unique):
+                return pages
+            raise incomplete(self.schema.name, name)
+
+    async def read_with(
+        self, reads: Sequence[Read], timeout: float | None
+    ) -> tuple[list[Page[Any]], Version]:
+        """Read pages in one round trip, and the version of the catalog at the first one."""
+
+        def read_catalog() -> Awaitable[Page[bytes]]:  # unlike an entry, a page has its revision
+            return self._kv.list(start=self.key, end=self.key + "\0", type="bytes", timeout=timeout)
+
+        while True:
+            *pages, found = await _together(*(read() for read in reads), read_catalog())
+            revision = pages[0].revision  # -1 if it was merged from partitions
+            if found.revision < revision:  # the calls have overtaken each other
+                found = await read_catalog()
+            version = self._adopt(next(iter(found), None))
+            if not 0 <= revision < version.revision:
+                return pages, version
+
+    async def _is_new(self, timeout: float | None) -> bool:
+        """Whether the collection is empty. Create the catalog then, if the user may do that.
+
+        A program may write all records with `index_entries`, which cannot create it.
+        """
+        if self._may_write:
+            try:
+                return await self._create(None, timeout) is not None
+            except PermissionDenied:
+                self._may_write = False
+        return await Records(self._kv, self.schema, "bytes").empty_at(timeout) is not None
+
+    # Writes
+
+    def forget(self, version: Version) -> None:
+        """Read the catalog before the next write, because a check of this version has failed."""
+        if self.version is version:
+            self.version = None
+
+    async def prepare(
+        self,
+        value: Value,
+        timeout: float | None,
+        *,
+        kept: Iterable[IndexEntry] = (),
+        trusted: Container[str] | None = (),
+    ) -> tuple[Version, list[IndexedValue]]:
+        """Return a version, and the places that it demands for a value. Usually needs no call.
+
+        If this program cannot compute an index whose name in the store is `trusted`, the entries
+        are taken from `kept`. None trusts all. Otherwise this raises `IndexRequired`. An index that
+        is still building guarantees nothing, so it is given up instead.
+        """
+        version, is_fresh = self.version, False
+        while True:
+            if version is None:
+                version, is_fresh = await self.open(timeout, value), True
+            try:
+                for name in version.binding:
+                    if self._needs_evidence(version, name, value):
+                        version = await self._settle(version, name, value, timeout)
+                return version, self.places(value, version, kept, trusted)
+            except Conflict:
+                version = None
+            except (IndexRequired, InvalidArgument) as error:
+                if is_fresh:
+                    await self._give_up_or_raise(version, error, timeout)
+                version = None
+
+    def places(
+        self,
+        value: Value,
+        version: Version,
+        kept: Iterable[IndexEntry] = (),
+        trusted: Container[str] | None = (),
+    ) -> list[IndexedValue]:
+        """The places of a value in the binding indexes, and in the others of this program."""
+        schema, binding = self.schema, version.binding
+        places: list[IndexedValue] = []
+        for name, index in schema.indexes.items():
+            if name not in binding:
+                places += self._by_program(name, index, index.unique, value)
+        for name in binding:
+            try:
+                places += self._by_catalog(version, name, value)
+            except IndexRequired:
+                stored_name = schema.stored_name(name)
+                if trusted is not None and stored_name not in trusted:
+                    raise
+                entries = (entry for entry in kept if entry.index == stored_name)
+                places += (IndexedValue(name, str(entry.value), entry) for entry in entries)
+        return places
+
+    def define(self, name: str, value: Value | None = None) -> Definition:
+        """An index of this program, with what its type or a value shows about the fields."""
+        index = Definition.of(self.schema.indexes[name])
+        if index.fields is None:
+            return index
+        if value is not None:
+            return self._describe(name, index, value)
+        return index.for_class(self._model) if isinstance(self._model, type) else index
+
+    def _own(self, name: str, stored: Definition | None) -> Index | None:
+        """The index of this program, if it has the same fields as the stored one."""
+        own = self.schema.indexes.get(name)
+        return own if own and stored and Definition.of(own).fields == stored.fields else None
+
+    def _by_program(
+        self, name: str, index: Index, unique: bool, value: Value
+    ) -> list[IndexedValue]:
+        return self.schema.places_in(name, index.values(value.given), unique)
+
+    def _by_catalog(self, version: Version, name: str, value: Value) -> list[IndexedValue]:
+        stored = version.indexes[name]
+        own, rule = self._own(name, stored), version.inferred.get(name, stored)
+        if rule is not None and own and rule.json is None:
+            if value.codec is not JSON or rule.codec in (None, JSON.name):
+                return self._stable(name, own, stored.unique, value)
+        elif rule is not None and (rule.json or (name in version.inferred and rule.codec)):
+            try:
+                return self.schema.places_in(name, rule.values(value), stored.unique)
+            except (DecodeError, InvalidArgument) as error:
+                if own:
+                    raise
+                raise self._required(name, stored, error.message) from None
+        if stored.fields is None:
+            raise self._required(name, stored, "a function computes it")
+        needed = "" if stored.codec is None else f" {stored.codec}"
+        raise self._required(name, stored, f"only the type{needed} of the records has its fields")
+
+    def _stable(self, name: str, own: Index, unique: bool, value: Value) -> list[IndexedValue]:
+        """The places by the index of the program. Refuses those that the next update would lose."""
+        places = self._by_program(name, own, unique, value)
+        try:
+            again = self.schema.places_in(name, own.values(value.decoded), unique)
+        except Exception:  # noqa: BLE001 - an update then fails too, and loses nothing
+            return places
+        if _entries(again) != _entries(places):
+            raise InvalidArgument(
+                f"{value.key!r} would have other entries in the index {name!r} after it is read "
+                "back: pass the model as the type of the collection, or let a function compute "
+                "the index from what is stored"
+            )
+        return places
+
+    def _required(self, name: str, stored: Definition, reason: str) -> IndexRequired:
+        collection = self.schema.name
+        return IndexRequired(
+            f"the collection {collection!r} has the index {name!r}, whose entries this program "
+            f"cannot compute ({reason}); nothing was written. Write the record with a program "
+            f"that defines the index, or remove the index with Collection.drop_index({name!r})",
+            collection=collection,
+            index=name,
+        )
+
+    async def _give_up_or_raise(
+        self, version: Version, error: IndexRequired | InvalidArgument, timeout: float | None
+    ) -> None:
+        if isinstance(error, IndexRequired) and self._may_write:
+            name = error.metadata["index"]
+            if not version.indexes[name].complete:
+                with suppress(Conflict):
+                    await self._store_if_allowed(version.without(name), timeout)
+                return
+        raise error
+
+    async def _store_if_allowed(self, changed: Version, timeout: float | None) -> Version | None:
+        if self._may_write:
+            try:
+                return await self.store(changed, timeout)
+            except PermissionDenied:
+                self._may_write = False
+        return None
+
+    # How the fields of an index are read
+
+    def _describe(self, name: str, stored: Definition, value: Value) -> Definition:
+        """How other programs can compute what the index of this program gives for the value."""
+        own = self.schema.indexes[name]
+        described = stored.for_class(value.given.__class__)
+        wanted = self._by_program(name, own, stored.unique, value)
+        if self._gives(name, described, value, _entries(wanted)):
+            return described
+        self._stable(name, own, stored.unique, value)
+        return stored.for_codec(value.codec)
+
+    def _gives(self, name: str, rule: Definition, value: Value, entries: set[IndexEntry]) -> bool:
+        try:
+            places = self.schema.places_in(name, rule.values(value), rule.unique)
+        except (DecodeError, InvalidArgument):
+            return False
+        return _entries(places) == entries
+
+    def _needs_evidence(self, version: Version, name: str, value: Value) -> bool:
+        """Whether the catalog says too little about the fields of an index, or something wrong."""
+        stored = version.indexes[name]
+        if stored.fields is None or name in version.inferred:
+            return False
+        if not self._own(name, stored):
+            return stored.json is None
+        if stored.is_open:
+            plain = stored.plain()
+            return not self._describe(name, stored, value) == stored.with_times_of(value) == plain
+        if stored != stored.for_class(value.given.__class__):
+            return False
+        with suppress(DecodeError):  # a value that is not JSON is refused later
+            value.field("")
+            return self._describe(name, stored, value) != stored
+        return False
+
+    async def _settle(
+        self, version: Version, name: str, value: Value, timeout: float | None
+    ) -> Version:
+        """Choose how the fields of an index are read, so that a record in it keeps its entries."""
+        stored, index = version.indexes[name], self.schema.stored_name(name)
+        is_own = self._own(name, stored) is not None
+        rules = [self._describe(name, stored, value)] if is_own else []
+        if stored.json is None:
+            page = await self._kv.list(index=index, limit=1, type="bytes", timeout=timeout)
+            samples = [(Value(one.key, one.value, value.codec), one) for one in page]
+            if stored.is_open:
+                rules += [stored.plain(), *(stored.with_times_of(one) for one, _ in samples)]
+            if value.codec is not JSON and stored.codec in (None, value.codec.name):
+                rules.append(stored.for_codec(value.codec))
+            for sample, entry in samples:
+                has = {one for one in entry.index_entries if one.index == index}
+                fitting = [rule for rule in rules if self._gives(name, rule, sample, has)]
+                rules = fitting or rules[:is_own]
+        rule = rules[0] if rules else None
+        # A guess for an empty index is stored only if this value depends on it.
+        is_needed = is_own or (stored.is_open and stored.with_times_of(value) != stored.plain())
+        if rule is not None and is_needed:
+            changed = await self._store_if_allowed(version.with_index(name, rule), timeout)
+            if changed is not None:
+                return changed
+        version.inferred[name] = rule
+        return version
 
 
-def _decode(entry: Entry[Any]) -> dict[str, Any]:
-    """Return the catalog with all fields. Other languages may omit those that are null or false."""
+async def catalog_named(kv: KV, name: str, timeout: float | None) -> Catalog | None:
+    """For a program without definitions. None if no collection in this store can have the name."""
     try:
-        indexes = _indexes_in(entry.value, "unique", "complete")
-        if (progress := entry.value.get("reindexing")) is not None:
-            progress = {"cursor": None, **progress, "indexes": _indexes_in(progress, "unique")}
-    except (AttributeError, TypeError) as error:
-        raise DecodeError(
-            f"the value of {entry.key!r} is not the catalog of a collection: delete the key, and "
-            "call reindex",
-            key=entry.key,
-            type="catalog",
-        ) from error
-    return {"indexes": indexes, "reindexing": progress}
+        catalog = Catalog(kv, Schema(name, {}))
+        encode_key(catalog.key + "\0")
+    except InvalidArgument:
+        return None
+    return catalog if has_hash_tag(name) or await partition_count(kv, timeout) == 1 else None
 
 
-def _indexes_in(record: dict[str, Any], *booleans: str) -> dict[str, Any]:
-    return {
-        name: {"fields": None, **index} | {field: bool(index.get(field)) for field in booleans}
-        for name, index in (record.get("indexes") or {}).items()
-    }
+def incomplete(collection: str, index: str) -> IndexIncomplete:
+    return IndexIncomplete(
+        f"the index {index!r} of {collection!r} does not have all records: call reindex first",
+        collection=collection,
+        index=index,
+    )
+
+
+async def _together(*calls: Awaitable[Page[Any]]) -> list[Page[Any]]:
+    """Send calls in one round trip. Raise the error of the first one, after all have ended."""
+    pages: list[Page[Any]] = []
+    for outcome in await asyncio.gather(*calls, return_exceptions=True):
+        if isinstance(outcome, BaseException):
+            raise outcome
+        pages.append(outcome)
+    return pages
+
+
+def _entries(places: Iterable[IndexedValue]) -> set[IndexEntry]:
+    return {place.entry for place in places}

@@ -4,19 +4,30 @@ Rule of this file: one put writes a record together with its index entries. No c
 them, and the store removes the entries when the record is replaced, deleted or expires.
 """
 
+import asyncio
 import dataclasses
 from collections.abc import AsyncIterator, Callable, Mapping
-from inspect import isawaitable
+from functools import partial
+from itertools import chain
+from random import SystemRandom
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, overload
+from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, overload
 
-from kvorum.codecs import Typed
+from kvorum.atomic import Atomic
+from kvorum.codecs import Typed, codec_of, encode_value
 from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry, Page
 from kvorum.errors import Conflict, InvalidArgument, UniqueViolation
-from kvorum.limits import DEFAULT_PAGE_RECORDS
+from kvorum.limits import DEFAULT_PAGE_RECORDS, DEFAULT_TRANSACTION_ATTEMPTS
 from kvorum.patterns.collection.catalog import Catalog
-from kvorum.patterns.collection.indexes import Index, IndexValue, Schema
+from kvorum.patterns.collection.definitions import Value
+from kvorum.patterns.collection.indexes import (
+    Index,
+    IndexValue,
+    Schema,
+    bounds_with_times,
+    check_times,
+)
 from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.reindexing import (
     Difference,
@@ -24,13 +35,20 @@ from kvorum.patterns.collection.reindexing import (
     Reindexed,
     Reindexing,
     differences,
+    drop_index,
 )
-from kvorum.patterns.shared.arguments import check_function
-from kvorum.toolkit import check_one_partition, take_turn
+from kvorum.patterns.collection.updates import updated
+from kvorum.patterns.collection.versions import Version
+from kvorum.patterns.shared.arguments import check_function, check_text, check_writes
+from kvorum.toolkit import check_one_partition, check_partition_of_writes, take_turn
+from kvorum.transaction import Transaction
 
 if TYPE_CHECKING:
     from kvorum.kv import KV
-    from kvorum.transaction import Transaction
+
+_FIRST_PAUSE_SECONDS: Final = 0.004
+"""The longest pause before the second attempt of an update. It doubles for each further one."""
+_MAX_PAUSE_SECONDS: Final = 0.25
 
 T = TypeVar("T")
 
@@ -45,18 +63,19 @@ class Collection(Generic[T]):
     several clients write the same value of a `Unique` index, only one of them succeeds. The others
     get `UniqueViolation`, which contains the index, the value and the id of the owner.
 
-    Cost: one round trip for a read or a write, two for `update`. The first call that writes or uses
-    an index needs one more to read which indexes are complete, and two more in a new collection.
-    Therefore create the object once in a program. An index entry costs one row in the store, a
-    unique one two rows. A record has at most `limits.MAX_INDEX_ENTRIES` index entries.
+    Cost: one round trip for a read or a write, two for `update`. The first write needs one more to
+    read the catalog, and two more in a new collection. Therefore create the object once in a
+    program. An index entry costs one row in the store, a unique one two rows. A record has at most
+    `limits.MAX_INDEX_ENTRIES` index entries.
 
     Entries and errors contain ids and names of indexes as the program has given them. `type` is the
     type of the values, as in `KV.put`. By default, it is that of the store.
 
-    All programs that write need the same `indexes`. To add an index to existing records, first
-    deploy the new definition to all programs, and then call `reindex`. Until it has finished,
-    `get_by` and `find` with this index raise `IndexIncomplete`. The same happens after a program
-    without the index has begun to write. If the function of an index changes its results, give the
+    The catalog in the store has the indexes that all programs rely on. Each write maintains them,
+    even if `indexes` lacks some. If it cannot compute one, because a function defines it, it raises
+    `IndexRequired`. Only `reindex` adds an index to an existing collection, and only `drop_index`
+    removes one. A search by an index that the catalog does not have in this form, or not with all
+    records, raises `IndexIncomplete`. If the function of an index changes its results, give the
     index a new name. An incomplete `Unique` index does not protect the values of older records.
     """
 
@@ -101,19 +120,53 @@ class Collection(Generic[T]):
         self._kv = check_one_partition(kv, name, "the collection")
         self._schema = Schema(name, indexes or {})
         self._records = Records(self._kv, self._schema, type)
-        self._catalog = Catalog(self._kv, self._schema, self._records)
-        self._type = type
+        self._codec = self._kv.value_type if type is None else codec_of(type)
+        self._catalog = Catalog(self._kv, self._schema, type)
 
     def key(self, id: str) -> str:
         """The key of a record in the store, for `KV.touch`, watches and transactions."""
         return self._schema.key(id)
 
     def index_entries(self, value: T) -> list[IndexEntry]:
-        """The index entries of a value, for a put in your own transaction.
+        """The index entries of a value, by the catalog as this object has last read it.
 
-        kv.atomic().put(users.key("1"), alice, index_entries=users.index_entries(alice))
+        Nothing checks that the catalog is still the same when you write them. Prefer `put_to`.
         """
-        return self._schema.entries(value)
+        version = self._catalog.version or Version()
+        places = self._catalog.places(self._value(self._schema.prefix, value), version)
+        return self._schema.entries(places)
+
+    async def put_to(
+        self,
+        atomic: Atomic | Transaction,
+        id: str,
+        value: T,
+        *,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
+    ) -> None:
+        """Write a record in your own transaction, with its entries and a check of the catalog.
+
+        This reads the catalog. If it changes before the commit, `KV.transaction` runs its body
+        again, and `Atomic.commit` raises `Conflict`. A `UniqueViolation` of the commit has the
+        names of the store.
+        """
+        check_partition_of_writes(self._kv, check_writes(atomic))
+        record, catalog = self._value(self.key(id), value), self._catalog
+        if isinstance(atomic, Transaction):
+            seen = await atomic.get(catalog.key, type="bytes")
+            if catalog.version and catalog.version.revision != (seen.revision if seen else 0):
+                catalog.forget(catalog.version)
+        else:
+            await catalog.open(timeout, record)
+        version, places = await catalog.prepare(record, timeout)
+        if isinstance(atomic, Atomic):
+            atomic.check(catalog.key, revision=version.revision)
+        entries = self._schema.entries(places)
+        atomic.put(
+            record.key, record.data, ttl=ttl, keep_ttl=keep_ttl, index_entries=entries, type="bytes"
+        )
 
     async def create(
         self, id: str, value: T, *, ttl: Duration | None = None, timeout: float | None = None
@@ -140,21 +193,9 @@ class Collection(Generic[T]):
 
         `ttl`, `keep_ttl` and the conditions `revision` and `exists` work as in `KV.put`.
         """
-        await self._catalog.open(timeout)
+        record = self._value(self.key(id), value)
         try:
-            return await self._kv.put(
-                self._schema.key(id),
-                value,
-                ttl=ttl,
-                keep_ttl=keep_ttl,
-                index_entries=self._schema.entries(value),
-                revision=revision,
-                exists=exists,
-                type=self._type,
-                timeout=timeout,
-            )
-        except UniqueViolation as error:
-            raise self._schema.violation(error, value) from None
+            return await self._write(record, revision, exists, timeout, ttl=ttl, keep_ttl=keep_ttl)
         except Conflict as error:
             raise self._conflict(id, error) from None
 
@@ -169,37 +210,29 @@ class Collection(Generic[T]):
 
         `change` is a mapping with new values of fields, or a function from the old value to the new
         one. The function runs again if another client has written the record in the meantime. TTL
-        and metadata stay. Raises `UniqueViolation`, and `Conflict` after as many attempts as
-        `KV.transaction` makes.
+        and metadata stay, and so do stored fields that the model of this program does not know.
+        Raises `UniqueViolation`, and `Conflict` after as many attempts as `KV.transaction` makes.
         """
-        await self._catalog.open(timeout)
-        key = self._schema.key_of_any(id)
-        written: T | None = None
+        key, now = self._schema.key_of_any(id), asyncio.get_running_loop().time
+        async with take_turn(self._kv, key, timeout) as seconds:
+            deadline, attempt = now() + seconds, 0
 
-        async def body(txn: "Transaction") -> "Transaction | None":
-            nonlocal written
-            entry: Entry[T] | None = await txn.get(key, type=self._type)
-            if entry is None:
-                return None
-            written = _changed(entry.value, change)
-            txn.put(
-                entry.key,
-                written,
-                keep_ttl=True,
-                metadata=entry.metadata,
-                index_entries=self._schema.entries(written, kept=entry.index_entries),
-                type=self._type,
-            )
-            return txn
+            def left() -> float:
+                return max(round(deadline - now(), 3), 0.001)
 
-        try:
-            async with take_turn(self._kv, key, timeout) as seconds:
-                txn = await self._kv.transaction(timeout=seconds).run(body)
-        except UniqueViolation as error:
-            raise self._schema.violation(error, written) from None
-        except Conflict as error:
-            raise self._conflict(id, error) from None
-        return None if txn is None else txn.revision
+            while (old := await self._kv.get(key, type="bytes", timeout=left())) is not None:
+                new = updated(old, change, self._codec)
+                try:
+                    return await self._write(
+                        new, old.revision, None, left(), old, keep_ttl=True, metadata=old.metadata
+                    )
+                except Conflict as error:
+                    longest = min(_FIRST_PAUSE_SECONDS * 2**attempt, _MAX_PAUSE_SECONDS)
+                    pause, attempt = SystemRandom().uniform(0, longest), attempt + 1
+                    if attempt == DEFAULT_TRANSACTION_ATTEMPTS or pause >= left():
+                        raise self._conflict(id, error) from None
+                await asyncio.sleep(pause)
+        return None
 
     async def delete(
         self, id: str, *, revision: int | None = None, timeout: float | None = None
@@ -215,7 +248,7 @@ class Collection(Generic[T]):
     async def get(self, id: str, *, timeout: float | None = None) -> Entry[T] | None:
         """Read a record. Return None if the id does not exist."""
         key = self._schema.key_of_any(id)
-        entry: Entry[T] | None = await self._kv.get(key, type=self._type, timeout=timeout)
+        entry: Entry[T] | None = await self._kv.get(key, type=self._codec, timeout=timeout)
         return None if entry is None else self._schema.entry(entry)
 
     async def get_by(
@@ -264,19 +297,14 @@ class Collection(Generic[T]):
         Select records by their exact `value`, by a range from `start` (included) to `end`
         (excluded), or by a `prefix`: the beginning of a text, or the first values of a tuple.
         Without any of them, the result contains all records of the index. A record with several
-        selected values is returned once for each of them. Cursors work as in `KV.list`.
+        selected values is returned once for each of them. Cursors work as in `KV.list`. A record
+        whose index value changes between two pages can appear again, or not at all.
+
+        Raises `InvalidArgument` if you search an index of times with text, or the reverse.
         """
         selection = self._schema.selection(index, value, start, end, prefix)
-        await self._catalog.require(index, timeout)
-        page: Page[T] = await self._kv.list(
-            limit=limit,
-            cursor=cursor,
-            reverse=reverse,
-            type=self._type,
-            timeout=timeout,
-            **selection,
-        )
-        return self._page(page)
+        options = {"limit": limit, "cursor": cursor, "reverse": reverse}
+        return self._page(await self._search(index, selection, timeout, **options))
 
     async def scan(
         self,
@@ -289,15 +317,24 @@ class Collection(Generic[T]):
         page_size: int = DEFAULT_PAGE_RECORDS,
         reverse: bool = False,
     ) -> AsyncIterator[Entry[T]]:
-        """Iterate over all records, or over all records that `find` would return."""
-        selection = await self._select(index, value, start, end, prefix, timeout=None)
-        entries = (
-            self._records.scan(page_size=page_size, reverse=reverse)
-            if selection is None
-            else self._kv.scan(page_size=page_size, reverse=reverse, type=self._type, **selection)
-        )
-        async for entry in entries:
-            yield self._schema.entry(entry)
+        """Iterate over all records, or over all records that `find` would return.
+
+        To change the indexed field of each record once, first collect the ids: a record whose index
+        value changes during the scan can appear again, or not at all.
+        """
+        selection = self._select(index, value, start, end, prefix)
+        if index is None:
+            async for entry in self._records.scan(page_size=page_size, reverse=reverse):
+                yield self._schema.entry(entry)
+            return
+        options: dict[str, Any] = {"limit": page_size, "reverse": reverse, "cursor": None}
+        while True:
+            page = await self._search(index, selection, None, **options)
+            for entry in page:
+                yield self._schema.entry(entry)
+            if page.complete:
+                return
+            options["cursor"] = page.cursor
 
     async def count(
         self,
@@ -314,12 +351,10 @@ class Collection(Generic[T]):
         With an index, this needs one round trip, but the store reads each of the records. Without
         one, the client reads the keys, and `timeout` applies to each page of up to 10,000.
         """
-        selection = await self._select(index, value, start, end, prefix, timeout=timeout)
-        if selection is None:
+        selection = self._select(index, value, start, end, prefix)
+        if index is None:
             return await self._records.count(timeout)
-        page: Page[None] = await self._kv.list(
-            limit=1, keys_only=True, count=True, timeout=timeout, **selection
-        )
+        page = await self._search(index, selection, timeout, limit=1, keys_only=True, count=True)
         return page.count or 0
 
     async def reindex(
@@ -329,56 +364,102 @@ class Collection(Generic[T]):
         restart: bool = False,
         timeout: float | None = None,
     ) -> Reindexed:
-        """Update the index entries of all records to the current definition.
+        """Add the indexes of this program to the catalog, and update the entries of all records.
 
-        Use it after you have added an index to existing records. Other programs can use the
-        collection in the meantime. Values, metadata and expiry times do not change. An interrupted
-        run continues where it stopped, unless the definition has changed or `restart` is true.
+        From its start on, all programs maintain these indexes. They can use the collection in the
+        meantime. Values, metadata and expiry times do not change. An interrupted run continues
+        where it stopped, unless the definition has changed or `restart` is true. Complete indexes
+        that this program does not define are kept. To change a complete unique index, add one with
+        a new name: otherwise this raises `InvalidArgument`.
 
         If two records have the same value of a unique index, the result contains both ids. The
         record that was created first gets the value, and the index stays incomplete. Change one of
         the records, and call `reindex` again. Other indexes become complete.
 
-        This reads all values, and needs two round trips for each record whose entries differ.
+        This reads all values, and needs one round trip for each record whose entries differ.
         `progress` is awaited after each page. `timeout` applies to each call. Raises `Conflict` if
         another run has begun in the meantime. If a value has another type, or if the function of an
         index fails, the error is raised and names the record.
         """
         if progress is not None:
             check_function("progress", progress)
-        run = Reindexing(self._kv, self._schema, self._catalog, self._type, timeout)
+        run = Reindexing(self._kv, self._schema, self._catalog, self._codec, timeout)
         return await run.run(progress, restart=restart)
+
+    async def drop_index(self, index: str, *, timeout: float | None = None) -> bool:
+        """Remove an index from the catalog. Return whether the catalog had it.
+
+        From now on, no program has to maintain it, and each search by it raises `IndexIncomplete`.
+        A record loses its entries when a program without the index writes it, or calls `reindex`.
+        """
+        return await drop_index(self._catalog, check_text("the name of an index", index), timeout)
 
     async def verify(self) -> AsyncIterator[Difference]:
         """Iterate over the records whose index entries differ from the definition.
 
-        This reads all values. Records of a complete index can only differ if another program has
-        written them without this definition. `reindex` with `restart` repairs them.
+        This reads all values. Records of a complete index can only differ if they were written
+        without a check of the catalog, as by `KV.put`. `reindex` with `restart` repairs them.
         """
-        async for found in differences(self._records, self._schema):
+        async for found in differences(self._kv, self._schema, self._codec):
             yield found
 
     def __repr__(self) -> str:
         return f"<Collection {self._schema.name!r}, indexes: {', '.join(self._schema.indexes)}>"
 
-    async def _select(
+    def _value(self, key: str, value: T) -> Value:
+        return Value(key, encode_value(value, self._codec, key), self._codec, value)
+
+    async def _write(
         self,
-        index: str | None,
-        value: object,
-        start: object,
-        end: object,
-        prefix: object,
-        *,
+        value: Value,
+        revision: int | None,
+        exists: bool | None,
         timeout: float | None,
-    ) -> dict[str, Any] | None:
-        """The arguments of a list by index. None if all records are selected."""
+        old: Entry[bytes] | None = None,
+        **options: Any,
+    ) -> int:
+        """Put a record with its entries. Repeat that if the catalog has changed."""
+        kept = () if old is None else old.index_entries
+        while True:
+            version, places = await self._catalog.prepare(value, timeout)
+            atomic = self._kv.atomic()
+            if revision is not None or exists is not None:
+                atomic.check(value.key, revision=revision, exists=exists)
+            atomic.check(self._catalog.key, revision=version.revision)
+            entries = self._schema.entries(places, kept)
+            atomic.put(value.key, value.data, index_entries=entries, type="bytes", **options)
+            try:
+                return (await atomic.commit(timeout=timeout)).revision
+            except UniqueViolation as error:
+                raise self._schema.violation(error, places) from None
+            except Conflict as error:
+                if error.key != self._catalog.key:
+                    raise
+                self._catalog.forget(version)
+
+    def _select(
+        self, index: str | None, value: object, start: object, end: object, prefix: object
+    ) -> dict[str, Any]:
+        """The arguments of a list by index."""
         if index is not None:
-            selection = self._schema.selection(index, value, start, end, prefix)
-            await self._catalog.require(index, timeout)
-            return selection
+            return self._schema.selection(index, value, start, end, prefix)
         if value is not ... or (start, end, prefix) != (None, None, None):
             raise InvalidArgument("value, prefix, start and end need an index")
-        return None
+        return {}
+
+    async def _search(
+        self, index: str, selection: dict[str, Any], timeout: float | None, **options: Any
+    ) -> Page[Any]:
+        bounds = [] if options.get("cursor") else bounds_with_times(selection)
+        read = partial(self._kv.list, type=self._codec, timeout=timeout, **selection, **options)
+        first = partial(
+            self._kv.list, index=selection["index"], limit=1, keys_only=True, timeout=timeout
+        )
+        reads = (read, first) if bounds else (read,)
+        page, *samples = await self._catalog.search(index, reads, timeout)
+        for sample in chain(*samples):
+            check_times(index, bounds, sample.index_value or "")
+        return page
 
     def _page(self, page: Page[T]) -> Page[T]:
         return dataclasses.replace(page, entries=tuple(map(self._schema.entry, page.entries)))
@@ -386,48 +467,3 @@ class Collection(Generic[T]):
     def _conflict(self, id: str, error: Conflict) -> Conflict:
         message = error.message.replace(repr(self._schema.key(id)), f"{self._schema.name} {id!r}")
         return Conflict(message, check=error.check, key=id)
-
-
-def _changed(value: T, change: Callable[[T], T] | Mapping[str, Any]) -> T:
-    changed: Any
-    if isinstance(change, Mapping):
-        changed = _with_fields(value, change)
-    elif callable(change):
-        changed = change(value)
-        if changed is None or isawaitable(changed):
-            raise InvalidArgument(
-                "the function of an update must return the new value, not "
-                f"{changed.__class__.__name__}"
-            )
-    else:
-        raise InvalidArgument(
-            f"an update needs a mapping of fields or a function, not {change.__class__.__name__}"
-        )
-    return changed  # type: ignore[no-any-return]  # it is like `value`
-
-
-def _with_fields(value: Any, fields: Mapping[str, Any]) -> Any:
-    if isinstance(value, Mapping):
-        return {**value, **fields}
-    kind = value.__class__.__name__
-    try:
-        if dataclasses.is_dataclass(value) and not isinstance(value, type):
-            return dataclasses.replace(value, **fields)
-        if hasattr(value, "__replace__"):  # models define it for copy.replace
-            _check_fields(value, fields)
-            return value.__replace__(**fields)
-    except (TypeError, ValueError):  # the original error may show the values
-        names = ", ".join(map(str, fields))
-        raise InvalidArgument(
-            f"{kind} does not accept these fields or their values: {names}"
-        ) from None
-    raise InvalidArgument(f"the fields of {kind} cannot be replaced: pass a function")
-
-
-def _check_fields(value: Any, fields: Mapping[str, Any]) -> None:
-    """Raise `TypeError` for a field that a pydantic model would accept but not write."""
-    known = getattr(value.__class__, "model_fields", None)
-    if known is not None and value.__class__.model_config.get("extra") != "allow":
-        for name in fields:
-            if name not in known:
-                raise TypeError(name)

@@ -9,6 +9,7 @@ sorts in the same order:
 This module only computes. It does not use the store.
 """
 
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar
@@ -36,6 +37,9 @@ _TYPED: Final = "\0"
 _BEYOND: Final = "\xff"
 """In `keys.ordered`, the next value of a tuple always sorts before this character."""
 _SHOWN_CHARACTERS: Final = 48
+_PART: Final = re.compile(r"s(?:[^\0]|\0\xff)*\0|c[A-Za-z]\d+|d[^Z]+Z")
+"""One value of `keys.ordered`."""
+_LIKE_A_TIME: Final = re.compile(r"s\d{4}(-\d\d|\0?\Z)")
 
 
 @dataclass(frozen=True, slots=True)
@@ -126,13 +130,6 @@ class Schema:
         self.prefix: Final = keys.prefix(name)
         self.catalog_key: Final = keys.build(CATALOG, name)
 
-    def definition(self) -> dict[str, Any]:
-        """The definition of the indexes, as far as it can be stored and compared."""
-        return {
-            name: {"unique": index.unique, "fields": index.fields}
-            for name, index in self.indexes.items()
-        }
-
     def key(self, id: str) -> str:
         return self.prefix + keys.escape(id)
 
@@ -164,20 +161,22 @@ class Schema:
         """The name of an index in the store. It differs between collections."""
         return self.prefix + index
 
-    def places(self, value: Any) -> list[IndexedValue]:
-        """All indexes and values by which a record with this value is found, without duplicates."""
+    def places_in(
+        self, index: str, values: Iterable[IndexValue], unique: bool
+    ) -> list[IndexedValue]:
+        """The places of a record in one index, without duplicates."""
         found: dict[IndexEntry, IndexedValue] = {}
-        for name, index in self.indexes.items():
-            for index_value in index.values(value):
-                entry = IndexEntry(self.stored_name(name), encode(index_value, name), index.unique)
-                found.setdefault(entry, IndexedValue(name, index_value, entry))
+        for value in values:
+            entry = IndexEntry(self.stored_name(index), encode(value, index), unique)
+            found.setdefault(entry, IndexedValue(index, value, entry))
         return list(found.values())
 
-    def entries(self, value: Any, kept: Iterable[IndexEntry] = ()) -> list[IndexEntry]:
-        """The index entries of a record, and those of `kept` that belong to indexes of other
-        programs."""
+    def entries(
+        self, places: Iterable[IndexedValue], kept: Iterable[IndexEntry] = ()
+    ) -> list[IndexEntry]:
+        """The entries of the places, and those of `kept` that do not belong to the collection."""
         others = [entry for entry in kept if not entry.index.startswith(self.prefix)]
-        return others + [indexed.entry for indexed in self.places(value)]
+        return others + [indexed.entry for indexed in places]
 
     def own(self, entries: Iterable[IndexEntry]) -> tuple[IndexEntry, ...]:
         """The entries in the indexes of this collection, with the names that the program has given
@@ -194,25 +193,26 @@ class Schema:
             entry, key=self.id_of(entry.key), index_entries=self.own(entry.index_entries)
         )
 
-    def taken(self, error: UniqueViolation, value: Any) -> IndexedValue | None:
+    def taken(self, error: UniqueViolation, places: Iterable[IndexedValue]) -> IndexedValue | None:
         """The indexed value that another record already has, according to the error."""
-        for indexed in self.places(value):
+        for indexed in places:
             # The error contains text. Bytes that are not valid UTF-8 are escaped in it.
             shown = encode_bound(indexed.entry.value).decode(errors="backslashreplace")
             if (indexed.entry.index, shown) == (error.index, error.value):
                 return indexed
         return None
 
-    def violation(self, error: UniqueViolation, value: Any) -> UniqueViolation:
+    def violation(self, error: UniqueViolation, places: Iterable[IndexedValue]) -> UniqueViolation:
         """The same error with the names of the program: its index, its value and the id of the
         owner."""
-        indexed = self.taken(error, value)
+        indexed = self.taken(error, places)
         if indexed is None:
             return error
         shown, owner = str(indexed.value), self.id_of(error.owner)
+        origin = "" if indexed.index in self.indexes else ", which the catalog has"
         return UniqueViolation(
             f"{self.name} {owner!r} has the value {shown[:_SHOWN_CHARACTERS]!r} in the unique "
-            f"index {indexed.index!r}; nothing was written",
+            f"index {indexed.index!r}{origin}; nothing was written",
             index=indexed.index,
             value=shown,
             owner=owner,
@@ -250,6 +250,29 @@ class Schema:
                     "tuple without a start or an end"
                 )
         return selected
+
+
+def bounds_with_times(selection: Mapping[str, Any]) -> list[str]:
+    """The bounds of a selection that have a time, or text that may stand for one."""
+    bounds = [selection[name] for name in ("value", "start", "end", "prefix") if name in selection]
+    return [bound for bound in bounds if any(map(_is_about_time, _parts(bound)))]
+
+
+def check_times(index: str, bounds: Iterable[str], sample: str) -> None:
+    """Refuse to compare a time with text. All times sort before all text, whatever it says."""
+    for bound in bounds:
+        for given, stored in zip(_parts(bound), _parts(sample), strict=False):
+            if {given[0], stored[0]} == {"d", "s"} and all(map(_is_about_time, (given, stored))):
+                has, wanted = ("times", "a datetime") if stored[0] == "d" else ("text", "text")
+                raise InvalidArgument(f"the index {index!r} has {has}: search it with {wanted}")
+
+
+def _parts(value: str) -> list[str]:
+    return _PART.findall(value) if value.startswith(_TYPED) else [f"s{value}"]
+
+
+def _is_about_time(part: str) -> bool:
+    return part[0] == "d" or _LIKE_A_TIME.match(part) is not None
 
 
 def _searchable(value: str) -> str:

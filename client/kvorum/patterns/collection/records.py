@@ -55,16 +55,19 @@ class Records:
 
     async def count(self, timeout: float | None) -> int:
         """The number of records at one revision. `timeout` applies to each page of keys."""
-        pages = self._count_pages(limits.MAX_PAGE_RECORDS, timeout)
-        return sum([records async for records in pages])
+        pages = self._pages_of_keys(limits.MAX_PAGE_RECORDS, timeout)
+        return sum([sum(map(self._schema.is_record, page)) async for page in pages])
 
-    async def is_empty(self, timeout: float | None) -> bool:
-        async for records in self._count_pages(limits.DEFAULT_PAGE_RECORDS, timeout):
-            if records:
-                return False
-        return True
+    async def empty_at(self, timeout: float | None) -> int | None:
+        """Return a revision at which the collection had no record. None if it has one."""
+        revision = None
+        async for page in self._pages_of_keys(limits.DEFAULT_PAGE_RECORDS, timeout):
+            if any(map(self._schema.is_record, page)):
+                return None
+            revision = page.revision
+        return revision
 
-    async def _count_pages(self, size: int, timeout: float | None) -> AsyncIterator[int]:
+    async def _pages_of_keys(self, size: int, timeout: float | None) -> AsyncIterator[Page[None]]:
         cursor, is_complete = None, False
         while not is_complete:
             page = await self._kv.list(
@@ -75,7 +78,7 @@ class Records:
                 snapshot=True,
                 timeout=timeout,
             )
-            yield sum(map(self._schema.is_record, page))
+            yield page
             cursor, is_complete = page.cursor, page.complete
 
     def _decode(self, entry: Entry[bytes]) -> Entry[Any]:

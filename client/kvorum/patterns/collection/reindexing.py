@@ -1,35 +1,41 @@
 """Updates the index entries of all records in a collection, while other clients use it.
 
-The records are read page by page. If the index entries of a record differ from the definition, a
-transaction writes the record again with the same value, metadata and expiry time. The transaction
-starts again if another client has written the record in the meantime. Therefore no write is lost,
-and a run can be repeated at any time.
+A run first makes its indexes binding, so that each later write has their entries. It then reads the
+records page by page. If the index entries of a record differ, a transaction writes the record again
+with the same value, metadata and expiry time, on condition that it has not changed. Therefore no
+write is lost, and a run can be repeated at any time. At the end, the indexes become complete.
 
 A unique value belongs to the record that was created first. If a younger record has its index
-entry, one transaction moves the entry, so that no third record can take the value in between.
+entry, one transaction moves the entry, so that no third record can take the value in between. The
+transaction that leaves a record without an entry also stores a conflict for it. The end of a run
+examines these records again, so a crash cannot hide a conflict.
 
-After each page, the run stores its progress in the catalog, on condition that the catalog has not
-changed since its last write. After a crash, the next run continues from there. If two runs are
-active, the one that has begun last continues, and the other one gets a `Conflict`.
+The progress has its own key, because each change of the catalog makes all writers read it again.
+Each transaction of a run checks the catalog, which has the ID of the run that has begun last. Any
+other run gets a `Conflict`.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+import json
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final
+from dataclasses import dataclass, replace
+from typing import Any, Final
 
+from kvorum import keys
+from kvorum.atomic import Atomic
+from kvorum.codecs import JSON, Codec
 from kvorum.entry import Entry, IndexEntry
-from kvorum.errors import Compacted, Conflict, DeadlineExceeded, UniqueViolation
+from kvorum.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument, UniqueViolation
+from kvorum.kv import KV
 from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 from kvorum.patterns.collection.catalog import Catalog
+from kvorum.patterns.collection.definitions import Definition, Value
 from kvorum.patterns.collection.indexes import IndexedValue, Schema
 from kvorum.patterns.collection.records import Records
+from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import check_timeout
-
-if TYPE_CHECKING:
-    from kvorum.kv import KV
-    from kvorum.transaction import Transaction
 
 PAGE_RECORDS: Final = 256
 """How many records are checked, and written concurrently if necessary, before progress is
@@ -63,7 +69,7 @@ class Reindexed:
     """Records whose index entries differed from the definition."""
 
     conflicts: tuple[UniqueConflict, ...]
-    """The conflicts that this run has found. An index with conflicts stays incomplete."""
+    """The conflicts that are not solved. An index with conflicts stays incomplete."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,174 +86,207 @@ class Difference:
 
 Progress = Callable[[Reindexed], Awaitable[None]]
 
+_START: Final[dict[str, Any]] = {"cursor": None, "seen": 0, "changed": 0, "conflicted": []}
+"""The progress in the catalog. Version 0.5.0 needs it there, and then begins at the start."""
+
 
 class Reindexing:
     """One run of `reindex`."""
 
     def __init__(
-        self, kv: "KV", schema: Schema, catalog: Catalog, type: Any, timeout: float | None
+        self, kv: KV, schema: Schema, catalog: Catalog, codec: Codec[Any], timeout: float | None
     ) -> None:
         self._kv = kv
         self._schema = schema
         self._catalog = catalog
-        self._records = Records(kv, schema, type)
-        self._type = type
+        self._records = Records(kv, schema, "bytes")
+        self._codec = codec
         self._timeout = timeout
-        self._revision = 0
-        """The revision of the catalog after the last write of this run."""
-        self._indexes: dict[str, Any] = {}
-        """The indexes in the catalog."""
+        self._id = secrets.token_hex(8)
+        self._progress_key = f"{catalog.key}:progress"
+        self._conflicts = f"{catalog.key}:conflict:"
         self._cursor: str | None = None
         self._seen = self._changed = 0
         self._total: int | None = None
         self._rivals: dict[IndexedValue, dict[str, int]] = {}
         """For each value with a conflict: the keys that have it, with their `created_revision`."""
-        self._conflicted: set[str] = set()
-        """Indexes with conflicts, including those that an interrupted run has found."""
 
     async def run(self, progress: Progress | None, *, restart: bool) -> Reindexed:
-        await self._begin(restart=restart)
+        with suppress(DeadlineExceeded, TimeoutError, Compacted):
+            async with asyncio.timeout(check_timeout(self._timeout or DEFAULT_TIMEOUT_SECONDS)):
+                self._total = await self._records.count(self._timeout)
+        await self._commit(lambda version: self._begin(version, restart=restart))
         while True:
             page = await self._records.page(
                 limit=PAGE_RECORDS, cursor=self._cursor, timeout=self._timeout
             )
-            await self._repair(page.entries)
+            # The oldest records begin, so that few index entries have to be moved again.
+            by_age = sorted(page, key=lambda entry: entry.created_revision)
+            await _all(self._repair(entry.key, entry) for entry in by_age)
             self._seen += len(page)
             self._cursor = page.cursor
             if page.complete:
                 break
-            await self._save(self._indexes, self._state())
+            await self._commit(self._save)
             if progress is not None:
                 await progress(self._report())
-        await self._end()
+        await self._examine_conflicts()
+        await self._commit(self._end)
         if progress is not None:
             await progress(self._report())
         return self._report()
 
-    async def _begin(self, *, restart: bool) -> None:
-        """Continue an interrupted run if it had the same definition."""
-        await self._catalog.open(self._timeout)
-        with suppress(DeadlineExceeded, TimeoutError, Compacted):
-            async with asyncio.timeout(check_timeout(self._timeout or DEFAULT_TIMEOUT_SECONDS)):
-                self._total = await self._records.count(self._timeout)
-        entry = await self._catalog.get(self._timeout)
-        if entry is not None:
-            self._revision, self._indexes = entry.revision, entry.value["indexes"]
-            left = entry.value["reindexing"]
-            if left is not None and left["indexes"] == self._schema.definition() and not restart:
-                self._cursor = left["cursor"]
-                self._seen, self._changed = left["seen"], left["changed"]
-                self._conflicted = set(left["conflicted"])
-        await self._save(self._indexes, self._state())
-
-    async def _repair(self, entries: Sequence[Entry[Any]]) -> None:
-        """Write the records again whose index entries differ from the definition."""
-        differing = [entry for entry in entries if difference(self._schema, entry) is not None]
-        try:
-            async with asyncio.TaskGroup() as group:
-                # The oldest records begin, so that few index entries have to be moved again.
-                for entry in sorted(differing, key=lambda entry: entry.created_revision):
-                    group.create_task(self._write_again(entry.key, entry.created_revision))
-        except ExceptionGroup as errors:
-            raise errors.exceptions[0] from None
-
-    async def _write_again(self, key: str, created: int) -> None:
-        """Retry until the record has all index entries, except those that older records have."""
-        taken: set[IndexEntry] = set()
-        younger: dict[IndexEntry, str] = {}
-        wanted: list[Any] = []
+    async def _commit(self, build: Callable[[Version], Awaitable[Atomic]]) -> None:
+        """Commit a step on condition that the catalog stays as the step has seen it."""
         while True:
-            try:
-                await self._kv.transaction(timeout=self._timeout).run(
-                    lambda txn: self._put_again(txn, key, taken, younger, wanted)
-                )
-            except UniqueViolation as error:
-                indexed = self._schema.taken(error, wanted[-1])
-                if indexed is None:
-                    raise
-                owner_created = await self._created_revision(error.owner)
-                self._conflicted.add(indexed.index)
-                rivals = self._rivals.setdefault(indexed, {})
-                rivals |= {key: created, error.owner: owner_created}
-                if (created, key) < (owner_created, error.owner):
-                    younger[indexed.entry] = error.owner
-                else:
-                    taken.add(indexed.entry)
-            else:
-                self._changed += bool(wanted)
+            version = await self._catalog.open(self._timeout)
+            atomic = (await build(version)).check(self._catalog.key, revision=version.revision)
+            with suppress(Conflict), self._catalog.naming_prefixes("--write"):
+                await atomic.commit(timeout=self._timeout)
+                self._catalog.forget(version)
                 return
 
-    async def _created_revision(self, key: str) -> int:
-        """Return 0 for a key that is gone or outside the collection, so that it is not written."""
-        if not key.startswith(self._schema.prefix):
-            return 0
-        entry = await self._kv.get(key, type="bytes", timeout=self._timeout)
-        return 0 if entry is None else entry.created_revision
+    async def _begin(self, version: Version, *, restart: bool) -> Atomic:
+        """Make the indexes binding. Continue an interrupted run if it had the same definition."""
+        own = {name: self._define(name, version.binding.get(name)) for name in self._schema.indexes}
+        left = _START
+        is_same = version.building == set(own) and own.items() <= version.indexes.items()
+        if version.run is not None and is_same and not restart:
+            stored = await self._kv.get(self._progress_key, type="json", timeout=self._timeout)
+            if stored is not None and stored.value["run"] == version.run.get("run"):
+                left = stored.value
+            elif not version.run.get("conflicted"):  # version 0.5.0 has not stored their records
+                left = _START | version.run
+        self._cursor, self._seen, self._changed = left["cursor"], left["seen"], left["changed"]
+        others = {name: index for name, index in version.indexes.items() if index.complete}
+        begun = Version(0, others | own, frozenset(own), _START | {"run": self._id})
+        return (await self._save(begun)).put(self._catalog.key, begun.dump(), type="json")
 
-    async def _put_again(
-        self,
-        txn: "Transaction",
-        key: str,
-        taken: set[IndexEntry],
-        younger: dict[IndexEntry, str],
-        wanted: list[Any],
-    ) -> None:
-        """Write the unchanged record with its correct index entries, except those in `taken`.
+    def _define(self, name: str, stored: Definition | None) -> Definition:
+        """The definition that the catalog gets. It stays complete if its entries stay the same."""
+        index = self._catalog.define(name)
+        is_read_alike = stored is not None and (
+            None in (index.json, stored.json) or index.json == stored.json
+        )
+        if stored is not None and is_read_alike and stored.brief() == index.brief():
+            return stored
+        if stored is not None and stored.complete and stored.unique:
+            raise InvalidArgument(
+                f"the unique index {name!r} of {self._schema.name!r} has another definition in the "
+                "catalog, and its values would not be protected during the change: give the new "
+                f"index another name, or call drop_index({name!r}) first"
+            )
+        return index.plain() if index.is_open and self._codec is JSON else index
 
-        The `younger` records lose the unique entries that this record gets. If there is something
-        to write, the value is appended to `wanted`.
-        """
-        wanted.clear()
-        stored = await txn.get(key, type="bytes")  # keeps the value exactly as it is stored
-        read = await txn.get(key, type=self._type)
-        if stored is None or read is None or not self._schema.is_record(stored):
-            return
-        entries = self._schema.entries(read.value, kept=stored.index_entries)
-        entries = [entry for entry in entries if entry not in taken]
-        if set(entries) == set(stored.index_entries):
-            return
-        wanted.append(read.value)
-        moved = younger.keys() & entries
-        for other in {younger[entry] for entry in moved}:
-            if (rival := await txn.get(other, type="bytes")) is not None:
-                _put_with(txn, rival, [one for one in rival.index_entries if one not in moved])
-        _put_with(txn, stored, entries)
+    async def _save(self, version: Version) -> Atomic:
+        self._require_own(version)
+        state = {"cursor": self._cursor, "seen": self._seen, "changed": self._changed}
+        return self._kv.atomic().put(self._progress_key, {"run": self._id, **state}, type="json")
 
-    async def _end(self) -> None:
-        """Store which indexes are complete. Indexes that are no longer defined are removed."""
+    async def _end(self, version: Version) -> Atomic:
+        """Indexes with conflicts stay binding, so that no further conflicts are added."""
+        self._require_own(version)
+        conflicted = {indexed.index for indexed in self._rivals} & set(version.binding)
         indexes = {
-            name: {**index, "complete": name not in self._conflicted}
-            for name, index in self._schema.definition().items()
+            name: replace(index, complete=name not in conflicted)
+            for name, index in version.binding.items()
         }
-        await self._save(indexes, None)
-        self._catalog.remember({"indexes": indexes, "reindexing": None})
+        ended = Version(0, indexes)
+        if conflicted:
+            ended = Version(0, indexes, version.building | conflicted, _START)
+        atomic = self._kv.atomic().delete(self._progress_key)
+        return atomic.put(self._catalog.key, ended.dump(), type="json")
 
-    async def _save(self, indexes: dict[str, Any], state: dict[str, Any] | None) -> None:
-        key = self._schema.catalog_key
-        try:
-            self._revision = await self._kv.put(
-                key,
-                {"indexes": indexes, "reindexing": state},
-                revision=self._revision,
+    def _require_own(self, version: Version) -> None:
+        if (version.run or {}).get("run") != self._id:
+            raise Conflict(
+                f"this run of reindex for {self._schema.name!r} has ended: another one has begun, "
+                "an index was dropped, or a program that cannot compute a new index has written",
+                check=0,
+                key=self._catalog.key,
+            )
+
+    async def _examine_conflicts(self) -> None:
+        """Find out which of the stored conflicts still exist, and delete the others."""
+        self._rivals.clear()
+        cursor, is_complete = None, False
+        while not is_complete:
+            page = await self._kv.list(
+                self._conflicts,
+                limit=PAGE_RECORDS,
+                cursor=cursor,
                 type="json",
                 timeout=self._timeout,
             )
-        except Conflict as error:
-            raise Conflict(
-                f"this run of reindex for {self._schema.name!r} has ended: another one has begun, "
-                "or a program with other indexes has begun to write",
-                check=error.check,
-                key=key,
-            ) from None
+            await _all(self._repair(conflict.value, None) for conflict in page)
+            cursor, is_complete = page.cursor, page.complete
 
-    def _state(self) -> dict[str, Any]:
-        return {
-            "indexes": self._schema.definition(),
-            "cursor": self._cursor,
-            "seen": self._seen,
-            "changed": self._changed,
-            "conflicted": sorted(self._conflicted),
-        }
+    async def _repair(self, key: str, listed: Entry[bytes] | None) -> None:
+        """Retry until the record has all index entries, except those that older records have.
+
+        Without `listed`, the record has a stored conflict, which may be solved.
+        """
+        taken: set[IndexEntry] = set()
+        younger: dict[IndexEntry, str] = {}
+        entry = listed or await self._get(key)
+        while entry is not None and self._schema.is_record(entry):
+            version, places = await _places(self._catalog, entry, self._codec, self._timeout)
+            self._require_own(version)
+            wanted = self._schema.entries(places, entry.index_entries)
+            entries = [one for one in wanted if one not in taken]
+            differs = set(entries) != set(entry.index_entries)
+            if not differs and entries == wanted and listed is not None:
+                return
+            atomic = self._kv.atomic().check(self._catalog.key, revision=version.revision)
+            if differs:
+                _put_with(atomic, entry, entries)
+            self._store_conflict(atomic, key, exists=entries != wanted)
+            await self._take_from(atomic, {one: younger[one] for one in entries if one in younger})
+            try:
+                await atomic.check(key, revision=entry.revision).commit(timeout=self._timeout)
+            except UniqueViolation as error:
+                if (indexed := self._schema.taken(error, places)) is None:
+                    raise
+                if await self._is_older(entry, error.owner, indexed):
+                    younger[indexed.entry] = error.owner
+                else:
+                    taken.add(indexed.entry)
+            except Conflict as error:
+                if error.key == self._catalog.key:
+                    self._catalog.forget(version)
+                entry = await self._get(key)
+            else:
+                self._changed += differs
+                return
+        if listed is None:
+            atomic = self._store_conflict(self._kv.atomic(), key, exists=False)
+            with suppress(Conflict):
+                revision = 0 if entry is None else entry.revision
+                await atomic.check(key, revision=revision).commit(timeout=self._timeout)
+
+    async def _is_older(self, entry: Entry[bytes], owner: str, indexed: IndexedValue) -> bool:
+        """Note a conflict. An owner that is gone or outside the collection counts as the oldest."""
+        found = await self._get(owner) if owner.startswith(self._schema.prefix) else None
+        created = 0 if found is None else found.created_revision
+        self._rivals.setdefault(indexed, {}).update(
+            {entry.key: entry.created_revision, owner: created}
+        )
+        return (entry.created_revision, entry.key) < (created, owner)
+
+    async def _take_from(self, atomic: Atomic, owners: dict[IndexEntry, str]) -> None:
+        """Remove unique entries from the records that have them."""
+        for key in set(owners.values()):
+            if (rival := await self._get(key)) is not None:
+                _put_with(atomic, rival, [one for one in rival.index_entries if one not in owners])
+                self._store_conflict(atomic, key, exists=True)
+
+    def _store_conflict(self, atomic: Atomic, key: str, *, exists: bool) -> Atomic:
+        name = keys.below(self._conflicts, key.removeprefix(self._schema.prefix))
+        value = json.dumps(key).encode()  # unlike the codec, this accepts keys that are not UTF-8
+        return atomic.put(name, value, type="bytes") if exists else atomic.delete(name)
+
+    async def _get(self, key: str) -> Entry[bytes] | None:
+        return await self._kv.get(key, type="bytes", timeout=self._timeout)
 
     def _report(self) -> Reindexed:
         conflicts: list[UniqueConflict] = []
@@ -259,9 +298,18 @@ class Reindexing:
         return Reindexed(self._seen, self._total, self._changed, tuple(conflicts))
 
 
-def _put_with(txn: "Transaction", stored: Entry[bytes], entries: list[IndexEntry]) -> None:
-    """Change only the index entries of a record."""
-    txn.put(
+async def _all(calls: Iterable[Coroutine[Any, Any, None]]) -> None:
+    try:
+        async with asyncio.TaskGroup() as group:
+            for call in calls:
+                group.create_task(call)
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+
+
+def _put_with(atomic: Atomic, stored: Entry[bytes], entries: list[IndexEntry]) -> None:
+    """Change only the index entries of a record, unless it was written in the meantime."""
+    atomic.check(stored.key, revision=stored.revision).put(
         stored.key,
         stored.value,
         keep_ttl=True,
@@ -271,23 +319,36 @@ def _put_with(txn: "Transaction", stored: Entry[bytes], entries: list[IndexEntry
     )
 
 
-async def differences(records: Records, schema: Schema) -> AsyncIterator[Difference]:
-    """Compare all records with the definition."""
-    async for entry in records.scan(page_size=PAGE_RECORDS):
-        found = difference(schema, entry)
-        if found is not None:
-            yield found
-
-
-def difference(schema: Schema, entry: Entry[Any]) -> Difference | None:
-    """Compare the index entries of a record with the definition. None if they are equal."""
+async def _places(
+    catalog: Catalog, entry: Entry[bytes], codec: Codec[Any], timeout: float | None
+) -> tuple[Version, list[IndexedValue]]:
+    """The places of a stored record. It keeps those that this program cannot compute."""
+    value, schema = Value(entry.key, entry.value, codec), catalog.schema
     try:
-        wanted = schema.entries(entry.value, kept=entry.index_entries)
+        return await catalog.prepare(value, timeout, kept=entry.index_entries, trusted=None)
     except Exception as error:
         error.add_note(f"the record is {schema.name} {schema.id_of(entry.key)!r}")
         raise
-    missing = [indexed for indexed in wanted if indexed not in entry.index_entries]
-    surplus = [indexed for indexed in entry.index_entries if indexed not in wanted]
-    if not missing and not surplus:
-        return None
-    return Difference(schema.id_of(entry.key), schema.own(missing), schema.own(surplus))
+
+
+async def drop_index(catalog: Catalog, name: str, timeout: float | None) -> bool:
+    while True:
+        with catalog.naming_prefixes("--write"), suppress(Conflict):
+            version = await catalog.read(timeout)
+            if name not in version.indexes:
+                return False
+            await catalog.store(version.without(name), timeout)
+            return True
+
+
+async def differences(kv: KV, schema: Schema, codec: Codec[Any]) -> AsyncIterator[Difference]:
+    """Compare all records with the catalog, and with the other indexes of the program."""
+    catalog = Catalog(kv, schema, may_write=False)
+    await catalog.read(None)
+    async for entry in Records(kv, schema, "bytes").scan(page_size=PAGE_RECORDS):
+        _, places = await _places(catalog, entry, codec, None)
+        wanted = schema.entries(places, entry.index_entries)
+        missing = [indexed for indexed in wanted if indexed not in entry.index_entries]
+        surplus = [indexed for indexed in entry.index_entries if indexed not in wanted]
+        if missing or surplus:
+            yield Difference(schema.id_of(entry.key), schema.own(missing), schema.own(surplus))

@@ -10,6 +10,7 @@ from types import EllipsisType
 from typing import Any, Generic, Literal, overload
 
 from kvorum import toolkit
+from kvorum.atomic import SyncAtomic
 from kvorum.codecs import Typed
 from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry, Page
@@ -20,6 +21,7 @@ from kvorum.patterns.collection.indexes import Index, IndexValue
 from kvorum.patterns.collection.reindexing import Difference, Reindexed
 from kvorum.patterns.shared import threads
 from kvorum.sync import SyncKV
+from kvorum.transaction import SyncTransaction
 
 __all__ = ["Collection"]
 
@@ -31,18 +33,19 @@ class Collection(Generic[T]):
     several clients write the same value of a `Unique` index, only one of them succeeds. The others
     get `UniqueViolation`, which contains the index, the value and the id of the owner.
 
-    Cost: one round trip for a read or a write, two for `update`. The first call that writes or uses
-    an index needs one more to read which indexes are complete, and two more in a new collection.
-    Therefore create the object once in a program. An index entry costs one row in the store, a
-    unique one two rows. A record has at most `limits.MAX_INDEX_ENTRIES` index entries.
+    Cost: one round trip for a read or a write, two for `update`. The first write needs one more to
+    read the catalog, and two more in a new collection. Therefore create the object once in a
+    program. An index entry costs one row in the store, a unique one two rows. A record has at most
+    `limits.MAX_INDEX_ENTRIES` index entries.
 
     Entries and errors contain ids and names of indexes as the program has given them. `type` is the
     type of the values, as in `KV.put`. By default, it is that of the store.
 
-    All programs that write need the same `indexes`. To add an index to existing records, first
-    deploy the new definition to all programs, and then call `reindex`. Until it has finished,
-    `get_by` and `find` with this index raise `IndexIncomplete`. The same happens after a program
-    without the index has begun to write. If the function of an index changes its results, give the
+    The catalog in the store has the indexes that all programs rely on. Each write maintains them,
+    even if `indexes` lacks some. If it cannot compute one, because a function defines it, it raises
+    `IndexRequired`. Only `reindex` adds an index to an existing collection, and only `drop_index`
+    removes one. A search by an index that the catalog does not have in this form, or not with all
+    records, raises `IndexIncomplete`. If the function of an index changes its results, give the
     index a new name. An incomplete `Unique` index does not protect the values of older records.
     """
 
@@ -90,11 +93,33 @@ class Collection(Generic[T]):
         return self._inner.key(id)
 
     def index_entries(self, value: T) -> list[IndexEntry]:
-        """The index entries of a value, for a put in your own transaction.
+        """The index entries of a value, by the catalog as this object has last read it.
 
-        kv.atomic().put(users.key("1"), alice, index_entries=users.index_entries(alice))
+        Nothing checks that the catalog is still the same when you write them. Prefer `put_to`.
         """
         return self._inner.index_entries(value)
+
+    def put_to(
+        self,
+        atomic: SyncAtomic | SyncTransaction,
+        id: str,
+        value: T,
+        *,
+        ttl: Duration | None = None,
+        keep_ttl: bool = False,
+        timeout: float | None = None,
+    ) -> None:
+        """Write a record in your own transaction, with its entries and a check of the catalog.
+
+        This reads the catalog. If it changes before the commit, `KV.transaction` runs its body
+        again, and `Atomic.commit` raises `Conflict`. A `UniqueViolation` of the commit has the
+        names of the store.
+        """
+        self._kv.run(
+            lambda _: self._inner.put_to(
+                toolkit.unwrap(atomic), id, value, ttl=ttl, keep_ttl=keep_ttl, timeout=timeout
+            )
+        )
 
     def create(
         self, id: str, value: T, *, ttl: Duration | None = None, timeout: float | None = None
@@ -140,8 +165,8 @@ class Collection(Generic[T]):
 
         `change` is a mapping with new values of fields, or a function from the old value to the new
         one. The function runs again if another client has written the record in the meantime. TTL
-        and metadata stay. Raises `UniqueViolation`, and `Conflict` after as many attempts as
-        `KV.transaction` makes.
+        and metadata stay, and so do stored fields that the model of this program does not know.
+        Raises `UniqueViolation`, and `Conflict` after as many attempts as `KV.transaction` makes.
         """
         return self._kv.run(lambda _: self._inner.update(id, change, timeout=timeout))
 
@@ -197,7 +222,10 @@ class Collection(Generic[T]):
         Select records by their exact `value`, by a range from `start` (included) to `end`
         (excluded), or by a `prefix`: the beginning of a text, or the first values of a tuple.
         Without any of them, the result contains all records of the index. A record with several
-        selected values is returned once for each of them. Cursors work as in `KV.list`.
+        selected values is returned once for each of them. Cursors work as in `KV.list`. A record
+        whose index value changes between two pages can appear again, or not at all.
+
+        Raises `InvalidArgument` if you search an index of times with text, or the reverse.
         """
         return self._kv.run(
             lambda _: self._inner.find(
@@ -224,7 +252,11 @@ class Collection(Generic[T]):
         page_size: int = DEFAULT_PAGE_RECORDS,
         reverse: bool = False,
     ) -> Iterator[Entry[T]]:
-        """Iterate over all records, or over all records that `find` would return."""
+        """Iterate over all records, or over all records that `find` would return.
+
+        To change the indexed field of each record once, first collect the ids: a record whose index
+        value changes during the scan can appear again, or not at all.
+        """
         return toolkit.iterate_ahead(
             self._kv,
             self._inner.scan(
@@ -266,17 +298,19 @@ class Collection(Generic[T]):
         restart: bool = False,
         timeout: float | None = None,
     ) -> Reindexed:
-        """Update the index entries of all records to the current definition.
+        """Add the indexes of this program to the catalog, and update the entries of all records.
 
-        Use it after you have added an index to existing records. Other programs can use the
-        collection in the meantime. Values, metadata and expiry times do not change. An interrupted
-        run continues where it stopped, unless the definition has changed or `restart` is true.
+        From its start on, all programs maintain these indexes. They can use the collection in the
+        meantime. Values, metadata and expiry times do not change. An interrupted run continues
+        where it stopped, unless the definition has changed or `restart` is true. Complete indexes
+        that this program does not define are kept. To change a complete unique index, add one with
+        a new name: otherwise this raises `InvalidArgument`.
 
         If two records have the same value of a unique index, the result contains both ids. The
         record that was created first gets the value, and the index stays incomplete. Change one of
         the records, and call `reindex` again. Other indexes become complete.
 
-        This reads all values, and needs two round trips for each record whose entries differ.
+        This reads all values, and needs one round trip for each record whose entries differ.
         `progress` is called after each page. `timeout` applies to each call. Raises `Conflict` if
         another run has begun in the meantime. If a value has another type, or if the function of an
         index fails, the error is raised and names the record.
@@ -288,11 +322,19 @@ class Collection(Generic[T]):
             )
         )
 
+    def drop_index(self, index: str, *, timeout: float | None = None) -> bool:
+        """Remove an index from the catalog. Return whether the catalog had it.
+
+        From now on, no program has to maintain it, and each search by it raises `IndexIncomplete`.
+        A record loses its entries when a program without the index writes it, or calls `reindex`.
+        """
+        return self._kv.run(lambda _: self._inner.drop_index(index, timeout=timeout))
+
     def verify(self) -> Iterator[Difference]:
         """Iterate over the records whose index entries differ from the definition.
 
-        This reads all values. Records of a complete index can only differ if another program has
-        written them without this definition. `reindex` with `restart` repairs them.
+        This reads all values. Records of a complete index can only differ if they were written
+        without a check of the catalog, as by `KV.put`. `reindex` with `restart` repairs them.
         """
         return toolkit.iterate_ahead(self._kv, self._inner.verify())
 

@@ -22,14 +22,17 @@ class Paginator(Generic[T]):
     """The keys with a prefix, or the records of an index, page by page.
 
     With `index`, records are in the order of their index values. `prefix` or `value` then select
-    index values.
+    index values. The index `city` of the collection `user` has the name "user:city". A page raises
+    `IndexIncomplete` if the catalog of the collection does not have it as a complete index.
 
     Guarantee: an entry that exists all the time is in exactly one page, even if other entries are
-    written or deleted in the meantime. With `snapshot`, all pages show the revision of the first
-    page. They raise `Compacted` when it leaves the history, after an hour by default. Indexes have
-    no history, and therefore no snapshots. `complete` is true for the last page, even if it is
-    full. A cursor is URL-safe and valid on all nodes. A cursor that was changed, or that belongs to
-    another list, direction or mode, raises `InvalidCursor`.
+    written or deleted in the meantime. By index, its index value must stay the same too.
+
+    With `snapshot`, all pages show the revision of the first page. They raise `Compacted` when it
+    leaves the history, after an hour by default. Indexes have no history, and therefore no
+    snapshots. `complete` is true for the last page, even if it is full. A cursor is URL-safe and
+    valid on all nodes. A cursor that was changed, or that belongs to another list, direction or
+    mode, raises `InvalidCursor`.
 
     Cost: one round trip for each page, including values. All pages of a list are equally fast.
     Limits: 10,000 entries or 4 MiB per page. A page of large values can be shorter.

@@ -1,0 +1,112 @@
+"""Applies the change of `Collection.update` to a stored value.
+
+A model drops the fields that it does not know. A newer release may have written them, so they are
+copied from the stored JSON.
+"""
+
+import dataclasses
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from inspect import isawaitable
+from typing import Any, TypeVar
+
+from kvorum.codecs import JSON, Codec, decode_value, encode_value
+from kvorum.entry import Entry
+from kvorum.errors import DecodeError, InvalidArgument
+from kvorum.patterns.collection.definitions import Value
+
+T = TypeVar("T")
+
+
+def updated(
+    old: Entry[bytes], change: Callable[[T], T] | Mapping[str, Any], codec: Codec[T]
+) -> Value:
+    """Return the new value of a record."""
+    key, before = old.key, decode_value(old.value, codec, old.key)
+    known = old.value
+    if codec is not JSON:
+        with suppress(InvalidArgument):  # the change may repair the value
+            known = encode_value(before, codec, key)
+    after = _changed(before, change)
+    data = encode_value(after, codec, key)
+    if known != old.value:
+        with suppress(DecodeError):  # of a codec that does not write JSON
+            stored, seen, new = (decode_value(one, JSON, key) for one in (old.value, known, data))
+            merged = _with_unknown(stored, seen, new, is_edited=not isinstance(change, Mapping))
+            whole = encode_value(merged, JSON, key)
+            # A model can also read a field under an earlier name, which would undo the change.
+            if merged != new and encode_value(decode_value(whole, codec, key), codec, key) == data:
+                data = whole
+    return Value(key, data, codec, after)
+
+
+def _with_unknown(stored: Any, seen: Any, new: Any, *, is_edited: bool) -> Any:
+    """Return `new` with the fields that `stored` has, but that the model has not `seen`.
+
+    A nested value that has changed keeps them only if a function may have edited it. A mapping of
+    fields replaces it.
+    """
+
+    def nested(stored: Any, seen: Any, new: Any) -> Any:
+        is_kept = is_edited or new == seen
+        return _with_unknown(stored, seen, new, is_edited=is_edited) if is_kept else new
+
+    match stored, seen, new:
+        case dict(), dict(), dict():
+            unknown = {name: one for name, one in stored.items() if name not in seen}
+            return unknown | {
+                name: nested(stored.get(name), seen.get(name), one) for name, one in new.items()
+            }
+        case list(), list(), list() if len(stored) == len(seen):
+            if len(new) == len(seen) and sum(a != b for a, b in zip(new, seen, strict=True)) <= 1:
+                return list(map(nested, stored, seen, new))
+            return [
+                nested(stored[seen.index(one)], one, one) if one in seen else one for one in new
+            ]
+        case _:
+            return new
+
+
+def _changed(value: T, change: Callable[[T], T] | Mapping[str, Any]) -> T:
+    changed: Any
+    if isinstance(change, Mapping):
+        changed = _with_fields(value, change)
+    elif callable(change):
+        changed = change(value)
+        if changed is None or isawaitable(changed):
+            raise InvalidArgument(
+                "the function of an update must return the new value, not "
+                f"{changed.__class__.__name__}"
+            )
+    else:
+        raise InvalidArgument(
+            f"an update needs a mapping of fields or a function, not {change.__class__.__name__}"
+        )
+    return changed  # type: ignore[no-any-return]  # it is like `value`
+
+
+def _with_fields(value: Any, fields: Mapping[str, Any]) -> Any:
+    if isinstance(value, Mapping):
+        return {**value, **fields}
+    kind = value.__class__.__name__
+    try:
+        if dataclasses.is_dataclass(value) and not isinstance(value, type):
+            return dataclasses.replace(value, **fields)
+        if hasattr(value, "__replace__"):  # models define it for copy.replace
+            _check_fields(value, fields)
+            return value.__replace__(**fields)
+    except (TypeError, ValueError):  # the original error may show the values
+        names = ", ".join(map(str, fields))
+        raise InvalidArgument(
+            f"{kind} does not accept these fields or their values: {names}"
+        ) from None
+    raise InvalidArgument(f"the fields of {kind} cannot be replaced: pass a function")
+
+
+def _check_fields(value: Any, fields: Mapping[str, Any]) -> None:
+    """Raise `TypeError` for a field that a pydantic model would accept but not write."""
+    known = getattr(value.__class__, "model_fields", None)
+    if known is not None and value.__class__.model_config.get("extra") != "allow":
+        for name in fields:
+            if name not in known:
+                raise TypeError(name)

@@ -1,0 +1,89 @@
+"""One version of the catalog of a collection, and its stored form (docs/patterns/protocol.md).
+
+An index has one of three states:
+
+    not binding   Only the programs that define it write its entries.
+    building      It is in `reindexing`. Every writer maintains it, but nobody may search it.
+    complete      Every writer maintains it, and it contains every record.
+
+The stored form must stay readable for version 0.5.0. That version keeps unknown fields of an index
+and of `reindexing`, and ends a run unless `reindexing.indexes` equals its own definition.
+"""
+
+from dataclasses import dataclass, field, replace
+from functools import cached_property
+from typing import Any, Self
+
+from kvorum.codecs import JSON, decode_value
+from kvorum.entry import Entry
+from kvorum.errors import DecodeError
+from kvorum.patterns.collection.definitions import Definition
+
+
+@dataclass(frozen=True)
+class Version:
+    """The content of the catalog."""
+
+    revision: int = 0
+    """The revision of its key, which each write checks. 0 if the key is absent."""
+    indexes: dict[str, Definition] = field(default_factory=dict[str, Definition])
+    building: frozenset[str] = frozenset()
+    run: dict[str, Any] | None = None
+    """The other fields of `reindexing`."""
+    inferred: dict[str, Definition | None] = field(
+        default_factory=dict[str, Definition | None], init=False, compare=False
+    )
+    """How this program reads fields for which the catalog does not say it. None: it cannot."""
+
+    @classmethod
+    def parse(cls, entry: Entry[bytes] | None) -> Self:
+        """Raises `DecodeError`."""
+        if entry is None:
+            return cls()
+        stored = decode_value(entry.value, JSON, entry.key)
+        try:
+            indexes, run, building = _indexes_in(stored), stored.get("reindexing"), {}
+            if run is not None:
+                building = _indexes_in(run)
+                run.pop("indexes", None)
+        except (AttributeError, LookupError, TypeError, ValueError) as error:
+            raise DecodeError(
+                f"the value of {entry.key!r} is not the catalog of a collection: delete the key, "
+                "and call reindex",
+                key=entry.key,
+                type="catalog",
+            ) from error
+        for name, index in building.items():  # version 0.5.0 has new indexes only here
+            if name not in indexes or indexes[name].brief() != index.brief():
+                indexes[name] = replace(index, complete=False)
+        return cls(entry.revision, indexes, frozenset(building), run)
+
+    def dump(self) -> dict[str, Any]:
+        building = {name: self.indexes[name].brief() for name in sorted(self.building)}
+        return {
+            "indexes": {name: index.dump() for name, index in self.indexes.items()},
+            "reindexing": None if self.run is None else {"indexes": building, **self.run},
+        }
+
+    @cached_property
+    def binding(self) -> dict[str, Definition]:
+        """The indexes that every writer has to maintain."""
+        return {
+            name: index
+            for name, index in self.indexes.items()
+            if index.complete or name in self.building
+        }
+
+    def with_index(self, name: str, index: Definition) -> Self:
+        return replace(self, indexes=self.indexes | {name: index})
+
+    def without(self, name: str) -> Self:
+        """Remove an index. This ends a run of `reindex` that builds it."""
+        indexes = {other: index for other, index in self.indexes.items() if other != name}
+        if name in self.building:
+            return replace(self, indexes=indexes, building=frozenset(), run=None)
+        return replace(self, indexes=indexes)
+
+
+def _indexes_in(stored: dict[str, Any]) -> dict[str, Definition]:
+    return {name: Definition.parse(one) for name, one in (stored.get("indexes") or {}).items()}

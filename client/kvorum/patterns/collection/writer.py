@@ -1,0 +1,187 @@
+"""`Catalogs`: lets a program that knows no definitions write the records of any collection."""
+
+from collections.abc import Container, Iterable
+from dataclasses import dataclass
+from typing import Any, Final
+
+from kvorum import keys, limits
+from kvorum.atomic import Atomic
+from kvorum.codecs import JSON, Key, decode_key, encode_key
+from kvorum.entry import IndexEntry
+from kvorum.errors import Conflict, DecodeError, PermissionDenied
+from kvorum.kv import KV
+from kvorum.patterns.collection.catalog import Catalog, catalog_named
+from kvorum.patterns.collection.definitions import Value
+from kvorum.patterns.collection.indexes import CATALOG, Schema
+from kvorum.patterns.collection.versions import Version
+from kvorum.toolkit import check_store
+
+_MAX_REMEMBERED: Final = 10_000
+"""Each first part of a key can be the name of a collection, and an import can have millions."""
+
+
+@dataclass(frozen=True, slots=True)
+class Demand:
+    """What the catalog of a collection demands from the put of a record."""
+
+    index_entries: tuple[IndexEntry, ...]
+    """All entries for the put."""
+
+    catalog: str | None = None
+    """The key of the catalog. None if the put needs no check."""
+
+    revision: int = 0
+    """The revision that the catalog must still have. 0: it is absent."""
+
+    def check(self, atomic: Atomic) -> Atomic:
+        """Add the check of the catalog to the transaction with the put, and return it."""
+        return (
+            atomic if self.catalog is None else atomic.check(self.catalog, revision=self.revision)
+        )
+
+
+class Catalogs:
+    """Maintains the indexes of all collections in a store, for tools that write any keys.
+
+        await Catalogs(kv).put("user:1", b'{"email": "ann@example.org"}')
+
+    Cost: the object reads a catalog once for each first part of a key, such as `user`. `put` does
+    that only if the catalog exists.
+    """
+
+    def __init__(self, kv: KV) -> None:
+        self._kv = check_store(kv)
+        self._catalogs: dict[str, Catalog | None] = {}
+
+    async def demand(
+        self,
+        key: Key,
+        value: bytes,
+        *,
+        index_entries: Iterable[IndexEntry] = (),
+        trusted: Container[str] | None = (),
+        timeout: float | None = None,
+    ) -> Demand:
+        """Return the index entries and the check for a put of this key and these stored bytes.
+
+        If the check fails, the `Conflict` has the key `Demand.catalog`. Call `forget`, and begin
+        again. For a key that is no record of a collection, the entries are those that you pass.
+
+        Args:
+            index_entries: the entries that the record has had. Those in indexes of the collection
+                are computed again, and the others are kept.
+            trusted: the names of the indexes, such as "user:email", for which `index_entries` are
+                known to be right for this value. None stands for all. They count only for an index
+                that cannot be computed.
+
+        Raises:
+            IndexRequired: a complete index cannot be computed, and is not trusted.
+            PermissionDenied: the key belongs to a collection whose catalog the user may not read.
+        """
+        name, kept = decode_key(encode_key(key)), tuple(index_entries)
+        if (catalog := await self._catalog_of(name, timeout)) is None:
+            return Demand(kept)
+        schema = catalog.schema
+        if keys.SEPARATOR in name.removeprefix(schema.prefix) and not schema.own(kept):
+            return Demand(kept)
+        version, places = await catalog.prepare(
+            Value(name, value, JSON), timeout, kept=kept, trusted=trusted
+        )
+        entries = tuple(schema.entries(places, kept)) if version.binding else kept
+        return Demand(entries, catalog.key, version.revision)
+
+    def forget(self, catalog: str) -> None:
+        """Read the catalog with this key again, because it has changed."""
+        self._catalogs.pop(catalog.removeprefix(keys.prefix(CATALOG)), None)
+
+    async def put(
+        self,
+        key: Key,
+        value: bytes,
+        *,
+        index_entries: Iterable[IndexEntry] = (),
+        trusted: Container[str] | None = (),
+        revision: int | None = None,
+        exists: bool | None = None,
+        timeout: float | None = None,
+        **options: Any,
+    ) -> int:
+        """Like `KV.put` for bytes, with the entries and the check of `demand`."""
+        name, given = decode_key(encode_key(key)), tuple(index_entries)
+        is_guess = name.partition(keys.SEPARATOR)[0] not in self._catalogs
+        while catalog := await self._catalog_of(name, timeout, assume_absent=is_guess):
+            version, kept = catalog.version or Version(), given
+            if version.binding and not given and name.count(keys.SEPARATOR) > 1:
+                kept = await self._stored_entries(catalog.schema, name, timeout)
+            demand = await self.demand(
+                key,
+                value,
+                index_entries=kept,
+                trusted=trusted if kept == given else (),
+                timeout=timeout,
+            )
+            atomic = self._kv.atomic()
+            if revision is not None or exists is not None:
+                atomic.check(key, revision=revision, exists=exists)
+            atomic.check(catalog.key, revision=(demand if demand.catalog else version).revision)
+            atomic.put(key, value, index_entries=demand.index_entries, type="bytes", **options)
+            try:
+                return (await atomic.commit(timeout=timeout)).revision
+            except Conflict as error:
+                if error.key != catalog.key:
+                    raise
+            except PermissionDenied:
+                if not is_guess:
+                    raise
+            self.forget(catalog.key)
+            is_guess = False
+        options |= {"revision": revision, "exists": exists, "timeout": timeout}
+        return await self._kv.put(key, value, index_entries=given, type="bytes", **options)
+
+    async def _stored_entries(
+        self, schema: Schema, key: str, timeout: float | None
+    ) -> tuple[IndexEntry, ...]:
+        """They show whether a key with a further colon is a record."""
+        entry = await self._kv.get(key, type="bytes", timeout=timeout)
+        entries = () if entry is None else entry.index_entries
+        return tuple(one for one in entries if one.index.startswith(schema.prefix))
+
+    async def _catalog_of(
+        self, key: str, timeout: float | None, *, assume_absent: bool = False
+    ) -> Catalog | None:
+        name, _, rest = key.partition(keys.SEPARATOR)
+        if not rest:
+            return None
+        if name not in self._catalogs:
+            catalog = await catalog_named(self._kv, name, timeout)
+            if catalog is not None and assume_absent:
+                catalog.remember(Version())
+            elif catalog is not None and not await self._read(catalog, timeout):
+                catalog = None
+            if len(self._catalogs) >= _MAX_REMEMBERED:
+                self._catalogs.clear()
+            self._catalogs[name] = catalog
+        return self._catalogs[name]
+
+    async def _read(self, catalog: Catalog, timeout: float | None) -> bool:
+        """Return False if the keys are no collection, as far as the user can tell."""
+        try:
+            await catalog.read(timeout)
+        except DecodeError:  # Nobody can search it before a `reindex`.
+            return False
+        except PermissionDenied:
+            with catalog.naming_prefixes("--write"):
+                if await self._has_index_entries(catalog.schema, timeout):
+                    raise
+            return False
+        return True
+
+    async def _has_index_entries(self, schema: Schema, timeout: float | None) -> bool:
+        """Most users who may not read a catalog write ordinary keys. The first keys show that."""
+        try:
+            page = await self._kv.list(
+                schema.prefix, limit=limits.DEFAULT_PAGE_RECORDS, keys_only=True, timeout=timeout
+            )
+        except PermissionDenied:
+            return False
+        return any(schema.own(entry.index_entries) for entry in page)
