@@ -10,10 +10,11 @@ import pytest
 
 import kvorum
 from kvorum import KV
-from tests.support import clusters, targets
+from tests.support import clusters, log_clock, targets
 from tests.support.round_trips import RoundTrips, counting
 
 kv = targets.kv
+stop_clock = log_clock.stop_clock
 sync_kv = targets.sync_kv
 target = targets.memory_target
 three_nodes = clusters.restartable_nodes

@@ -17,14 +17,12 @@ from kvorum.codecs import BYTES
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import sessions as module
 from kvorum.patterns.sessions import MAX_SESSION_BYTES, MAX_SESSION_PAGE, Session, SessionStore
-from kvorum_node.group.log_clock import LogClock
 from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.log_clock import StopClock, log_time
 from tests.support.round_trips import RoundTrips
 from tests.support.targets import on_every_kind
 
 SECRET_DATA = "what-the-session-holds"
-
-StopClock = Callable[[datetime], None]
 
 
 @pytest.fixture
@@ -42,21 +40,6 @@ def always_due(monkeypatch: pytest.MonkeyPatch) -> None:
         return found and found._replace(is_due=True)
 
     monkeypatch.setattr(SessionStore, "_find", due)
-
-
-async def log_time(kv: KV) -> datetime:
-    return (await kv.atomic().delete("nothing").commit()).at
-
-
-@pytest.fixture
-def stop_clock(monkeypatch: pytest.MonkeyPatch) -> StopClock:
-    """Returns a function that moves log time to a later moment, and stops it there."""
-
-    def stop_at(moment: datetime) -> None:
-        for name in ("now_ms", "peek_ms"):
-            monkeypatch.setattr(LogClock, name, lambda *_, **__: round(moment.timestamp() * 1000))
-
-    return stop_at
 
 
 async def keys_of(kv: KV) -> list[str]:

@@ -16,8 +16,10 @@ The token therefore leads to the session, but the store contains nothing that re
 Rules of this file:
 
 - A session exists as long as its life record and, if it has one, its end record. The store lets
-  them expire: no code in this file compares times. Only `create` and `rotate` write a life record.
-  All other methods just touch it. Therefore no late write can restore a session that has ended.
+  them expire. Only `create` writes a life record without checking that the session exists.
+  Therefore no late write can restore a session that has ended.
+- A session that was created with a longer maximum age, or with none, gets that of this store. Reads
+  compare its age with the time of the store. `refresh` stores the result for all other programs.
 - The data record lives as long as the life record: each refresh gives it the full idle time, and
   no write shortens that. Data without a life record is not a session, and expires.
 - One list reads all records of a session, at one revision and in one round trip.
@@ -32,6 +34,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from hashlib import sha256
+from time import monotonic
 from typing import Any, Final, NamedTuple, cast
 from zlib import crc32
 
@@ -50,7 +53,6 @@ from kvorum.toolkit import (
     check_strong_consistency,
     take_turn,
 )
-from kvorum.transaction import Transaction
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 
@@ -66,6 +68,10 @@ RETIRED_SECONDS: Final = 60
 """How long a replaced token is recognized. Requests with this token should have ended by then,
 because this is the usual timeout of proxies."""
 
+UNTIL_CLOSED: Final = "~"
+"""Precedes the token in a cookie that the browser deletes when it is closed. Later requests
+recognize by it that they must not add a Max-Age."""
+
 Fields = Mapping[str, Any] | Callable[[dict[str, Any]], Mapping[str, Any]]
 """Fields to set, or a function that gets the current data and returns the fields to set."""
 
@@ -74,6 +80,8 @@ _SECRET_BYTES: Final = 32
 _ID_LENGTH: Final = 16
 _SUM_BYTES: Final = 4
 _TOKEN: Final = re.compile(r"[A-Za-z0-9_-]{64}")
+_END_TOLERANCE: Final = timedelta(seconds=1)
+"""The TTL of an end record counts from its write, which follows the read that has computed it."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,8 +144,9 @@ class SessionStore:
     `replaces`, and otherwise to the whole call.
 
     `ttl` is the idle time: how long a session lives without a refresh. `lifetime` is its maximum
-    age. Both are in seconds, or timedeltas. Existing sessions keep the values that they were
-    created with. `consistency` is that of the reads of `get` and `refresh`, as in `KV.get`.
+    age. Both are in seconds, or timedeltas. Existing sessions keep their idle time, but a shorter
+    `lifetime` applies to them too. `consistency` is that of the reads of `get` and `refresh`, as in
+    `KV.get`. Wherever a token is expected, the cookie of `SessionMiddleware` is accepted too.
     """
 
     def __init__(
@@ -157,8 +166,9 @@ class SessionStore:
         if not self._idle_ms:
             raise InvalidArgument("a session store needs a ttl, the idle time of its sessions")
         self._idle = to_seconds(self._idle_ms)
-        self._lifetime = lifetime
-        if lifetime is not None and ttl_to_milliseconds(lifetime) < self._idle_ms:
+        lifetime_ms = ttl_to_milliseconds(lifetime)
+        self._lifetime = None if lifetime is None else timedelta(milliseconds=lifetime_ms)
+        if lifetime is not None and lifetime_ms < self._idle_ms:
             raise InvalidArgument(
                 f"the lifetime of a session, {lifetime!r}, is shorter than its ttl, {ttl!r}"
             )
@@ -197,7 +207,7 @@ class SessionStore:
                     # copied too.
                     atomic.check(self._data(replaced.id), revision=old.data_revision)
                     atomic.delete_range(self._prefix(replaced.id))
-                    if old.session.user is None:
+                    if old.session.user is None and not old.is_over:
                         fields = {**old.session.data, **given}
                 self._retire(atomic, replaced)
             encoded = _encode(fields)
@@ -217,7 +227,7 @@ class SessionStore:
     async def get(self, token: str, *, timeout: float | None = None) -> Session | None:
         """Read a session. None if it does not exist. `InvalidToken` if the text is not a token."""
         found = await self._read(_Token.parse(token), timeout, self._consistency)
-        return None if found is None else found.session
+        return None if found is None or found.is_over else found.session
 
     @starts_in_calling_thread
     async def refresh(self, token: str, *, timeout: float | None = None) -> Session | None:
@@ -228,14 +238,23 @@ class SessionStore:
         """
         parsed = _Token.parse(token)
         found = await self._read(parsed, timeout, self._consistency)
+        if found is not None and found.is_over:
+            await self.destroy(token, timeout=timeout)
+            return None
         if found is None or not found.is_due:
             return None if found is None else found.session
-        atomic = self._if_it_exists(parsed, found)
-        atomic.touch(self._life(parsed), found.idle).touch(self._data(parsed.id), found.idle)
-        self._put_refreshed(atomic, parsed, found.idle)
+        atomic = self._if_it_exists(parsed, found).touch(self._data(parsed.id), found.idle)
+        if found.new_end is None:
+            atomic.touch(self._life(parsed), found.idle)
+            self._put_refreshed(atomic, parsed, found.idle)
+        else:
+            atomic.check(self._life(parsed), revision=found.life_revision)
+            atomic.put(self._end(parsed.id), True, ttl=found.new_end, type="json")
+            self._put_life(atomic, parsed, {**found.rewritten_life, "ends": True})
         result = await atomic.otherwise().commit(timeout=timeout)
         if not result.succeeded:
-            return None
+            # A concurrent request may have stored the new end first.
+            return None if found.new_end is None else await self.refresh(token, timeout=timeout)
         return replace(found.session, expires_at=found.expires_at(result.at), refreshed=True)
 
     async def update(
@@ -279,20 +298,18 @@ class SessionStore:
         if known is not None and (
             found := await self._update_known(parsed, known, changed, timeout)
         ):
-            return found.session
+            return None if found.is_over else found.session
 
-        async def change(txn: Transaction) -> Session | None:
-            # The list does not include `refreshed`, so that a refresh causes no conflict.
-            start, end = self._prefix(parsed.id), self._refreshed(parsed.id)
-            found = self._find(parsed, await txn.list(start=start, end=end, type="bytes"))
-            if found is None:
-                return None
-            encoded = changed(found.session.data)
-            txn.put(self._data(parsed.id), encoded, ttl=found.idle, type="bytes")
-            return replace(found.session, data=JSON.decode(encoded))
-
-        async with take_turn(self._kv, self._data(parsed.id), timeout) as seconds:
-            return await self._kv.transaction(timeout=seconds).run(change)
+        key = self._data(parsed.id)
+        async with take_turn(self._kv, key, timeout) as seconds:
+            deadline = monotonic() + seconds
+            while (found := await self._read(parsed, _left(deadline))) and not found.is_over:
+                encoded = changed(found.session.data)
+                atomic = self._if_it_exists(parsed, found).check(key, revision=found.data_revision)
+                atomic.put(key, encoded, ttl=found.idle, type="bytes")
+                if (await atomic.otherwise().commit(timeout=_left(deadline))).succeeded:
+                    return replace(found.session, data=JSON.decode(encoded))
+        return None
 
     async def rotate(self, token: str, *, timeout: float | None = None) -> str | None:
         """Replace the token of a session. Return the new one, or None if the session does not
@@ -303,12 +320,11 @@ class SessionStore:
         """
         old = _Token.parse(token)
         found = await self._read(old, timeout)
-        if found is None:
+        if found is None or found.is_over:
             return None
         new = _Token.new(urlsafe_b64decode(old.id))
-        created_ms = (found.session.created_at - instant(0)) // timedelta(milliseconds=1)
         atomic = self._if_it_exists(old, found).delete(self._life(old))
-        self._put_life(atomic, new, {**found.life, "created_ms": created_ms})
+        self._put_life(atomic, new, found.rewritten_life)
         atomic.touch(self._data(new.id), found.idle)
         self._retire(atomic, old)
         result = await atomic.otherwise().commit(timeout=timeout)
@@ -428,11 +444,11 @@ class SessionStore:
             atomic.get(self._data(name), type="bytes").get(self._end(name), type="bytes")
         read = (await atomic.commit(timeout=timeout)).results
         found = (
-            _found(life, data, end)
+            _found(life, data, end, page.at, self._lifetime)
             for life, data, end in zip(lives, read[::2], read[1::2], strict=True)
         )
         return SessionPage(
-            tuple(stored.session for stored in found if stored is not None),
+            tuple(stored.session for stored in found if stored is not None and not stored.is_over),
             page.cursor,
             page.complete,
         )
@@ -475,7 +491,10 @@ class SessionStore:
             .otherwise()
             .commit(timeout=timeout)
         )
-        return _found(*result.results[1:]) if result.succeeded else None
+        if not result.succeeded:
+            return None
+        _, life, data, end = result.results
+        return _found(life, data, end, result.at, self._lifetime)
 
     def _lives_in(self, page: Page[Any]) -> list[Entry[Any]]:
         """The entries of a page of the index, without keys that belong to no session."""
@@ -494,6 +513,8 @@ class SessionStore:
             records.get(self._life(token)),
             records.get(self._data(token.id)),
             records.get(self._end(token.id)),
+            page.at,
+            self._lifetime,
             is_due=self._refreshed(token.id) not in records,
         )
 
@@ -569,10 +590,10 @@ class _Token(NamedTuple):
     @classmethod
     def parse(cls, text: object) -> "_Token":
         """Raise `InvalidToken` if the text is not a token, or if a part of it was changed."""
-        if isinstance(text, str) and _TOKEN.fullmatch(text):
-            written = urlsafe_b64decode(text)
+        if isinstance(text, str) and _TOKEN.fullmatch(token := text.removeprefix(UNTIL_CLOSED)):
+            written = urlsafe_b64decode(token)
             if written[-_SUM_BYTES:] == _checksum(written[:-_SUM_BYTES]):
-                return cls(text)
+                return cls(token)
         raise InvalidToken("this is not a session token, or a part of it was changed")
 
     def __repr__(self) -> str:
@@ -585,8 +606,15 @@ class _Found(NamedTuple):
     session: Session
     life: Mapping[str, Any]
     """The value of the life record."""
+    life_revision: int
     data_revision: int
     end: Entry[bytes] | None
+    ends_at: datetime | None
+    """When the session reaches its own maximum age or that of the store."""
+    is_over: bool
+    """Whether it has reached that of the store, so that only other programs can still use it."""
+    new_end: timedelta | None
+    """The TTL for the end record, if that record does not enforce `ends_at` yet."""
     is_due: bool
     """Whether `refresh` has to write."""
 
@@ -595,15 +623,23 @@ class _Found(NamedTuple):
         """The idle time of the session in seconds."""
         return to_seconds(self.life["idle_ms"])
 
+    @property
+    def rewritten_life(self) -> Mapping[str, Any]:
+        """The value for a new life record, whose own time is not that of the session."""
+        created_ms = (self.session.created_at - instant(0)) // timedelta(milliseconds=1)
+        return {**self.life, "created_ms": created_ms}
+
     def expires_at(self, refreshed_at: datetime) -> datetime:
         idle_at = refreshed_at + timedelta(milliseconds=self.life["idle_ms"])
-        return _earlier(idle_at, self.end)
+        return _earlier(idle_at, self.ends_at)
 
 
 def _found(
     life: Entry[bytes] | None,
     data: Entry[bytes] | None,
     end: Entry[bytes] | None,
+    now: datetime | None,
+    lifetime: timedelta | None,
     *,
     is_due: bool = False,
 ) -> _Found | None:
@@ -619,28 +655,41 @@ def _found(
             return None
         to_milliseconds("idle_ms", to_seconds(facts["idle_ms"]))
         created_ms: int | None = facts.get("created_ms")
+        # If the life record was never written again, it is as old as the session.
+        created_at = life.updated_at if created_ms is None else instant(created_ms)
+        ends_at, is_over, new_end = None if end is None else end.expires_at, False, None
+        if lifetime is not None and now is not None:
+            limit = created_at + lifetime
+            if not facts["ends"] or ends_at is None or ends_at > limit + _END_TOLERANCE:
+                new_end = min(_earlier(limit, ends_at) - now, lifetime)
+            ends_at, is_over = _earlier(limit, ends_at), limit <= now
         session = Session(
             id=_id_in(life.key),
             user=facts["user"],
             data=fields,
-            # If the token was never rotated, the life record is as old as the session.
-            created_at=life.updated_at if created_ms is None else instant(created_ms),
-            expires_at=_earlier(life.expires_at, end),
+            created_at=created_at,
+            expires_at=_earlier(life.expires_at, ends_at),
         )
     except (ValueError, LookupError, TypeError, OverflowError, RecursionError):
         _log_invalid(checked.key)
         return None
-    return _Found(session, facts, data.revision, end, is_due)
+    return _Found(
+        session, facts, life.revision, data.revision, end, ends_at, is_over, new_end, is_due
+    )
 
 
 def _log_invalid(key: str) -> None:
     _logger.warning("%r is ignored: its key, value, TTL or index is not that of a session", key)
 
 
-def _earlier(idle_at: datetime | None, end: Entry[bytes] | None) -> datetime:
-    """The earlier of the two expiry times. A life record always has one."""
-    times = [idle_at, None if end is None else end.expires_at]
+def _earlier(*times: datetime | None) -> datetime:
+    """The earliest of the expiry times. A life record always has one."""
     return min(time for time in times if time is not None)
+
+
+def _left(deadline: float) -> float:
+    """The timeout for the next round trip. After the deadline, that round trip fails."""
+    return max(round(deadline - monotonic(), 2), 0.001)
 
 
 def _id_in(key: str) -> str:

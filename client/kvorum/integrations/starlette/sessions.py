@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, suppress
 from enum import Enum, auto
 from functools import partial
 from math import ceil
-from typing import Any, Final, Literal
+from typing import Any, Literal
 
 from starlette.requests import HTTPConnection
 from starlette.responses import Response
@@ -30,11 +30,7 @@ from kvorum.integrations.starlette.responses import (
     service_unavailable,
 )
 from kvorum.patterns import Session, SessionStore
-from kvorum.patterns.sessions import Fields
-
-_UNTIL_CLOSED: Final = "~"
-"""The beginning of a cookie that the browser deletes when it is closed, although the middleware has
-a `max_age`. Later requests recognize by it that they must not add a Max-Age."""
+from kvorum.patterns.sessions import UNTIL_CLOSED, Fields
 
 
 class _Cookie(Enum):
@@ -64,10 +60,10 @@ class RequestSession:
             raise InvalidArgument("pass the cookie as `cookie` or as `token`, not both")
         cookie = token if cookie is None else cookie
         self._store = store
-        self._is_remembered = cookie is None or not cookie.startswith(_UNTIL_CLOSED)
+        self._is_remembered = cookie is None or not cookie.startswith(UNTIL_CLOSED)
         """The cookie has the Max-Age of the middleware, so it still exists after the browser was
         closed."""
-        self._token = cookie if cookie is None else cookie.removeprefix(_UNTIL_CLOSED)
+        self._token = cookie if cookie is None else cookie.removeprefix(UNTIL_CLOSED)
         self._session: Session | None = None
         self._is_loaded = False
         self._cookie = _Cookie.KEEP
@@ -198,7 +194,7 @@ class RequestSession:
         """The new value of the cookie. Empty if it has to be deleted, None if it stays."""
         match self._cookie:
             case _Cookie.SET if self._token is not None and not self._is_remembered:
-                return _UNTIL_CLOSED + self._token
+                return UNTIL_CLOSED + self._token
             case _Cookie.SET:
                 return self._token
             case _Cookie.DELETE:
@@ -320,7 +316,7 @@ class SessionMiddleware:
             return None
         response = Response()
         if value:
-            max_age = None if value.startswith(_UNTIL_CLOSED) else self._max_age
+            max_age = None if value.startswith(UNTIL_CLOSED) else self._max_age
             response.set_cookie(self._name, value, max_age=max_age, **self._options)
         else:
             response.delete_cookie(self._name, **self._options)

@@ -8,7 +8,7 @@ shows that the value is valid.
 import asyncio
 import secrets
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Iterable
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache, wraps
@@ -22,6 +22,7 @@ from kvorum.entry import Entry
 from kvorum.errors import Closed, Conflict, InvalidArgument, LimitExceeded
 from kvorum.kv import KV
 from kvorum.patterns.cache.records import (
+    MIN_TAG_SECONDS,
     NO_ANSWER,
     Lookup,
     Records,
@@ -52,7 +53,7 @@ R = TypeVar("R")
 D = TypeVar("D")
 P = ParamSpec("P")
 
-DEFAULT_MAX_TTL_SECONDS: Final = 86_400
+DEFAULT_MAX_TTL_SECONDS: Final = MIN_TAG_SECONDS
 """The default of `max_ttl`, unless the `ttl` of the cache is longer."""
 DEFAULT_LEASE_SECONDS: Final = 30
 _MAX_FUTILE_WAITS: Final = 2
@@ -84,8 +85,15 @@ class _Computed(Generic[T]):
     """A value that this process has computed."""
 
     value: T
-    for_calls_before: int
-    """Calls that began before this moment may get the value."""
+    started_at: int
+    """The moment at which the computation began."""
+    valid_at: int = 0
+    """A later moment until which none of the `tags` was invalidated. 0 if none is known."""
+    tags: tuple[str, ...] = ()
+
+    def serves(self, began: int, tags: Iterable[str]) -> bool:
+        """Whether a call with these tags that began at this moment may get the value."""
+        return began < self.started_at or (began < self.valid_at and set(tags) <= set(self.tags))
 
 
 class Cache(Generic[T]):
@@ -106,11 +114,10 @@ class Cache(Generic[T]):
     the tags of 10,000 keys.
 
     `ttl` is the default TTL of the values. No entry can live longer than `max_ttl`, which is one
-    day by default, or `ttl` if that is longer. All programs that share a cache must use the same
-    `max_ttl`, because an invalidation is forgotten after this time. `lease` is the maximum duration
-    of a computation. After this time, its value is not stored, and another caller can compute it.
-    It can be at most `max_ttl` too. These durations are in seconds, or timedeltas. `type` is the
-    type of the values, as in `KV.put`.
+    day by default, or `ttl` if that is longer. Programs that share a cache can use different
+    values. `lease` is the maximum duration of a computation. After this time, its value is not
+    stored, and another caller can compute it. It can be at most `max_ttl` too. These durations are
+    in seconds, or timedeltas. `type` is the type of the values, as in `KV.put`.
 
     `consistency` is that of the reads, as in `KV.get`. With "linearizable", hits are slower, and
     the guarantee does not depend on the clocks of the nodes.
@@ -237,7 +244,7 @@ class Cache(Generic[T]):
     async def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:
         """Return the value, or the default if there is no fresh value."""
         if (near := self._records.near) is not None:
-            return self._count(await self._records.find(near, check_key(key), timeout), default)
+            return self._count(await self._records.find(near, check_key(key), (), timeout), default)
         seen = await self._records.look(check_key(key), (), timeout)
         return self._count(seen.entry if seen.is_fresh else None, default)
 
@@ -245,7 +252,7 @@ class Cache(Generic[T]):
         """The result of `get` if the near cache has it."""
         if (near := self._records.near) is not None:
             with suppress(KeyError):
-                return self._count(self._records.peek(near, check_key(key)), default)
+                return self._count(self._records.peek(near, check_key(key), ()), default)
         return DECLINED
 
     def _count(self, entry: Entry[T] | None, default: D) -> T | D:
@@ -288,6 +295,8 @@ class Cache(Generic[T]):
     ) -> T:
         """Return the value. If it is missing, call `fn`, and store the result with the tags.
 
+        An entry that lacks one of the tags counts as missing.
+
         If another caller is already computing the value, this call waits for the result. An error
         of `fn` is raised to all callers in this process that wait for it, and nothing is stored. If
         a tag is invalidated during the computation, the value is not stored. Only calls that began
@@ -313,7 +322,7 @@ class Cache(Generic[T]):
         if type is not None:
             plan = replace(plan, codec=codec_of(type))
         if (near := self._records.near) is not None:
-            entry = await self._records.find(near, key, timeout, plan.codec)
+            entry = await self._records.find(near, key, plan.tags, timeout, plan.codec)
             if entry is not None:
                 self._counts["hits"] += 1
                 return entry.value
@@ -335,7 +344,7 @@ class Cache(Generic[T]):
             flights = self._flights if may_wait else self._impatient_flights
             work = self._work(plan, seen, fn, timeout, may_wait=may_wait)
             computed = await flights.share(key, work)
-            if computed is not None and began < computed.for_calls_before:
+            if computed is not None and computed.serves(began, plan.tags):
                 return computed.value
             before, seen = seen, await self._records.look(key, plan.tags, timeout, plan.codec)
             if seen.entry is not None and seen.is_fresh:
@@ -347,17 +356,19 @@ class Cache(Generic[T]):
         self,
         key: str,
         _fn: object,
-        _tags: object,
+        tags: Iterable[str],
         _ttl: object,
         _stale: object,
         type: ValueType | None,
         _timeout: object,
     ) -> T | Declined:
         """The result of `get_or_compute` if the near cache has it."""
-        if (near := self._records.near) is not None:
+        # An iterator would be empty when `get_or_compute` reads it again.
+        if (near := self._records.near) is not None and not isinstance(tags, Iterator):
             codec = None if type is None else codec_of(type)
             with suppress(KeyError):
-                if (entry := self._records.peek(near, check_key(key), codec)) is not None:
+                entry = self._records.peek(near, check_key(key), check_tags(tags), codec)
+                if entry is not None:
                     self._counts["hits"] += 1
                     return entry.value
         return DECLINED
@@ -518,7 +529,7 @@ class Cache(Generic[T]):
             started_at = next(self._order)
             value = await flight.breakable(compute())
             self._counts["refused"] += 1
-            return _Computed(value, for_calls_before=started_at)
+            return _Computed(value, started_at)
 
         return work
 
@@ -551,7 +562,7 @@ class Cache(Generic[T]):
                 raise
             must_release = not stored
             self._counts["refused"] += not stored
-            return _Computed(value, for_calls_before=computed_at if stored else started_at)
+            return _Computed(value, started_at, computed_at if stored else 0, plan.tags)
         finally:
             if must_release and not await records.release(plan.key, lease.revision, timeout):
                 self._release_in_background(plan.key, token)

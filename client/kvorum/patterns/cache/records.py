@@ -17,11 +17,12 @@ KEY and TAG are escaped. Rules of this file:
 - The generations are captured when the lease is acquired, before the computation begins. The value
   is stored only if the lease and the generations have not changed. `set` and `delete` remove the
   lease. Therefore a value that was computed before one of these writes is never stored after it.
-- The record of a tag lives as long as an entry can live (`max_ttl`), and no lease lives longer. If
-  a tag has no record, it was not invalidated during the lifetime of any entry or lease.
-- In an evicting namespace, a missing record proves nothing. There, the records of its tags are
-  created before a generation is captured, and an entry is invalid as soon as one of them is gone.
-  Each new entry renews the TTLs of these records, which protects them from eviction.
+- The record of a tag lives at least a day, whatever `max_ttl` its writer has. If a tag has no
+  record, it was therefore not invalidated during an entry or a lease that lives at most a day.
+- For a longer entry or lease, and in an evicting namespace, a missing record proves nothing. The
+  records of the tags are then created before a generation is captured, and the entry is invalid as
+  soon as one of them is gone. Each such entry renews the TTLs of these records.
+- An entry is not valid for a caller that names a tag which the entry has not captured.
 - The store decides what has expired: a record that is absent.
 - With a near cache, a hit can consist of copies of different revisions. After every other call for
   a key, the copies of its records are forgotten, because they can be older than what the call saw.
@@ -31,7 +32,7 @@ import asyncio
 import json
 import logging
 from collections import OrderedDict
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -67,7 +68,11 @@ _SHORT_CHARACTERS: Final = 100
 """The length of a tag that always fits into the metadata, and of a key in an error message."""
 
 REMEMBERED_KEYS: Final = 10_000
-"""For how many keys a cache remembers the other records that it has to read."""
+"""For how many keys a cache remembers the other records that it has to read, and for how many tags
+that they have a record."""
+
+MIN_TAG_SECONDS: Final = 86_400
+"""For how long every program keeps an invalidation at least."""
 
 NO_ANSWER: Final = (Unavailable, DeadlineExceeded, OutcomeUnknown, ResultForgotten)
 """The errors of an outage."""
@@ -125,6 +130,8 @@ class Lookup(Generic[T]):
     lease_revision: int
     """The revision of the lease record, or 0 if there is none. A record without a TTL does not
     count as a lease, and `acquire` replaces it."""
+    absent_tags: tuple[str, ...]
+    """The tags of the caller that have no record."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -207,11 +214,13 @@ class Records(Generic[T]):
         self.codec: Codec[T] = codec_of(kv.value_type if type is None else type)
         self._remembered: OrderedDict[str, tuple[str, ...]] = OrderedDict()
         """For each key, the other records that its entry depended on when it was last read."""
+        self._recorded_tags: set[str] = set()
+        """Tags that probably have a record. A wrong guess costs a round trip."""
 
     async def look(
         self,
         key: str,
-        tags: Iterable[str],
+        tags: Collection[str],
         timeout: float | None,
         codec: Codec[Any] | None = None,
     ) -> Lookup[T]:
@@ -237,7 +246,7 @@ class Records(Generic[T]):
         self.forget(key, metadata.captured)
         found = dict(zip(known, others, strict=True))
         entry = self._decode(stored, codec or self.codec)
-        is_valid = entry is not None and self._is_valid(entry, metadata, found)
+        is_valid = self._is_valid(entry, metadata, tags, found)
         return Lookup(
             revision=result.revision,
             entry_revision=_generation(stored),
@@ -246,17 +255,27 @@ class Records(Generic[T]):
             is_fresh=is_valid and self._is_fresh(key, metadata, found),
             lease_seconds=_remaining_seconds(lease, result.at),
             lease_revision=_generation(lease),
+            absent_tags=tuple(tag for tag in tags if found[self._tag(tag)] is None),
         )
 
-    def peek(self, near: NearCache, key: str, codec: Codec[Any] | None = None) -> Entry[T] | None:
+    def peek(
+        self, near: NearCache, key: str, tags: Iterable[str], codec: Codec[Any] | None = None
+    ) -> Entry[T] | None:
         """Return the entry if it is fresh, from copies. Raise `KeyError` if a copy is missing."""
         stored = near.peek(self._entry(key), type="bytes")
         metadata = _Metadata.of(stored)
         found = {other: near.peek(other, type="bytes") for other in self._needed(key, metadata)}
-        return self._if_fresh(key, stored, metadata, found, codec)
+        is_valid = self._is_valid(stored, metadata, tags, found)
+        is_fresh = is_valid and self._is_fresh(key, metadata, found)
+        return self._decode(stored, codec or self.codec) if is_fresh else None
 
     async def find(
-        self, near: NearCache, key: str, timeout: float | None, codec: Codec[Any] | None = None
+        self,
+        near: NearCache,
+        key: str,
+        tags: Iterable[str],
+        timeout: float | None,
+        codec: Codec[Any] | None = None,
     ) -> Entry[T] | None:
         """Like `peek`, but read the missing copies."""
         await enter_event_loop()
@@ -266,7 +285,9 @@ class Records(Generic[T]):
         if needed := self._needed(key, metadata):
             reads = (near.get(other, type="bytes", timeout=timeout) for other in needed)
             found = dict(zip(needed, await asyncio.gather(*reads), strict=True))
-        return self._if_fresh(key, stored, metadata, found, codec)
+        is_valid = self._is_valid(stored, metadata, tags, found)
+        is_fresh = is_valid and self._is_fresh(key, metadata, found)
+        return self._decode(stored, codec or self.codec) if is_fresh else None
 
     def forget(self, key: str | None, tags: Iterable[str] = ()) -> None:
         """Forget the copies of the records of a key and of tags."""
@@ -282,6 +303,21 @@ class Records(Generic[T]):
     ) -> Lease:
         """Acquire the lease. Raise `Conflict` if another caller has it, or if the entry has
         changed."""
+        absent = seen.absent_tags if self._needs_records(plan) else ()
+        try:
+            result = await self._take(plan, seen, token, absent).commit(timeout=timeout)
+        except Conflict as error:
+            if error.key in (self._entry(plan.key), self._lease(plan.key)):
+                raise
+            # The computation of another key has created one of the tags.
+            result = await self._take(plan, seen, token, ()).commit(timeout=timeout)
+        revision, generations = result.revision, _generations(plan.tags, result)
+        if self._needs_records(plan) and not all(generations.values()):
+            result = await self._capture(plan, _absent(generations), timeout)
+        return Lease(revision, _generations(plan.tags, result), _time_ms(result))
+
+    def _take(self, plan: WritePlan, seen: Lookup[T], token: str, absent: Iterable[str]) -> Atomic:
+        """The transaction that takes the lease, creates the `absent` tags, and reads all tags."""
         taking = self._kv.atomic().check(self._entry(plan.key), revision=seen.entry_revision)
         taking.check(self._lease(plan.key), revision=seen.lease_revision)
         taking.put(
@@ -291,12 +327,7 @@ class Records(Generic[T]):
             metadata=token.encode(),
             type="json",
         )
-        result = await self._read_tags(taking, plan.tags).commit(timeout=timeout)
-        generations = _generations(plan.tags, result.results[1:])
-        if not self._evicts() or all(generations.values()):
-            return Lease(result.revision, generations, _time_ms(result))
-        read = await self._create_tags(generations, timeout)
-        return Lease(result.revision, _generations(plan.tags, read.results), _time_ms(read))
+        return self._read_tags(taking, plan.tags, create=absent)
 
     async def fill(self, plan: WritePlan, value: T, lease: Lease, timeout: float | None) -> bool:
         """Store the value, and release the lease. False if the lease or a tag has changed."""
@@ -355,10 +386,11 @@ class Records(Generic[T]):
         generations: dict[str, int] = {}
         at_ms = 0
         if plan.tags:
-            read = await self._read_tags(self._kv.atomic(), plan.tags).commit(timeout=timeout)
-            if self._evicts() and None in read.results:
-                read = await self._create_tags(_generations(plan.tags, read.results), timeout)
-            generations, at_ms = _generations(plan.tags, read.results), _time_ms(read)
+            absent: Collection[str] = ()
+            if self._is_long(plan):
+                absent = [tag for tag in plan.tags if tag not in self._recorded_tags]
+            read = await self._capture(plan, absent, timeout)
+            generations, at_ms = _generations(plan.tags, read), _time_ms(read)
             for tag, generation in generations.items():
                 if self._evicts():  # Its history may already have lost the revision of the read.
                     writing.check(self._tag(tag), revision=generation)
@@ -381,19 +413,38 @@ class Records(Generic[T]):
 
     def invalidate_in(self, writes: Writes, tags: Iterable[str]) -> None:
         for tag in tags:
-            writes.put(self._tag(tag), None, ttl=self._max_ttl_seconds, type="json")
+            writes.put(self._tag(tag), None, ttl=self._tag_seconds(), type="json")
 
     def _needed(self, key: str, metadata: _Metadata) -> list[str]:
         """The other records that decide whether an entry is valid and fresh."""
         needed = [self._tag(tag) for tag in metadata.captured]
         return [*needed, self._fresh(key)] if metadata.turns_stale else needed
 
-    def _is_valid(self, entry: Entry[Any], metadata: _Metadata, found: _Found) -> bool:
-        records = ((tag, found[self._tag(tag)]) for tag in metadata.captured)
-        return not metadata.is_damaged and all(
-            not self._evicts() if record is None else metadata.is_current(tag, record, entry)
-            for tag, record in records
-        )
+    def _is_valid(
+        self, entry: Entry[Any] | None, metadata: _Metadata, tags: Iterable[str], found: _Found
+    ) -> bool:
+        """Whether the entry is valid for a caller that names these tags."""
+        if entry is None or metadata.is_damaged or not metadata.captured.keys() >= set(tags):
+            return False
+        for tag in metadata.captured:
+            if (record := found[self._tag(tag)]) is None:
+                if self._evicts() or _outlives_tags(entry):
+                    return False
+            elif not metadata.is_current(tag, record, entry):
+                return False
+        return True
+
+    def _is_long(self, plan: WritePlan) -> bool:
+        """Whether the entry or its lease can outlive the invalidation of another program."""
+        return max(to_seconds(plan.ttl_ms + plan.stale_ms), self._lease_seconds) > MIN_TAG_SECONDS
+
+    def _needs_records(self, plan: WritePlan) -> bool:
+        """Whether the entry is only valid while all its tags have records."""
+        return self._is_long(plan) or self._evicts()
+
+    def _tag_seconds(self) -> float:
+        """The TTL of the record of a tag. With eviction, no entry relies on a minimum."""
+        return max(self._max_ttl_seconds, 0 if known_evicts(self._kv) else MIN_TAG_SECONDS)
 
     def _evicts(self) -> bool:
         """Whether the namespace may evict keys.
@@ -402,39 +453,32 @@ class Records(Generic[T]):
         """
         return known_evicts(self._kv) is not False
 
-    async def _create_tags(
-        self, generations: Mapping[str, int], timeout: float | None
+    async def _capture(
+        self, plan: WritePlan, absent: Collection[str], timeout: float | None
     ) -> AtomicResult:
-        """Create the records whose generation is 0. Return a read in which all tags have one."""
+        """Read the tags, and create the records that the entry needs. `absent` is a first guess."""
         while True:
-            creating = self._kv.atomic()
-            missing = [tag for tag, generation in generations.items() if not generation]
-            for tag in missing:
-                creating.check(self._tag(tag), exists=False)
-            self.invalidate_in(creating, missing)
-            with suppress(Conflict):
-                await creating.commit(timeout=timeout)
-            read = await self._read_tags(self._kv.atomic(), generations).commit(timeout=timeout)
-            generations = _generations(generations, read.results)
-            if all(generations.values()):
+            reading = self._read_tags(self._kv.atomic(), plan.tags, create=absent)
+            if absent:
+                self._read_tags(reading.otherwise(), plan.tags)
+            read = await reading.commit(timeout=timeout)
+            if not self._needs_records(plan):
+                return read
+            if not (absent := _absent(_generations(plan.tags, read))):
+                if len(self._recorded_tags) > REMEMBERED_KEYS:
+                    self._recorded_tags.clear()
+                self._recorded_tags.update(plan.tags)
                 return read
 
     def _is_fresh(self, key: str, metadata: _Metadata, found: _Found) -> bool:
         return not metadata.turns_stale or found[self._fresh(key)] is not None
 
-    def _if_fresh(
-        self,
-        key: str,
-        stored: Entry[bytes] | None,
-        metadata: _Metadata,
-        found: _Found,
-        codec: Codec[Any] | None,
-    ) -> Entry[T] | None:
-        is_valid = stored is not None and self._is_valid(stored, metadata, found)
-        is_fresh = is_valid and self._is_fresh(key, metadata, found)
-        return self._decode(stored, codec or self.codec) if is_fresh else None
-
-    def _read_tags(self, reading: Atomic, tags: Iterable[str]) -> Atomic:
+    def _read_tags(
+        self, reading: Atomic, tags: Iterable[str], create: Iterable[str] = ()
+    ) -> Atomic:
+        """Read the tags last. Before that, create some of them, which must have no record."""
+        for tag in create:
+            self.invalidate_in(reading.check(self._tag(tag), exists=False), [tag])
         for tag in tags:
             reading.get(self._tag(tag), type="bytes")
         return reading
@@ -448,8 +492,8 @@ class Records(Generic[T]):
         at_ms: int,
     ) -> Atomic:
         captured_at_ms = at_ms if any(generations.values()) else None
-        for tag in generations if self._evicts() else ():
-            writing.touch(self._tag(tag), self._max_ttl_seconds)
+        for tag in generations if self._needs_records(plan) else ():
+            writing.touch(self._tag(tag), self._tag_seconds())
         if plan.stale_ms:
             writing.put(self._fresh(plan.key), None, ttl=to_seconds(plan.ttl_ms), type="json")
         return writing.put(
@@ -550,8 +594,20 @@ def check_size(key: str, tags: Iterable[str]) -> None:
         )
 
 
-def _generations(tags: Iterable[str], records: Iterable[Entry[Any] | None]) -> dict[str, int]:
+def _generations(tags: Collection[str], read: AtomicResult) -> dict[str, int]:
+    """The generations from a transaction that has read the tags last."""
+    records = read.results[len(read.results) - len(tags) :]
     return dict(zip(tags, map(_generation, records), strict=True))
+
+
+def _absent(generations: Mapping[str, int]) -> list[str]:
+    return [tag for tag, generation in generations.items() if not generation]
+
+
+def _outlives_tags(entry: Entry[Any]) -> bool:
+    """Whether an invalidation can expire before the entry."""
+    end = entry.expires_at
+    return end is None or (end - entry.updated_at).total_seconds() > MIN_TAG_SECONDS
 
 
 def _generation(record: Entry[Any] | None) -> int:

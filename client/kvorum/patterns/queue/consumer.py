@@ -69,7 +69,8 @@ class Consumer(Generic[T]):
                 await attempt.refuse(error)
                 return attempt
             attempt = Attempt(taken, self._codec, max_attempts, backoff_seconds, self._kv)
-            if taken.attempt > max_attempts:
+            # A job that was promised a retry under a higher `max_attempts` gets a last attempt.
+            if taken.attempt > max_attempts and taken.was_abandoned:
                 await attempt.give_up()
             return attempt
 

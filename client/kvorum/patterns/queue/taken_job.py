@@ -145,6 +145,11 @@ class TakenJob:
     def attempt(self) -> int:
         return self._place.attempts + 1
 
+    @property
+    def was_abandoned(self) -> bool:
+        """Whether the worker of the previous attempt has written no outcome."""
+        return self._place.area == "running"
+
     @contextmanager
     def in_use(self) -> Iterator[None]:
         """In the block, this worker does not take the job again, even if the lease expires."""

@@ -42,11 +42,10 @@ class Cache(Generic[T]):
     the tags of 10,000 keys.
 
     `ttl` is the default TTL of the values. No entry can live longer than `max_ttl`, which is one
-    day by default, or `ttl` if that is longer. All programs that share a cache must use the same
-    `max_ttl`, because an invalidation is forgotten after this time. `lease` is the maximum duration
-    of a computation. After this time, its value is not stored, and another caller can compute it.
-    It can be at most `max_ttl` too. These durations are in seconds, or timedeltas. `type` is the
-    type of the values, as in `KV.put`.
+    day by default, or `ttl` if that is longer. Programs that share a cache can use different
+    values. `lease` is the maximum duration of a computation. After this time, its value is not
+    stored, and another caller can compute it. It can be at most `max_ttl` too. These durations are
+    in seconds, or timedeltas. `type` is the type of the values, as in `KV.put`.
 
     `consistency` is that of the reads, as in `KV.get`. With "linearizable", hits are slower, and
     the guarantee does not depend on the clocks of the nodes.
@@ -199,6 +198,8 @@ class Cache(Generic[T]):
         timeout: float | None = None,
     ) -> T:
         """Return the value. If it is missing, call `fn`, and store the result with the tags.
+
+        An entry that lacks one of the tags counts as missing.
 
         If another caller is already computing the value, this call waits for the result. An error
         of `fn` is raised to all callers in this process that wait for it, and nothing is stored. If

@@ -32,6 +32,9 @@ class Counter:
     `ttl` is the lifetime of the counter, in seconds or as a timedelta. It begins with the first
     addition, and later additions do not extend it. After the counter has expired, the next addition
     starts from 0. Use this for daily counts and quotas.
+
+    If the counter exists without a TTL, `add` sets it with a second round trip, even if it refuses
+    the addition. To find this out, refusing an amount other than 1 or -1 can need a read.
     """
 
     def __init__(
@@ -78,7 +81,8 @@ class Counter:
     ) -> None:
         """Add as a part of a transaction: `kv.atomic()` or an attempt of `kv.transaction()`.
 
-        If the count would leave its bounds, the whole transaction fails.
+        If the count would leave its bounds, the whole transaction fails. A counter that exists
+        without a TTL gets it only from `add`, so call `add(0)` after you have added a `ttl`.
         """
         self._inner.add_to(threads.same(transaction), n, min=min, max=max, saturate=saturate)
 

@@ -36,8 +36,9 @@ class SessionStore:
     `replaces`, and otherwise to the whole call.
 
     `ttl` is the idle time: how long a session lives without a refresh. `lifetime` is its maximum
-    age. Both are in seconds, or timedeltas. Existing sessions keep the values that they were
-    created with. `consistency` is that of the reads of `get` and `refresh`, as in `KV.get`.
+    age. Both are in seconds, or timedeltas. Existing sessions keep their idle time, but a shorter
+    `lifetime` applies to them too. `consistency` is that of the reads of `get` and `refresh`, as in
+    `KV.get`. Wherever a token is expected, the cookie of `SessionMiddleware` is accepted too.
     """
 
     def __init__(
