@@ -396,7 +396,7 @@ class KV(Reader):
         of older versions cannot return deleted entries, so the history then ends where the key was
         absent.
 
-        Each entry needs one round trip, or two if it was deleted.
+        Each entry needs one round trip.
 
         Args:
             revision: begin at this revision instead of the newest one. Raises like `get`.

@@ -1,7 +1,6 @@
 """Reads the earlier entries of a key, from the newest to the oldest."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import suppress
 
 from kvorum.errors import Compacted, InvalidArgument
 from kvorumpb.v1.command_pb2 import Record
@@ -24,9 +23,9 @@ async def read_history(send: Send, key: bytes, revision: int) -> AsyncIterator[R
 
 
 async def _last_record(send: Send, key: bytes, revision: int) -> Record | None:
-    found = (await send(Call(get=GetRequest(key=key, revision=revision)))).get
-    if not found.HasField("record"):
-        with suppress(InvalidArgument):  # Nodes of older versions refuse the field.
-            request = GetRequest(key=key, revision=revision, include_deleted=True)
-            found = (await send(Call(get=request))).get
+    request = GetRequest(key=key, revision=revision, include_deleted=True)
+    try:
+        found = (await send(Call(get=request))).get
+    except InvalidArgument:  # Nodes of older versions refuse the field.
+        found = (await send(Call(get=GetRequest(key=key, revision=revision)))).get
     return found.record if found.HasField("record") else None

@@ -1,9 +1,9 @@
 """Optimistic transactions: read, compute and write without locks.
 
-All reads of an attempt see the revision of its first read. The attempt remembers what it has read,
-and collects its writes. At the end, it sends one atomic call: a check for each key and range that
-was read, and all writes. If a check does not hold, another client has changed something. Then
-nothing is written, and the body runs again.
+All reads of an attempt see the revision of its first read, at one time (instant.py). The attempt
+remembers what it has read, and collects its writes. At the end, it sends one atomic call: a check
+for each key and range that was read, and all writes. If a check does not hold, another client has
+changed something. Then nothing is written, and the body runs again.
 
 Why all reads see the same revision: the checks at the end prevent wrong writes. But a body that
 sees only a part of another client's changes could fail or loop forever before it gets there. In
@@ -24,13 +24,14 @@ from random import SystemRandom
 from typing import Final
 
 from kvorum._calls import checks, operations
+from kvorum._calls.instant import Instant
 from kvorum._calls.ranges import contains
 from kvorum._shared.namespaces import partition_of
 from kvorum._shared.partitions import in_different_partitions, key_of_atomic_range
 from kvorum.codecs import decode_key
 from kvorum.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument
 from kvorumpb.v1.command_pb2 import KeyRange, Operation, Record
-from kvorumpb.v1.kv_pb2 import LINEARIZABLE, Call, ListResponse, Reply
+from kvorumpb.v1.kv_pb2 import LINEARIZABLE, Call, GetResponse, ListResponse, Reply
 
 FIRST_PAUSE_SECONDS: Final = 0.004
 """The maximum pause before the second attempt. It doubles for each further attempt."""
@@ -65,6 +66,7 @@ class Attempt:
         self._first_read = asyncio.Lock()
         self._snapshot: int | None = None
         """The revision of all reads. None before the first read."""
+        self._instant = Instant()
         self._records: dict[bytes, Record | None] = {}
         self._ranges: list[KeyRange] = []
         self._writes: dict[bytes, Operation] = {}
@@ -103,7 +105,9 @@ class Attempt:
             call.get.key = key
             # Set explicitly, it tells shared_directory/copies.py that the revision must be exact.
             call.get.consistency = LINEARIZABLE
-            self._records[key] = _record_in(await self._ask(call))
+            reply = await self._ask(call)
+            is_found = reply.get.HasField("record") and self._instant.shows(reply.get.record)
+            self._records[key] = reply.get.record if is_found else None
         return self._records[key]
 
     async def list(self, selected: KeyRange, page_size: int, cursor: str) -> ListResponse:
@@ -118,15 +122,17 @@ class Attempt:
         call = Call()
         call.list.range.CopyFrom(selected)
         call.list.page_size, call.list.page_token = page_size, cursor
-        reply = await self._ask(call)
-        page = ListResponse() if reply is None else reply.list
+        page = (await self._ask(call)).list
         read = KeyRange()
         read.CopyFrom(selected)
         if page.next_page_token and page.records:
             read.end = page.records[-1].key + b"\0"
         if read not in self._ranges:
             self._ranges.append(read)
-        return page
+        shown = filter(self._instant.shows, page.records)
+        return ListResponse(
+            records=shown, next_page_token=page.next_page_token, revision=page.revision
+        )
 
     async def commit(self) -> Conflict | None:
         """Commit the writes if nothing that was read has changed. Otherwise return the conflict."""
@@ -147,8 +153,8 @@ class Attempt:
         self.revision = result.revision
         return None
 
-    async def _ask(self, call: Call) -> Reply | None:
-        """Read at the revision of the first read. Returns None if the store was empty then."""
+    async def _ask(self, call: Call) -> Reply:
+        """Read at the revision of the first read."""
         request = call.get if call.HasField("get") else call.list
         if self.partitions > 1:
             self._check_partition(call)
@@ -156,14 +162,15 @@ class Attempt:
             async with self._first_read:
                 if self._snapshot is None:
                     reply = await self._send(call)
-                    is_get = reply.HasField("get")
-                    self._snapshot = reply.get.revision if is_get else reply.list.revision
+                    first = _response_in(reply)
+                    self._snapshot = first.revision
+                    self._instant = Instant(first.log_time_ms, first.now_ms)
                     return reply
         if self._snapshot == 0:
-            return None  # in a request, revision 0 means the newest one
+            return Reply()  # The store was empty. In a request, revision 0 means the newest one.
         request.revision = self._snapshot
         try:
-            return await self._send(call)
+            reply = await self._send(call)
         except Compacted as error:
             key = decode_key(call.get.key if call.HasField("get") else call.list.range.start)
             self.conflict = Conflict(
@@ -173,6 +180,8 @@ class Attempt:
                 key=key,
             )
             raise self.conflict from error
+        self._instant.confirm(_response_in(reply).log_time_ms)
+        return reply
 
     def _check_partition(self, call: Call) -> None:
         key = call.get.key if call.HasField("get") else key_of_atomic_range(call.list.range)
@@ -261,16 +270,8 @@ class RetryLoop:
         return await self._send(call, remaining)
 
 
-def has_expired(record: Record, log_time_ms: int) -> bool:
-    return 0 < record.expire_time_ms <= log_time_ms
-
-
-def _record_in(reply: Reply | None) -> Record | None:
-    if reply is None or not reply.get.HasField("record"):
-        return None
-    record = reply.get.record
-    # An earlier revision still contains records that have expired since.
-    return None if has_expired(record, reply.get.log_time_ms) else record
+def _response_in(reply: Reply) -> GetResponse | ListResponse:
+    return reply.get if reply.HasField("get") else reply.list
 
 
 def _pause_seconds(attempts: int) -> float:

@@ -7,7 +7,7 @@ from typing import Any, Literal, Self, TypeVar, Unpack, overload
 
 from kvorum._calls import operations
 from kvorum._calls.arguments import RangeOptions, check_cursor, check_limit
-from kvorum._calls.optimistic import Attempt, RetryLoop, has_expired
+from kvorum._calls.optimistic import Attempt, RetryLoop
 from kvorum._calls.ranges import encode_range
 from kvorum.codecs import Codec, Key, Typed, ValueType, codec_of, decode_entry, encode_key
 from kvorum.durations import Duration
@@ -22,8 +22,8 @@ T = TypeVar("T")
 class Transaction:
     """One attempt of a transaction. `KV.transaction` creates it, for one `async with`.
 
-    Its reads see the revision of the first read, and the writes of this attempt. Reading a key for
-    the first time needs a round trip. Writes need none before the commit.
+    Its reads see the store at one instant, and the writes of this attempt. Reading a key for the
+    first time needs a round trip. Writes need none before the commit.
     """
 
     def __init__(self, attempt: Attempt, default_codec: Codec[Any]) -> None:
@@ -104,11 +104,7 @@ class Transaction:
         selected, codec = encode_range(prefix, start, end), self._codec_for(type)
         page = await self._attempt.list(selected, check_limit(limit), check_cursor(cursor))
         return Page(
-            entries=tuple(
-                decode_entry(record, codec)
-                for record in page.records
-                if not has_expired(record, page.log_time_ms)
-            ),
+            entries=tuple(decode_entry(record, codec) for record in page.records),
             cursor=page.next_page_token or None,
             complete=not page.next_page_token,
             revision=page.revision,

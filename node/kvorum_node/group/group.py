@@ -69,10 +69,14 @@ from kvorum_node.storage.raft_log import RaftLogStore
 from kvorum_node.storage.state_database import StateDatabase
 from kvorumpb.v1 import cluster_pb2
 from kvorumpb.v1.cluster_pb2 import Role
-from kvorumpb.v1.command_pb2 import CommandBatch, TransactionResult
+from kvorumpb.v1.command_pb2 import Command, CommandBatch, Sweep, TransactionResult
 
 _APPLY_SLICES = 3
 """Entries get more time than other work, because a turn may also have to wait for the disk."""
+
+_SWEEP = CommandBatch(commands=[Command(sweep=Sweep(limit=100))]).SerializeToString()
+"""The entry for reads that wait for an expiry. It takes a revision, so a later read at the revision
+of such a read also finds the records expired."""
 
 _MAX_TIME_REQUESTS = 20
 """After this many requests for a newer log time, a follower leaves a read to the leader. It would
@@ -284,7 +288,7 @@ class Group:
             for submissions in cut_into_entries(queued):
                 self._propose(submissions)
         if reads.needs_time_entry:  # no write has advanced log time
-            self._propose([])
+            self._propose([], _SWEEP)
 
     def _take_queued(self) -> list[Submission]:
         """Take the submissions to propose now. Large ones wait while too many are in the log.
@@ -560,12 +564,12 @@ class Group:
         if self._closed_because is not None or not isinstance(self.raft.role, Leader):
             raise self.not_leader()
 
-    def _propose(self, submissions: list[Submission]) -> None:
+    def _propose(self, submissions: list[Submission], own_commands: bytes = b"") -> None:
         header = CommandBatch(format=FORMAT, log_time_ms=self.now_ms())
         # Concatenated serialized messages parse as one message. A repeated field then has the
         # elements of all of them (protobuf encoding, "Last One Wins").
         data = b"".join(
-            (header.SerializeToString(), *(submission.commands for submission in submissions))
+            (header.SerializeToString(), *(one.commands for one in submissions), own_commands)
         )
         try:
             position: Position = self.raft.propose(data)

@@ -9,7 +9,7 @@ more of them than keys in the range, it is cheaper to look at each key at the re
 
 Some clients ask with each page how many records are left. The node therefore remembers its last
 large counts, and subtracts the records that were listed since. Such a count never becomes outdated,
-because it belongs to one revision.
+because it belongs to one revision and one log time.
 
 The caller must check before each step that the revision is still readable.
 """
@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final, NamedTuple
 
-from kvorum_node.machine import records
+from kvorum_node.machine import history, records
 from kvorum_node.machine.cursor import ReadPoint
 from kvorum_node.machine.past import PastRange, Span
 from kvorum_node.machine.steps import Steps
@@ -45,11 +45,17 @@ class View:
     log_time_ms: int
     oldest_revision: int
 
+    def last_time_ms(self, revision: int) -> int:
+        """The log time up to which a readable revision has been the newest one."""
+        if revision == self.revision:
+            return self.log_time_ms
+        return history.time_of(self.tables, revision + 1)
+
 
 class _Remembered(NamedTuple):
-    revision: int
+    at: ReadPoint
     span: Span
-    stored: int
+    records: int
 
 
 class _TooManyRows(Exception):
@@ -64,27 +70,27 @@ class Counts:
 
     def count(self, current_view: Callable[[], View], span: Span, at: ReadPoint) -> Steps[int]:
         """The number of records that a list at this point returns."""
-        known = self._narrowest(span, at.revision)
-        if known is None:
-            stored = yield from _stored(current_view, span, at.revision)
-        else:
+        known = self._narrowest(span, at)
+        if known is not None:
             listed = Span(known.span.start, span.start)
-            stored = known.stored - (yield from _stored(current_view, listed, at.revision))
-        if stored >= MIN_REMEMBERED_KEYS and (known is None or known.span != span):
-            self._remembered.append(_Remembered(at.revision, span, stored))
-        if not at.log_time_ms or not stored:
-            return stored
-        try:
-            return stored - (yield from _expired(current_view, span, at, stored))
-        except _TooManyRows:
-            return (yield from _one_by_one(current_view, span, at))
+            stored = yield from _stored(current_view, listed, at.revision)
+            count = known.records - (yield from _unexpired(current_view, listed, at, stored))
+        elif at.log_time_ms:
+            # The first page has another time than the later ones, but the same stored records.
+            stored = yield from self.count(current_view, span, ReadPoint(at.revision, 0))
+            count = yield from _unexpired(current_view, span, at, stored)
+        else:
+            count = yield from _stored(current_view, span, at.revision)
+        if count >= MIN_REMEMBERED_KEYS and (known is None or known.span != span):
+            self._remembered.append(_Remembered(at, span, count))
+        return count
 
-    def _narrowest(self, span: Span, revision: int) -> _Remembered | None:
+    def _narrowest(self, span: Span, at: ReadPoint) -> _Remembered | None:
         """The remembered count whose range has the same end, and the nearest start before it."""
         fitting = (
             one
             for one in self._remembered
-            if one.revision == revision and one.span.end == span.end and one.span.covers(span.start)
+            if one.at == at and one.span.end == span.end and one.span.covers(span.start)
         )
         return max(fitting, key=lambda one: one.span.start, default=None)
 
@@ -113,6 +119,18 @@ def _stored(current_view: Callable[[], View], span: Span, revision: int) -> Step
     except _TooManyRows:
         return (yield from _one_by_one(current_view, span, ReadPoint(revision, 0)))
     return count
+
+
+def _unexpired(
+    current_view: Callable[[], View], span: Span, at: ReadPoint, stored: int
+) -> Steps[int]:
+    """How many of the `stored` records at the revision had not expired at the time."""
+    if not at.log_time_ms or not stored:
+        return stored
+    try:
+        return stored - (yield from _expired(current_view, span, at, stored))
+    except _TooManyRows:
+        return (yield from _one_by_one(current_view, span, at))
 
 
 def _expired(

@@ -4,8 +4,9 @@ For each change of a key, KEYS has the record before the change. The record at a
 therefore in the first row of the key after that revision. Without such a row, it is the current
 record in DATA.
 
-Expiry is an event like a deletion. An expired record that had not been deleted yet at a revision is
-still visible there.
+A revision shows the state at the log time of its write. A record that had expired by then is
+absent, even if only a later revision deletes it. The functions here return such records, and their
+callers compare the expiry time with `time_of`.
 """
 
 from collections.abc import Iterator
@@ -78,6 +79,15 @@ def require_readable(revision: int, oldest: int, newest: int) -> None:
             revision=revision,
             newest_revision=newest,
         )
+
+
+def time_of(tables: Tables, revision: int) -> int:
+    """The log time at which a revision was written. 0 if the history has no event of it.
+
+    Of the readable revisions, only the oldest one and the empty first one can lack their events.
+    """
+    event = tables.history.get(layout.history_key(revision))
+    return 0 if event is None else layout.decode_event(event)[1]
 
 
 def record_at(

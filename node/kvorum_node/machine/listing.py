@@ -11,8 +11,8 @@ necessary because `count` reads all keys, and because any number of expired reco
 skipped. An index has no history, so the listing uses an iterator on the entries at its start
 instead.
 
-At a past revision, expired records that had not been deleted yet are visible. All pages of a
-snapshot use the log time of the first page, so that no record expires between two pages.
+A requested revision is read at the log time of its write. All pages of a snapshot use the log time
+of the first page, so that no record expires between two pages.
 """
 
 from collections.abc import Callable, Container, Iterator
@@ -89,7 +89,9 @@ class Listing:
         response.Clear()
         response.revision = self._read_point.revision
         response.newest_revision = view.revision
-        response.log_time_ms = self._read_point.log_time_ms or view.log_time_ms
+        response.log_time_ms = self._read_point.log_time_ms
+        if request.revision:
+            response.log_time_ms = view.last_time_ms(request.revision)
 
     @property
     def is_of_newest(self) -> bool:
@@ -268,9 +270,9 @@ def _begin(
     Raises InvalidCursor, Compacted or FutureRevision.
     """
     last: Position | None = None
-    read_point = ReadPoint(request.revision, 0)
-    if not request.revision:
-        read_point = ReadPoint(view.revision, view.log_time_ms)
+    read_point = ReadPoint(view.revision, view.log_time_ms)
+    if request.revision:
+        read_point = ReadPoint(request.revision, history.time_of(view.tables, request.revision))
     if request.HasField("after"):
         last = Position(request.after.key, request.after.index_value)
         if not selection.contains(last):

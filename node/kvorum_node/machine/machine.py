@@ -285,8 +285,8 @@ class Machine:
         """The record with this key, or None.
 
         Args:
-            revision: read the record at this revision. 0 reads the current record, unless it has
-                expired by log time.
+            revision: read the record at this revision, unless it had expired when the revision was
+                written. 0 reads the current record, unless it has expired by log time.
             include_deleted: if the key is absent, return its last record in the history.
 
         Raises Compacted or FutureRevision if the revision cannot be read.
@@ -299,6 +299,9 @@ class Machine:
         elif revision:
             self.require_readable(revision)
             record = history.record_at(self._tables, key, revision)
+            expires_ms = 0 if record is None else record.expire_time_ms
+            if expires_ms and expires_ms <= history.time_of(self._tables, revision):
+                return None
         else:
             stored = self._tables.data.get(key)
             record = None if stored is None else records.read(key, stored)
@@ -307,6 +310,10 @@ class Machine:
         if record is not None and record.value_apart:
             records.load_value(record, key, self._tables.values)
         return record
+
+    def last_time_ms(self, revision: int) -> int:
+        """See `View.last_time_ms`. 0 is the newest revision."""
+        return self._current_view().last_time_ms(revision) if revision else self.log_time_ms
 
     def read(self, transaction: Transaction) -> TransactionResult:
         """Execute a transaction that only reads, on the current state.

@@ -129,7 +129,8 @@ class DirectReads:
         machine, reply = self._machine, Reply()
         response = reply.get
         response.revision = call.get.revision or machine.revision
-        response.log_time_ms = machine.log_time_ms
+        response.log_time_ms = machine.last_time_ms(call.get.revision)
+        response.now_ms = max(self._group.clock.peek_ms(), machine.log_time_ms)
         if record is not None:
             response.record.CopyFrom(record)
         return reply

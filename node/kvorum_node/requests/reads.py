@@ -189,14 +189,13 @@ class Reads:
             request.key, revision=revision, include_deleted=request.include_deleted
         )
         response.revision = revision or machine.revision
-        response.log_time_ms = machine.log_time_ms
+        response.log_time_ms = machine.last_time_ms(revision)
+        response.now_ms = max(self._group.now_ms(), machine.log_time_ms, at_ms)
         if record is not None:
             # No leader advances log time for the TTL of a version that was replaced.
             if machine.is_overdue(record, at_ms) and machine.has_expiring(at_ms):
                 raise NeedsLogTime
             response.record.CopyFrom(record)
-            if record.expire_time_ms:
-                response.now_ms = self._group.now_ms()
 
     def _transact(self, call: Call, message: Message, at_ms: int) -> Steps[Reply]:
         result = yield from self._group.machine.read_in_steps(call.txn.transaction, at_ms)

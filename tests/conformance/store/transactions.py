@@ -3,7 +3,20 @@
 import pytest
 
 from kvorum import KV, Conflict, InvalidArgument, OutOfBounds, Transaction
-from tests.conformance.helpers import A, B, C, N, T, fill, keys, present, value_of, values
+from tests.conformance.helpers import (
+    HOUR,
+    A,
+    B,
+    C,
+    N,
+    T,
+    fill,
+    keys,
+    present,
+    until_absent,
+    value_of,
+    values,
+)
 from tests.conformance.with_tasks import Barrier, concurrently
 
 
@@ -29,6 +42,18 @@ async def test_the_loop_commits_after_its_body(kv: KV) -> None:
         assert await value_of(kv, A) == 1
     found = [(entry.key, entry.value, entry.revision) for entry in await kv.list()]
     assert found == [(A, 2, txn.revision), (N, 5, txn.revision)]
+
+
+async def test_a_record_that_expires_after_the_first_read_is_found(kv: KV) -> None:
+    await kv.atomic().put(A, 1).put(B, 2, ttl=HOUR).commit()
+
+    async def body(txn: Transaction) -> None:
+        await txn.get(A)
+        await kv.touch(B, 0.01)
+        await until_absent(kv, B)
+        assert (await value_of(txn, B), values(await txn.list(T))) == (2, [1, 2])
+
+    await kv.transaction(attempts=1).run(body)
 
 
 async def test_no_update_is_lost(kv: KV) -> None:

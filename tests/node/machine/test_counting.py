@@ -74,7 +74,7 @@ def test_a_snapshot_still_counts_keys_whose_lease_has_expired_since(machine: Mac
 
 def test_asking_with_each_page_how_many_records_are_left_takes_linear_time() -> None:
     machine, total = Machine(engine := CountingEngine(), GROUP), 10_000
-    run(machine, transaction(*(put(key_of(number)) for number in range(total))))
+    run(machine, transaction(*(put(key_of(number)) for number in range(total))), log_time_ms=1)
     request = ListRequest(range=KeyRange(start=b"k", end=b"l"), page_size=250, count=True)
     engine.scanned = 0
     for left in range(total, 0, -250):

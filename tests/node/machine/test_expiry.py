@@ -20,6 +20,7 @@ from kvorumpb.v1.command_pb2 import (
     Transaction,
     TransactionResult,
 )
+from kvorumpb.v1.kv_pb2 import ListRequest
 from tests.support.watched_machine import on_transitions
 from tools.support.commands import delete, get, put, run_one
 
@@ -72,6 +73,22 @@ def test_a_record_is_there_until_its_time_and_absent_from_then_on(machine: Machi
     at(machine, 1050)
     assert machine.get(b"k") is None
     assert not at(machine, 1050, get(b"k"))[0].results[0].get.HasField("record")
+
+
+def test_a_revision_shows_the_records_at_the_time_of_its_write(machine: Machine) -> None:
+    at(machine, 0, put_for(b"a", 10), put_for(b"b", 11))
+    at(machine, 10, put(b"c"))
+    at(machine, 50, Sweep(limit=10), put(b"d"))
+    for revision, keys, last_ms in ((2, [b"a", b"b"], 10), (3, [b"b", b"c"], 50)):
+        assert [key for key in (b"a", b"b", b"c") if machine.get(key, revision=revision)] == keys
+        page = machine.list(ListRequest(revision=revision))
+        assert ([record.key for record in page.records], page.log_time_ms) == (keys, last_ms)
+        assert machine.list(ListRequest(revision=revision, page_size=1, count=True)).count == 2
+        listing = Operation(list={"revision": revision})
+        [read] = machine.read(Transaction(operations=[listing])).results
+        assert [record.key for record in read.list.records] == keys
+    [logged] = at(machine, 50, listing)  # Older nodes must compute the same result.
+    assert len(logged.results[0].list.records) == 3
 
 
 def test_log_time_does_not_run_backwards(machine: Machine) -> None:

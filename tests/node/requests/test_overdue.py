@@ -113,3 +113,12 @@ async def test_only_a_get_does_not_wait_if_too_much_is_overdue(
 ) -> None:
     monkeypatch.setattr(overdue, "MAX_ROWS", 2)
     assert [await entries_for(node, request) for request in (GET_A, txn())] == [0, 1]
+
+
+async def test_the_revision_of_a_read_that_has_waited_shows_the_expiry() -> None:
+    async with DrivenNode(voters=1) as node:
+        await node.submit(put(b"a", ttl_ms=1))
+        node.clock_ms += 1
+        first = await ask_one(Dispatcher(node.group), Call(id=1, **page()))
+        assert not first.list.records
+        assert node.group.machine.get(b"a", revision=first.list.revision) is None

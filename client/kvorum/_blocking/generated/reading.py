@@ -81,8 +81,8 @@ class BlockingReader(Blocking):
         - "stale": the writes that have reached the node that answers. This can be any node.
 
         Args:
-            revision: return the entry as it was at this revision. An entry that had expired by then
-                is present until the revision that deleted it.
+            revision: return the entry as it was when this revision was written. An entry that has
+                expired only since then is present.
             max_staleness: only with "stale": how far the node may be behind the leader, in seconds.
                 Followers overestimate this by some tenths of a second.
 
@@ -204,8 +204,8 @@ class BlockingReader(Blocking):
             keys_only: leave out values and metadata.
             count: also count all selected entries. The store reads only their keys. With `index`,
                 it reads each entry, and works on a few such lists at a time.
-            revision: list the entries as they were at this revision. Not with `index`.
-            snapshot: read all pages at the revision of the first page. Not with `index`.
+            revision: as in `get`. Not with `index`.
+            snapshot: read all pages at the revision and time of the first page. Not with `index`.
             consistency: as in `get`, for each page separately.
             max_staleness: as in `get`.
 

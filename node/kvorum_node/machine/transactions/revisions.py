@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 
 from kvorum import limits
-from kvorum_node.machine import records
+from kvorum_node.machine import history, records
 from kvorum_node.machine.past import PastRange, Span
 from kvorum_node.machine.transactions.transaction_view import OperationFailed, TransactionView
 from kvorumpb.v1.command_pb2 import CompactOperation, CompactResult, OperationError, Record
@@ -22,6 +22,8 @@ def scan_at(
             revision,
             view.oldest_revision,
         )
+    # A list in a write returns expired records, because its result is part of the state.
+    time_ms = history.time_of(view.tables, revision) if view.command is None else 0
     past = PastRange(Span(start, end), revision, reverse=reverse, newest=view.revision - 1)
     for key, data in past.scan(view.tables, only_by_key=not view.has_short_searches):
         # This count is the same on all nodes, because only log commands delete history.
@@ -32,7 +34,8 @@ def scan_at(
                 f"the transaction skips more than {limits.MAX_ABSENT_KEYS:,} keys that were absent"
                 " at the listed revision: take a smaller range, or list it without a write",
             )
-        yield key, records.parse(key, data) if data else None
+        record = records.parse(key, data) if data else None
+        yield key, None if record is None or 0 < record.expire_time_ms <= time_ms else record
 
 
 def compact(request: CompactOperation, view: TransactionView, result: CompactResult) -> None:

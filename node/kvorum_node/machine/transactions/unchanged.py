@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from itertools import islice
 
 from kvorum import limits
-from kvorum_node.machine import past, records
+from kvorum_node.machine import history, past, records
 from kvorum_node.machine.past import Span
 from kvorum_node.machine.steps import Steps
 from kvorum_node.machine.transactions.transaction_view import TransactionView
@@ -88,10 +88,7 @@ def _may_find(view: TransactionView, *searches: Iterator[bool], most: int = 0) -
 
 def _time_of(view: TransactionView, revision: int) -> int:
     """The log time of a revision. 0 if it is unknown, so that every expiry counts as later."""
-    if revision <= view.oldest_revision:
-        return 0
-    event = view.tables.history.get(layout.history_key(revision))
-    return 0 if event is None else layout.decode_event(event)[1]
+    return history.time_of(view.tables, revision) if revision > view.oldest_revision else 0
 
 
 # The searches. Each one tells for every row that it reads whether the row is a change in the range.

@@ -854,7 +854,8 @@ class ListOperation(_message.Message):
     """
     revision: _builtins.int
     """List the records as they were at this revision, without the changes of the transaction. 0 is
-    the newest state. Errors: COMPACTED, FUTURE_REVISION. Needs feature level 6.
+    the newest state. Errors: COMPACTED, FUTURE_REVISION. Needs feature level 6. In a transaction
+    that can write, it also returns the expired records that were not deleted yet at the revision.
     """
     @_builtins.property
     def range(self) -> Global___KeyRange:

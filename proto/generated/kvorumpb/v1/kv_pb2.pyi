@@ -235,8 +235,8 @@ class GetRequest(_message.Message):
     namespace: _builtins.str
     key: _builtins.bytes
     revision: _builtins.int
-    """Return the record as it was at this revision. 0 is the newest revision. At an earlier
-    revision, a record that had expired is present until the revision that deleted it.
+    """Return the record as it was when this revision was written. 0 is the current state. Versions
+    up to 0.5.0 also return a record that had expired by then, until the revision that deleted it.
     """
     consistency: Global___Consistency.ValueType
     max_staleness_ms: _builtins.int
@@ -276,10 +276,12 @@ class GetResponse(_message.Message):
     revision: _builtins.int
     """The revision of the store when it was read, or the requested one."""
     log_time_ms: _builtins.int
-    """The log time of the newest write that the read has seen."""
+    """The log time of the newest write that the read has seen. For an earlier revision, it is the
+    time of the next revision. Versions up to 0.5.0 always return the former.
+    """
     now_ms: _builtins.int
-    """The log time of the read. The record expires in expire_time_ms - now_ms. Not set if the record
-    has no expiry time, and by older versions.
+    """The log time of the read. The record expires in expire_time_ms - now_ms. Older versions set it
+    only if the record has an expiry time, or never.
     """
     @_builtins.property
     def record(self) -> _command_pb2.Record:
@@ -383,9 +385,7 @@ class ListRequest(_message.Message):
     same revision is cheap to count.
     """
     revision: _builtins.int
-    """List the records as they were at this revision. 0 is the newest revision. Not with an
-    index.
-    """
+    """List the records as they were at this revision, as in GetRequest. Not with an index."""
     snapshot: _builtins.bool
     """Read all pages at the revision of the first page. The error is COMPACTED if this revision
     leaves the history before the last page. Not with an index.
@@ -495,7 +495,7 @@ class ListResponse(_message.Message):
     count: _builtins.int
     """The number of records in the selection. Only if `count` was requested."""
     log_time_ms: _builtins.int
-    """The log time of the newest write that the read has seen."""
+    """As in GetResponse."""
     now_ms: _builtins.int
     """The log time of the read. A record expires in expire_time_ms - now_ms."""
     newest_revision: _builtins.int
