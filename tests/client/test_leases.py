@@ -10,7 +10,7 @@ import pytest
 import kvorum
 from kvorum import KV, LeaseLost, LeaseNotFound, SyncKV, limits
 from kvorum._calls import renewed_lease
-from kvorum.json_lines.records import read_pages
+from kvorum.json_lines.export import Export
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually
 from tests.support.outages import connect
@@ -113,7 +113,7 @@ async def test_a_directory_keeps_its_leases_and_an_export_their_time(tmp_path: P
         lease = await kv.leases.grant(HOUR)
         await kv.atomic().put("a", 1, lease=lease).put("b", 1, lease=lease, ttl=HOUR / 2).commit()
     async with kvorum.open(tmp_path) as kv:
-        [[first, second]] = [page async for page in read_pages(kv, "")]
+        [[first, second]] = [page async for page in Export(kv, "").pages()]
         assert HOUR >= (first.ttl or 0) > HOUR / 2 >= (second.ttl or 0) > 0
         await kv.leases.revoke(lease)
         assert not await kv.list()
@@ -138,7 +138,7 @@ async def test_a_key_that_leaves_its_lease_during_a_read_is_not_absent(
         await store.put("a", 1, lease=await store.leases.grant(2 * HOUR, id=1))
         ttl = await kv.ttl("a")
         await store.put("a", 1, lease=await store.leases.grant(2 * HOUR, id=1))
-        [exported] = [page async for page in read_pages(kv, "")]
+        [exported] = [page async for page in Export(kv, "").pages()]
         assert [record.value for record in exported] == [b"2"]
         for seconds in (ttl, exported[0].ttl):
             assert 0 < (seconds or 0) <= HOUR if has_new_lease else seconds is None

@@ -11,7 +11,7 @@ from playwright.async_api import Browser, expect
 from kvorum import KV
 from kvorum.console.context import NAVIGATION
 from kvorum.errors import NoLeader
-from kvorum.json_lines import records
+from kvorum.json_lines.export import Export
 from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns import Queue
 from tests.support.browser import Visit
@@ -97,7 +97,7 @@ async def test_a_download_that_has_failed_in_an_outage_is_repeated_once(
     page = (await visit("/")).page
     await page.clock.install()
     with monkeypatch.context() as outage:
-        outage.setattr(records, "read_pages", Mock(side_effect=NoLeader("no leader")))
+        outage.setattr(Export, "pages", Mock(side_effect=NoLeader("no leader")))
         await page.goto("/keys/export")
         await expect(page.get_by_role("heading", name="does not answer")).to_be_visible()
         download = asyncio.create_task(page.wait_for_event("download"))

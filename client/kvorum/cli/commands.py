@@ -19,6 +19,7 @@ _PANELS: Final = {
         "delete": "data.delete:delete",
         "list": "data.reading:list_",
         "history": "data.reading:history",
+        "deletions": "data.deletions:deletions",
         "add": "data.writing:add",
         "watch": "data.watch:watch",
         "status": "data.status:status",

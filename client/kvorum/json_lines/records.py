@@ -18,22 +18,18 @@ only if encoding it again results in the same bytes. JSON with other spacing or 
 as "text".
 """
 
-import asyncio
 import base64
 import re
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
-from kvorum import codecs, limits
+from kvorum import codecs
 from kvorum._shared.namespaces import hash_tag, partition_of
-from kvorum.entry import Entry, IndexEntry, Page
+from kvorum.entry import Entry, IndexEntry
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines import fields, json_text
-
-if TYPE_CHECKING:
-    from kvorum import KV
 
 _VALUES: Final = {"value", "text", "base64"}
 FIELDS: Final = {"key", "ttl", "metadata_base64", "index_entries", "partition"} | _VALUES
@@ -87,42 +83,6 @@ def of_entry(entry: Entry[bytes], at: datetime | None) -> Record:
     if at is not None and entry.expires_at is not None:
         ttl = (entry.expires_at - at).total_seconds()
     return Record(entry.key, entry.value, ttl, entry.metadata, entry.index_entries)
-
-
-async def read_pages(kv: "KV", prefix: codecs.Key) -> AsyncIterator[list[Record]]:
-    """Read the records with a prefix for an export. There is at least one page.
-
-    A key with a lease gets the remaining time of the lease as its TTL.
-    """
-    stores = await kv.partitions()
-    for number, store in enumerate(stores):
-        here, cursor, complete = Partition(number, len(stores)), None, False
-        while not complete:
-            page = await store.list(
-                prefix, limit=limits.DEFAULT_PAGE_RECORDS, cursor=cursor, type="bytes"
-            )
-            found = await _with_ttls_of_leases(store, page)
-            if len(stores) > 1:
-                found = [replace(one, partition=here) if here.binds(one) else one for one in found]
-            yield found
-            cursor, complete = page.cursor, page.complete
-
-
-async def _with_ttls_of_leases(kv: "KV", page: Page[bytes]) -> list[Record]:
-    """Convert the entries. Those that have ended with their lease in the meantime are left out."""
-    ids = {entry.lease for entry in page if entry.lease is not None}
-    leases = await asyncio.gather(*map(kv.leases.get, ids))
-    left = {lease.id: lease.remaining for lease in leases if lease is not None}
-    found = []
-    for entry in page:
-        record = of_entry(entry, page.at)
-        if entry.lease is None:
-            found.append(record)
-        elif seconds := left.get(entry.lease):
-            found.append(replace(record, ttl=min(seconds, record.ttl or seconds)))
-        elif (newer := await kv.get(entry.key, type="bytes")) and newer.lease != entry.lease:
-            found += await _with_ttls_of_leases(kv, replace(page, entries=(newer,)))
-    return found
 
 
 def describe(record: Record, *, parse: bool = True) -> dict[str, Any]:

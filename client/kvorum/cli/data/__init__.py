@@ -3,6 +3,7 @@
     reading.py       `kvorum get | list | history`
     writing.py       `kvorum put | add`
     delete.py        `kvorum delete`
+    deletions.py     `kvorum deletions`
     expiry.py        `kvorum ttl | touch | persist`
     watch.py         `kvorum watch`
     status.py        `kvorum status`
@@ -14,6 +15,7 @@
     entry_view.py    formats entries for terminals and JSON
     importing/       reads records from files in many formats
     bulk.py          writes many records, also during a failover
+    record_writer.py writes one chunk of them
     progress.py      shows how many records a command has processed
 
 Rule of this package: output to a terminal is formatted for people, and output to a pipe is the raw

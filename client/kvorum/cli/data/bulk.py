@@ -13,7 +13,6 @@ import math
 import pickle
 import threading
 import time
-from collections import deque
 from collections.abc import (
     AsyncGenerator,
     AsyncIterable,
@@ -21,20 +20,18 @@ from collections.abc import (
     Callable,
     Iterable,
     Iterator,
-    Sequence,
 )
 from tempfile import SpooledTemporaryFile
 from typing import IO, TYPE_CHECKING, BinaryIO, Final
 
-from kvorum.errors import BatchInterrupted, InvalidArgument, UniqueViolation
-from kvorum.json_lines.records import Partition, Record
-from kvorum.patterns.batch import BatchProgress, Put, batch_put
+from kvorum.cli.data.record_writer import Put, RecordWriter
+from kvorum.errors import InvalidArgument, UniqueViolation
+from kvorum.json_lines.records import Record
+from kvorum.patterns.batch import CHUNK_BYTES, CHUNK_ITEMS
 
 if TYPE_CHECKING:
     from kvorum import KV
 
-RETRY_SECONDS: Final = 60.0
-"""How long a chunk of records is retried before the import fails."""
 BLOCK_BYTES: Final = 64 * 1024
 READ_AHEAD_BLOCKS: Final = 4
 HELD_BYTES: Final = 128 * 1024 * 1024
@@ -43,100 +40,98 @@ RECORD_BYTES: Final = 300
 """The approximate memory overhead of a record in Python, in addition to its key and value."""
 
 
-async def write_to_partitions(
-    kv: "KV",
-    partitions: "Sequence[KV]",
-    records: AsyncIterator[Record],
-    *,
-    in_flight: int,
-    on_acknowledged: Callable[[Record], None],
-    retry_seconds: float = RETRY_SECONDS,
-) -> None:
-    """Like `write_records`, but a record that names its partition is written to it.
-
-    Consecutive records that one store can take are written together. An export has at most two
-    such runs for each partition.
-    """
-    following = await anext(records, None)
-
-    async def run(store: Partition | None) -> AsyncIterator[Record]:
-        nonlocal following
-        while following is not None and _can_take(store, following):
-            yield following
-            following = await anext(records, None)
-
-    while following is not None:
-        partition = following.partition
-        await write_records(
-            kv if partition is None else partitions[partition.number],
-            run(partition),
-            in_flight=in_flight,
-            on_acknowledged=on_acknowledged,
-            retry_seconds=retry_seconds,
-        )
-
-
-def _can_take(store: Partition | None, record: Record) -> bool:
-    """None is the whole namespace."""
-    if record.partition is None and store is not None:
-        return not store.binds(record)
-    return record.partition == store
-
-
 async def write_records(
     kv: "KV",
     records: AsyncIterable[Record],
     *,
     in_flight: int,
     on_acknowledged: Callable[[Record], None],
-    retry_seconds: float = RETRY_SECONDS,
 ) -> None:
-    """Write all records in chunks, with at most `in_flight` concurrent chunks.
+    """Like `write_chunks`, for records that replace those with the same keys."""
 
-    Raises:
-        InvalidArgument: `records` raised this error, after all previous records were written. Or a
-            record has the same value as another record in a unique index.
-        KvorumError: a record could not be written within `retry_seconds` seconds, or at all.
+    def report(puts: list[Put]) -> None:
+        for put in puts:
+            if put.is_written:
+                on_acknowledged(put.record)
+        raise_first_error(puts)
+
+    await write_chunks(RecordWriter(await kv.partitions()), records, in_flight, report)
+
+
+def raise_first_error(puts: Iterable[Put]) -> None:
+    for put in puts:
+        if isinstance(put.error, UniqueViolation):  # It names only the key of the other record.
+            raise InvalidArgument(f"{put.record.key!r} was not written: {put.error}")
+        if put.error is not None:
+            raise put.error
+
+
+async def write_chunks(
+    writer: RecordWriter,
+    records: AsyncIterable[Record],
+    in_flight: int,
+    report: Callable[[list[Put]], None],
+) -> None:
+    """Write all records, with at most `in_flight` concurrent chunks. Report the chunks in order.
+
+    An error of `records` is raised after all previous records were written. An error of the writer
+    or of `report` is raised at once.
     """
-    pending: deque[Record] = deque()
+    running: dict[asyncio.Task[None], dict[str, Put]] = {}
+    chunk: dict[str, Put] = {}
+    size, failure = 0, None
 
-    async def items() -> AsyncIterator[Put]:
-        async for record in records:
-            pending.append(record)
-            yield Put(
-                record.key,
-                record.value,
-                ttl=record.ttl,
-                metadata=record.metadata or None,
-                index_entries=record.index_entries or None,
-            )
+    async def write(puts: list[Put], before: list[asyncio.Task[None]]) -> None:
+        await writer.write(puts)
+        if before:
+            await asyncio.wait(before)
+        report(puts)
 
-    async def tell(progress: BatchProgress) -> None:
-        failures = []
-        for result in progress.results:
-            record = pending.popleft()
-            if result.error is None:
-                on_acknowledged(record)
-            else:
-                failures.append(result)
-        for failure in failures:
-            if isinstance(failure.error, UniqueViolation):
-                # The error contains the key of the existing record, but not the key of the new
-                # record.
-                raise InvalidArgument(f"{failure.key!r} was not written: {failure.error}")
-            raise failure.error or AssertionError
+    def on_end(task: asyncio.Task[None]) -> None:
+        del running[task]
+        if not (running or task.cancelled() or task.exception()):
+            send()  # A slow source must not delay the records that it has given.
+
+    def send() -> None:
+        nonlocal chunk, size
+        if chunk:
+            task = tasks.create_task(write(list(chunk.values()), list(running)))
+            running[task], chunk, size = chunk, {}, 0
+            task.add_done_callback(on_end)
+
+    async def send_when_there_is_room() -> None:
+        while len(running) >= in_flight:
+            await asyncio.wait(running, return_when=asyncio.FIRST_COMPLETED)
+        send()
+        await asyncio.sleep(0)
 
     try:
-        await batch_put(
-            kv,
-            items(),
-            type="bytes",
-            in_flight=in_flight,
-            on_progress=tell,
-            timeout=retry_seconds,
-        )
-    except BatchInterrupted as interrupted:
-        raise interrupted.__cause__ or interrupted from None
+        async with asyncio.TaskGroup() as tasks:
+            try:
+                async for record in records:
+                    key, added = record.key, _size_in_transaction(record)
+                    if key in chunk or len(chunk) == CHUNK_ITEMS or size + added > CHUNK_BYTES:
+                        await send_when_there_is_room()
+                    if earlier := [task for task, other in running.items() if key in other]:
+                        await asyncio.wait(earlier)
+                    chunk[key], size = Put(record), size + added
+                    if not running:
+                        send()
+            except asyncio.CancelledError:
+                chunk = {}  # Otherwise, the last running chunk would send it.
+                raise
+            except Exception as error:  # noqa: BLE001 - raised after the earlier records
+                failure = error
+            await send_when_there_is_room()
+    except ExceptionGroup as failures:
+        raise failures.exceptions[0] from None
+    if failure is not None:
+        raise failure
+
+
+def _size_in_transaction(record: Record) -> int:
+    entries = sum(len(entry.index) + len(entry.value) for entry in record.index_entries)
+    return len(record.key) + len(record.value) + len(record.metadata) + entries
 
 
 class HeldRecords:

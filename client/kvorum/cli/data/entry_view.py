@@ -1,5 +1,6 @@
 """Formats entries for terminals and `--json`."""
 
+import json
 import shlex
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
@@ -50,3 +51,8 @@ def hint_if_pattern(prefix: str) -> None:
         console.hint(
             f"the argument is a prefix, in which * is an ordinary character: try {beginning}"
         )
+
+
+def show_key(key: str) -> str:
+    """Return a key as one word of a line."""
+    return key if key.isprintable() and " " not in key else json.dumps(key)

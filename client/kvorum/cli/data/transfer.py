@@ -26,8 +26,11 @@ from kvorum.cli.data.importing.formats import Format
 from kvorum.cli.data.importing.other_stores import ValueEncoding
 from kvorum.cli.data.importing.reader import Options, Reader
 from kvorum.cli.data.progress import RecordCounter, show_progress
-from kvorum.errors import InvalidArgument, KvorumError
+from kvorum.cli.data.reading import RevisionOption
+from kvorum.cli.data.record_writer import RETRY_SECONDS, Put, RecordWriter
+from kvorum.errors import InvalidArgument, KvorumError, UniqueViolation
 from kvorum.json_lines import records
+from kvorum.json_lines.export import Export
 from kvorum.json_lines.records import Record
 from kvorum.patterns.batch import CHUNK_ITEMS, DEFAULT_IN_FLIGHT, MAX_IN_FLIGHT
 
@@ -109,6 +112,9 @@ CheckOption = Annotated[
         "--check", help="Only check the records with the store, and count the keys that exist."
     ),
 ]
+KeepExistingOption = Annotated[
+    bool, typer.Option("--keep-existing", help="Write only the records whose keys are absent.")
+]
 InFlightOption = Annotated[
     int,
     typer.Option(
@@ -127,6 +133,7 @@ def import_(
     key: KeyFieldOption = "",
     prefix: PrefixOption = "",
     keep_indexes: KeepIndexesOption = False,
+    keep_existing: KeepExistingOption = False,
     ttl_field: TtlFieldOption = "",
     expiry_field: ExpiryFieldOption = "",
     columns: ColumnsOption = "",
@@ -152,6 +159,10 @@ def import_(
     import after some writes. You can then import the same file again if no other program writes to
     its keys. TTLs start again. At the end, the command lists the fields and rows that it has not
     imported.
+
+    With --keep-existing, no record of the store changes, also if other programs write at the same
+    time. A record whose unique value belongs to another key is reported and left out, and the exit
+    status is 1.
 
     The file can be compressed with gzip. The format is detected automatically:
 
@@ -196,7 +207,7 @@ def import_(
     )
     if dry_run:
         reader = Reader(open_source(file), options)
-        _print_notes(reader, _print_all(reader))
+        _print_notes(reader, _print_all(reader), is_first_kept=keep_existing)
         return
     chosen = choose_target(target)
     reader = Reader(open_source(file), options)
@@ -207,16 +218,20 @@ def import_(
             file_bytes,
             progress,
             in_flight,
-            retry_seconds=bulk.RETRY_SECONDS
-            if timeout == limits.DEFAULT_TIMEOUT_SECONDS
-            else timeout,
+            retry_seconds=RETRY_SECONDS if timeout == limits.DEFAULT_TIMEOUT_SECONDS else timeout,
             allows_foreign=foreign,
             is_check=check,
+            keeps_existing=keep_existing,
         )
         notes = with_store(chosen, namespace, timeout, work.run, create=not check)
     for note in notes:
         console.hint(note)
-    _print_notes(reader, work.repeated)
+    _print_notes(reader, work.repeated, is_first_kept=keep_existing)
+    if work.refused:
+        raise InvalidArgument(
+            f"records whose unique values belong to other keys: {work.refused:,}. Change or delete"
+            " one record of each pair, and import the file again"
+        )
 
 
 def _print_all(reader: Reader) -> int:
@@ -243,8 +258,13 @@ class _Import:
     retry_seconds: float
     allows_foreign: bool
     is_check: bool
+    keeps_existing: bool
     repeated: int = 0
     """How many records repeat an earlier key, or 0 if this is unknown."""
+    kept: int = 0
+    """How many records were left out because their keys exist."""
+    refused: int = 0
+    """How many were left out because of a unique value."""
 
     async def run(self, kv: "KV") -> list[str]:
         """Return notes for the user."""
@@ -253,7 +273,8 @@ class _Import:
         async with aclosing(bulk.read_ahead(self._read(destination), self.reader.source)) as rest:
             with bulk.holding() as held:
                 is_all = await held.fill(rest, PIPE_CHECK_SECONDS if may_be_endless else math.inf)
-                first = await destination.check(held)
+                taken = await destination.check(held)
+                first = [] if self.keeps_existing else destination.owners(taken, held)
                 notes = await destination.notes(held)
                 if not is_all:
                     console.hint("the pipe has not ended: writing before all records are checked")
@@ -263,12 +284,19 @@ class _Import:
                         keys = {(one.key, destination.number_of(one)) for one in held}
                         self.repeated = held.count - len(keys)
                 if self.is_check:
+                    for one in taken if self.keeps_existing else ():
+                        if not await destination.stores[one.number].exists(one.key):
+                            self._refuse(str(one))
                     existing = await destination.count_existing(held)
                     summary = f"records: {held.count:,}, with a key that exists: {existing:,}"
                     return [f"nothing was written; {summary}", *notes]
                 await self._write(destination, first)
                 await self._write(destination, held, rest)
-        return notes
+        return [f"keys that exist, and were kept: {self.kept:,}", *notes] if self.kept else notes
+
+    def _refuse(self, message: str) -> None:
+        self.refused += 1
+        console.hint(message)
 
     def _read(self, destination: Destination) -> Iterator[Record]:
         for record in self.reader:
@@ -293,24 +321,28 @@ class _Import:
                 async for record in rest:
                     yield destination.place(record)
 
-        await bulk.write_to_partitions(
-            destination.kv,
-            destination.stores,
-            placed(),
-            in_flight=self.in_flight,
-            on_acknowledged=lambda _: self.progress.count(int(rest is not None)),
-            retry_seconds=self.retry_seconds,
-        )
+        def report(puts: list[Put]) -> None:
+            self.progress.count(0 if rest is None else sum(put.is_written for put in puts))
+            for put in puts:
+                if self.keeps_existing and isinstance(put.error, UniqueViolation):
+                    self._refuse(f"{put.record.key!r} was not written: {put.error}")
+                elif not put.is_written:
+                    bulk.raise_first_error([put])
+                    self.kept += 1
+
+        writer = RecordWriter(destination.stores, self.keeps_existing, self.retry_seconds)
+        await bulk.write_chunks(writer, placed(), self.in_flight, report)
 
 
-def _print_notes(reader: Reader, repeated: int) -> None:
+def _print_notes(reader: Reader, repeated: int, *, is_first_kept: bool) -> None:
     """Print notes about results that the user may not expect."""
     notes = []
     if reader.format not in (None, Format.JSON):
         each = ": each field is a key" if reader.format is Format.OBJECT else ""
         notes.append(f"the file was read as {reader.format.value}{each}")
     if repeated:
-        notes.append(f"repeated keys: {repeated:,} (only the last value of each key is kept)")
+        which = "first" if is_first_kept else "last"
+        notes.append(f"repeated keys: {repeated:,} (only the {which} value of each key is kept)")
     if reader.expired:
         notes.append(f"skipped expired records: {reader.expired:,}")
     if reader.leased:
@@ -343,6 +375,7 @@ def export(
         str, typer.Option("--output", "-o", metavar="FILE", help="The output file. `-` is stdout.")
     ] = STDOUT,
     force: Annotated[bool, typer.Option("--force", help="Replace the file if it exists.")] = False,
+    revision: RevisionOption = None,
     target: TargetOption = None,
     namespace: NamespaceOption = None,
     timeout: TimeoutOption = limits.DEFAULT_TIMEOUT_SECONDS,
@@ -354,10 +387,13 @@ def export(
     can be imported into any number of partitions, except for records that have the field
     "partition": they depend on the partition that a program has selected for them.
 
-    Records are read page by page. If a key changes during the export, the output contains its value
-    at the time when its page was read. "ttl" is the remaining time in seconds at this point. It
-    starts again when the record is imported. Leases are not exported: their keys get the remaining
-    time of the lease as their TTL.
+    The output shows one revision of the namespace, or of each partition. If this revision leaves
+    the history during the export, the command continues with newer data and prints a warning. With
+    --revision, it fails instead. `kvorum deletions` finds the revision of a deletion.
+
+    "ttl" is the remaining time in seconds at the start of the export, and starts again when the
+    record is imported. With --revision, records that have expired since are left out. Leases are
+    not exported: their keys get the remaining time of the lease as their TTL.
 
     With --output, the file appears when it is complete. The exit status is 1 if no key has the
     prefix and the prefix looks like a file name.
@@ -365,13 +401,23 @@ def export(
     with _open_sink(output, force=force) as sink, show_progress("exporting") as progress:
 
         async def work(kv: "KV") -> list[str]:
-            async for page in records.read_pages(kv, prefix):
+            source = Export(kv, prefix, revision)
+            async for page in source.pages():
                 for line in map(records.format_record, page):
                     sink.write(line)
                     progress.bytes += len(line)
                     progress.count()
             sink.flush()
-            return await _notes_of_export(kv, is_named=bool(choose_namespace(chosen, namespace)))
+            if source.is_torn:
+                console.warn(
+                    "the export is not from one moment, because its revision has left the history:"
+                    " it can contain a part of a transaction. Keep a longer history, or stop the"
+                    " programs that write, and export again"
+                )
+            notes = await _notes_of_export(kv, is_named=bool(choose_namespace(chosen, namespace)))
+            if source.expired:
+                notes.append(f"left out records that have expired since: {source.expired:,}")
+            return notes
 
         chosen = choose_target(target)
         notes = with_store(chosen, namespace, timeout, work)

@@ -2,7 +2,6 @@
 
 import asyncio
 import errno
-import json
 import os
 import stat
 import sys
@@ -162,17 +161,13 @@ def _as_line(change: "Change[bytes]", partition: int | None) -> bytes:
         str(change.revision) if partition is None else f"{partition}/{change.revision}",
         entry_view.show_instant(change.at),
         f"{change.kind:6}",
-        _shown_key(change.key),
+        entry_view.show_key(change.key),
     ]
     if change.entry is not None:
         parts.append(_shown_value(change.entry))
     if change.previous is not None:
         parts.append(f"(was {_shown_value(change.previous)})")
     return "  ".join(parts).encode(errors="backslashreplace") + b"\n"
-
-
-def _shown_key(key: str) -> str:
-    return key if key.isprintable() and " " not in key else json.dumps(key)
 
 
 def _shown_value(entry: "Entry[bytes]") -> str:

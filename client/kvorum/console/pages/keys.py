@@ -25,6 +25,7 @@ from kvorum.console.records import listing
 from kvorum.console.records.listing import Count, Row
 from kvorum.errors import PermissionDenied, ResultTooLarge
 from kvorum.json_lines import records
+from kvorum.json_lines.export import Export
 
 SPLITS: Final = {"": SEPARATORS, ":": b":", "/": b"/", "none": b""}
 """The separators for each value of the parameter `by`."""
@@ -145,7 +146,7 @@ async def _show_readable_prefixes(request: Request, prefix: bytes) -> Response:
 
 async def export(request: Request) -> Response:
     prefix = text.parse(request.query_params.get("prefix", ""))
-    pages = records.read_pages(console_of(request).kv, prefix)
+    pages = Export(console_of(request).kv, prefix).pages()
     # An error of the first page can still be shown. A later one aborts the download.
     first = await anext(pages)
 

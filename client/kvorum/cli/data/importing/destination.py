@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Final, Self
 
 from kvorum import codecs, keys, toolkit
 from kvorum._shared.namespaces import split_reference
+from kvorum.cli.data.record_writer import number_of
 from kvorum.entry import Entry, IndexEntry
 from kvorum.errors import InvalidArgument, PermissionDenied
 from kvorum.json_lines.records import Partition, Record, local_unique_index
@@ -35,6 +36,24 @@ _PATTERN_KEY: Final = re.compile(
     r"|(?P<other>collection|chunked|sharded_counter):)(?P<name>[^:]+)"
 )
 """A record that shows the name of a pattern whose keys must be in one partition."""
+
+
+@dataclass(frozen=True, slots=True)
+class Taken:
+    """A unique value that the record with the key needs, and that the owner has in the store."""
+
+    number: int
+    """The position of the store in `Destination.stores`."""
+    key: str
+    index: str
+    value: str
+    owner: str
+
+    def __str__(self) -> str:
+        return (
+            f"{self.key!r} needs the value {self.value!r:.80} of the unique index {self.index!r},"
+            f" which belongs to {self.owner!r} in the store"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -90,11 +109,10 @@ class Destination:
             )
         return record
 
-    async def check(self, records: Iterable[Record]) -> list[Record]:
+    async def check(self, records: Iterable[Record]) -> list[Taken]:
         """Compare the records with each other and with the unique indexes of the store.
 
-        `records` is read several times. Returns the records that must be written first, because
-        their keys have a unique value now that another record needs.
+        `records` is read several times. Returns the unique values that other keys have now.
 
         Raises:
             InvalidArgument: a record would be refused, or would replace another one.
@@ -103,31 +121,34 @@ class Destination:
         if len(self.stores) == 1:
             _refuse_merged_keys(records)
         await _require_permissions(self.stores[0], records)
-        taken: dict[tuple[int, str], str] = {}
+        taken = []
         for (number, index), wanted in self._unique_values(records).items():
             async for entry in _scan_values(self.stores[number], index, list(wanted)):
                 value = entry.index_value or ""
                 is_unique = IndexEntry(index, value, unique=True) in entry.index_entries
                 if is_unique and (key := wanted.get(value, entry.key)) != entry.key:
-                    taken[number, entry.key] = (
-                        f"{key!r} needs the value {value!r:.80} of the unique index {index!r},"
-                        f" which belongs to {entry.key!r} in the store: delete or change one"
-                        " of the records"
-                    )
+                    taken.append(Taken(number, key, index, value, owner=entry.key))
+        return taken
+
+    def owners(self, taken: list[Taken], records: Iterable[Record]) -> list[Record]:
+        """Return the records that must be written first, to free the taken values.
+
+        Raises:
+            InvalidArgument: no record replaces the owner of a value.
+        """
+        left = {(one.number, one.owner): one for one in taken}
         first = [
             replace(record, index_entries=tuple(e for e in record.index_entries if not e.unique))
-            for record in (records if taken else ())
-            if taken.pop((self.number_of(record), record.key), None)
+            for record in (records if left else ())
+            if left.pop((self.number_of(record), record.key), None)
         ]
-        if taken:
-            raise InvalidArgument(next(iter(taken.values())))
+        for one in left.values():
+            raise InvalidArgument(f"{one}: delete or change one of the records")
         return first
 
     def number_of(self, record: Record) -> int:
         """Return the position in `stores` of the store that gets a record which `place` accepts."""
-        if record.partition is not None and len(self.stores) > 1:
-            return record.partition.number
-        return toolkit.partition_of(record.key, len(self.stores))
+        return number_of(record, len(self.stores))
 
     async def count_existing(self, records: Iterable[Record]) -> int:
         """Return how many of the records have a key that exists in the store."""
