@@ -13,6 +13,7 @@ from kvorum_node.requests.message import Answer
 from kvorum_node.stats import SECONDS, Calls, GroupStats, Histogram, Stats, timed
 from kvorumpb.v1.kv_pb2 import Call, GetRequest, ListRequest, PutRequest
 from kvorumpb.v1.raft_pb2 import PeerNotice
+from tests.support.calls import execute
 from tests.support.driven_node import DrivenNode
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.served import put_call
@@ -60,14 +61,15 @@ def outcome(calls: Calls) -> tuple[int, dict[int, int], int]:
 
 async def test_reads_and_writes_are_counted_one_by_one(n1: DrivenNode) -> None:
     dispatcher, stats = counting_dispatcher(n1)
-    await dispatcher.execute(
+    await execute(
+        dispatcher,
         [
             put_call(1),
             put_call(2),
             Call(id=3, get=GetRequest(key=b"1")),
             Call(id=4, list=ListRequest()),
             Call(id=5, get=GetRequest(key=b"1")),
-        ]
+        ],
     )
     assert outcome(stats.writes) == (2, {}, 2)
     assert outcome(stats.reads) == (3, {}, 3)
@@ -76,13 +78,13 @@ async def test_reads_and_writes_are_counted_one_by_one(n1: DrivenNode) -> None:
 
 async def test_refused_calls_have_no_duration(n1: DrivenNode) -> None:
     dispatcher, stats = counting_dispatcher(n1)
-    await dispatcher.execute([put_call(1), Call(id=2, put=PutRequest()), Call(id=3)])
-    await dispatcher.execute([Call(id=1, get=GetRequest()), Call(id=2, get=GetRequest(key=b"k"))])
+    await execute(dispatcher, [put_call(1), Call(id=2, put=PutRequest()), Call(id=3)])
+    await execute(dispatcher, [Call(id=1, get=GetRequest()), Call(id=2, get=GetRequest(key=b"k"))])
     assert outcome(stats.writes) == (1, {Code.INVALID_ARGUMENT: 2}, 1)
     assert outcome(stats.reads) == (1, {Code.INVALID_ARGUMENT: 1}, 1)
     assert stats.writes.node_failures == stats.reads.node_failures == 0
     dispatcher.drain()
-    await dispatcher.execute([put_call(1)])
+    await execute(dispatcher, [put_call(1)])
     assert outcome(stats.writes) == (1, {Code.INVALID_ARGUMENT: 2, Code.UNAVAILABLE: 1}, 1)
     assert (stats.writes.count, stats.writes.node_failures) == (4, 1)
 
@@ -90,10 +92,10 @@ async def test_refused_calls_have_no_duration(n1: DrivenNode) -> None:
 async def test_errors_of_the_state_machine_are_counted(n1: DrivenNode) -> None:
     dispatcher, stats = counting_dispatcher(n1)
     future = GetRequest(key=b"k", revision=9)
-    await dispatcher.execute([Call(id=1, get=future), Call(id=2, get=GetRequest(key=b"k"))])
+    await execute(dispatcher, [Call(id=1, get=future), Call(id=2, get=GetRequest(key=b"k"))])
     twice = PutRequest(key=b"k", value=b"v")
     twice.origin.client_id, twice.origin.sequence = 7, 1
-    await dispatcher.execute([Call(id=1, put=twice)])
+    await execute(dispatcher, [Call(id=1, put=twice)])
     assert outcome(stats.reads) == (1, {Code.OUT_OF_RANGE: 1}, 2)
     assert outcome(stats.writes) == (0, {Code.FAILED_PRECONDITION: 1}, 1)
     assert stats.reads.node_failures == stats.writes.node_failures == 0
@@ -115,9 +117,9 @@ async def test_reads_are_timed_after_all_replies_are_created(n1: DrivenNode) -> 
 
 async def test_a_long_list_is_timed_when_it_is_complete(n1: DrivenNode) -> None:
     dispatcher, stats = counting_dispatcher(n1)
-    await dispatcher.execute([put_call(1)])
+    await execute(dispatcher, [put_call(1)])
     counting = Call(id=1, list=ListRequest(count=True))
-    replies = await dispatcher.execute([counting, Call(id=2, get=GetRequest(key=b"1"))])
+    replies = await execute(dispatcher, [counting, Call(id=2, get=GetRequest(key=b"1"))])
     assert len(replies) == 2
     assert outcome(stats.reads) == (2, {}, 2)
 
@@ -125,7 +127,7 @@ async def test_a_long_list_is_timed_when_it_is_complete(n1: DrivenNode) -> None:
 async def test_refusals_of_a_follower_are_counted() -> None:
     async with DrivenNode() as n1:
         dispatcher, stats = counting_dispatcher(n1)
-        await dispatcher.execute([put_call(1), Call(id=2, get=GetRequest(key=b"k"))])
+        await execute(dispatcher, [put_call(1), Call(id=2, get=GetRequest(key=b"k"))])
     assert outcome(stats.writes) == (0, {Code.UNAVAILABLE: 1}, 0)
     assert outcome(stats.reads) == (0, {Code.UNAVAILABLE: 1}, 0)
 
@@ -136,7 +138,7 @@ async def test_calls_that_fail_with_the_leader_are_counted() -> None:
         await n1.lead()
         dispatcher, stats = counting_dispatcher(n1)
         waiting = asyncio.ensure_future(
-            dispatcher.execute([put_call(1), Call(id=2, get=GetRequest(key=b"k"))])
+            execute(dispatcher, [put_call(1), Call(id=2, get=GetRequest(key=b"k"))])
         )
         await eventually(lambda: n1.group.proposals_pending)
         n1.group.close("the test wants it")
@@ -155,7 +157,7 @@ async def test_entries_syncs_and_batches_are_counted() -> None:
         await eventually(lambda: n1.group.machine.applied == 1)
         stats = n1.driver._stats
         before = stats.sync.count, stats.entries_per_sync.total
-        await Dispatcher(n1.group).execute([put_call(1), put_call(2), put_call(3)])
+        await execute(Dispatcher(n1.group), [put_call(1), put_call(2), put_call(3)])
         assert stats.sync.count == before[0] + 1
         assert stats.entries_per_sync.total == before[1] + 1
         group = n1.group._stats

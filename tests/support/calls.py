@@ -1,11 +1,16 @@
 """Creates calls, and passes them to a dispatcher."""
 
-from collections.abc import Iterable
+import asyncio
+from collections.abc import Iterable, Sequence
+from functools import partial
 
 from kvorum._shared.status import from_status
 from kvorum.errors import KvorumError
+from kvorum_node.access.authorizer import Caller
+from kvorum_node.pacing import Pacer
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.message import Answer
+from kvorum_node.requests.replies import deliver_replies
 from kvorumpb.v1.kv_pb2 import Call, DeleteRequest, GetRequest, PutRequest, Reply, TxnRequest
 from tools.support import commands
 
@@ -38,8 +43,25 @@ def create_replies(answers: Iterable[Answer]) -> list[Reply]:
     return [reply for reply in replies if reply is not None]
 
 
+async def execute(
+    dispatcher: Dispatcher, calls: Sequence[Call], *, caller: Caller | None = None
+) -> list[Reply]:
+    """Execute the calls and return their replies, in any order. Errors are in the replies."""
+    replies, count, done = list[Reply](), len(calls), asyncio.Event()
+
+    def collect(some: Sequence[Reply]) -> None:
+        replies.extend(some)
+        if len(replies) == count:
+            done.set()
+
+    dispatcher.dispatch(calls, partial(deliver_replies, Pacer(), collect), caller=caller)
+    if count:
+        await done.wait()
+    return replies
+
+
 async def ask(dispatcher: Dispatcher, *calls: Call) -> dict[int, Reply]:
-    replies = await dispatcher.execute(calls)
+    replies = await execute(dispatcher, calls)
     assert sorted(reply.id for reply in replies) == sorted(call.id for call in calls)
     return {reply.id: reply for reply in replies}
 

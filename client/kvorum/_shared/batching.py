@@ -1,4 +1,4 @@
-"""Decides when to send a batch of calls: for the client, the forwarder and the unary methods.
+"""Decides when to send a batch of calls: for the client, and for a node that forwards calls.
 
 A message or a log entry costs about as much as twenty calls in it. New calls therefore wait until
 the last batch gets its first answer. The slower the receiver is, the larger the batches become.

@@ -116,9 +116,6 @@ class _Within(Caller):
         self.name, self.namespace = caller.name, namespace
         self._caller = caller
 
-    def origin_of(self, call: Call) -> Origin:
-        return self._caller.origin_of(call)
-
     @property
     def is_settled(self) -> bool:
         """Always True, because catalogue/gate.py ensures current rules for other namespaces."""

@@ -14,6 +14,7 @@ from kvorum._platform.poller import prepare_poller
 from kvorum_node.config import NodeConfig
 from kvorum_node.process.certificates import NodeCertificate
 from kvorum_node.process.ports import address_in_use
+from kvorum_node.services.errors import Context
 from kvorum_node.storage.data_directory import stored_identity
 from kvorum_node.storage.directory_lock import is_open
 from kvorumpb.v1.raft_pb2 import ConfirmEmptyResponse
@@ -22,8 +23,6 @@ _METHOD: Final = "/kvorumpb.v1.Bootstrap/ConfirmEmpty"
 
 _CLOSE_SECONDS: Final = 0.5
 """How long calls may take to end. Otherwise, they would fail with CANCELLED."""
-
-Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class EmptyPort(grpc.GenericRpcHandler):

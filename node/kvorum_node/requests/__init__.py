@@ -12,7 +12,6 @@ limiter_reads.py   answers refused checks of rate limits without a log entry
 replies.py         the replies to writes, and the delivery of all replies
 long_reads.py      runs reads that need several slices of time
 direct_reads.py    short reads of an embedded store, in the thread of the caller
-batches.py         collects unary calls that arrive together, so that they share a dispatch
 admission.py       the resources that the calls of all groups share
 bulk.py            lets single calls overtake bulk writes
 space.py           refuses writes when the quota or the disk is nearly exhausted

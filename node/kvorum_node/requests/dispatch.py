@@ -51,30 +51,14 @@ from kvorum_node.requests.limiter_keys import LimiterKeys
 from kvorum_node.requests.limiter_reads import result_without_change
 from kvorum_node.requests.message import Emit, Message, timeout_seconds, too_late
 from kvorum_node.requests.reads import Reads
-from kvorum_node.requests.replies import (
-    deliver_replies,
-    refusals,
-    result_reply,
-)
+from kvorum_node.requests.replies import refusals, result_reply
 from kvorum_node.requests.space import takes_space
-from kvorum_node.requests.translation import (
-    PendingRead,
-    PendingWrite,
-    only_reads,
-    validated_read,
-)
+from kvorum_node.requests.translation import PendingRead, PendingWrite, only_reads, validated_read
 from kvorum_node.requests.writes import Writes
 from kvorum_node.stats import Calls, Stats, clock
 from kvorum_node.storage.engine import is_damage
-from kvorumpb.v1.command_pb2 import (
-    CommandBatch,
-    TransactionResult,
-)
-from kvorumpb.v1.kv_pb2 import (
-    STALE,
-    Call,
-    Reply,
-)
+from kvorumpb.v1.command_pb2 import CommandBatch, TransactionResult
+from kvorumpb.v1.kv_pb2 import STALE, Call, Reply
 
 
 class Dispatcher:
@@ -395,20 +379,3 @@ class Dispatcher:
         if STALE in (call.get.consistency, call.list.consistency):
             return TooStale(why)
         return self._group.not_leader()
-
-    async def execute(self, calls: Sequence[Call], *, caller: Caller | None = None) -> list[Reply]:
-        """Execute the calls and return their replies, in any order. Errors are in the replies."""
-        replies: list[Reply] = []
-        count = len(calls)
-        done = asyncio.get_running_loop().create_future()
-
-        def collect(some: Sequence[Reply]) -> None:
-            replies.extend(some)
-            if len(replies) == count and not done.done():
-                done.set_result(None)
-
-        self.dispatch(calls, partial(deliver_replies, self._calls, collect), caller=caller)
-        del calls  # free their values, which the log has or will have
-        if count:
-            await done
-        return replies

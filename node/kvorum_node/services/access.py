@@ -14,7 +14,7 @@ from kvorum_node.machine import levels
 from kvorum_node.machine.commands import ACCESS_FORMAT
 from kvorum_node.node import Node
 from kvorum_node.services.authentication import current_caller, require_administrator
-from kvorum_node.services.errors import abort
+from kvorum_node.services.errors import Context, abort
 from kvorumpb.v1 import access_pb2
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, SetAccess
 
@@ -23,8 +23,6 @@ SERVICE: Final = "kvorumpb.v1.Access"
 _CHANGE_SECONDS: Final = 10.0
 _ATTEMPTS: Final = 10
 """How often a change is tried. An attempt fails only if another change was committed first."""
-
-Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class AccessService:

@@ -18,14 +18,13 @@ import grpc.aio
 from kvorum import limits
 from kvorum.errors import InvalidArgument, KvorumError, Overloaded
 from kvorum_node.budget import Reservation, Share
+from kvorum_node.services.errors import Context
 
 CHECK_SECONDS: Final = 0.01
 """The time between two checks of the requests that are being read."""
 SLOW_CHECKS: Final = 12
 """After this many checks, a request is slow. A pause of the node, as under a CPU limit, counts as
 one check however long it is. The checks also outlast such a pause of the client, at most 0.1 s."""
-
-Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class Arrivals:

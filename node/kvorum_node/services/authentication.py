@@ -11,8 +11,6 @@ from contextvars import ContextVar
 from enum import Enum
 from typing import Any, Final
 
-import grpc.aio
-
 from kvorum._shared import namespaces
 from kvorum._shared.status import to_status
 from kvorum.errors import KvorumError, PermissionDenied, Unauthenticated, Unavailable
@@ -23,9 +21,8 @@ from kvorum_node.access.rules import Certificate, User
 from kvorum_node.node import Node
 from kvorum_node.peers.inbound import Inbound
 from kvorum_node.raft.types import node_name
-from kvorum_node.services.errors import abort
+from kvorum_node.services.errors import Context, abort
 
-Context = grpc.aio.ServicerContext[Any, Any]
 Metadata = tuple[tuple[str, str | bytes], ...]
 
 FORWARDED: Final = "kvorum-forwarded"

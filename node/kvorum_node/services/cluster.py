@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, closing
-from typing import Any, TypeVar, cast
+from typing import TypeVar, cast
 
 import grpc
 import grpc.aio
@@ -19,7 +19,7 @@ from kvorum_node.observability.security_status import NO_WARNINGS, SecurityStatu
 from kvorum_node.raft.types import DEFAULT_GROUP, Index, NodeId, node_name
 from kvorum_node.replica import Replica
 from kvorum_node.services.authentication import current_caller, namespace_of, require_administrator
-from kvorum_node.services.errors import abort
+from kvorum_node.services.errors import Context, abort
 from kvorum_node.services.restore import restore_handler
 from kvorum_node.services.routing import one_group
 from kvorum_node.services.status import status_of
@@ -30,7 +30,6 @@ SERVICE = "kvorumpb.v1.Cluster"
 _RESPONSE_SECONDS = 1.0
 """The part of the caller's timeout that is reserved for sending the response."""
 
-Context = grpc.aio.ServicerContext[Any, Any]
 RequestT = TypeVar("RequestT", bound=Message)
 T = TypeVar("T")
 

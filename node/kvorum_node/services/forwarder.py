@@ -1,4 +1,4 @@
-"""Forwards the calls of this node's clients to the leaders of their groups.
+"""Decides which calls of this node's clients go to other nodes, and forwards them.
 
 The calls of one user to one node share a session, whatever their namespaces are. It has the
 credentials of this user, so the leader checks permissions as for any other
@@ -30,7 +30,15 @@ from kvorum._shared.network.session_stream import SessionStream
 from kvorum._shared.operations import is_forwardable_write
 from kvorum._shared.outbox import OutgoingCall
 from kvorum._shared.status import describe, from_rpc_error, to_status
-from kvorum.errors import DeadlineExceeded, KvorumError, OutcomeUnknown, Unavailable
+from kvorum.errors import (
+    DeadlineExceeded,
+    KvorumError,
+    NoLeader,
+    NotLeader,
+    OutcomeUnknown,
+    ShuttingDown,
+    Unavailable,
+)
 from kvorum_node.access.authorizer import SEVERAL_SOURCES, Caller, Credentials
 from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_name
@@ -93,7 +101,7 @@ class Forwarder:
         await asyncio.gather(*self._tasks.values(), return_exceptions=True)
         await self._channels.close()
 
-    def route_to_leader(self, group: GroupId) -> Route | None:
+    def _route_to_leader(self, group: GroupId) -> Route | None:
         """Return the route to the group's leader. None if this node leads or knows no leader."""
         node, reports = self._node, self._node.reports
         _, leader = node.router.leader_of(group)
@@ -109,7 +117,24 @@ class Forwarder:
 
     def route_of_write(self, group: GroupId) -> Route | None:
         """Return where a write of a client goes first. None: this node executes or refuses it."""
-        return None if self._node.router.is_draining else self.route_to_leader(group)
+        return None if self._node.router.is_draining else self._route_to_leader(group)
+
+    def may_pass_on(self, error: KvorumError) -> bool:
+        """Return whether another node should get a unary call that has failed with this error."""
+        is_unapplied = type(error) in (NotLeader, NoLeader, ShuttingDown, Unavailable)
+        return is_unapplied and not self._node.router.is_draining
+
+    def route_after(
+        self, error: KvorumError, group: GroupId, attempts: int, *, was_here: bool
+    ) -> Route | None:
+        """Return where a call goes that this node or another one has refused. None: this node."""
+        router = self._node.router
+        if was_here and (route := self._route_to_leader(group)):
+            return route
+        # A replica knows the leader earlier, and answers stale reads without one.
+        if was_here and not router.serves(group) and (others := router.other_replicas(group)):
+            return Route(others[attempts // 2 % len(others)])
+        return Route(address) if (address := error.metadata.get("address")) else None
 
     def forward(
         self,
@@ -270,7 +295,7 @@ class Forwarder:
     def _is_replaced(self, group: GroupId, route: Route) -> bool:
         if self._node.router.leader_of(group)[1] == self._node.id:
             return True
-        return self.route_to_leader(group) not in (None, route)
+        return self._route_to_leader(group) not in (None, route)
 
 
 def _emit_copy(emit: Emit, call: int, replying: asyncio.Future[Reply]) -> None:

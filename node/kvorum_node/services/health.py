@@ -10,9 +10,7 @@ it forgets all other clients that watch the same service.
 """
 
 from collections.abc import Collection
-from typing import Any
 
-import grpc.aio
 from google.rpc.status_pb2 import Status
 from grpc_health.v1 import health_pb2_grpc
 from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
@@ -20,9 +18,7 @@ from grpc_health.v1.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from kvorum.errors import Code
 from kvorum_node.observability.probes import Probes
 from kvorum_node.services import cluster, peers
-from kvorum_node.services.errors import abort
-
-Context = grpc.aio.ServicerContext[Any, Any]
+from kvorum_node.services.errors import Context, abort
 
 _WITHOUT_A_LEADER = frozenset({cluster.SERVICE, peers.SERVICE})
 

@@ -11,17 +11,10 @@ from google.protobuf.message import DecodeError
 
 from kvorum._shared.network.relaying import WANTS_FORWARDING
 from kvorum._shared.status import to_status
-from kvorum.errors import (
-    InvalidArgument,
-    KvorumError,
-    NamespaceNotFound,
-)
+from kvorum.errors import InvalidArgument, KvorumError, NamespaceNotFound
 from kvorum_node.node import Node
-from kvorum_node.services.authentication import (
-    FORWARDED,
-    current_caller,
-)
-from kvorum_node.services.errors import abort
+from kvorum_node.services.authentication import FORWARDED, current_caller
+from kvorum_node.services.errors import Context, abort
 from kvorum_node.services.forwarder import Forwarder
 from kvorum_node.services.routing import group_of_stream
 from kvorum_node.services.running_calls import RunningCalls
@@ -31,7 +24,6 @@ from kvorumpb.v1 import kv_pb2
 
 SERVICE = "kvorumpb.v1.KV"
 
-Context = grpc.aio.ServicerContext[Any, Any]
 
 logger = logging.getLogger("kvorum.node")
 

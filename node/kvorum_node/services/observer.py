@@ -19,7 +19,7 @@ from kvorum.errors import KvorumError
 from kvorum_node.budget import RETRY_DELAY_MS, Budget
 from kvorum_node.services.arrival import Arrivals
 from kvorum_node.services.authentication import METHODS, Authenticator, Level
-from kvorum_node.services.errors import abort
+from kvorum_node.services.errors import Context, abort
 from kvorum_node.services.relay import Relay
 from kvorum_node.stats import Rpc, Stats, clock
 
@@ -33,7 +33,6 @@ Continuation: TypeAlias = (
     "Callable[[grpc.HandlerCallDetails],"
     " Awaitable[grpc.RpcMethodHandler[RequestT, ResponseT] | None]]"
 )
-Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class Observer(grpc.aio.ServerInterceptor):

@@ -14,7 +14,7 @@ newest ones. There are three exceptions:
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
-from typing import Any, NoReturn, TypeVar
+from typing import NoReturn, TypeVar
 
 import grpc
 import grpc.aio
@@ -30,12 +30,11 @@ from kvorum_node.node import Node
 from kvorum_node.peers import wire
 from kvorum_node.peers.transport import KNOWN_ADDRESS, NO_DIRECTORY, SNAPSHOT_FAILURES
 from kvorum_node.raft.types import GroupId, NodeId, node_name, node_of
-from kvorum_node.services.errors import abort
+from kvorum_node.services.errors import Context, abort
 from kvorumpb.v1 import raft_pb2
 
 SERVICE = "kvorumpb.v1.Raft"
 
-Context = grpc.aio.ServicerContext[Any, Any]
 MessageT = TypeVar("MessageT", bound=Message)
 Sized = tuple[MessageT, int]
 """A message, and its size in bytes."""

@@ -44,13 +44,11 @@ from kvorum_node.services.authentication import (
     forwarding_metadata,
     namespace_of,
 )
-from kvorum_node.services.errors import abort
+from kvorum_node.services.errors import Context, abort
 from kvorum_node.services.watch import accepts_redirects
 
 _RETURN_RECORDS: Final = frozenset(f"/kvorumpb.v1.KV/{name}" for name in ("Get", "List", "Txn"))
 """These methods are refused while the budget for replies is exhausted."""
-
-Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class Relay:

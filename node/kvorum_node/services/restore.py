@@ -16,15 +16,13 @@ from kvorum_node.access.audit_fields import catalogue_fields
 from kvorum_node.group.snapshots.export import STALLED_SECONDS
 from kvorum_node.node import Node
 from kvorum_node.services.authentication import current_caller, require_administrator
-from kvorum_node.services.errors import abort
+from kvorum_node.services.errors import Context, abort
 from kvorumpb.v1.cluster_pb2 import (
     RestoreNamespaceRequest,
     RestoreNamespaceResponse,
     SaveSnapshotResponse,
 )
 from kvorumpb.v1.namespace_pb2 import ChangeNamespacesRequest
-
-Context = grpc.aio.ServicerContext[Any, Any]
 
 
 def restore_handler(node: Node) -> "grpc.RpcMethodHandler[Any, Any]":

@@ -1,18 +1,12 @@
 """Finds the group that an RPC selects."""
 
-from typing import Any
-
-import grpc.aio
-
 from kvorum._shared import namespaces
 from kvorum._shared.status import to_status
 from kvorum.errors import CrossPartition, KvorumError
 from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
 from kvorum_node.services.authentication import current_caller, namespace_of
-from kvorum_node.services.errors import abort
-
-Context = grpc.aio.ServicerContext[Any, Any]
+from kvorum_node.services.errors import Context, abort
 
 
 async def group_of_stream(node: Node, method: str, context: Context) -> GroupId:

@@ -20,9 +20,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any
 
-import grpc.aio
 from google.protobuf.message import DecodeError
 
 from kvorum import limits
@@ -36,16 +34,10 @@ from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
 from kvorum_node.requests.message import Answer, Emit, timeout_seconds
 from kvorum_node.requests.spreading import FEW_CALLS, Client
+from kvorum_node.services.errors import Context
 from kvorum_node.services.forwarder import Forwarder
 from kvorum_node.unknown_fields import is_all_known
-from kvorumpb.v1.kv_pb2 import (
-    Call,
-    CallPart,
-    Leadership,
-    Reply,
-    SessionRequest,
-    SessionResponse,
-)
+from kvorumpb.v1.kv_pb2 import Call, CallPart, Leadership, Reply, SessionRequest, SessionResponse
 
 PART_TIMEOUT_SECONDS = limits.MAX_CALL_TIMEOUT_MS / 1000
 """The timeout for the next part of a call, and for a reply that waits for memory."""
@@ -65,8 +57,6 @@ _MAX_KEEP_ALIVE_SECONDS = 60.0
 _MAX_REFUSED = 64
 """How many refused calls a session remembers, to ignore their remaining parts. A part of an older
 refused call gets another error reply."""
-
-Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class ServerSession:
@@ -339,8 +329,7 @@ class Assembly:
         self._whole = whole
         self._refuse = refuse
         self._calls: dict[int, _ArrivingCall] = {}
-        self._refused: dict[int, int] = {}
-        """The number of bytes that may still arrive for each refused call, oldest first."""
+        self._refused = deque[int](maxlen=_MAX_REFUSED)
 
     @property
     def is_empty(self) -> bool:
@@ -350,12 +339,10 @@ class Assembly:
         """Add a part to its call. The first part decides whether the call is admitted."""
         call = self._calls.get(part.id)
         if part.abandoned:
-            self._refused.pop(part.id, None)
             self._forget(part.id)
-        elif part.id in self._refused and not part.total_bytes:
-            self._ignore_part(part)
         elif call is None:
-            self._begin(part)
+            if part.total_bytes or part.id not in self._refused:
+                self._begin(part)
         elif part.total_bytes:
             self._drop(part.id, InvalidArgument(f"the call {part.id} has two first parts"))
         else:
@@ -365,7 +352,6 @@ class Assembly:
         """Discard all incomplete calls."""
         for call in tuple(self._calls):
             self._forget(call)
-        self._refused.clear()
 
     def _begin(self, part: CallPart) -> None:
         total = part.total_bytes
@@ -383,12 +369,9 @@ class Assembly:
             reservation = self._budget.reserve(max(total, limits.MAX_BATCH_BYTES))
         except KvorumError as error:
             if total > len(part.data):
-                self._refused[part.id] = total - len(part.data)
-                if len(self._refused) > _MAX_REFUSED:
-                    del self._refused[next(iter(self._refused))]
+                self._refused.append(part.id)
             self._refuse(part.id, error)
             return
-        self._refused.pop(part.id, None)
         call = _ArrivingCall(bytearray(total), reservation, self._start_timer(part.id))
         self._calls[part.id] = call
         self._add(call, part)
@@ -418,11 +401,6 @@ class Assembly:
         call.buffer = bytearray()  # the call has its own copy, and more parts may follow
         complete.id = part.id
         self._whole([complete], call.reservation)
-
-    def _ignore_part(self, part: CallPart) -> None:
-        self._refused[part.id] -= len(part.data)
-        if self._refused[part.id] <= 0:
-            del self._refused[part.id]
 
     def _start_timer(self, call: int) -> asyncio.TimerHandle:
         loop = asyncio.get_running_loop()

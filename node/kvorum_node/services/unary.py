@@ -12,10 +12,8 @@ import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
-from typing import Any, Final, NamedTuple, cast
+from typing import Final, NamedTuple, cast
 
-import grpc
-import grpc.aio
 from google.protobuf.message import DecodeError, Message
 from google.rpc.status_pb2 import Status
 
@@ -27,33 +25,20 @@ from kvorum._shared.network.cluster_view import Route
 from kvorum._shared.operations import is_renewal
 from kvorum._shared.partitions import partition_of_call
 from kvorum._shared.status import from_status, to_status
-from kvorum.errors import (
-    InvalidArgument,
-    KvorumError,
-    NoLeader,
-    NotLeader,
-    OutcomeUnknown,
-    Overloaded,
-    ShuttingDown,
-    Unavailable,
-)
+from kvorum.errors import InvalidArgument, KvorumError, OutcomeUnknown, Overloaded, ShuttingDown
 from kvorum_node.budget import RETRY_DELAY_MS, SMALL_BYTES, Reservation
 from kvorum_node.node import Node
+from kvorum_node.pacing import Pacer
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
-from kvorum_node.requests.batches import Batches
+from kvorum_node.requests.replies import deliver_replies
 from kvorum_node.requests.translation import only_reads
-from kvorum_node.services.authentication import (
-    FORWARDED,
-    current_caller,
-)
-from kvorum_node.services.errors import abort
+from kvorum_node.services.authentication import FORWARDED, current_caller
+from kvorum_node.services.errors import Context, abort
 from kvorum_node.services.forwarder import Forwarder
 from kvorum_node.services.running_calls import RunningCalls
 from kvorum_node.unknown_fields import is_all_known
 from kvorumpb.v1 import kv_pb2
 from kvorumpb.v1.kv_pb2 import Call, Reply
-
-Context = grpc.aio.ServicerContext[Any, Any]
 
 
 class Method(NamedTuple):
@@ -78,8 +63,6 @@ METHODS: Final = (
 _CALL_BYTES: Final = 16 * limits.KIB
 """The memory of a unary call besides its request, in gRPC and in Python."""
 
-_WRONG_NODE: Final = (NotLeader, NoLeader, ShuttingDown, Unavailable)
-"""After these errors, the call was not applied, and another node may execute it."""
 _PATIENCE_SECONDS: Final = 5.0
 """How long a call waits for a leader of its namespace."""
 _PAUSE_SECONDS: Final = 0.1
@@ -149,9 +132,7 @@ class UnaryCalls:
         self._node = node
         self._forwarder = forwarder
         self._running = running
-        self._batches = Batches(
-            partial(node.router.dispatch, DEFAULT_GROUP), node.replica.authorizer
-        )
+        self._replies = Pacer()
 
     def handler(self, method: Method) -> Callable[[bytes, Context], Awaitable[bytes]]:
         async def serve(data: bytes, context: Context) -> bytes:
@@ -235,16 +216,14 @@ class UnaryCalls:
 
     async def _call_group(self, group: GroupId, request: _Request) -> bytes | Status:
         """Execute a call on this node or on the leader of the group."""
-        router, route, attempts, until = self._node.router, None, 0, math.inf
-        if request.writes and request.is_known and request.may_forward and not router.is_draining:
-            route = self._forwarder.route_to_leader(group)
+        forwarder, attempts, until = self._forwarder, 0, math.inf
+        is_forwardable = request.writes and request.is_known and request.may_forward
+        route = forwarder.route_of_write(group) if is_forwardable else None
         while (reply := await self._attempt(group, request, route)).HasField("error"):
-            error, attempts = from_status(reply.error), attempts + 1
-            if type(error) not in _WRONG_NODE or router.is_draining or not request.may_forward:
+            error, attempts, was_here = from_status(reply.error), attempts + 1, route is None
+            if not (request.may_forward and forwarder.may_pass_on(error)):
                 return reply.error
-            was_here, address = route is None, error.metadata.get("address")
-            route = self._find_route(group, attempts) if was_here else None
-            route = route or (Route(address) if address else None)
+            route = forwarder.route_after(error, group, attempts, was_here=was_here)
             now = asyncio.get_running_loop().time()
             remaining = _remaining_ms(request.context) / 1000 - 2 * _PAUSE_SECONDS
             until = min(until, now + min(_PATIENCE_SECONDS, remaining))
@@ -262,18 +241,21 @@ class UnaryCalls:
     ) -> asyncio.Future[Reply]:
         """Make one attempt: forward the call along the route, or execute it here without one."""
         call, size, caller = request.take_call(group), len(request.data), current_caller()
-        if route is None:
-            return self._batches.add(call, size, known=request.is_known, caller=caller)
-        return self._forwarder.forward(
-            call, size, writes=request.writes, group=group, route=route, caller=caller
-        )
+        if route is not None:
+            return self._forwarder.forward(
+                call, size, writes=request.writes, group=group, route=route, caller=caller
+            )
+        reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
 
-    def _find_route(self, group: GroupId, attempts: int) -> Route | None:
-        route, router = self._forwarder.route_to_leader(group), self._node.router
-        # A replica knows the leader earlier, and answers stale reads without one.
-        if route is None and not router.serves(group) and (others := router.other_replicas(group)):
-            return Route(others[attempts // 2 % len(others)])
-        return route
+        def resolve(replies: Sequence[Reply]) -> None:
+            if replies and not reply.done():  # The caller may be gone.
+                reply.set_result(replies[0])
+
+        emit = partial(deliver_replies, self._replies, resolve)
+        self._node.router.dispatch(
+            DEFAULT_GROUP, [call], emit, known=request.is_known, caller=caller
+        )
+        return reply
 
     def _reserve_for_request(self, method: Method, data: bytes, context: Context) -> Reservation:
         """Reserve memory for a call. Raises Overloaded, but not for the renewal of a lease."""

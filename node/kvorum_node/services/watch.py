@@ -28,7 +28,7 @@ from kvorum_node.access.permissions import EVERYTHING
 from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
 from kvorum_node.services.authentication import current_caller
-from kvorum_node.services.errors import abort
+from kvorum_node.services.errors import Context, abort
 from kvorum_node.services.routing import group_of_stream
 from kvorum_node.watches import WatchStream
 from kvorumpb.v1 import watch_pb2
@@ -36,7 +36,6 @@ from kvorumpb.v1 import watch_pb2
 SERVICE = "kvorumpb.v1.Watch"
 _METHOD = "Watch/Watch"
 
-Context = grpc.aio.ServicerContext[Any, Any]
 Requests = AsyncIterator[watch_pb2.WatchRequest]
 
 logger = logging.getLogger("kvorum.node")

@@ -10,7 +10,7 @@ from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.message import Answer
 from kvorumpb.v1.access_pb2 import AccessRules, Permission
 from kvorumpb.v1.kv_pb2 import Call, Consistency
-from tests.support.calls import ask, create_replies, error_of, put
+from tests.support.calls import ask, create_replies, error_of, execute, put
 from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
 
@@ -113,7 +113,7 @@ async def test_a_follower_leaves_a_refusal_to_the_leader() -> None:
             Call(id=2, get={"key": b"b", "consistency": Consistency.STALE}),
             put(3, b"b"),
         ]
-        replies = await Dispatcher(node.group).execute(calls, caller=state.caller)
+        replies = await execute(Dispatcher(node.group), calls, caller=state.caller)
     reasons = {reply.id: error_of(reply).reason for reply in replies}
     assert reasons == {1: "NO_LEADER", 2: "TOO_STALE", 3: "NO_LEADER"}
 

@@ -18,6 +18,7 @@ from kvorum_node.access.permissions import Permissions
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorumpb.v1.command_pb2 import RateLimit
 from kvorumpb.v1.kv_pb2 import Call, Reply
+from tests.support.calls import execute
 from tests.support.driven_node import DrivenNode
 
 PREFIXES = [b"", b"a", b"ab", b"b", b"b\xff"]
@@ -119,17 +120,17 @@ class TwoStores:
     async def prepare(self, put: dict[str, Any]) -> None:
         """Another user writes a record."""
         call = Call(id=1, put=put)
-        await self.whole.execute([call])
+        await execute(self.whole, [call])
         if self.allowed.may_read(call.put.key):
-            await self.visible.execute([call])
+            await execute(self.visible, [call])
 
     async def compare(self, call: Call) -> str:
         """The user makes a call. Returns how it ended."""
-        [reply] = await self.whole.execute([call], caller=self.caller)
+        [reply] = await execute(self.whole, [call], caller=self.caller)
         if is_denied(self.allowed, call):
             assert isinstance(from_status(reply.error), PermissionDenied)
             return "denied"
-        [expected] = await self.visible.execute([call])
+        [expected] = await execute(self.visible, [call])
         assert shown(reply) == shown(expected)
         return "error" if reply.HasField("error") else "answered"
 

@@ -6,6 +6,7 @@ from kvorum_node.observability.readiness import Readiness
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import Demand
 from kvorumpb.v1.kv_pb2 import STALE, Call, GetRequest
+from tests.support.calls import execute
 from tests.support.eventually import eventually
 from tests.support.node_group import NodeGroup
 from tests.support.watch_client import Client
@@ -28,7 +29,7 @@ async def test_reads_and_watches_end_the_batching_but_probes_do_not(
         assert read.replica.group.raft.demand is Demand.NONE
 
         await Client(watched.replica.watches).begin()
-        await read.replica.dispatcher.execute([Call(get=GetRequest(key=b"a", consistency=STALE))])
+        await execute(read.replica.dispatcher, [Call(get=GetRequest(key=b"a", consistency=STALE))])
         assert read.replica.group.raft.demand is Demand.READS
         await eventually(lambda: read.replica.group.raft.demand is Demand.NONE)
         await eventually(lambda: accepting() == [True, False])

@@ -16,6 +16,7 @@ from kvorumpb.v1.command_pb2 import (
     TransactionResult,
 )
 from kvorumpb.v1.kv_pb2 import Call, PutRequest, Reply, TxnRequest
+from tests.support.calls import execute
 from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
 from tools.support import commands
@@ -31,7 +32,7 @@ async def node() -> AsyncIterator[DrivenNode]:
 
 
 async def ask(node: DrivenNode, call: Call) -> Reply:
-    [reply] = await Dispatcher(node.group).execute([call])
+    [reply] = await execute(Dispatcher(node.group), [call])
     return reply
 
 

@@ -12,7 +12,7 @@ from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.translation import PendingWrite
 from kvorumpb.v1.kv_pb2 import Call, Reply, TxnRequest
-from tests.support.calls import add, create_replies, error_of, get, put
+from tests.support.calls import add, create_replies, error_of, execute, get, put
 from tests.support.driven_node import NEVER_SECONDS, DrivenNode
 from tests.support.eventually import eventually
 from tests.support.node_group import NEWEST, NodeGroup
@@ -112,7 +112,9 @@ async def test_a_group_without_a_majority_does_not_stop_the_load_of_another(
     monkeypatch.setattr(bulk, "RUNNING_SECONDS", 0.01)
     await leader.ask(put(1, b"k"), chunk(2), chunk(3))
     async with DrivenNode(voters=1) as other:
-        loading = asyncio.create_task(Dispatcher(other.group, leader.admission).execute([chunk(4)]))
+        loading = asyncio.create_task(
+            execute(Dispatcher(other.group, leader.admission), [chunk(4)])
+        )
         await eventually(loading.done)
         assert loading.result()[0].txn.result.succeeded
 

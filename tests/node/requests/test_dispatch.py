@@ -33,11 +33,7 @@ from kvorum_node.raft.types import Index, Term
 from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.message import Answer
-from kvorumpb.v1.command_pb2 import (
-    KeyRange,
-    ListOperation,
-    Operation,
-)
+from kvorumpb.v1.command_pb2 import KeyRange, ListOperation, Operation
 from kvorumpb.v1.kv_pb2 import (
     LEASE,
     LINEARIZABLE,
@@ -52,7 +48,17 @@ from kvorumpb.v1.kv_pb2 import (
     Reply,
     TxnRequest,
 )
-from tests.support.calls import add, ask, ask_one, create_replies, delete, error_of, get, put
+from tests.support.calls import (
+    add,
+    ask,
+    ask_one,
+    create_replies,
+    delete,
+    error_of,
+    execute,
+    get,
+    put,
+)
 from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
 from tests.support.raft_messages import append, heartbeat, heartbeat_reply
@@ -369,11 +375,11 @@ async def test_draining_refuses_new_calls_and_finishes_running_ones() -> None:
 
 
 async def test_an_empty_dispatch_has_no_replies(dispatcher: Dispatcher) -> None:
-    assert await dispatcher.execute([]) == []
+    assert await execute(dispatcher, []) == []
 
 
 async def test_call_ids_need_not_be_unique(dispatcher: Dispatcher) -> None:
-    replies = await dispatcher.execute([put(7, b"a"), put(7, b"b"), put(0, b"c"), get(7, b"a")])
+    replies = await execute(dispatcher, [put(7, b"a"), put(7, b"b"), put(0, b"c"), get(7, b"a")])
     assert sorted(reply.id for reply in replies) == [0, 7, 7, 7]
 
 
@@ -468,9 +474,9 @@ async def test_concurrent_writes_that_return_records_are_limited(
         dispatcher = Dispatcher(n1.group, admission)
         await eventually(lambda: n1.leads)
         for _ in range(2):  # in the second round, the first calls are finished
-            await dispatcher.execute([put(0, b"k", value if record == "large" else b"")])
+            await execute(dispatcher, [put(0, b"k", value if record == "large" else b"")])
             first = [] if record == "large" else [put(100, b"k", value)]
-            replies = await dispatcher.execute([*first, *reading, put(101, b"last")])
+            replies = await execute(dispatcher, [*first, *reading, put(101, b"last")])
             refused = [reply for reply in replies if reply.HasField("error")]
             assert bool(refused) == (record != "small")
             assert all(reply.id < 100 and type(error_of(reply)) is Overloaded for reply in refused)

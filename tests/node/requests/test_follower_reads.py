@@ -16,7 +16,7 @@ from kvorum_node.requests.dispatch import Dispatcher
 from kvorumpb.v1.access_pb2 import AccessRules
 from kvorumpb.v1.command_pb2 import Operation
 from kvorumpb.v1.kv_pb2 import Call, Reply
-from tests.support.calls import ask_one, error_of, get
+from tests.support.calls import ask_one, error_of, execute, get
 from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
 from tests.support.raft_messages import append, heartbeat, read_index_reply, read_index_request
@@ -39,7 +39,7 @@ class Follower(DrivenNode):
         await self.settle()
 
     async def get(self, caller: Caller | None = None) -> "asyncio.Task[list[Reply]]":
-        reading = asyncio.create_task(self.dispatcher.execute([get(1, b"k")], caller=caller))
+        reading = asyncio.create_task(execute(self.dispatcher, [get(1, b"k")], caller=caller))
         await self.settle()
         return reading
 
@@ -97,7 +97,7 @@ async def test_the_ttl_of_a_replaced_version_needs_no_second_request(follower: F
     versions = [entry(1, commands.put(b"k", ttl_ms=10)), entry(2, commands.put(b"k"))]
     follower.hear(append(1, "0@0", versions))
     call = Call(id=1, get={"key": b"k", "revision": 1})
-    reading = asyncio.create_task(follower.dispatcher.execute([call]))
+    reading = asyncio.create_task(execute(follower.dispatcher, [call]))
     await follower.settle()
     await follower.reply(2, log_time_ms=2_000)
     assert len(follower.requests) == 1

@@ -20,7 +20,7 @@ from kvorum_node.machine.commands import (
 )
 from kvorum_node.raft.types import Index
 from kvorumpb.v1.kv_pb2 import Call
-from tests.support.calls import ask_one, error_of, put
+from tests.support.calls import ask_one, error_of, execute, put
 from tests.support.eventually import eventually
 from tests.support.node_group import NEWEST, NodeGroup
 
@@ -68,7 +68,7 @@ async def test_every_group_refuses_new_fields_until_the_level_is_raised() -> Non
         await nodes.create("shop")
         dispatcher = nodes[1].node.replica.dispatcher
         calls = [call_of(one, call=number) for number, one in enumerate(NEW)]
-        for reply in await dispatcher.execute(calls):
+        for reply in await execute(dispatcher, calls):
             assert isinstance(error := error_of(reply), FeatureUnavailable)
             assert "has level 5: n1 has the setting max_feature_level = 5" in error.message
         with pytest.raises(FeatureUnavailable):

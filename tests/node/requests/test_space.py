@@ -34,6 +34,7 @@ from kvorumpb.v1.kv_pb2 import (
     RegisterClientRequest,
     TxnRequest,
 )
+from tests.support.calls import execute
 from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
 from tests.support.node_group import NodeGroup
@@ -139,12 +140,13 @@ async def test_only_writes_that_need_space_are_refused() -> None:
         shortage: QuotaExceeded | None = quota_exceeded(FULL)
         dispatcher = Dispatcher(n1.group, shortage=lambda: shortage)
         await n1.submit(put(b"old"))
-        replies = await dispatcher.execute(
+        replies = await execute(
+            dispatcher,
             [
                 Call(id=1, put=PutRequest(key=b"new")),
                 Call(id=2, delete=DeleteRequest(key=b"old")),
                 Call(id=3, get=GetRequest(key=b"old")),
-            ]
+            ],
         )
         outcomes = {reply.id: reply.WhichOneof("outcome") for reply in replies}
         assert outcomes == {1: "error", 2: "delete", 3: "get"}
@@ -153,7 +155,7 @@ async def test_only_writes_that_need_space_are_refused() -> None:
         assert error.metadata == {"node": "n2", "limit": "quota_bytes"}
         assert "n2 is full" in error.message
         shortage = None
-        [reply] = await dispatcher.execute([Call(id=4, put=PutRequest(key=b"new"))])
+        [reply] = await execute(dispatcher, [Call(id=4, put=PutRequest(key=b"new"))])
         assert reply.WhichOneof("outcome") == "put"
 
 

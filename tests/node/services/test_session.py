@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
 from types import SimpleNamespace
 from typing import Any, Self, cast
+from unittest.mock import Mock
 
 import pytest
 
@@ -227,6 +228,22 @@ async def test_a_message_waits_for_memory_only_until_its_timeout(stream: Stream)
     with calls.take(2 * calls.maximum_bytes):
         await stream.session.take(SessionRequest(calls=[call]).SerializeToString())
         assert type(await stream.error(1)) is Overloaded
+
+
+async def test_the_wait_for_memory_counts_towards_the_timeout(
+    stream: Stream, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    call, admission, dispatch = put(1, b"k", bytes(100_000)), stream.admission, Mock()
+    monkeypatch.setattr(Dispatcher, "dispatch", dispatch)
+    call.timeout_ms = 20_000
+    with admission.calls.take(2 * admission.calls.maximum_bytes):
+        sending = asyncio.create_task(stream.send(call))
+        await eventually(lambda: admission.arrivals.reserved_bytes > 0)
+        await asyncio.sleep(0.11)
+    await sending
+    [dispatched], emit = dispatch.call_args.args
+    emit([Reply(id=1)])
+    assert 0 < dispatched.timeout_ms <= 19_900
 
 
 async def test_a_stream_is_not_read_after_a_message_that_could_not_wait(stream: Stream) -> None:

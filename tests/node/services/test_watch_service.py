@@ -21,6 +21,7 @@ from kvorumpb.v1 import kv_pb2
 from kvorumpb.v1.command_pb2 import KeyRange
 from kvorumpb.v1.kv_pb2 import Call, PutRequest
 from kvorumpb.v1.watch_pb2 import BeginWatch, EndWatch, WatchRequest, WatchResponse
+from tests.support.calls import execute
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node_group import TIMING, NodeGroup
 from tests.support.served import config_at, serving, until_serving
@@ -85,7 +86,7 @@ class Serving:
 
     async def put(self, key: bytes, value: bytes = b"v") -> int:
         call = Call(put=PutRequest(key=key, value=value))
-        [reply] = await self.node.replica.dispatcher.execute([call])
+        [reply] = await execute(self.node.replica.dispatcher, [call])
         assert not reply.HasField("error"), reply
         return reply.put.revision
 
