@@ -194,6 +194,18 @@ async def test_health_checks_pass_tls_and_access_control(tmp_path: Path) -> None
                 assert (await send(channel, GetRequest(key=b"a:1")).code()).name == code
 
 
+async def test_the_timeout_does_not_end_a_session(empty_cluster: LocalCluster) -> None:
+    await empty_cluster.up(nodes=1, base_port=0)
+    options = dict(OPTIONS) | {"grpc.service_config": BLOCKS["json"].replace('"30s"', '"0.1s"')}
+    address = empty_cluster.nodes[0].address
+    async with grpc.aio.insecure_channel(address, list(options.items())) as channel:
+        session = channel.stream_stream("/kvorumpb.v1.KV/Session")()
+        await session.read()
+        await asyncio.sleep(0.5)
+        await session.done_writing()
+        assert await session.code() is grpc.StatusCode.OK
+
+
 def test_nodes_allow_the_pings() -> None:
     server = dict(SERVER_OPTIONS)
     assert server["grpc.keepalive_permit_without_calls"]
