@@ -8,6 +8,7 @@ import sys
 from contextlib import redirect_stdout
 from datetime import datetime, timedelta
 from pathlib import Path
+from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
@@ -17,6 +18,7 @@ from kvorum import limits
 from kvorum.cli import quick_get
 from kvorum.cli.data import delete
 from kvorum.errors import RangeTooLarge, StorageError
+from kvorum.patterns.sync import Collection, Index, Unique
 from tests.support.command_line import Store, app_with, kvorum, rest_of_terminal
 
 
@@ -51,6 +53,18 @@ def test_a_value_is_json_unless_told_otherwise(
 ) -> None:
     assert store("put", "k", *arguments).out == "revision 1\n"
     assert store("get", "k").out_bytes == stored
+
+
+def test_a_put_maintains_the_indexes_of_a_collection(place: Any) -> None:
+    users = Collection(place.kv, "{user}", indexes={"mail": Unique("mail")})
+    users.create("1", {"mail": "a"})
+    assert place("put", "{user}:1", '{"mail": "b"}').status == 0
+    assert place("put", "plain:1", '{"mail": "b"}').status == 0
+    assert [entry.index_value for entry in users.find("mail")] == ["b"]
+    assert "unique index" in place("put", "{user}:2", '{"mail": "b"}').err
+    Collection(place.kv, "{user}", indexes={"size": Index(len)}).reindex()
+    refused = place("put", "{user}:1", "{}")
+    assert (refused.status, "drop_index('size')" in refused.err) == (1, True)
 
 
 def test_a_value_is_read_from_stdin(store: Store) -> None:

@@ -12,6 +12,7 @@ import pytest
 from kvorum import KV, IndexEntry, limits
 from kvorum.errors import DeadlineExceeded
 from kvorum.json_lines import json_text, records
+from kvorum.patterns import Collection, Index, Unique
 from tests.support.consoles import hidden_fields, links, web_client
 
 MAIL = IndexEntry("mail", "ann@example.org")
@@ -131,6 +132,39 @@ async def test_delete_and_restore_check_the_revision(site: httpx.AsyncClient, kv
     await site.post("/record/restore", data=forms[-1])
     entry = await kv.get("d")
     assert (entry.value, entry.metadata, entry.index_entries) == (1, b"m", (MAIL,))
+
+
+async def test_the_indexes_of_a_collection_follow_each_write(
+    site: httpx.AsyncClient, kv: KV
+) -> None:
+    users = Collection(kv, "{user}", indexes={"mail": Unique("mail")})
+    first, key = await users.create("1", {"mail": "a"}), {"key": "{user}:1", "format": "JSON"}
+
+    async def mails() -> list[str | None]:
+        return [entry.index_value for entry in await users.find("mail")]
+
+    await site.post("/record/edit", data=key | {"revision": first, "value": '{"mail": "b"}'})
+    new = key | {"key": "{user}:2", "ttl": ""}
+    page = await site.post("/record/new", data=new | {"value": '{"mail": "b"}'})
+    assert "Nothing was saved" in page.text
+    await site.post("/record/new", data=new | {"value": '{"mail": "c"}'})
+    assert await mails() == ["b", "c"]
+    history = "/record/history?key={user}:1"
+    await site.post(
+        "/record/restore", data=hidden_fields(await site.get(history), "/record/restore")[-1]
+    )
+    assert await mails() == ["a", "c"]
+
+    await Collection(kv, "{user}", indexes={"size": Index(len)}).reindex()
+    revision = (await kv.get(key["key"])).revision
+    page = await site.post("/record/edit", data=key | {"revision": revision, "value": "{}"})
+    assert "drop_index" in page.text
+    oldest = hidden_fields(await site.get(history), "/record/restore")[-1]
+    assert "drop_index" in (await site.post("/record/restore", data=oldest)).text
+    await users.delete("1")  # The last version has the entries that only a program can compute.
+    newest = hidden_fields(await site.get(history), "/record/restore")[0]
+    assert "Restored" in (await site.post("/record/restore", data=newest)).text
+    assert len(await kv.list(index="{user}:size")) == 2
 
 
 async def test_a_lease_that_is_not_restored_is_named(site: httpx.AsyncClient, kv: KV) -> None:

@@ -6,7 +6,8 @@ import pytest
 
 from kvorum import PermissionDenied
 from kvorum.access import AccessAdmin
-from kvorum.patterns import Collection, Index
+from kvorum.patterns import Collection, Index, Paginator
+from kvorum.patterns.collection import Catalogs
 from tests.support.secured import secured_node
 
 INDEXES = {"city": Index("city")}
@@ -29,3 +30,17 @@ async def test_a_reader_is_told_the_prefixes_and_needs_no_others(tmp_path: Path)
             assert (await users.find("city", "Rome")).entries == ()
         await Collection(writer, "a", indexes=INDEXES).create("1", {"city": "Rome"})
         assert await users.count("city", "Rome") == 1
+
+
+async def test_a_user_who_may_not_read_the_catalog(tmp_path: Path) -> None:
+    async with (
+        secured_node(tmp_path) as node,
+        node.store("writer") as kv,
+        node.store("administrator") as administrator,
+    ):
+        await Catalogs(kv).put("a:1", b'{"city": "Rome"}')  # an ordinary key
+        await Collection(administrator, "a", indexes=INDEXES).reindex()
+        with pytest.raises(PermissionDenied, match=r"--write a: --write collection:a$"):
+            await Catalogs(kv).put("a:2", b'{"city": "Rome"}')
+        assert len(await Paginator(kv, index="a:city").page()) == 1
+        assert [found async for found in Collection(kv, "a", indexes=INDEXES).verify()] == []

@@ -1,205 +1,186 @@
-"""Random operations, deployments and runs of `reindex`, compared with a model.
+"""Writers with old, new and no definitions run during `reindex` and `drop_index`, and crash.
 
-A deployment starts a program with other indexes. After each step, every index of the program either
-returns the records of the model, or is reported as incomplete.
+A seeded scheduler orders the calls of all programs, and ends programs before or after a call. The
+store is compared with a model after each write, and each search with the records at its revision.
 """
 
 import asyncio
+import json
+import random
+from collections import Counter
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from contextvars import ContextVar
 from typing import Any
+from unittest.mock import patch
 
-import pytest
-from hypothesis import settings
-from hypothesis import strategies as st
-from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
-
-import kvorum
-from kvorum import KV, Conflict, IndexIncomplete, UniqueViolation
+from kvorum import KV, Conflict, IndexIncomplete, IndexRequired, UniqueViolation
 from kvorum.patterns import Collection, Index, Unique
-from kvorum.patterns.collection.indexes import IndexValue
+from kvorum.patterns.collection import Catalogs, reindexing
+from kvorumpb.v1.kv_pb2 import Call, Reply
+from tests.support.seeds import seeds
 
-pytestmark = pytest.mark.slow
+OLD = {"mail": Unique("mail")}
+NEW = OLD | {"nick": Unique("nick"), "tags": Index("tags")}
+NEWER = NEW | {"upper": Unique(lambda user: user["mail"].upper())}
+MODEL: dict[str, Callable[[Any], list[str]]] = {
+    "mail": lambda user: [user["mail"]],
+    "nick": lambda user: [user["nick"]] if user["nick"] else [],
+    "tags": lambda user: sorted(set(user["tags"])),
+    "upper": lambda user: [user["mail"].upper()],
+}
+"""The index values of a record, computed without the library."""
 
-Value = dict[str, Any]
-Place = tuple[str, IndexValue, bool]
-"""An index, a value, and whether it is unique."""
-
-DEFINITIONS: list[dict[str, Index]] = [
-    {"mail": Unique("mail")},
-    {"mail": Unique("mail"), "city": Index("city")},
-    {"mail": Unique("mail"), "city": Unique("city"), "tags": Index("tags")},
-    {"city": Index("city"), "both": Index(("city", "age")), "tags": Index("tags")},
-]
-
-names = st.sampled_from(["a", "b:", "c%"])
-cities = st.sampled_from(["Oslo", "Rome", "", None])
-values = st.fixed_dictionaries(
-    {"mail": st.sampled_from(["x", "y", "z"])},
-    optional={
-        "city": cities,
-        "age": st.sampled_from([-12, 7, 41]),
-        "tags": st.lists(st.sampled_from("pq"), max_size=3),
-    },
-)
+IDS = "abcdefg"
+STEPS = 60
 
 
-def places(definition: dict[str, Index], value: Value) -> set[Place]:
-    """The places of a record, computed without the code of the library."""
-    found: set[Place] = set()
-    for index, how in definition.items():
-        match index:
-            case "both":
-                if value.get("city") is not None and value.get("age") is not None:
-                    found.add((index, (value["city"], value["age"]), how.unique))
-            case "tags":
-                found |= {(index, tag, how.unique) for tag in value.get("tags", [])}
-            case _ if value.get(index) is not None:
-                found.add((index, value[index], how.unique))
-    return found
+class Crash(Exception):
+    """Ends a program. It starts again without what it has remembered."""
 
 
-class Deployments(RuleBasedStateMachine):
-    """One program at a time. Deployments change its definition."""
+class Program:
+    def __init__(self, *, writes: bool) -> None:
+        self.writes = writes
+        self.listed: dict[str, Any] = {}
+        """The records at its last list by index."""
 
-    def __init__(self) -> None:
-        super().__init__()
-        self.runner = asyncio.Runner()
-        self.records: dict[str, Value] = {}
-        self.stored: dict[str, set[Place]] = {}
-        """The last written value of each record."""
 
-    @initialize(number=st.integers(0, len(DEFINITIONS) - 1))
-    def begin(self, number: int) -> None:
-        async def open_store() -> KV:
-            return await kvorum.open("memory:")
+PROGRAM = ContextVar[Program | None]("program", default=None)
 
-        self.kv = self.runner.run(open_store())
-        self.deploy(number)
 
-    def teardown(self) -> None:
-        if hasattr(self, "kv"):
-            self.runner.run(self.kv.close())
-        self.runner.close()
+class World:
+    def __init__(self, kv: KV, seed: int) -> None:
+        self.kv, self.chance, self.carry = kv, random.Random(seed), kv._backend.call
+        self.turn = asyncio.Lock()
+        self.records: dict[str, Any] = {}
+        self.seen = Counter[str]()
 
-    @rule(number=st.integers(0, len(DEFINITIONS) - 1))
-    def deploy(self, number: int) -> None:
-        self.definition = DEFINITIONS[number]
-        self.things = Collection[Any](self.kv, "thing", indexes=self.definition)
-
-    @rule(name=names, value=values)
-    def create(self, name: str, value: Value) -> None:
-        try:
-            self.runner.run(self.things.create(name, value))
-        except Conflict:
-            assert name in self.records
-        except UniqueViolation as error:
-            self._check_violation(error, name, value)
-        else:
-            assert name not in self.records
-            self._write(name, value)
-
-    @rule(name=names, value=values)
-    def put(self, name: str, value: Value) -> None:
-        try:
-            self.runner.run(self.things.put(name, value))
-        except UniqueViolation as error:
-            self._check_violation(error, name, value)
-        else:
-            self._write(name, value)
-
-    @rule(name=names, change=values)
-    def update(self, name: str, change: Value) -> None:
-        value = {**self.records.get(name, {}), **change}
-        try:
-            revision = self.runner.run(self.things.update(name, change))
-        except UniqueViolation as error:
-            self._check_violation(error, name, value)
-        else:
-            assert (revision is not None) == (name in self.records)
-            if revision is not None:
-                self._write(name, value)
-
-    @rule(name=names)
-    def delete(self, name: str) -> None:
-        assert self.runner.run(self.things.delete(name)) == (name in self.records)
-        self.records.pop(name, None)
-        self.stored.pop(name, None)
-
-    @rule(restart=st.booleans())
-    def reindex(self, restart: bool) -> None:
-        done = self.runner.run(self.things.reindex(restart=restart))
-        assert done.seen == done.total == len(self.records)
-        lost = {(one.id, one.index, one.value) for one in done.conflicts}
-        wanted = {
-            name: {
-                place for place in places(self.definition, value)
-                if (name, place[0], str(place[1])) not in lost
-            }
-            for name, value in self.records.items()
-        }  # fmt: skip
-        # A record that loses a value counts only if it differed when its page was read.
-        changed = {name for name in wanted if self.stored[name] != wanted[name]}
-        losers = {one.id for one in done.conflicts}
-        assert len(changed - losers) <= done.changed <= len(changed | losers)
-        by_age = list(self.records)
-        self.stored = wanted
-        for one in done.conflicts:
-            assert by_age.index(one.owner) < by_age.index(one.id)
-            assert (one.index, one.value, True) in self.stored[one.owner]
-            assert (one.index, one.value, True) in places(self.definition, self.records[one.id])
-        for index in self.definition:
-            assert self._is_complete(index) == (index not in {one.index for one in done.conflicts})
-
-    @invariant()
-    def every_answer_is_right_or_refused(self) -> None:
-        if not hasattr(self, "things"):
-            return
-        self.runner.run(self._compare())
-
-    async def _compare(self) -> None:
-        things = self.things
-        records = {entry.key: entry.value async for entry in things.scan()}
-        assert records == self.records
-        for index in self.definition:
-            wanted = sorted(
-                [name, place[1]]
-                for name, value in self.records.items()
-                for place in places(self.definition, value)
-                if place[0] == index and not isinstance(place[1], tuple)
-            )
+    async def call(self, call: Call, *, timeout_seconds: float) -> Reply:
+        if (program := PROGRAM.get()) is None:
+            return await self.carry(call, timeout_seconds=timeout_seconds)
+        for _ in range(self.chance.choice((0, 0, 1, 3))):
+            async with self.turn:
+                await asyncio.sleep(0)
+        self.maybe_crash()
+        async with self.turn:
+            # A crash cancels the other calls of a run, but the store must be checked after each.
+            step = asyncio.create_task(self.step(program, call, timeout_seconds))
             try:
-                found = [[entry.key, entry.index_value] async for entry in things.scan(index)]
-            except IndexIncomplete:
-                continue
-            if index != "both":
-                assert sorted(found) == wanted
-            for name, value in self.records.items():
-                for place in places(self.definition, value):
-                    if place[0] == index:
-                        page = await things.find(index, place[1])
-                        assert name in [entry.key for entry in page]
-        different = {found.id async for found in things.verify()}
-        assert different == {
-            name
-            for name, value in self.records.items()
-            if self.stored[name] != places(self.definition, value)
-        }
+                reply = await asyncio.shield(step)
+            except asyncio.CancelledError:
+                with suppress(UniqueViolation):
+                    await step
+                raise
+        self.maybe_crash()
+        return reply
 
-    def _write(self, name: str, value: Value) -> None:
-        self.records[name] = value
-        self.stored[name] = places(self.definition, value)
+    def maybe_crash(self) -> None:
+        if self.chance.random() < 0.01:
+            raise Crash
 
-    def _check_violation(self, error: UniqueViolation, name: str, value: Value) -> None:
-        assert error.owner != name
-        assert (error.index, error.value, True) in self.stored[error.owner]
-        assert (error.index, error.value, True) in places(self.definition, value)
+    async def step(self, program: Program, call: Call, seconds: float) -> Reply:
+        PROGRAM.set(None)
+        reply = await self.carry(call, timeout_seconds=seconds)
+        if call.list.HasField("index"):
+            program.listed = self.records
+        if call.WhichOneof("request") not in ("get", "list"):
+            before = self.records
+            await self.check_store()
+            assert program.writes or self.records == before
+        return reply
 
-    def _is_complete(self, index: str) -> bool:
-        try:
-            self.runner.run(self.things.count(index))
-        except IndexIncomplete:
-            return False
-        return True
+    async def check_store(self) -> None:
+        entries = await self.kv.list("user:")
+        self.records = {entry.key.removeprefix("user:"): entry.value for entry in entries}
+        catalog = await self.kv.get("collection:user")
+        assert catalog is not None
+        assert catalog.value["indexes"]["mail"]["complete"]
+        for name, index in catalog.value["indexes"].items():
+            if index["complete"]:
+                for entry in entries:
+                    stored = [one.value for one in entry.index_entries if one.index[5:] == name]
+                    assert sorted(stored) == MODEL[name](entry.value), (name, entry)
+                values = [value for entry in entries for value in MODEL[name](entry.value)]
+                assert not index["unique"] or len(set(values)) == len(values), name
+
+    async def run(
+        self, indexes: dict[str, Index], work: Callable[[Any], Awaitable[None]], *, writes: bool
+    ) -> None:
+        PROGRAM.set(Program(writes=writes))
+        users = Collection[Any](self.kv, "user", indexes=indexes)
+        for _ in range(STEPS if writes else STEPS // 4):
+            try:
+                await work(users)
+            except Crash:
+                self.seen["Crash"] += 1
+                users = Collection(self.kv, "user", indexes=indexes)
+            except IndexRequired as error:
+                if error.metadata["index"] != "upper":
+                    raise
+            except (Conflict, IndexIncomplete, UniqueViolation) as error:
+                self.seen[type(error).__name__] += 1
+
+    def user(self) -> dict[str, Any]:
+        choice = self.chance.choice
+        tags = [choice("pq") for _ in range(choice((0, 1, 2)))]
+        return {"mail": choice("uvwxyzUV"), "nick": choice([*"klmnop", *[None] * 6]), "tags": tags}
+
+    async def use(self, users: Collection[Any]) -> None:
+        key, user = self.chance.choice(IDS), self.user()
+        match self.chance.choice(("put", "update", "atomic", "command", "delete", "find", "find")):
+            case "put":
+                await users.put(key, user)
+            case "update":
+                await users.update(key, dict([self.chance.choice([*user.items()])]))
+            case "atomic":
+                await users.put_to(atomic := self.kv.atomic(), key, user)
+                await atomic.commit()
+            case "command":
+                await Catalogs(self.kv).put(users.key(key), json.dumps(user).encode())
+            case "delete":
+                await users.delete(key)
+            case _ if names := [*users._schema.indexes]:
+                await self.search(users, self.chance.choice(names))
+
+    async def search(self, users: Collection[Any], name: str) -> None:
+        page, program = await users.find(name), PROGRAM.get()
+        assert program is not None
+        wanted = [
+            (value, key) for key, user in program.listed.items() for value in MODEL[name](user)
+        ]
+        assert [(entry.index_value, entry.key) for entry in page] == sorted(wanted)
+        self.seen[name] += 1
+
+    async def operate(self, users: Collection[Any]) -> None:
+        if self.chance.random() < 0.3:
+            await users.drop_index(self.chance.choice(("nick", "tags", "upper", "upper")))
+            return
+        await users.reindex(restart=self.chance.random() < 0.2)
+        for name in users._schema.indexes:
+            await self.search(users, name)
 
 
-TestDeployments = Deployments.TestCase
-TestDeployments.settings = settings(max_examples=25, stateful_step_count=25, deadline=None)
+@seeds(40, quick=2)
+async def test_no_program_weakens_an_index(memory: KV, seed: int) -> None:
+    world = World(memory, seed)
+    await Collection(memory, "user", indexes=OLD).put("a", world.user())
+    await world.check_store()
+    with (
+        patch.object(memory._backend, "call", world.call),
+        patch.object(reindexing, "PAGE_RECORDS", 2),
+    ):
+        async with asyncio.TaskGroup() as tasks:
+            for indexes in ({}, OLD, NEW, NEWER):
+                tasks.create_task(world.run(indexes, world.use, writes=True))
+            for indexes in (NEWER, OLD if seed % 2 else NEW)[: 1 + (seed % 3 == 2)]:
+                tasks.create_task(world.run(indexes, world.operate, writes=False))
+    assert world.seen["Crash"] > 0
+    assert world.seen["mail"] > 0
+
+    users = Collection[Any](memory, "user", indexes=NEWER)
+    while conflicts := (await users.reindex(restart=True)).conflicts:
+        await users.delete(conflicts[0].id)
+    await world.check_store()
+    assert await users.count("upper") == len(world.records)
+    assert not await memory.list("collection:user:")

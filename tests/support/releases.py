@@ -22,6 +22,9 @@ BEFORE_BOOTSTRAP_NODES = "5e93520"
 BEFORE_BATCHED_FORWARDING = "4190609"
 """The release 0.4.0."""
 
+BEFORE_CATALOGS = "b856256"
+"""The release 0.5.0, whose writes do not check the catalog of a collection."""
+
 PREVIOUS = BEFORE_BATCHED_FORWARDING
 """The previous release."""
 

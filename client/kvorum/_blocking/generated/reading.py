@@ -196,7 +196,7 @@ class BlockingReader(Blocking):
 
         A page can have fewer entries than `limit`, because it has at most `limits.MAX_PAGE_BYTES`.
         Only `complete` says whether it is the last page. Each page reads the newest data. A key
-        that exists all the time is in exactly one page.
+        that exists all the time is in exactly one page, unless its value in the `index` changes.
 
         Args:
             cursor: the cursor of the previous page. Repeat the selection, `reverse` and `snapshot`.

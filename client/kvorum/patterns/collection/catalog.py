@@ -187,9 +187,9 @@ class Catalog:
     ) -> tuple[Version, list[IndexedValue]]:
         """Return a version, and the places that it demands for a value. Usually needs no call.
 
-        If this program cannot compute an index whose name in the store is `trusted`, the entries
-        are taken from `kept`. None trusts all. Otherwise this raises `IndexRequired`. An index that
-        is still building guarantees nothing, so it is given up instead.
+        If this program lacks an index that it cannot compute, and its name in the store is
+        `trusted`, the entries are taken from `kept`. None trusts all. Otherwise this raises
+        `IndexRequired`. An index that is still building guarantees nothing, so it is given up.
         """
         version, is_fresh = self.version, False
         while True:
@@ -225,7 +225,7 @@ class Catalog:
                 places += self._by_catalog(version, name, value)
             except IndexRequired:
                 stored_name = schema.stored_name(name)
-                if trusted is not None and stored_name not in trusted:
+                if name in schema.indexes or not (trusted is None or stored_name in trusted):
                     raise
                 entries = (entry for entry in kept if entry.index == stored_name)
                 places += (IndexedValue(name, str(entry.value), entry) for entry in entries)

@@ -27,7 +27,14 @@ from kvorum import keys
 from kvorum.atomic import Atomic
 from kvorum.codecs import JSON, Codec
 from kvorum.entry import Entry, IndexEntry
-from kvorum.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument, UniqueViolation
+from kvorum.errors import (
+    Compacted,
+    Conflict,
+    DeadlineExceeded,
+    InvalidArgument,
+    PermissionDenied,
+    UniqueViolation,
+)
 from kvorum.kv import KV
 from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 from kvorum.patterns.collection.catalog import Catalog
@@ -344,7 +351,10 @@ async def drop_index(catalog: Catalog, name: str, timeout: float | None) -> bool
 async def differences(kv: KV, schema: Schema, codec: Codec[Any]) -> AsyncIterator[Difference]:
     """Compare all records with the catalog, and with the other indexes of the program."""
     catalog = Catalog(kv, schema, may_write=False)
-    await catalog.read(None)
+    try:
+        await catalog.read(None)
+    except PermissionDenied:
+        catalog.remember(Version())
     async for entry in Records(kv, schema, "bytes").scan(page_size=PAGE_RECORDS):
         _, places = await _places(catalog, entry, codec, None)
         wanted = schema.entries(places, entry.index_entries)
