@@ -58,8 +58,8 @@ def test_a_bool_is_the_integer_that_it_equals() -> None:
     assert encode(True, "done") == encode(1, "done")
     assert stored(("ann", False)) < stored(("ann", True))
     schema = Schema("todo", {"done": Index("done")})
-    [entry] = schema.entries({"done": False})
-    assert entry.value == schema.selection("done", False)["value"]
+    [place] = schema.places_in("done", [False], unique=False)
+    assert place.entry.value == schema.selection("done", False)["value"]
 
 
 def test_text_is_stored_so_that_it_can_be_read() -> None:
@@ -98,7 +98,8 @@ class Person:
 
 
 def places(index: Index, value: object) -> list[IndexValue]:
-    return [place.value for place in Schema("a", {"i": index}).places(value)]
+    found = Schema("a", {}).places_in("i", index.values(value), index.unique)
+    return [place.value for place in found]
 
 
 def test_index_entries_of_a_record() -> None:

@@ -31,7 +31,7 @@ from kvorum.patterns.collection.definitions import Definition, Value
 from kvorum.patterns.collection.indexes import Index, IndexedValue, Schema
 from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.versions import Version
-from kvorum.toolkit import has_hash_tag, partition_count
+from kvorum.toolkit import NO_REVISION, has_hash_tag, partition_count
 
 Read = Callable[[], Awaitable[Page[Any]]]
 
@@ -150,12 +150,15 @@ class Catalog:
             return self._kv.list(start=self.key, end=self.key + "\0", type="bytes", timeout=timeout)
 
         while True:
+            known = self.version
             *pages, found = await _together(*(read() for read in reads), read_catalog())
-            revision = pages[0].revision  # -1 if it was merged from partitions
+            revision = pages[0].revision
             if found.revision < revision:  # the calls have overtaken each other
                 found = await read_catalog()
             version = self._adopt(next(iter(found), None))
-            if not 0 <= revision < version.revision:
+            if revision == NO_REVISION:  # Partitions were merged, so only a change can be seen.
+                revision = (known or version).revision
+            if version.revision <= revision:
                 return pages, version
 
     async def _is_new(self, timeout: float | None) -> bool:
@@ -341,7 +344,7 @@ class Catalog:
         if stored.is_open:
             plain = stored.plain()
             return not self._describe(name, stored, value) == stored.with_times_of(value) == plain
-        if stored != stored.for_class(value.given.__class__):
+        if value.has_plain_fields(stored.fields) or stored != stored.for_class(type(value.given)):
             return False
         with suppress(DecodeError):  # a value that is not JSON is refused later
             value.field("")

@@ -8,11 +8,12 @@ This module only computes. It does not use the store.
 """
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property, lru_cache
+from types import NoneType
 from typing import Any, Final, Self, get_args
 
 from kvorum.codecs import JSON, Codec, decode_value
@@ -42,6 +43,15 @@ class Value:
     def given(self) -> Any:
         """What the program has passed. It can differ from what is read back."""
         return self.decoded if self._given is ... else self._given
+
+    def has_plain_fields(self, names: Iterable[str]) -> bool:
+        """Whether it is a dict, and these fields are read back as they are."""
+        given = self.given
+        return (
+            self.codec is JSON
+            and type(given) is dict
+            and all(type(given.get(name)) in (str, int, bool, NoneType) for name in names)
+        )
 
     def field(self, key: str, default: Any = None) -> Any:
         """A field of the JSON. Raises `DecodeError` if the value is not JSON."""
