@@ -13,6 +13,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
+from pydantic import BaseModel, Field
 
 import kvorum
 from kvorum import KV, UniqueViolation
@@ -152,6 +153,10 @@ async def cursors(kv: KV, ts: TypeScript, text: str) -> None:
     second = await ts("page(kv, prefix, {cursor, size: 1})", prefix=prefix, cursor=first.cursor)
     [third] = await ours.page(second["cursor"])
     assert [first.entries[0].key, second["entries"][0]["key"], third.key] == list(rows)
+    page = await ts("kv.list({prefix, limit: 2})", prefix=prefix)
+    rest = await ts("kv.list({prefix, cursor})", prefix=prefix, cursor=page["cursor"])
+    assert [(one["key"], one["value"]) for one in page["entries"]] == list(rows.items())[:2]
+    assert ([one["key"] for one in rest["entries"]], rest["cursor"]) == ([third.key], "")
     await ts("batchDelete(kv, [key])", key=third.key)
     assert await ts("batchGet(kv, keys)", keys=list(rows)) == ["a", "\uff5e", None]
 
@@ -188,16 +193,16 @@ async def expiring_values(kv: KV, ts: TypeScript, text: str) -> None:
 
 
 async def plain_values(kv: KV, ts: TypeScript, text: str) -> None:
-    await ts("kv.putJson(text, 1, {ttlMs: 900_000})", text=text)
+    await ts("kv.put(text, 1, {ttlMs: 900_000})", text=text)
     revision = await ts("kv.putJson(text, [text], {keepTtl: true})", text=text)
     entry = await kv.get(text)
     assert entry is not None
     assert (entry.value, entry.revision) == ([text], int(revision))
     assert 0 < (await kv.ttl(text) or 0) <= 900
     await kv.put(text, {text: 0.1})
-    assert await ts("kv.getJson(text)", text=text) == {text: 0.1}
+    assert await ts("[await kv.get(text), await kv.getJson(text)]", text=text) == [{text: 0.1}] * 2
     assert [await ts("kv.delete(text)", text=text) for _ in range(2)] == [True, False]
-    assert await ts("await kv.getJson(text) === undefined", text=text)
+    assert await ts("await kv.get(text) === undefined", text=text)
 
 
 async def flags(kv: KV, ts: TypeScript, text: str) -> None:
@@ -356,6 +361,175 @@ async def test_an_update_keeps_a_time_in_its_index(example: Path, node: SecuredN
                 await ts(code, at=at, precise=precise)
 
 
+def collection(name: str, **values: str) -> str:
+    """Each index is unique, and is on the field with its name. `values` may use `one`."""
+    indexes = (
+        f"{field}: {{fields: ['{field}'], unique: true, values: (one) => [{value}]}}"
+        for field, value in values.items()
+    )
+    return f"(await Collection.open(kv, '{name}', {{{', '.join(indexes)}}}))"
+
+
+class Ticket(BaseModel):
+    seat: int = 1
+    tags: list[str] = []
+    at: datetime | None = None
+    holder: str = Field("", alias="holderName")
+
+
+async def test_a_running_writer_maintains_the_indexes_that_python_adds(
+    example: Path, node: SecuredNode
+) -> None:
+    indexes = {"at": Unique("at"), "tags": Index("tags"), "place": Index(("holder", "seat"))}
+    at = "2030-01-02T10:00:00.000001+01:00"
+    async with both(example, node) as (kv, ts):
+        ours = Collection(kv, "ticket", indexes=indexes, type=Ticket)
+        await ts(f"void (globalThis.tickets = {collection('ticket')})")
+        await ts("tickets.put('0', {})")
+        writes = (
+            ts("tickets.put(id, {holderName: id, tags: [id, id]})", id=n) for n in "123456789"
+        )
+        await asyncio.gather(ours.reindex(), *writes)
+        await ts("tickets.put('ann', {at, holderName: 'ann', tags: ['a', 'b']})", at=at)
+        assert [difference async for difference in ours.verify()] == []
+        assert [one.key for one in await ours.find("place", ("ann", 1))] == ["ann"]
+        with pytest.raises(UniqueViolation):
+            await ours.put("bob", Ticket.model_validate({"at": at}))
+        for record, message in [
+            ({"at": "2030-01-02T09:00:00.000001Z"}, "UNIQUE_VIOLATION"),
+            ({"at": "2030-02-30T09:00:00Z"}, 'index "at".*expected a time'),
+            ({"tags": [["a"]]}, 'index "tags"'),
+            ({"seat": 1.5}, 'index "place"'),
+        ]:
+            with pytest.raises(Thrown, match=message):
+                await ts("tickets.put('bob', record)", record=record)
+
+        await Collection(kv, "ticket", indexes=indexes | {"n": Index(len)}).reindex()
+        with pytest.raises(Thrown, match=r'needs the index "n".*drop_index'):
+            await ts("tickets.put('bob', {})")
+        await ours.drop_index("n")
+        assert await ts("tickets.put('bob', {}, 0n)")
+
+
+@pytest.mark.parametrize(
+    ("value", "stored", "is_shared"),
+    [
+        ("one.code", "a", True),
+        ("one.code", "2030-01-02T09:00:00Z", True),
+        ("new Date(one.code)", "2030-01-02T09:00:00Z", True),
+        ("one.code.toLowerCase()", "A", False),
+    ],
+)
+async def test_writers_without_an_index_keep_the_one_that_typescript_has_created(
+    example: Path, node: SecuredNode, value: str, stored: str, is_shared: bool
+) -> None:
+    record, owner = {"code": stored}, collection("key", code=value)
+    async with both(example, node) as (kv, ts):
+        await ts(f"{owner}.put('ann', one)", one=record)
+        # The second catalog is that of 0.5.0, which does not say how the field is read.
+        old = {"indexes": {"code": {"unique": True, "fields": ["code"], "complete": True}}}
+        for _ in range(2):
+            with pytest.raises(Thrown, match="UNIQUE_VIOL" if is_shared else "needs the index"):
+                await ts(f"{collection('key')}.put('bob', one)", one=record)
+            with pytest.raises(UniqueViolation if is_shared else kvorum.IndexRequired):
+                await Collection(kv, "key").put("bob", record)
+            with pytest.raises(Thrown, match="UNIQUE_VIOLATION"):
+                await ts(f"{owner}.put('bob', one)", one=record)
+            assert len((await ts(f"{owner}.find('code', {value})", one=record))["entries"]) == 1
+            await kv.put("collection:key", old)
+
+
+async def test_find_selects_what_python_selects(example: Path, node: SecuredNode) -> None:
+    indexes = {"email": Unique("email"), "place": Index(("email", "floor"))}
+    first = datetime.fromisoformat("2030-01-02T09:00:00Z")
+    async with both(example, node) as (kv, ts):
+        ours = Collection(kv, "{user}", indexes=indexes)
+        for floor, email in enumerate(["a", "ab", "b", "c"]):
+            await ours.put(email, {"email": email, "floor": floor})
+        selections: list[Any] = [{}, {"start": "ab"}, {"end": "b"}, {"prefix": "a"}]
+        selections += [{"start": "a", "end": "c", "reverse": True}]
+        for index, given, wanted in [
+            *(("email", one, one) for one in selections),
+            ("place", {"prefix": ["a"]}, {"prefix": ("a",)}),
+        ]:
+            find = partial(ts, index=index, given=given)
+            page = await find(f"{USERS}.find(index, {{...given, limit: 1}})")
+            keys = [one["id"] for one in page["entries"]]
+            assert len(keys) == 1
+            if page["cursor"]:
+                rest = await find(f"{USERS}.find(index, given, cursor)", cursor=page["cursor"])
+                keys += [one["id"] for one in rest["entries"]]
+            assert keys == [one.key for one in await ours.find(index, **wanted)]
+
+        await Collection(kv, "slot", indexes={"at": Unique("at")}, type=Ticket).put(
+            "ann", Ticket.model_validate({"at": first})
+        )
+        slots = collection("slot", at="new Date(one.at)")
+        assert (await ts(f"{slots}.find('at', {{start: new Date(0)}})"))["entries"]
+        with pytest.raises(Thrown, match="search it with a Date"):
+            await ts(f"{slots}.find('at', {{start: '2020-01-01'}})")
+
+        await ts(f"(globalThis.users = {USERS}).find('email', 'a')")
+        await Collection(kv, "{user}").drop_index("email")
+        with pytest.raises(Thrown, match="reindex"):
+            await ts("users.find('email', 'a')")
+
+
+async def test_the_catalog_needs_no_round_trip(example: Path, node: SecuredNode) -> None:
+    """A round trip begins when a call is sent while no other one is in flight."""
+    counting = """(() => {
+        const { connection } = kv, call = connection.call.bind(connection);
+        let inFlight = 0;
+        connection.call = (...given) => {
+            if (!inFlight++) globalThis.trips++;
+            return call(...given).finally(() => inFlight--);
+        };
+    })()"""
+    async with both(example, node) as (kv, ts):
+        await Collection(kv, "key", indexes={"a": Unique("a"), "b": Index("b")}).put("1", {"b": 1})
+        await ts(f"void (globalThis.keys = {collection('key', a='one.a')})")
+        await ts("keys.put('2', {a: 2, b: 2})")
+        await ts(counting)
+        for call in ("keys.put('3', {a: 3, b: 3})", "keys.find('a', 3)"):
+            assert await ts(f"(globalThis.trips = 0, await {call}, trips)") == 1
+
+
+async def test_changed_arguments_apply_to_existing_records(
+    example: Path, node: SecuredNode
+) -> None:
+    month = 30 * 86_400
+    long = f"new Cache(kv, 'c', {{ttlMs: {month}_000, maxTtlMs: {month}_000}})"
+    async with both(example, node) as (kv, ts):
+        assert await ts(f"await {long}.set('a', 1, ['t']) && {long}.set('b', 1, ['t', 'u'])")
+        assert await ts(f"{long}.getOrCompute('b', ['t', 'added'], () => 2)") == 2
+        assert [await Cache(kv, "c", ttl=month).get(key) for key in "ab"] == [1, 2]
+        await ts("new Cache(kv, 'c', {ttlMs: 1000, maxTtlMs: 1000}).invalidate('t')")
+        assert (await kv.ttl("cache:c:t:t") or 0) > 86_000
+        await kv.delete("cache:c:t:t")  # like its expiry
+        assert await ts(f"[await {long}.get('a'), await {long}.get('b')]") == [None, None]
+
+        for name, amount, outcome in [("a", 0, "4"), ("b", 1, "refused 4"), ("c", 3, "refused 4")]:
+            await Counter(kv, name).add(4)
+            add = f"new Counter(kv, name, {{ttlMs: 900_000}}).add({amount}n, {{max: 4n}})"
+            refused = "(e) => e.reason === 'OUT_OF_BOUNDS' && `refused ${e.metadata.value}`"
+            assert await ts(f"{add}.catch({refused})", name=name) == outcome
+            assert 0 < (await kv.ttl(f"counter:{name}") or 0) <= 900
+
+        old = SessionStore(kv, ttl=9000, name="{session}")
+        token, session = await old.create("ann")
+        await kv.delete(f"{{session}}:{session.id}:refreshed")
+        refresh = f"{SESSIONS}.refresh('~' + token)"
+        assert all(await asyncio.gather(*(ts(refresh, token=token) for _ in range(3))))
+        [limited] = await old.of_user("ann")
+        assert limited.created_at == session.created_at
+        assert 1800 <= (limited.expires_at - session.created_at).total_seconds() < 9000
+        brief = "new SessionStore(kv, {ttlMs: 1, lifetimeMs: 1}, '{session}')"
+        assert (await ts(f"{brief}.ofUser('ann')"))["sessions"] == []
+        assert not await ts(f"{brief}.update(token, () => ({{}}))", token=token)
+        assert await ts(f"{brief}.refresh(token)", token=token) is None
+        assert await old.get(token) is None
+
+
 async def test_the_ttls_and_the_list_of_a_collection(example: Path, node: SecuredNode) -> None:
     theirs = "(await Collection.open(kv, 'note', {}))"
     async with both(example, node) as (kv, ts):
@@ -453,7 +627,7 @@ async def test_batches_above_one_transaction(example: Path, node: SecuredNode) -
 
 async def test_mistakes_are_refused(example: Path, node: SecuredNode) -> None:
     async with both(example, node) as (kv, ts):
-        await Collection(kv, "old", indexes={"email": Unique("email")}).put("1", {})
+        await kv.put("text:1", "<p>", type="text")
         await batch_put(kv, {"{user}:1": {}, "flag:wrong": {"enabled": True}})
         for code, message in {
             "kv.deletePrefix('')": "all keys",
@@ -463,7 +637,22 @@ async def test_mistakes_are_refused(example: Path, node: SecuredNode) -> None:
             "new Counter(kv, 'a:b')": "colon",
             "new Counter(kv, 'a').add(2n ** 63n)": "too large",
             "new Counter(kv, 'a').add(-1n, {min: 0n})": "OUT_OF_BOUNDS, mayBeApplied: false",
-            "Collection.open(kv, 'old', {})": 'needs the index "email"',
+            "kv.put('a', 1, {ttl: 60})": 'unknown option "ttl"',
+            "kv.put('a', 1, 60)": "must be an object",
+            "kv.get('a', {type: 'text'})": 'unknown option "type"',
+            "kv.get(1)": "expected text",
+            "kv.delete('a', {revision: 1n})": 'unknown option "revision"',
+            "kv.list({prefix: 'a', start: 'b'})": 'unknown option "start"',
+            "kv.list({start: Buffer.from('b')})": 'unknown option "start"',
+            "kv.list({prefix: Buffer.from('a'), limit: 1})": "expected text",
+            "kv.list({limit: 0})": "positive",
+            "kv.list({prefix: 'text'})": 'in the key "text:1"',
+            "page(kv, 'a', {limit: 1})": 'unknown option "limit"',
+            "batchPut(kv, {a: 1}, {ttl: 1})": 'unknown option "ttl"',
+            "new Counter(kv, 'a', {ttl: 1})": 'unknown option "ttl"',
+            "new SessionStore(kv, {ttlMs: 1, lifetime: 1})": 'unknown option "lifetime"',
+            f"{USERS}.find('email', {{from: 'a'}})": 'unknown option "from"',
+            f"{USERS}.find('email', 'a', {{size: 1}})": 'unknown option "size"',
             f"{USERS}.find('email', 'ann')": "reindex",
             "setFlag(kv, 'new', {percentage: 101})": "from 0 to 100",
             "setFlag(kv, 'new', {percent: 1})": "a flag has exactly",

@@ -12,20 +12,23 @@ from typing import Any
 
 import pytest
 
-from kvorum import KV, DecodeError, InvalidArgument, OutOfBounds, SyncKV
+from kvorum import KV, DecodeError, InvalidArgument, OutOfBounds, SyncKV, UniqueViolation
 from kvorum.patterns import (
     Cache,
+    Collection,
     Counter,
     Election,
     Expiring,
     FeatureFlags,
     Lock,
     NearCache,
+    Paginator,
     Queue,
     RateLimiter,
     Semaphore,
     SessionStore,
     ShardedCounter,
+    Unique,
     batch_get,
     batch_put,
     chunked,
@@ -340,6 +343,26 @@ async def large_data(kv: KV) -> None:
     assert await chunked.get(kv, "d") in versions.values()
 
 
+async def collections(kv: KV) -> None:
+    old, new = Collection(kv, "user"), Collection(kv, "user", indexes={"email": Unique("email")})
+    await old.put("0", {"email": "0"})
+    await asyncio.gather(new.reindex(), *(old.put(name, {"email": name}) for name in "123"))
+    outcomes = await asyncio.gather(
+        old.put("a", {"email": "4"}), new.put("b", {"email": "4"}), return_exceptions=True
+    )
+    assert {type(outcome) for outcome in outcomes} == {int, UniqueViolation}
+    assert [entry.value["email"] for entry in await new.find("email")] == list("01234")
+
+
+async def pages(kv: KV) -> None:
+    await batch_put(kv, {f"row:{number}": number for number in range(5)})
+    cursor = (await Paginator(kv, "row:", page_size=2).page()).cursor
+    rest = await Paginator(kv, "row:", page_size=10).page(cursor)
+    assert [entry.value for entry in rest] == [2, 3, 4]
+    with pytest.raises(InvalidArgument):
+        await Paginator(kv, "other:").page(cursor)
+
+
 async def batches(kv: KV) -> None:
     await asyncio.gather(batch_put(kv, {"b:1": 1}), batch_put(kv, {"b:2": "<p>"}, type="text"))
     assert (await batch_get(kv, ["b:1"])).found["b:1"].value == 1
@@ -351,7 +374,7 @@ async def batches(kv: KV) -> None:
     "scenario",
     [
         *(caches, counters, expiring_values, rate_limits, sessions, flags, locks, elections),
-        *(queues, near_caches, large_data, batches),
+        *(queues, near_caches, large_data, collections, pages, batches),
     ],
 )
 async def test_two_definitions_at_once(kv: KV, scenario: Callable[[KV], Awaitable[None]]) -> None:

@@ -1,13 +1,32 @@
 // Reads and writes one namespace. Calls can run concurrently, and each write is applied once.
 import { randomBytes } from "node:crypto";
 import { Connection, KvorumError } from "./connection.js";
-import { checkName, type Expiry, expiry, fromJson, prefixRange, toJson, utf8 } from "./encoding.js";
+import {
+  checkName,
+  checkOptions,
+  type Entry,
+  entryOf,
+  type Expiry,
+  expiry,
+  type Paging,
+  paging,
+  prefixRange,
+  toJson,
+  utf8,
+} from "./encoding.js";
 import type {
   DeepPartial,
+  Record as StoredRecord,
   Transaction,
   TransactionResult,
 } from "./generated/kvorumpb/v1/command.js";
-import { GetRequest, KVService, ListRequest, TxnRequest } from "./generated/kvorumpb/v1/kv.js";
+import {
+  GetRequest,
+  KVService,
+  ListRequest,
+  type ListResponse,
+  TxnRequest,
+} from "./generated/kvorumpb/v1/kv.js";
 import { complete, type Options } from "./options.js";
 
 /** Forbids fields that the message lacks. TypeScript itself does this only in object literals. */
@@ -16,6 +35,20 @@ type Known<T, Message> = T extends Buffer | string | number | bigint | boolean |
   : T extends (infer Item)[]
     ? Known<Item, Message extends (infer Element)[] ? Element : never>[]
     : { [K in keyof T]: K extends keyof Message ? Known<T[K], NonNullable<Message[K]>> : never };
+
+/** The last page has an empty cursor. Other pages can be shorter than their limit too. */
+export type Page<T> = { entries: Entry<T>[]; cursor: string };
+/** One of the fields is required, because `list({})` is a ListRequest. */
+export type ListOptions = Paging & { prefix?: string } & (
+    { prefix: string } | { limit: number | undefined } | { cursor: string | undefined }
+  );
+
+const LIST_FIELDS = Object.keys(ListRequest.create());
+
+/** Throws if a call without options has got some. A number is the index that `map` passes. */
+function checkNoOptions([, options]: IArguments): void {
+  if (options != null && typeof options !== "number") checkOptions(options, []);
+}
 
 export class Kvorum {
   private clientId?: Promise<bigint>;
@@ -53,33 +86,57 @@ export class Kvorum {
   }
 
   /** Returns the value of a key, or undefined if the key is absent. */
-  async getJson<T>(key: string): Promise<T | undefined> {
-    const record = await this.get(utf8(key));
-    return record && fromJson<T>(record.value);
+  get<T = unknown>(key: string): Promise<T | undefined>;
+  /** Returns the whole record, with its value as bytes. */
+  get(key: Buffer): Promise<StoredRecord | undefined>;
+  async get(key: string | Buffer) {
+    checkNoOptions(arguments);
+    if (!(key instanceof Uint8Array)) return this.getJson(key);
+    const request = GetRequest.create({ namespace: this.namespace, key });
+    return (await this.connection.call(KVService.get, () => request)).record;
   }
 
   /** Creates or replaces a record, and returns its revision. */
-  async putJson(key: string, value: unknown, options: Expiry = {}): Promise<bigint> {
+  async put(key: string, value: unknown, options: Expiry = {}): Promise<bigint> {
     const put = { key: utf8(key), value: toJson(value), ...expiry(options) };
     return (await this.txn({ operations: [{ put }] })).revision;
   }
 
   /** Returns whether the key existed. */
   async delete(key: string): Promise<boolean> {
+    checkNoOptions(arguments);
     const { results } = await this.txn({ operations: [{ delete: { key: utf8(key) } }] });
     return results[0].delete!.deleted;
   }
 
-  /** Returns the whole record, with its value as bytes. */
-  async get(key: Buffer) {
-    const request = GetRequest.create({ namespace: this.namespace, key });
-    return (await this.connection.call(KVService.get, () => request)).record;
+  /** Returns a page of the keys with the prefix and their values, in the order of the keys. */
+  list<T = unknown>(options?: ListOptions): Promise<Page<T>>;
+  /** Sends a ListRequest of the protocol, whose keys and values are bytes. */
+  list<T extends DeepPartial<ListRequest>>(
+    fields: T & Known<T, ListRequest>,
+  ): Promise<ListResponse>;
+  async list(given: ListOptions | DeepPartial<ListRequest> = { prefix: "" }) {
+    const isPaged = Object.keys(given).some((name) => name === "limit" || name === "cursor");
+    if (typeof given.prefix !== "string" && !isPaged) {
+      const fields = checkOptions(given as DeepPartial<ListRequest>, LIST_FIELDS);
+      const request = ListRequest.create({ ...fields, namespace: this.namespace });
+      return this.connection.call(KVService.list, () => request);
+    }
+    const options = given as ListOptions;
+    const prefix = utf8(options.prefix ?? "");
+    const found: ListResponse = await this.list({ prefix, ...paging(options, "prefix") });
+    return { entries: found.records.map(entryOf), cursor: found.nextPageToken };
   }
 
-  async list<T extends DeepPartial<ListRequest>>(fields: T & Known<T, ListRequest>) {
-    const given: DeepPartial<ListRequest> = fields;
-    const request = ListRequest.create({ ...given, namespace: this.namespace });
-    return this.connection.call(KVService.list, () => request);
+  /** The same as `get` with a text key. */
+  async getJson<T>(key: string): Promise<T | undefined> {
+    const record = await this.get(utf8(key));
+    return record && entryOf<T>(record).value;
+  }
+
+  /** The same as `put`. */
+  putJson(key: string, value: unknown, options: Expiry = {}): Promise<bigint> {
+    return this.put(key, value, options);
   }
 
   /** Runs a transaction. If a check does not hold, `succeeded` of the result is false. */

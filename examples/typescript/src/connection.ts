@@ -70,11 +70,16 @@ export class KvorumError extends Error {
   }
 }
 
+/** Returns an error that the client reports in the place of a node. */
+export function refusal(code: status, details: string): KvorumError {
+  const fields = { code, details, metadata: new Metadata() };
+  return new KvorumError(Object.assign(new Error(details), fields));
+}
+
 /** The error of a call that was never sent, because too many calls were ahead of it. */
 function notSent(): KvorumError {
   const details = "the call was not sent, because it has waited too long for earlier calls";
-  const fields = { code: status.RESOURCE_EXHAUSTED, details, metadata: new Metadata() };
-  return new KvorumError(Object.assign(new Error(details), fields));
+  return refusal(status.RESOURCE_EXHAUSTED, details);
 }
 
 type Channel = { address: string; client: Client; openedAt: number };

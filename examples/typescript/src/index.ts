@@ -1,11 +1,11 @@
 // The public names of the package.
-export { Kvorum } from "./client.js";
+export { Kvorum, type ListOptions, type Page } from "./client.js";
 export { KvorumError } from "./connection.js";
-export { fromJson, prefixRange, toJson, utf8 } from "./encoding.js";
+export { type Entry, fromJson, prefixRange, toJson, utf8 } from "./encoding.js";
 export type { Options } from "./options.js";
 export { batchDelete, batchGet, BatchInterrupted, batchPut } from "./patterns/batch.js";
 export { Cache } from "./patterns/cache.js";
-export { Collection, type Index, type IndexValue } from "./patterns/collection.js";
+export { Collection, type Index, type IndexRange, type IndexValue } from "./patterns/collection.js";
 export { Counter } from "./patterns/counter.js";
 export { Expiring } from "./patterns/expiring.js";
 export { deleteFlag, evaluate, type Flag, readFlag, setFlag } from "./patterns/flags.js";

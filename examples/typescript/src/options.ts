@@ -1,6 +1,7 @@
 // The options of `Kvorum.connect`, and the environment variables that it shares with Python.
 import { readFileSync } from "node:fs";
 import type { ConnectionOptions } from "./connection.js";
+import { checkOptions } from "./encoding.js";
 
 export interface Options extends Partial<ConnectionOptions> {
   /** Such as "kvorum://h1:7100,h2:7100/shop". The default is the variable KVORUM_TARGET. */
@@ -8,11 +9,13 @@ export interface Options extends Partial<ConnectionOptions> {
   namespace?: string;
 }
 
+const NAMES = "target addresses namespace tls serverName token tokenFile timeoutMs".split(" ");
 const DEFAULT_PORT = 7100;
 const ADDRESS = /^(\w[\w.-]*|\[[^\]]+\])(:\d+)?$/;
 
 /** Completes the options from the target and the environment, unless they have `addresses`. */
 export function complete(options: Options, env = process.env): Options & ConnectionOptions {
+  checkOptions(options, NAMES);
   if (options.addresses) {
     if (options.target) throw new Error("give either a target or addresses");
     return { ...options, addresses: options.addresses };

@@ -16,3 +16,13 @@ kv.txn({ operations: [{ get: { key } }, ...[put].map((put) => ({ put }))] });
 const list = { start: key, pageSize: 10 };
 // @ts-expect-error: this would list all keys.
 kv.list(list);
+
+// @ts-expect-error: the record would never expire.
+kv.put("a", 1, { ttl: 60 });
+// @ts-expect-error: the two forms of a list cannot be mixed.
+kv.list({ prefix: "a:", pageSize: 10 });
+
+// The compiler must tell the forms apart.
+kv.list({ limit: 1 }).then(({ entries, cursor }) => kv.list({ prefix: entries[0].key, cursor }));
+kv.list({}).then(({ records }) => kv.get(records[0].key).then((record) => record?.revision));
+kv.list({ reverse: true }).then(({ nextPageToken }) => nextPageToken);

@@ -1,7 +1,7 @@
 // Reads, writes or deletes many keys. A batch that fits into one transaction is atomic. A larger
 // one is divided into chunks, which are sent one after the other.
 import type { Kvorum } from "../client.js";
-import { type Expiry, expiry, fromJson, toJson, utf8 } from "../encoding.js";
+import { checkOptions, type Expiry, expiry, fromJson, toJson, utf8 } from "../encoding.js";
 
 type Item = { key: Buffer; value?: Buffer };
 /** With `atomic`, a batch that is too large for one transaction fails with LIMIT_EXCEEDED. */
@@ -43,9 +43,9 @@ export async function batchPut(
   options: BatchOptions & Expiry = {},
 ): Promise<void> {
   const pairs = items instanceof Map ? [...items] : Object.entries(items);
-  const ttl = expiry(options);
+  const ttl = expiry(options, "atomic");
   const puts = pairs.map(([key, value]) => ({ key: utf8(key), value: toJson(value), ...ttl }));
-  await write(kv, "put", chunks(puts, options));
+  await write(kv, "put", chunks(puts, { atomic: options.atomic }));
 }
 
 export async function batchDelete(kv: Kvorum, keys: string[], options: BatchOptions = {}) {
@@ -68,7 +68,8 @@ async function write(kv: Kvorum, kind: "put" | "delete", all: Item[][]): Promise
   }
 }
 
-function chunks<T extends Item>(items: T[], { atomic }: BatchOptions): T[][] {
+function chunks<T extends Item>(items: T[], options: BatchOptions): T[][] {
+  const { atomic } = checkOptions(options, ["atomic"]);
   const transactions = divide(items, TRANSACTION);
   if (transactions.length <= 1) return transactions;
   return atomic ? [items] : divide(items, CHUNK);

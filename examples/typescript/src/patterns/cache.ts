@@ -1,7 +1,7 @@
 // A cache with tags. After an invalidation, no program gets a value that was computed before it.
 import { setTimeout as sleep } from "node:timers/promises";
 import type { Kvorum } from "../client.js";
-import { below, fromJson, positive, sha256, toJson } from "../encoding.js";
+import { below, checkOptions, fromJson, positive, sha256, toJson } from "../encoding.js";
 import { TransactionResult } from "../generated/kvorumpb/v1/command.js";
 
 type Metadata = { tags?: Record<string, number> | null; at?: number | null; stale?: boolean };
@@ -9,6 +9,9 @@ type Metadata = { tags?: Record<string, number> | null; at?: number | null; stal
 const NULL = toJson(null);
 const MAX_TAG_BYTES = 4052;
 const MAX_FUTILE_WAITS = 2;
+/** Every program keeps an invalidation this long. A longer entry needs the records of its tags. */
+const MIN_TAG_MS = 86_400_000;
+const REMEMBERED_TAGS = 10_000;
 
 /** Returns the tag, or its hash if it would not fit into the metadata as JSON in ASCII. */
 export function storedTag(tag: string): string {
@@ -16,20 +19,34 @@ export function storedTag(tag: string): string {
   return size <= MAX_TAG_BYTES ? tag : sha256(tag).toString("hex");
 }
 
+const reading = (keys: Buffer[]) => ({ operations: keys.map((key) => ({ get: { key } })) });
+
+/** Returns the result of each get of a transaction. */
+function recordsOf({ results }: TransactionResult) {
+  return results.filter(({ get }) => get).map(({ get }) => get!.record);
+}
+
 export class Cache<T> {
   private readonly ttlMs: bigint;
-  private readonly maxTtlMs: bigint;
+  private readonly tagMs: bigint;
   private readonly leaseMs: bigint;
+  /** Whether a new entry is only valid while all its tags have records. */
+  private readonly needsRecords: boolean;
+  /** Tags that probably have a record. A wrong guess costs a round trip. */
+  private readonly recorded = new Set<string>();
 
-  /** All programs must use the same `maxTtlMs`. The default is that of Python. */
+  /** `maxTtlMs` is the longest `ttlMs`, one day by default. */
   constructor(
     private readonly kv: Kvorum,
     private readonly name: string,
-    { ttlMs, maxTtlMs = 86_400_000 }: { ttlMs: number; maxTtlMs?: number },
+    options: { ttlMs: number; maxTtlMs?: number },
   ) {
+    const { ttlMs, maxTtlMs = MIN_TAG_MS } = checkOptions(options, ["ttlMs", "maxTtlMs"]);
     kv.checkPattern(name, { allowEviction: true });
     if (ttlMs > maxTtlMs) throw new RangeError("ttlMs is longer than maxTtlMs");
-    [this.ttlMs, this.maxTtlMs] = [positive(ttlMs), positive(maxTtlMs)];
+    this.ttlMs = positive(ttlMs);
+    this.tagMs = positive(kv.evicts ? maxTtlMs : Math.max(maxTtlMs, MIN_TAG_MS));
+    this.needsRecords = kv.evicts || ttlMs > MIN_TAG_MS;
     this.leaseMs = positive(Math.min(30_000, maxTtlMs));
   }
 
@@ -37,30 +54,37 @@ export class Cache<T> {
     return (await this.read(id)).value;
   }
 
-  /** If several callers miss the entry, one of them computes it, and the others wait. */
+  /**
+   * If several callers miss the entry, one of them computes it, and the others wait. An entry that
+   * lacks one of the tags counts as missing.
+   */
   async getOrCompute(id: string, tags: string[], compute: () => T | Promise<T>): Promise<T> {
     const [entry, lease] = [this.key("e", id), this.key("l", id)];
     const names = [...new Set(tags.map(storedTag))];
     const keys = names.map((tag) => this.key("t", tag));
     const awaited = new Set<bigint>();
     for (; ; await sleep(100)) {
-      const seen = await this.read(id);
+      const seen = await this.read(id, names);
       if (seen.value !== undefined) return seen.value;
-      const taken = await this.kv.get(lease);
+      const [taken, ...records] = recordsOf(await this.kv.txn(reading([lease, ...keys])));
       if (taken) {
         // If no value can be stored, the callers must not compute one after another.
         if (awaited.add(taken.revision).size > MAX_FUTILE_WAITS) return compute();
         continue;
       }
-      await this.createTags(keys);
+      const creating = this.creating(
+        keys,
+        keys.filter((_, i) => this.needsRecords && !records[i]),
+      );
       const begun = await this.kv.txn({
         checks: [
           { key: entry, revision: seen.revision },
           { key: lease, exists: false },
+          ...creating.checks,
         ],
         operations: [
-          ...keys.map((key) => ({ get: { key } })),
           { put: { key: lease, value: NULL, ttlMs: this.leaseMs } },
+          ...creating.operations,
         ],
       });
       if (!begun.succeeded) continue;
@@ -86,9 +110,7 @@ export class Cache<T> {
     const [entry, lease] = [this.key("e", id), this.key("l", id)];
     const names = [...new Set(tags.map(storedTag))];
     const keys = names.map((tag) => this.key("t", tag));
-    await this.createTags(keys);
-    const gets = keys.map((key) => ({ get: { key } }));
-    const read = gets.length ? await this.kv.txn({ operations: gets }) : TransactionResult.create();
+    const read = keys.length ? await this.capture(keys) : TransactionResult.create();
     const { checks, operations } = this.putEntry(entry, value, names, read);
     const { succeeded } = await this.kv.txn({
       // A tag that was invalidated and has expired since the read has the revision 0 again.
@@ -109,48 +131,65 @@ export class Cache<T> {
     await this.kv.txn({ operations: [this.putTag(this.key("t", storedTag(tag)))] });
   }
 
-  private async read(id: string): Promise<{ revision: bigint; value?: T }> {
+  private async read(id: string, needed: string[] = []): Promise<{ revision: bigint; value?: T }> {
     const entry = await this.kv.get(this.key("e", id));
     if (!entry) return { revision: 0n };
     const { key, revision, metadata } = entry;
     const written = metadata.length ? fromJson<Metadata>(metadata) : {};
     const [tags, at, stale] = [written.tags ?? {}, written.at ?? Infinity, written.stale];
+    if (!needed.every((tag) => Object.hasOwn(tags, tag))) return { revision };
+    const isLong = !entry.expireTimeMs || entry.expireTimeMs - entry.updateTimeMs > MIN_TAG_MS;
     const { succeeded, results } = await this.kv.txn({
       checks: [{ key, revision }, ...(stale ? [{ key: this.key("f", id), exists: true }] : [])],
       operations: Object.keys(tags).map((tag) => ({ get: { key: this.key("t", tag) } })),
     });
     const isCurrent = (captured: number, i: number) => {
       const tag = results[i].get!.record;
-      if (!tag) return !this.kv.evicts;
+      if (!tag) return !this.kv.evicts && !isLong;
       return tag.revision === BigInt(captured) && captured < revision && tag.updateTimeMs <= at;
     };
     const isHit = succeeded && Object.values(tags).every(isCurrent);
     return { revision, value: isHit ? fromJson<T>(entry.value) : undefined };
   }
 
-  /** With eviction, an entry is only valid while all its tags have records. */
-  private async createTags(keys: Buffer[]): Promise<void> {
-    if (!this.kv.evicts) return;
-    for (const key of keys) {
-      await this.kv.txn({ checks: [{ key, exists: false }], operations: [this.putTag(key)] });
+  /** Reads the tags, and creates the records that a new entry needs. */
+  private async capture(keys: Buffer[]): Promise<TransactionResult> {
+    if (!this.needsRecords) return this.kv.txn(reading(keys));
+    if (this.recorded.size > REMEMBERED_TAGS) this.recorded.clear();
+    let absent = keys.filter((key) => !this.recorded.has(`${key}`));
+    for (const key of absent) this.recorded.add(`${key}`);
+    for (;;) {
+      const otherwise = absent.length ? reading(keys).operations : [];
+      const read = await this.kv.txn({ ...this.creating(keys, absent), otherwise });
+      const records = recordsOf(read);
+      absent = keys.filter((_, i) => !records[i]);
+      if (!absent.length) return read;
     }
   }
 
-  /** Returns the transaction that stores an entry. The first results of `read` are its tags. */
+  /** Returns the transaction that creates the `absent` tags, and reads all tags. */
+  private creating(keys: Buffer[], absent: Buffer[]) {
+    return {
+      checks: absent.map((key) => ({ key, exists: false })),
+      operations: [...absent.map((key) => this.putTag(key)), ...reading(keys).operations],
+    };
+  }
+
+  /** Returns the transaction that stores an entry. `read` has read its tags. */
   private putEntry(entry: Buffer, value: T, tags: string[], read: TransactionResult) {
-    const checks = tags.map((tag, i) => ({
-      key: this.key("t", tag),
-      revision: read.results[i].get!.record?.revision ?? 0n,
+    const checks = recordsOf(read).map((record, i) => ({
+      key: this.key("t", tags[i]),
+      revision: record?.revision ?? 0n,
     }));
     const captured = Object.fromEntries(tags.map((tag, i) => [tag, Number(checks[i].revision)]));
     const metadata = toJson({ tags: captured, at: Number(read.logTimeMs) });
-    const touches = checks.map(({ key }) => ({ touch: { key, ttlMs: this.maxTtlMs } }));
+    const touches = checks.map(({ key }) => ({ touch: { key, ttlMs: this.tagMs } }));
     const put = { key: entry, value: toJson(value), metadata, ttlMs: this.ttlMs };
-    return { checks, operations: [...(this.kv.evicts ? touches : []), { put }] };
+    return { checks, operations: [...(this.needsRecords ? touches : []), { put }] };
   }
 
   private putTag(key: Buffer) {
-    return { put: { key, value: NULL, ttlMs: this.maxTtlMs } };
+    return { put: { key, value: NULL, ttlMs: this.tagMs } };
   }
 
   private key(kind: "e" | "f" | "l" | "t", text: string): Buffer {

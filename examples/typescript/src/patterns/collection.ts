@@ -1,102 +1,81 @@
-// Records with secondary indexes. All programs that write must define the same indexes.
+// Records with secondary indexes. Each write and search checks the version of the catalog.
 import { isDeepStrictEqual } from "node:util";
 import type { Kvorum } from "../client.js";
 import {
   below,
-  checkName,
   escapePart,
   type Expiry,
   expiry,
   fromJson,
-  prefixRange,
+  type Paging,
+  paging,
   toJson,
   unescapePart,
   utf8,
 } from "../encoding.js";
+import type { IndexEntry } from "../generated/kvorumpb/v1/command.js";
+import { typeOf } from "../json.js";
+import { Catalog, CatalogChanged, catalogKey, distinct, type Index } from "./catalog.js";
+import {
+  checkComparable,
+  type IndexRange,
+  indexRange,
+  type IndexValue,
+  indexValue,
+  isAboutTime,
+} from "./index-values.js";
 
-type Part = string | number | bigint | boolean | Date;
-/** An array stands for a tuple of Python. */
-export type IndexValue = Part | Part[];
+export { type Index, type IndexRange, type IndexValue, indexValue };
 
-export interface Index<T> {
-  /** The fields of Python's `Index`, or null if it has a function. */
-  fields: string[] | null;
-  unique: boolean;
-  /** Returns all values by which the record is found. Null and undefined are left out. */
-  values(record: T): (IndexValue | null | undefined)[];
-}
-
-type Definition = { fields?: string[] | null; unique?: boolean; complete?: boolean };
-type Definitions = Record<string, Definition>;
-type Catalog = { indexes?: Definitions | null; reindexing?: { indexes?: Definitions } | null };
-
-const PAGE_SIZE = 100;
 /** Matches a time in an index value, whether it was a Date or text. */
 const TIME = /\d{4}-?\d\d-?\d\dT\d\d/;
 
-export function indexValue(value: IndexValue): Buffer {
-  if (typeof value === "string" && !value.startsWith("\0")) return utf8(value);
-  return utf8("\0" + [value].flat().map(ordered).join(""));
-}
-
-function ordered(part: Part): string {
-  if (typeof part === "string") return `s${part.replaceAll("\0", "\0\xff")}\0`;
-  if (part instanceof Date) return `d${part.toISOString().replace(/[-:Z]/g, "")}000Z`;
-  const integer = BigInt(part);
-  const isRounded = typeof part === "number" && !Number.isSafeInteger(part);
-  if (isRounded || integer !== BigInt.asIntN(64, integer)) {
-    throw new RangeError("the integer is too large for an index value");
-  }
-  const digits = `${integer}`.replace("-", "");
-  if (integer >= 0) return `c${"abcdefghijklmnopqrs"[digits.length - 1]}${digits}`;
-  return `c${"ZYXWVUTSRQPONMLKJIH"[digits.length - 1]}${digits.replace(/./g, (d) => `${9 - +d}`)}`;
+/** Text is a cursor. */
+function pagingOf(options: Paging | string | null): Paging {
+  return typeof options === "string" ? { cursor: options } : (options ?? {});
 }
 
 export class Collection<T> {
-  private stored: Definitions = {};
-
   private constructor(
     private readonly kv: Kvorum,
     private readonly name: string,
     private readonly indexes: Record<string, Index<T>>,
+    /** The version that was read last. */
+    private catalog: Catalog<T>,
   ) {}
 
-  /** Throws if other programs rely on an index that `indexes` lacks. */
+  /** Writes also maintain the indexes on fields that other programs have added to the catalog. */
   static async open<T>(kv: Kvorum, name: string, indexes: Record<string, Index<T>>) {
     kv.checkPattern(name);
-    const key = utf8(`collection:${name}`);
-    if (!(await kv.get(key))) {
-      const all = Object.entries(indexes).map(([index, { fields, unique }]) => [
-        checkName(index),
-        { fields, unique, complete: true },
-      ]);
-      const value = toJson({ indexes: Object.fromEntries(all), reindexing: null });
-      const isEmpty = { range: prefixRange(`${name}:`), exists: false };
-      await kv.txn({
-        checks: [{ key, exists: false }, isEmpty],
-        operations: [{ put: { key, value } }],
-      });
-    }
-    const collection = new Collection(kv, name, indexes);
-    await collection.readCatalog();
-    return collection;
+    return new Collection(kv, name, indexes, await Catalog.read(kv, name, indexes));
   }
 
   /**
-   * Writes a record, or fails with the reason UNIQUE_VIOLATION.
+   * Writes a record, or fails with the reason UNIQUE_VIOLATION. Throws a TypeError if this program
+   * cannot compute an index of the catalog.
    * Returns false if the record does not have the given `revision`. An absent record has 0n.
    */
   async put(id: string, record: T, revision?: bigint, options: Expiry = {}): Promise<boolean> {
     const key = utf8(`${this.name}:${escapePart(id)}`);
-    const value = toJson(record);
-    const indexEntries = this.indexEntries(record);
-    if (!isDeepStrictEqual(indexEntries, this.indexEntries(fromJson(value)))) {
-      throw new TypeError(`an index of "${this.name}" uses a getter or a field that is not stored`);
+    const [value, ttl] = [toJson(record), expiry(options)];
+    if (typeOf(revision) === "Object") throw new TypeError("the options follow the revision");
+    for (let catalog = this.catalog, isFresh = false; ; isFresh = true) {
+      if (isFresh) catalog = this.catalog = await Catalog.read(this.kv, this.name, this.indexes);
+      const indexEntries = await this.entries(catalog, key, record, value).catch((error) => {
+        // A write is refused only because of a version that it has read itself.
+        if (error instanceof CatalogChanged || (error instanceof TypeError && !isFresh)) return;
+        throw error;
+      });
+      if (!indexEntries) continue;
+      const { succeeded, failedCheck } = await this.kv.txn({
+        checks: [
+          { key: catalogKey(this.name), revision: catalog.revision },
+          ...(revision === undefined ? [] : [{ key, revision }]),
+        ],
+        operations: [{ put: { key, value, indexEntries, ...ttl } }],
+      });
+      if (succeeded || failedCheck) return succeeded;
     }
-    if (indexEntries.some((entry) => TIME.test(`${entry.value}`))) await this.checkTimes(key);
-    const checks = revision === undefined ? [] : [{ key, revision }];
-    const put = { key, value, indexEntries, ...expiry(options) };
-    return (await this.kv.txn({ checks, operations: [{ put }] })).succeeded;
   }
 
   async get(id: string) {
@@ -108,23 +87,38 @@ export class Collection<T> {
     await this.kv.txn({ operations: [{ delete: { key: below(`${this.name}:`, id) } }] });
   }
 
-  /** Returns a page of the records with this value. The last page has an empty cursor. */
-  async find(name: string, value: IndexValue, cursor = "") {
-    if (!this.stored[name]?.complete) await this.readCatalog();
-    if (!this.stored[name]?.complete) throw new Error(`the index "${name}" needs Python's reindex`);
-    const index = { index: `${this.name}:${name}`, value: indexValue(value) };
-    const found = await this.kv.list({ index, pageSize: PAGE_SIZE, pageToken: cursor });
+  /**
+   * Returns a page of the records with a value or in a range, in the order of the index. A record
+   * is returned once for each selected value. Only the last page has an empty cursor.
+   */
+  async find(
+    name: string,
+    wanted: IndexValue | (IndexRange & Paging),
+    options: Paging | string = {},
+  ) {
+    if (!Object.hasOwn(this.indexes, name))
+      throw new Error(`"${this.name}" has no index "${name}"`);
+    const given = typeOf(wanted) === "Object" ? (wanted as IndexRange & Paging) : undefined;
+    const page = given
+      ? paging({ ...given, ...pagingOf(options) }, "start", "end", "prefix")
+      : paging(pagingOf(options));
+    const index = `${this.name}:${name}`;
+    const range = given && indexRange(given);
+    const value = given ? undefined : indexValue(wanted as IndexValue);
+    const times = (range ? [range.start, range.end] : [value!]).filter(isAboutTime);
+    const [found, sample] = await Promise.all([
+      this.search(name, () => this.kv.list({ index: { index, value, range }, ...page })),
+      times.length ? this.kv.list({ index: { index }, pageSize: 1 }) : undefined,
+    ]);
+    const stored = sample?.records[0]?.indexEntries.find((one) => one.index === index);
+    if (stored) for (const bound of times) checkComparable(name, bound, stored.value);
     return { entries: found.records.map((one) => this.entry(one)), cursor: found.nextPageToken };
   }
 
   /** Returns a page of all records, ordered by their keys. Only the last has an empty cursor. */
-  async list(cursor = "") {
+  async list(options: Paging | string = {}) {
     const prefix = `${this.name}:`;
-    const found = await this.kv.list({
-      prefix: utf8(prefix),
-      pageSize: PAGE_SIZE,
-      pageToken: cursor,
-    });
+    const found = await this.kv.list({ prefix: utf8(prefix), ...paging(pagingOf(options)) });
     // A key such as `user:1:profile` is no record of the collection, unless it is in an index.
     const records = found.records.filter(
       ({ key, indexEntries }) =>
@@ -134,29 +128,62 @@ export class Collection<T> {
     return { entries: records.map((one) => this.entry(one)), cursor: found.nextPageToken };
   }
 
-  private indexEntries(record: T) {
-    return Object.entries(this.indexes).flatMap(([index, { values, unique }]) =>
-      values(record)
-        .flatMap((value) => (value == null ? [] : [indexValue(value)]))
-        .filter((value, i, all) => all.findIndex((other) => other.equals(value)) === i)
-        .map((value) => ({ index: `${this.name}:${index}`, value, unique })),
-    );
+  /** Reads a page and the catalog at the same time. Throws if the page may lack a record. */
+  private async search<Page extends { revision: bigint }>(
+    index: string,
+    read: () => Promise<Page>,
+  ) {
+    const start = catalogKey(this.name);
+    const range = { start, end: Buffer.concat([start, utf8("\0")]) };
+    for (;;) {
+      let [page, listed] = await Promise.all([read(), this.kv.list({ range })]);
+      if (listed.revision < page.revision) listed = await this.kv.list({ range });
+      const [record] = listed.records;
+      if (record?.revision !== this.catalog.revision) {
+        this.catalog = record
+          ? new Catalog(this.kv, this.name, this.indexes, record)
+          : await Catalog.read(this.kv, this.name, this.indexes);
+      }
+      // A page that was merged from partitions has the revision -1.
+      if (page.revision >= 0 && this.catalog.revision > page.revision) continue;
+      if (this.catalog.canSearch(index)) return page;
+      throw new Error(`the index "${index}" needs Python's reindex, or the catalog's definition`);
+    }
+  }
+
+  private async entries(catalog: Catalog<T>, key: Buffer, record: T, value: Buffer) {
+    const [readBack, functions] = [fromJson<T>(value), catalog.functions()];
+    for (const { values } of Object.values(this.indexes)) {
+      if (!isDeepStrictEqual(distinct(values(record)), distinct(values(readBack)))) {
+        throw new TypeError(
+          `an index of "${this.name}" uses a getter or a field that is not stored`,
+        );
+      }
+    }
+    const entries = await catalog.entries(readBack);
+    if (this.timesIn(entries, functions).length) await this.checkTimes(key, functions);
+    return entries;
+  }
+
+  /** Returns the entries in these indexes that have a time. */
+  private timesIn(entries: IndexEntry[], indexes: string[]) {
+    return entries
+      .map(({ index, value }) => ({ index: index.slice(this.name.length + 1), value }))
+      .filter(({ index, value }) => indexes.includes(index) && TIME.test(`${value}`));
   }
 
   /**
-   * Throws if the writer of the stored record has indexed its times differently. JSON does not show
-   * whether text stands for a time, and replacing such an entry would free a unique value.
+   * Throws if the writer of the stored record has indexed its times differently. The catalog cannot
+   * describe a function, and replacing such an entry would free a unique value.
    */
-  private async checkTimes(key: Buffer): Promise<void> {
+  private async checkTimes(key: Buffer, functions: string[]): Promise<void> {
     const stored = await this.kv.get(key);
     if (!stored) return;
-    for (const { index, value } of stored.indexEntries) {
-      const own = Object.keys(this.indexes).find((name) => index === `${this.name}:${name}`);
-      if (!own || !TIME.test(`${value}`)) continue;
-      const derived = this.indexes[own].values(fromJson(stored.value));
-      if (!derived.some((one) => one != null && indexValue(one).equals(value))) {
+    for (const { index, value } of this.timesIn(stored.indexEntries, functions)) {
+      const derived = distinct(this.indexes[index].values(fromJson(stored.value)));
+      if (!derived.some((one) => one.equals(value))) {
         throw new TypeError(
-          `${key} would lose its time in the index "${own}": all programs must index it either ` +
+          `${key} would lose its time in the index "${index}": all programs must index it either ` +
             "as text, or as a time without microseconds, which is new Date(text) here",
         );
       }
@@ -166,20 +193,5 @@ export class Collection<T> {
   private entry({ key, value, revision }: { key: Buffer; value: Buffer; revision: bigint }) {
     const id = unescapePart(key.toString().slice(this.name.length + 1));
     return { id, value: fromJson<T>(value), revision };
-  }
-
-  private async readCatalog(): Promise<void> {
-    const record = await this.kv.get(utf8(`collection:${this.name}`));
-    if (!record) return;
-    const { indexes, reindexing } = fromJson<Catalog>(record.value);
-    for (const [name, stored] of Object.entries({ ...indexes, ...reindexing?.indexes })) {
-      const own = this.indexes[name];
-      const [unique, fields] = [stored.unique ?? false, stored.fields ?? null];
-      const isSame = own?.unique === unique && isDeepStrictEqual(own.fields, fields);
-      if (!isSame && (stored.complete || reindexing?.indexes?.[name])) {
-        throw new Error(`"${this.name}" needs the index "${name}": ${JSON.stringify(stored)}`);
-      }
-    }
-    this.stored = indexes ?? {};
   }
 }

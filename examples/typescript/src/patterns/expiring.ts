@@ -1,6 +1,15 @@
 // Values that expire by the clock of the cluster.
 import type { Kvorum } from "../client.js";
-import { below, checkName, escapePart, fromJson, positive, toJson, utf8 } from "../encoding.js";
+import {
+  below,
+  checkName,
+  checkOptions,
+  escapePart,
+  fromJson,
+  positive,
+  toJson,
+  utf8,
+} from "../encoding.js";
 
 export class Expiring<T> {
   private readonly prefix: string;
@@ -12,7 +21,7 @@ export class Expiring<T> {
     options: { ttlMs: number },
   ) {
     this.prefix = `expiring:${checkName(name)}:`;
-    this.ttlMs = positive(options.ttlMs);
+    this.ttlMs = positive(checkOptions(options, ["ttlMs"]).ttlMs);
   }
 
   async put(id: string, value: T): Promise<void> {

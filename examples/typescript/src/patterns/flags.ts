@@ -43,7 +43,7 @@ export async function setFlag(kv: Kvorum, name: string, rules: Partial<Flag>, se
     description: "",
   };
   const given = fromJson<Partial<Flag>>(toJson(rules)); // This leaves out undefined fields.
-  return kv.putJson(keyOf(kv, name, set), decode(name, toJson({ ...defaults, ...given })));
+  return kv.put(keyOf(kv, name, set), decode(name, toJson({ ...defaults, ...given })));
 }
 
 /** Returns whether the flag existed. */

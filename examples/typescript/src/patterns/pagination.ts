@@ -1,15 +1,17 @@
 // Pages of the keys with a prefix.
 import type { Kvorum } from "../client.js";
-import { fromJson, utf8 } from "../encoding.js";
+import { checkOptions } from "../encoding.js";
 
 const MAX_PAGE_SIZE = 100;
 
 /** `cursor` and `size` may come from a web client. The last page has an empty cursor. */
-export async function page<T>(kv: Kvorum, prefix: string, { cursor = "", size = 20 } = {}) {
-  const pageSize = Math.min(Math.max(Math.trunc(size) || 1, 1), MAX_PAGE_SIZE);
-  const found = await kv.list({ prefix: utf8(prefix), pageSize, pageToken: cursor });
-  return {
-    entries: found.records.map(({ key, value }) => ({ key: `${key}`, value: fromJson<T>(value) })),
-    cursor: found.nextPageToken,
-  };
+export async function page<T>(
+  kv: Kvorum,
+  prefix: string,
+  options: { cursor?: string; size?: number } = {},
+) {
+  const { cursor = "", size = 20 } = checkOptions(options, ["cursor", "size"]);
+  const limit = Math.min(Math.max(Math.trunc(size) || 1, 1), MAX_PAGE_SIZE);
+  const found = await kv.list<T>({ prefix, limit, cursor });
+  return { entries: found.entries.map(({ key, value }) => ({ key, value })), cursor: found.cursor };
 }

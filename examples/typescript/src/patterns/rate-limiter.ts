@@ -1,6 +1,6 @@
 // Allows each identifier at most `limit` events in any window, for all programs together.
 import type { Kvorum } from "../client.js";
-import { below, checkName, positive } from "../encoding.js";
+import { below, checkName, checkOptions, positive } from "../encoding.js";
 import { RateLimit_Algorithm } from "../generated/kvorumpb/v1/command.js";
 
 export class RateLimiter {
@@ -10,6 +10,7 @@ export class RateLimiter {
     private readonly options: { limit: number; windowMs: number },
   ) {
     checkName(name);
+    checkOptions(options, ["limit", "windowMs"]);
   }
 
   async check(identifier: string, cost = 1) {

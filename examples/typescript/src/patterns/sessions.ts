@@ -1,14 +1,26 @@
-// Login sessions. Only `create` writes the life record, so no late request can restore a session.
+// Login sessions. Every write checks that its session exists, so no late request can restore one.
 import { randomBytes } from "node:crypto";
 import { crc32 } from "node:zlib";
 import type { Kvorum } from "../client.js";
-import { escapePart, fromJson, positive, prefixRange, sha256, toJson, utf8 } from "../encoding.js";
+import {
+  checkOptions,
+  escapePart,
+  fromJson,
+  positive,
+  prefixRange,
+  sha256,
+  toJson,
+  utf8,
+} from "../encoding.js";
 
 type Data = Record<string, unknown>;
-type Life = { user?: string | null; idle_ms: number; ends?: boolean };
+type Session = { id: string; user: string | null; data: Data };
+type Life = { user?: string | null; idle_ms: number; ends?: boolean; created_ms?: number | null };
 
 const MAX_DATA_BYTES = 256 * 1024;
 const PAGE_SIZE = 100;
+/** The TTL of an end record counts from its write, which follows the read that has computed it. */
+const END_TOLERANCE_MS = 1000;
 
 export function tokenOf(random: Buffer): string {
   const checksum = Buffer.alloc(4);
@@ -16,7 +28,9 @@ export function tokenOf(random: Buffer): string {
   return Buffer.concat([random, checksum]).toString("base64url");
 }
 
-export function keysOf(name: string, token: string) {
+/** The cookie of Python's SessionMiddleware can have a tilde before the token. */
+export function keysOf(name: string, cookie: string) {
+  const token = cookie.replace(/^~/, "");
   const id = token.slice(0, 16);
   const parts = [`life:${sha256(token).toString("hex")}`, "data", "end", "refreshed"];
   const [life, data, end, refreshed] = parts.map((part) => utf8(`${name}:${id}:${part}`));
@@ -33,13 +47,20 @@ function encode(data: Data): Buffer {
   return value;
 }
 
+/** A life record that was never written again is as old as its session. */
+function createdMs({ value, updateTimeMs }: { value: Buffer; updateTimeMs: bigint }): number {
+  return fromJson<Life>(value).created_ms ?? Number(updateTimeMs);
+}
+
 export class SessionStore {
+  /** `lifetimeMs` also ends sessions that were created with a longer one or with none. */
   constructor(
     private readonly kv: Kvorum,
     private readonly options: { ttlMs: number; lifetimeMs?: number },
     private readonly name = "session",
   ) {
     kv.checkPattern(name);
+    checkOptions(options, ["ttlMs", "lifetimeMs"]);
   }
 
   /** Returns the token, which only the browser of the user may get. */
@@ -63,22 +84,32 @@ export class SessionStore {
   }
 
   /** Returns the session and restarts its idle time. Returns undefined if there is no session. */
-  async refresh(token: string) {
+  async refresh(token: string): Promise<Session | undefined> {
     const found = await this.read(token);
     if (!found) return undefined;
-    const { keys, life, data, checks } = found;
+    const { keys, stored, life, data, checks, leftMs, needsEnd } = found;
+    if (leftMs <= 0) return this.destroy(token).then(() => undefined);
     if (found.isDue) {
-      const ttlMs = positive(life.idle_ms);
-      const touches = [keys.life, keys.data].map((key) => ({ touch: { key, ttlMs } }));
-      const operations = [...touches, putMark(keys.refreshed, life.idle_ms / 10)];
-      if (!(await this.kv.txn({ checks, operations })).succeeded) return undefined;
+      const [key, ttlMs] = [keys.life, positive(life.idle_ms)];
+      const value = toJson({ ...life, ends: true, created_ms: createdMs(stored) });
+      const put = { key, value, ttlMs, indexEntries: stored.indexEntries };
+      const { succeeded } = await this.kv.txn({
+        checks: needsEnd ? [...checks, { key, revision: stored.revision }] : checks,
+        operations: [
+          ...(needsEnd ? [{ put }, putMark(keys.end, leftMs)] : [{ touch: { key, ttlMs } }]),
+          { touch: { key: keys.data, ttlMs } },
+          putMark(keys.refreshed, life.idle_ms / 10),
+        ],
+      });
+      // A concurrent request may have stored the new end first.
+      if (!succeeded) return needsEnd ? this.refresh(token) : undefined;
     }
     return { id: keys.id, user: life.user ?? null, data: fromJson<Data>(data.value) };
   }
 
   /** Sets the fields that `change` returns. Returns false if there is no session. */
   async update(token: string, change: (data: Data) => Data): Promise<boolean> {
-    for (let found; (found = await this.read(token));) {
+    for (let found; (found = await this.read(token)) && found.leftMs > 0;) {
       const { key, value, revision } = found.data;
       const data = fromJson<Data>(value);
       const changed = change({ ...data });
@@ -98,14 +129,16 @@ export class SessionStore {
 
   /** Returns a page of the sessions of a user. Only the last page has an empty cursor. */
   async ofUser(user: string, cursor = "") {
-    const { lives, next } = await this.lives({ prefix: utf8(`${escapePart(user)}:`) }, cursor);
+    const prefix = utf8(`${escapePart(user)}:`);
+    const { lives, next, nowMs } = await this.lives({ prefix }, cursor);
     const operations = lives.flatMap(({ id }) =>
       ["data", "end"].map((part) => ({ get: { key: utf8(`${this.name}:${id}:${part}`) } })),
     );
     const results = lives.length ? (await this.kv.txn({ operations })).results : [];
-    const sessions = lives.flatMap(({ id, value }, i) => {
+    const sessions = lives.flatMap(({ id, record }, i) => {
       const [data, end] = results.slice(2 * i, 2 * i + 2).map(({ get }) => get!.record);
-      const hasEnded = !data || (fromJson<Life>(value).ends && !end);
+      const isOver = this.leftMs(record, nowMs) <= 0;
+      const hasEnded = !data || isOver || (fromJson<Life>(record.value).ends && !end);
       return hasEnded ? [] : [{ id, user, data: fromJson<Data>(data.value) }];
     });
     return { sessions, cursor: next };
@@ -132,11 +165,11 @@ export class SessionStore {
   private async lives(selection: { prefix?: Buffer; value?: Buffer }, pageToken = "") {
     const index = { index: `${this.name}.user`, ...selection };
     const found = await this.kv.list({ index, pageSize: PAGE_SIZE, pageToken });
-    const lives = found.records.flatMap(({ key, value }) => {
-      const [name, id, part] = key.toString().split(":");
-      return name === this.name && part === "life" ? [{ id, value }] : [];
+    const lives = found.records.flatMap((record) => {
+      const [name, id, part] = record.key.toString().split(":");
+      return name === this.name && part === "life" ? [{ id, record }] : [];
     });
-    return { lives, next: found.nextPageToken };
+    return { lives, next: found.nextPageToken, nowMs: found.logTimeMs };
   }
 
   private async end(sessions: { id: string }[]): Promise<number> {
@@ -147,16 +180,24 @@ export class SessionStore {
     return results.filter(({ deleteRange }) => deleteRange!.deleted > 0).length;
   }
 
+  /** Returns the time until the session reaches the lifetime of this store. */
+  private leftMs(life: { value: Buffer; updateTimeMs: bigint }, nowMs: bigint): number {
+    return createdMs(life) + (this.options.lifetimeMs ?? Infinity) - Number(nowMs);
+  }
+
   private async read(token: string) {
-    if (!/^[\w-]{64}$/.test(token)) return undefined;
+    if (!/^~?[\w-]{64}$/.test(token)) return undefined;
     const keys = keysOf(this.name, token);
-    const { records } = await this.kv.list({ range: keys.range });
+    const { records, logTimeMs } = await this.kv.list({ range: keys.range });
     const find = (key: Buffer) => records.find((record) => record.key.equals(key));
-    const [stored, data] = [find(keys.life), find(keys.data)];
+    const [stored, data, end] = [keys.life, keys.data, keys.end].map(find);
     const life = stored && fromJson<Life>(stored.value);
-    if (!life || !data || (life.ends && !find(keys.end))) return undefined;
+    if (!life || !data || (life.ends && !end)) return undefined;
+    const leftMs = this.leftMs(stored, logTimeMs);
+    const storedMs = life.ends && end?.expireTimeMs ? end.expireTimeMs - logTimeMs : Infinity;
+    const needsEnd = storedMs > leftMs + END_TOLERANCE_MS;
     const needed = life.ends ? [keys.life, keys.end] : [keys.life];
     const checks = needed.map((key) => ({ key, exists: true }));
-    return { keys, life, data, checks, isDue: !find(keys.refreshed) };
+    return { keys, stored, life, data, checks, leftMs, needsEnd, isDue: !find(keys.refreshed) };
   }
 }

@@ -1,0 +1,80 @@
+// The values of index entries, whose bytes have the order of the values.
+import { prefixRange, utf8 } from "../encoding.js";
+
+type Part = string | number | bigint | boolean | Date;
+/** An array stands for a tuple of Python. */
+export type IndexValue = Part | Part[];
+/** From `start` (included) to `end` (excluded), or the beginning of a text or of a tuple. */
+export type IndexRange = { start?: IndexValue; end?: IndexValue; prefix?: string | Part[] };
+
+export const RFC_3339 = /^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d+))?(Z|[+-]\d\d:\d\d)$/;
+const PART = /s(?:[^\0]|\0\xff)*\0|c[A-Za-z]\d+|d[^Z]+Z/g;
+/** Matches a part that is a time, or text that may stand for one. */
+const ABOUT_TIME = /^(d|s\d{4}(-\d\d|\0?$))/;
+
+/** A time from JSON, with the microseconds that Python indexes. */
+export class StoredTime extends Date {
+  readonly microseconds: string;
+
+  constructor(text: unknown) {
+    const [, local, fraction = "", zone] = (typeof text === "string" && RFC_3339.exec(text)) || [];
+    const digits = fraction.padEnd(6, "0");
+    super(`${local}.${digits.slice(0, 3)}${zone}`);
+    // JavaScript would turn 30 February into a day of March.
+    if (Number.isNaN(+this) || !new Date(`${local}Z`).toISOString().startsWith(local!)) {
+      throw new RangeError("expected a time such as 2030-01-07T09:00:00Z");
+    }
+    this.microseconds = digits.slice(3, 6);
+  }
+}
+
+export function indexValue(value: IndexValue): Buffer {
+  if (typeof value === "string" && !value.startsWith("\0")) return utf8(value);
+  return utf8("\0" + [value].flat().map(ordered).join(""));
+}
+
+function ordered(part: Part): string {
+  if (typeof part === "string") return `s${part.replaceAll("\0", "\0\xff")}\0`;
+  if (part instanceof Date) {
+    const microseconds = part instanceof StoredTime ? part.microseconds : "000";
+    return `d${part.toISOString().replace(/[-:Z]/g, "")}${microseconds}Z`;
+  }
+  if (typeof part === "object") throw new TypeError("expected text, an integer or a time");
+  const integer = BigInt(part);
+  const isRounded = typeof part === "number" && !Number.isSafeInteger(part);
+  if (isRounded || integer !== BigInt.asIntN(64, integer)) {
+    throw new RangeError("the integer is too large for an index value");
+  }
+  const digits = `${integer}`.replace("-", "");
+  if (integer >= 0) return `c${"abcdefghijklmnopqrs"[digits.length - 1]}${digits}`;
+  return `c${"ZYXWVUTSRQPONMLKJIH"[digits.length - 1]}${digits.replace(/./g, (d) => `${9 - +d}`)}`;
+}
+
+/** Returns the stored bounds. An empty bound is open. */
+export function indexRange({ start, end, prefix }: IndexRange) {
+  const bound = (value?: IndexValue) => (value == null ? Buffer.alloc(0) : indexValue(value));
+  if (prefix == null || prefix === "") return { start: bound(start), end: bound(end) };
+  if (start != null || end != null) throw new TypeError("give either a prefix, or start and end");
+  if (Array.isArray(prefix)) {
+    return { start: indexValue(prefix), end: Buffer.concat([indexValue(prefix), utf8("\xff")]) };
+  }
+  if (utf8(prefix)[0] === 0) throw new RangeError("a prefix cannot begin with NUL");
+  return prefixRange(prefix);
+}
+
+function partsOf(value: Buffer): string[] {
+  return value[0] === 0 ? (`${value}`.match(PART) ?? []) : [`s${value}`];
+}
+
+export const isAboutTime = (value: Buffer) => partsOf(value).some((part) => ABOUT_TIME.test(part));
+
+/** Refuses to compare a time with text. All times sort before all text, whatever it says. */
+export function checkComparable(index: string, bound: Buffer, sample: Buffer): void {
+  const stored = partsOf(sample);
+  for (const [i, given] of partsOf(bound).entries()) {
+    if (ABOUT_TIME.test(given) && ABOUT_TIME.test(stored[i]) && given[0] !== stored[i][0]) {
+      const [has, wanted] = given[0] === "s" ? ["times", "a Date"] : ["text", "text"];
+      throw new TypeError(`the index "${index}" has ${has}: search it with ${wanted}`);
+    }
+  }
+}
