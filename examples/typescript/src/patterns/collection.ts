@@ -136,6 +136,7 @@ export class Collection<T> {
     const start = catalogKey(this.name);
     const range = { start, end: Buffer.concat([start, utf8("\0")]) };
     for (;;) {
+      const known = this.catalog.revision;
       let [page, listed] = await Promise.all([read(), this.kv.list({ range })]);
       if (listed.revision < page.revision) listed = await this.kv.list({ range });
       const [record] = listed.records;
@@ -145,7 +146,8 @@ export class Collection<T> {
           : await Catalog.read(this.kv, this.name, this.indexes);
       }
       // A page that was merged from partitions has the revision -1.
-      if (page.revision >= 0 && this.catalog.revision > page.revision) continue;
+      const { revision } = this.catalog;
+      if (page.revision < 0 ? revision !== known : revision > page.revision) continue;
       if (this.catalog.canSearch(index)) return page;
       throw new Error(`the index "${index}" needs Python's reindex, or the catalog's definition`);
     }
