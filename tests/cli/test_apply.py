@@ -35,17 +35,17 @@ class Operator:
         env = {f"KVORUM_{name.upper()}": value for name, value in own.items()}
         return await asyncio.to_thread(kvorum, *arguments, env=env)
 
-    async def apply(self, refusal: str = "", token: str = "", **content: Any) -> str:
-        """Also checks that a refused file, or a second run, changes nothing."""
+    async def apply(self, *options: str, error: str = "", token: str = "", **content: Any) -> str:
+        """Also checks that a second run changes nothing."""
         path = self.folder / "file.json"
         path.write_text(json.dumps(content))
+        ran = await self.run("apply", str(path), *options, token=token)
+        assert ran.status == bool(error), ran.err
+        assert error in " ".join(ran.err.split())
         before = await self.state()
-        ran = await self.run("apply", str(path), token=token)
-        assert ran.status == bool(refusal), ran.err
-        assert refusal in " ".join(ran.err.split())
-        if not refusal:
-            before = await self.state()
-            assert (await self.run("apply", str(path))).out == "the cluster matches the file\n"
+        again = await self.run("apply", str(path), *options, token=token if error else "")
+        assert again.status == ran.status
+        assert again.out in ("", "the cluster matches the file\n", "the file is applied\n")
         assert await self.state() == before
         return ran.out + ran.err
 
@@ -85,14 +85,14 @@ async def test_the_documented_file_and_the_removal_of_its_parts(operator: Operat
     assert (await operator.run(*put, token=token)).status == 0
     assert (await operator.run("flag", "list", token=token)).status == 0
     assert (await operator.run("put", "k", "v", token=token)).status == 1
-    await operator.apply("only administrators may apply", token=token)
+    await operator.apply(error="only administrators may apply", token=token)
 
     shop = {"shop": {"roles": ["web"], "token_files": ["shop.token"]}}
     web = {"web": {"namespaces": {"shop": {"read": [""]}}}}
     assert "removed role operator" in await operator.apply(owner="ops", roles=web, users=shop)
     assert (await operator.run(*put, token=token)).status == 1
     assert (await operator.run("flag", "list", token=token)).status == 1
-    await operator.apply("users.shop: declare the role 'web'", owner="ops", users=shop)
+    await operator.apply(error="users.shop: declare the role 'web'", owner="ops", users=shop)
 
     await operator.apply()
     assert await operator.user_of(token) == "shop"
@@ -109,7 +109,7 @@ async def test_tokens_are_replaced_and_move_to_a_renamed_user(operator: Operator
     new = operator.token("0")
     printed += await operator.apply(owner="ops", users={"a": user})
     assert [await operator.user_of(token) for token in (*old[:2], new)] == ["", "a", "a"]
-    await operator.apply("belongs to the user a", users={"b": user})
+    await operator.apply(error="belongs to the user a", users={"b": user})
     printed += await operator.apply(owner="ops", users={"b": user})
     assert await operator.user_of(new) == "b"
     await operator.run("token", "revoke", new)  # by mistake, instead of its ID
@@ -124,11 +124,99 @@ async def test_tokens_are_replaced_and_move_to_a_renamed_user(operator: Operator
 async def test_an_administrator_declares_and_replaces_its_own_token(operator: Operator) -> None:
     old = operator.token("t", operator.node.tokens["administrator"])
     user = {"roles": ["administrator"], "token_files": ["t"]}
-    await operator.apply("belongs to the user administrator", users={"other": user})
+    await operator.apply(error="belongs to the user administrator", users={"other": user})
     await operator.apply(token=old, users={"administrator": user})
     same_id = operator.token("t", old[:-43] + secrets.token_urlsafe(32))
     await operator.apply(token=old, users={"administrator": user})
     assert [await operator.user_of(token) for token in (old, same_id)] == ["", "administrator"]
+
+
+WEB = {"web": {"namespaces": {"default": {"write": [""]}}}}
+MISTAKES: dict[str, dict[str, Any]] = {
+    "users.a: token_files[0]: cannot read": {"users": {"a": {"token_files": ["missing"]}}},
+    "users.a: token_files[0]: a token needs": {"users": {"a": {"token_files": ["file.json"]}}},
+    "users.a: unknown key": {"users": {"a": {"token_file": "a"}}},
+    "users.a: declare the role": {"users": {"a": {"roles": ["wbe"], "token_files": ["a"]}}},
+    "has the same token": {"users": {"a": {"token_files": ["a"]}, "A": {"token_files": ["a"]}}},
+    "roles.a: namespaces.b: read must": {"roles": {"a": {"namespaces": {"b": {"read": 1}}}}},
+    "roles.a: declare the namespace": {"roles": {"a": {"namespaces": {"b": {"read": [""]}}}}},
+    "namespaces.a: quota": {"namespaces": {"a": {"quota": "2G"}}},
+    "namespaces.cache: partitions is 0": {"namespaces": {"cache": {"partitions": 2}}},
+    "only 1 of 2 voters": {"namespaces": {"new": {}}},
+}
+
+
+@pytest.mark.slow
+async def test_no_mistake_delays_a_revocation_or_ends_other_access(operator: Operator) -> None:
+    await operator.apply(namespaces={"cache": {}})
+    kept, users = operator.token("a"), {name: {"token_files": [name]} for name in ("a", "shop")}
+    for error, mistake in MISTAKES.items():
+        leaked = operator.token("shop")
+        await operator.apply(owner="ops", roles=WEB, users=users | {"gone": {}})
+        fresh = operator.token("shop")
+        content = mistake | {"users": users | mistake.get("users", {})}
+        printed = await operator.apply("--nodes=2", "--wait=0", error=error, owner="ops", **content)
+        changes = [line.split()[0] for line in printed.splitlines()[:3]]
+        assert sorted(changes) == ["removed", "removed", "revoked"], printed
+        holders = [await operator.user_of(token) for token in (leaked, fresh, kept)]
+        assert holders == ["", "shop", "a"]
+
+
+@pytest.mark.parametrize("content", [None, b"", b"\xff"])
+async def test_an_unusable_file_ends_its_token_on_request(
+    operator: Operator, content: bytes | None
+) -> None:
+    tokens, users = [*map(operator.token, "ab")], {"shop": {"token_files": ["a", "b"]}}
+    await operator.apply(users=users)
+    file = operator.folder / "a"
+    file.unlink() if content is None else file.write_bytes(content)
+    await operator.apply("--revoke-unusable", error="users.shop: token_files[0]", users=users)
+    assert [await operator.user_of(token) for token in tokens] == ["", "shop"]
+
+
+async def test_the_caller_keeps_its_access_until_it_has_a_replacement(operator: Operator) -> None:
+    old, second, _ = map(operator.token, ("own", "second", "other"))
+    own = {"roles": ["administrator"], "token_files": ["own"]}
+    await operator.apply(owner="ops", users={"ann": own | {"token_files": ["own", "second"]}})
+    for users in (
+        {"ann": own | {"token_files": ["missing"]}},
+        {"ann": {"roles": ["typo"], "token_files": ["other"]}},
+        {"renamed": own | {"token_files": ["missing"]}},
+    ):
+        kept = "users.ann: the access of the caller is kept"
+        await operator.apply("--revoke-unusable", error=kept, token=old, owner="ops", users=users)
+        assert await operator.user_of(second) == ""
+    new, path = operator.token("own"), operator.folder / "file.json"
+    users = {"ann": own, "broken": {"token_files": ["missing"]}}
+    path.write_text(json.dumps({"users": users, "namespaces": {"new": {}}}))
+    ran = await operator.run("apply", str(path), "--nodes=2", "--wait=0", token=old)
+    assert "only 1 of 2 voters" in ran.err
+    assert [await operator.user_of(token) for token in (old, new)] == ["", "ann"]
+
+
+async def test_a_revision_applies_each_version_of_an_entry_once(operator: Operator) -> None:
+    users = {name: {"roles": ["web"], "token_files": [name]} for name in "ab"}
+    file = {"owner": "ops", "namespaces": {"shop": {}}, "roles": WEB, "users": users}
+    first, revoked = map(operator.token, "ab")
+    await operator.apply("--revision=1", **file)
+    for command in (
+        "namespace set shop --quota=2GiB",
+        "role set web --read=a",
+        f"token revoke {token_id(revoked)}",
+    ):
+        assert (await operator.run(*command.split())).status == 0
+    assert await operator.apply("--revision=1", **file) == "the file is applied\n"
+
+    for token in (secrets.token_hex(32), first):
+        operator.token("a", token)
+        printed = await operator.apply("--revision=1", **file)
+        assert [line.split()[0] for line in printed.splitlines()] == ["revoked", "added", "the"]
+    printed = await operator.apply("--revision=2", **file)
+    assert all(text in printed for text in ("set namespace shop", "set role web", "of b"))
+
+    await operator.apply("--revision=2", error="declare the role", **file | {"roles": {}})
+    assert "set user a" in await operator.apply("--revision=2", **file)
+    await operator.apply("--revision=2", error="needs a file with an owner")
 
 
 async def test_a_waiting_run_ends_access_and_follows_the_file(operator: Operator) -> None:
@@ -189,10 +277,11 @@ async def test_options_of_namespaces(operator: Operator) -> None:
         ("evict is true, and cannot be changed", {"evict": False}),
     ):
         await operator.apply(
-            refusal, namespaces={"a": {}, "cache": cache | change}, users={"u": {}}
+            error=refusal, namespaces={"cache": cache | change, "shop": {"quota": "3GiB"}}
         )
+        assert "3 GiB" in (await operator.run("namespace", "list")).out
     typo = {"web": {"namespaces": {"shpo": {"read": [""]}}}}
-    await operator.apply("roles.web: declare the namespace 'shpo'", roles=typo)
+    await operator.apply(error="roles.web: declare the namespace 'shpo'", roles=typo)
 
 
 @pytest.mark.slow

@@ -1,6 +1,7 @@
 """A release of the Helm chart in the Kubernetes namespace `kvorum`, as an operator controls it."""
 
 import json
+import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -25,6 +26,13 @@ class Release:
 
     def until_applied(self) -> None:
         self.plane.must(f"kubectl rollout status deployment/{self.name}-apply --timeout 5m")
+
+    def new_token(self, secret: str) -> str:
+        """Create or overwrite a Secret, and return its token."""
+        token = secrets.token_hex(32)
+        self.plane.must(f"""kubectl create secret generic {secret} --from-literal token={token} \
+            --dry-run=client --output yaml | kubectl apply -f -""")
+        return token
 
     @contextmanager
     def without_first_node(self) -> Iterator[None]:

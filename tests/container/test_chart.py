@@ -8,6 +8,7 @@ leaves out the slow tests.
 import json
 import re
 import secrets
+import shlex
 import shutil
 from collections.abc import Iterator
 from functools import partial
@@ -120,9 +121,10 @@ def test_a_rollback_returns_to_the_installation(plane: ControlPlane, release: Re
 @pytest.mark.slow
 def test_the_same_values_change_nothing(plane: ControlPlane, release: Release) -> None:
     def state() -> tuple[object, ...]:
-        declared = [release.execute(f"kvorum {kind} list --json") for kind in ("user", "role")]
-        manifest = re.sub(r"kvorum/revision: .*", "", plane.must("helm get manifest kvorum"))
-        return manifest, release.uids(), declared
+        manifest = re.sub(r"- revision-\d+", "", plane.must("helm get manifest kvorum"))
+        roles = json.loads(release.execute("kvorum role list --json"))
+        declared = [role for role in roles if role["name"] != "applied-by-helm"]
+        return manifest, release.uids(), release.execute("kvorum user list --json"), declared
 
     release.upgrade(WAIT)  # From now on, the manifest has the finished Job with all its defaults.
     before = state()
@@ -157,14 +159,8 @@ def test_a_mistyped_image_is_named_and_rolled_back(plane: ControlPlane, release:
 def test_the_newest_declaration_wins_while_a_pod_is_down(
     plane: ControlPlane, release: Release, application: Application
 ) -> None:
-    def new_token(secret: str) -> str:
-        token = secrets.token_hex(32)
-        plane.must(f"""kubectl create secret generic {secret} --from-literal token={token} \
-            --dry-run=client --output yaml | kubectl apply -f -""")
-        return token
-
     mailer = "--set users.mailer.roles[0]=web,users.mailer.tokenSecrets[0].name"
-    first, second = new_token("first"), new_token("second")
+    first, second = release.new_token("first"), release.new_token("second")
     with release.without_first_node():
         # Helm gives up waiting for the pod.
         options = f"{mailer}=first,namespaces.billing.quota=1GiB --wait --timeout 1m"
@@ -178,13 +174,52 @@ def test_the_newest_declaration_wins_while_a_pod_is_down(
         assert application.accepts(second)
         assert not application.accepts(first)
 
-        third = new_token("second")
+        third = release.new_token("second")
         wait_for(lambda: not application.accepts(second))
     assert [*map(application.accepts, (first, second, third))] == [False, False, True]
 
-    fourth = new_token("second")
+    fourth = release.new_token("second")
     release.upgrade(WAIT)
     assert [*map(application.accepts, (third, fourth))] == [False, True]
+
+
+@pytest.mark.slow
+def test_a_token_is_revoked_while_another_secret_is_missing(
+    plane: ControlPlane, release: Release, application: Application
+) -> None:
+    """Neither this nor a restart of the pod undoes a quota that was set with a command."""
+    deleted, leaked = release.new_token("retired"), release.new_token("leaky")
+    for_user = "users.{0}.roles[0]=web,users.{0}.tokenSecrets[0].name={0}".format
+    release.upgrade(f"--set {for_user('retired')},{for_user('leaky')} {WAIT}")
+    assert [*map(application.accepts, (deleted, leaked))] == [True, True]
+    release.execute("kvorum namespace set shop --quota 7GiB")
+
+    plane.must("kubectl delete secret retired")
+    fresh = release.new_token("leaky")
+    wait_for(lambda: not application.accepts(deleted))
+    wait_for(lambda: application.accepts(fresh))
+    assert not application.accepts(leaked)
+    assert "users.retired" in plane.must("kubectl logs deployment/kvorum-apply")
+    available = "deployment/kvorum-apply --output jsonpath={.status.availableReplicas}"
+    wait_for(lambda: not plane.must(f"kubectl get {available}"))  # The alert depends on it.
+
+    returned = release.new_token("retired")
+    plane.must(documented("kubectl rollout restart --namespace kvorum deployment/kvorum-apply"))
+    release.until_applied()
+    assert application.accepts(returned)
+    assert "7 GiB" in release.execute("kvorum namespace list")
+    release.upgrade(WAIT)
+    assert "7 GiB" not in release.execute("kvorum namespace list")
+
+
+@pytest.mark.slow
+def test_a_generated_client_uses_the_headless_service_with_tls(plane: ControlPlane) -> None:
+    page = (ROOT / "docs/other-languages.md").read_text()
+    config = shlex.quote(re.findall(r"^```json\n(.*?)^```", page, re.M | re.S)[0])
+    client = Path(__file__).with_name("generated_client.py").read_text()
+    for name in ("kvorum-peers.kvorum.svc", "kvorum-peers.kvorum.svc.cluster.local"):
+        command = f"kubectl exec -n shop ledger --stdin -- python - dns:///{name}:7100 {config}"
+        plane.must(command, client)
 
 
 @pytest.mark.slow
@@ -333,11 +368,13 @@ def test_an_installation_of_the_first_chart_is_upgraded(plane: ControlPlane) -> 
 
     def state() -> tuple[object, ...]:
         commands = ("kvorum get greeting --namespace shop", "kvorum user list", "cat /certs/ca.crt")
-        return release.until_complete(), release.uids(), *map(release.execute, commands)
+        return release.until_complete(), *map(release.execute, commands)
 
     before = state()
     release.upgrade(WAIT)
     assert state() == before
+    peers = f"{release.name}-peers.kvorum.svc.cluster.local"
+    release.execute(f"kvorum get greeting --target kvorum://{peers}:7100/shop")
     plane.must(f"helm rollback {release.name} {WAIT}")
     plane.must(f"helm upgrade {release.name} {CHART} {values} {WAIT}")
     assert state() == before

@@ -42,7 +42,8 @@ def test_the_rules_select_existing_objects() -> None:
     [job] = manifests.read("components/backup/cronjob.yaml")
     assert {*re.findall(r'cronjob="([^"]*)"', text)} == {job["metadata"]["name"]}
     assert {*re.findall(r"\bkube_(\w+)", text)} == {
-        *("cronjob_created", "cronjob_status_last_successful_time", "statefulset_replicas")
+        *("cronjob_created", "cronjob_status_last_successful_time", "statefulset_replicas"),
+        "deployment_status_replicas_available",
     }
     assert {rule["labels"]["severity"] for rule in rules()} == {"warning", "critical"}
 
@@ -53,6 +54,7 @@ def test_a_rule_uses_only_labels_of_its_result(rule: Object) -> None:
     text = " ".join(rule["annotations"].values())
     used = {*re.findall(r"\$labels\.(\w+)", text)}
     kept = {"namespace"} if rule["alert"] == "KvorumBackupMissing" else KEPT | {"peer"}
+    kept |= {"deployment"} if "kube_deployment" in rule["expr"] else set()
     outer = re.match(r"\s*(?:sum|max|min|count) by \(([^)]*)\) \(", rule["expr"])
     if outer is not None and "group_right" not in rule["expr"]:
         kept = {label.strip() for label in outer[1].split(",")}
@@ -201,17 +203,31 @@ def test_only_the_namespace_with_problems_is_reported(tmp_path: Path) -> None:
 
 
 @needs_promtool
-def test_only_a_lasting_problem_of_a_node_is_reported(tmp_path: Path) -> None:
-    tested = [rule for rule in rules() if rule["alert"] == "KvorumNodeProblem"]
+@pytest.mark.parametrize(
+    ("alert", "metric", "lasting", "brief"),
+    [
+        ("KvorumNodeProblem", 'kvorum_server_problems{member="%s"}', "1x15", "_x15 1"),
+        (
+            "KvorumDeclarationNotApplied",
+            'kube_deployment_status_replicas_available{deployment="kvorum-apply", member="%s"}',
+            "1 0x14",
+            "0x9 1 0x4",
+        ),
+    ],
+)
+def test_only_a_lasting_problem_is_reported(
+    tmp_path: Path, alert: str, metric: str, lasting: str, brief: str
+) -> None:
+    tested = [rule for rule in rules() if rule["alert"] == alert]
     (tmp_path / "rules.json").write_text(json.dumps({"groups": [{"name": "a", "rules": tested}]}))
     series = [
-        {"series": f'kvorum_server_problems{{kind="{kind}", member="n1"}}', "values": values}
-        for kind, values in (("slow_disk", "1 1 1"), ("lagging", "_ _ 1"))
+        {"series": metric % "a", "values": lasting},
+        {"series": metric % "b", "values": brief},
     ]
     firing = {
-        "expr": 'count by (kind, member) (ALERTS{alertstate="firing"})',
-        "eval_time": "2m",
-        "exp_samples": [{"labels": '{kind="slow_disk", member="n1"}', "value": 1}],
+        "expr": 'count by (member) (ALERTS{alertstate="firing"})',
+        "eval_time": "15m",
+        "exp_samples": [{"labels": '{member="a"}', "value": 1}],
     }
     run_promtool(
         tmp_path, [{"interval": "1m", "input_series": series, "promql_expr_test": [firing]}]

@@ -303,6 +303,7 @@ def test_a_pod_gets_a_valid_certificate_from_the_ca_of_helm(tmp_path: Path) -> N
     tls = kvorum.TLS(ca=certs / "ca.crt", cert=certs / "tls.crt", key=certs / "tls.key")
     for host in (
         "kvorum-7.kvorum-peers.kvorum.svc",
+        "kvorum-peers.kvorum.svc.cluster.local",
         "kvorum.kvorum",
         "kvorum.kvorum.svc.cluster.local",
     ):

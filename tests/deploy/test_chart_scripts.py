@@ -89,8 +89,11 @@ def test_a_pod_applies_only_its_own_declaration_and_is_ready_afterward(
     monkeypatch.setattr(reconcile, "RETRY_SECONDS", 0)
     monkeypatch.setattr(reconcile, "wait_for_change", Mock())
     monkeypatch.setattr(subprocess, "call", apply := Mock(return_value=status))
-    reconcile.reconcile(file, hashlib.sha256(b"own").hexdigest())
+    reconcile.reconcile(file, hashlib.sha256(b"own").hexdigest(), "1")
     assert apply.called == (content == "own")
+    for call in apply.call_args_list:
+        variables = {"KVORUM_APPLY_REVISION": "1", "KVORUM_APPLY_REVOKE_UNUSABLE": "true"}
+        assert call.kwargs["env"] == os.environ | variables
     assert applied.exists() == (apply.called and status == 0)
 
 

@@ -16,6 +16,7 @@
     lost_groups.py        recovers the groups that have lost their majority
     declaration.py        reads and checks the file of `kvorum apply`
     reconciliation.py     changes a cluster so that it matches this file
+    applied_entries.py    records in the cluster which parts of this file are applied
 
 Rule of this package: the commands are clients of a store. The commands that run a node or change
 its data directory are in kvorum_node/commands/.

@@ -11,6 +11,7 @@ from kvorum.cli.common import console
 from kvorum.cli.common.durations import METAVAR, seconds
 from kvorum.cli.common.options import ClusterOption
 from kvorum.cli.common.store import choose_target, with_path
+from kvorum.errors import InvalidArgument
 
 
 def apply(
@@ -30,24 +31,52 @@ def apply(
             min=1, metavar="N", help="Before creating a namespace, wait until N voters are running."
         ),
     ] = 1,
+    revision: Annotated[
+        str,
+        typer.Option(
+            envvar="KVORUM_APPLY_REVISION",
+            metavar="TEXT",
+            help="Skip the entries that were applied with the same TEXT, and are unchanged in the"
+            " file. This keeps changes that were made with commands since then.",
+            show_default=False,
+        ),
+    ] = "",
+    revoke_unusable: Annotated[
+        bool,
+        typer.Option(
+            "--revoke-unusable",
+            envvar="KVORUM_APPLY_REVOKE_UNUSABLE",
+            help="Revoke the token of a file that is missing or invalid.",
+        ),
+    ] = False,
     target: ClusterOption = None,
 ) -> None:
     """Create or update the namespaces, roles and users that a file declares.
 
-    The command checks the whole file first, and prints each change. It is idempotent: running it
-    again changes nothing. It never drops a namespace. docs/operations/apply.md describes the file.
+    The command revokes first, and prints each change. A mistake in one entry does not stop the
+    others. It is idempotent: running it again changes nothing. It never drops a namespace.
+    docs/operations/apply.md describes the file.
     """
     from kvorum.cli.nodes import declaration, reconciliation  # noqa: PLC0415 - imports grpc
 
     first = declaration.read(file)
     warn_once = cache(console.warn)
 
+    @cache
+    def report(mistake: declaration.Mistake) -> None:
+        console.print_error(f"{file}: {mistake.place}: {mistake.reason}")
+
     def read() -> declaration.Declaration:
         current = declaration.read(file) if Path(file).is_file() else first  # A pipe is empty now.
         for warning in current.warnings():
             warn_once(warning)
+        for mistake in current.mistakes:
+            report(mistake)
         return current
 
+    read()  # Show the mistakes even if there is no cluster.
     cluster = with_path(choose_target(target), "")
-    asyncio.run(reconciliation.reconcile(cluster, read, wait=wait, nodes=nodes))
-    print("the cluster matches the file")
+    options = reconciliation.Options(wait, nodes, revision, revoke_unusable)
+    if failed := asyncio.run(reconciliation.reconcile(cluster, read, report, options)):
+        raise InvalidArgument(f"the file is applied except for {', '.join(sorted(failed))}")
+    print("the file is applied" if revision else "the cluster matches the file")

@@ -1,19 +1,24 @@
 """Reads the file of `kvorum apply`, and makes all checks that need no cluster.
 
-Rule of this module: an error names its place in the file. It shows neither a token nor the path of
-a token file, which could be a token by mistake.
+An *entry* is one namespace, role or user. Its place, such as `users.shop`, names it in messages.
+
+Rules of this module:
+
+* A mistake in one entry does not affect the others, so that it cannot delay their revocations.
+* An error names its place in the file. It shows neither a token nor the path of a token file, which
+  could be a token by mistake.
 """
 
 import json
 import tomllib
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
 import typer
 
@@ -46,6 +51,11 @@ _TYPE_NAMES: Final[dict[object, str]] = {
 }
 
 
+class Mistake(NamedTuple):
+    place: str
+    reason: str
+
+
 @dataclass(frozen=True, slots=True)
 class Namespace:
     """The arguments of `Namespaces.create`."""
@@ -66,6 +76,10 @@ class User:
     """By `token_id`, which differs from the stored ID for a token of `kvorum token add`."""
     placeholders: list[int]
     """The positions of the token files whose content looks like a placeholder."""
+    is_complete: bool
+    """False if a token file is unusable. Any stored token of the user could be from that file."""
+    shared: tuple[str, ...] = ()
+    """The IDs of tokens that another user declares too. Only their present holder keeps them."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,20 +105,52 @@ class Owner:
 
 @dataclass(frozen=True, slots=True)
 class Declaration:
-    """The content of a file. The roles and users include the marks of the owner."""
+    """The content of a file. The roles and users include the marks of the owner.
+
+    An entry is None if it is declared, but must be left as it is, for example because of a mistake.
+    """
 
     owner: Owner | None
-    namespaces: dict[str, Namespace]
-    roles: dict[str, AccessRole]
-    users: dict[str, User]
+    namespaces: dict[str, Namespace | None]
+    roles: dict[str, AccessRole | None]
+    users: dict[str, User | None]
+    mistakes: list[Mistake]
+
+    def entries(self) -> dict[str, object]:
+        """Return the entries that are to be applied, by their places."""
+        tables: dict[str, Mapping[str, object]] = {
+            "namespaces": self.namespaces,
+            "roles": self.roles,
+            "users": self.users,
+        }
+        return {
+            f"{key}.{name}": entry
+            for key, table in tables.items()
+            for name, entry in table.items()
+            if entry
+        }
+
+    def without(self, places: set[str]) -> "Declaration":
+        """Return a copy that leaves these entries as they are."""
+
+        def rest(key: str, table: dict[str, T | None]) -> dict[str, T | None]:
+            return {name: None if f"{key}.{name}" in places else table[name] for name in table}
+
+        return replace(
+            self,
+            namespaces=rest("namespaces", self.namespaces),
+            roles=rest("roles", self.roles),
+            users=rest("users", self.users),
+        )
 
     def warnings(self) -> Iterator[str]:
         """Describe the parts that are valid, but are probably mistakes."""
         for name, role in self.roles.items():
-            for warning in prefix_warnings(one.prefix.decode() for one in role.permissions):
+            permissions = role.permissions if role else ()
+            for warning in prefix_warnings(one.prefix.decode() for one in permissions):
                 yield f"roles.{name}: {warning}"
         for name, user in self.users.items():
-            for number in user.placeholders:
+            for number in user.placeholders if user else ():
                 yield (
                     f"users.{name}: token_files[{number}]: the token looks like a placeholder, but"
                     " is used as it is, so it could be guessed: put a random token into the file,"
@@ -113,7 +159,7 @@ class Declaration:
 
 
 def read(file: str) -> Declaration:
-    """Read the file and its token files. Raises InvalidArgument or OSError."""
+    """Read the file and its token files. Raises InvalidArgument or OSError if it is unusable."""
     with open_source(file) as source, _at(file):
         content = text.decode(source.read())
         is_toml = file.lower().endswith(".toml")
@@ -122,17 +168,26 @@ def read(file: str) -> Declaration:
             document = parse(content)
         table = _table(document, owner=str, namespaces=dict, roles=dict, users=dict)
         owner = Owner(table["owner"]) if table.get("owner") else None
-        roles = _each(table, "roles", partial(_role, owner))
-        users = _each(table, "users", partial(_user, owner, Path(file).parent))
+        mistakes: list[Mistake] = []
+        spaces = _entries(table, "namespaces", _namespace, mistakes)
+        roles = _entries(table, "roles", partial(_role, owner), mistakes)
+        read_user = partial(_user, owner, Path(file).parent, mistakes)
+        users = _entries(table, "users", read_user, mistakes)
         if owner and users:
             with _at("owner"):
                 roles[owner.role] = _role(owner, owner.role, {})
-        holders: dict[str, str] = {}
-        for name, user in users.items():
-            for token in user.tokens.values():
-                if (other := holders.setdefault(token.id, name)) != name:
-                    raise InvalidArgument(f"the users {other} and {name} have the same token")
-        return Declaration(owner, _each(table, "namespaces", _namespace), roles, users)
+        _mark_shared_tokens(users, mistakes)
+        return Declaration(owner, spaces, roles, users, mistakes)
+
+
+def _mark_shared_tokens(users: dict[str, User | None], mistakes: list[Mistake]) -> None:
+    counts = Counter(one.id for user in users.values() if user for one in user.tokens.values())
+    for name, user in users.items():
+        if user and (shared := [one.id for one in user.tokens.values() if counts[one.id] > 1]):
+            users[name] = replace(user, shared=tuple(shared))
+            mistakes.append(
+                Mistake(f"users.{name}", f"another user has the same token {shared[0]}")
+            )
 
 
 def _namespace(name: str, value: object) -> Namespace:
@@ -162,7 +217,10 @@ def _namespace(name: str, value: object) -> Namespace:
 def _role(owner: Owner | None, name: str, value: object) -> AccessRole:
     check_name(name, "role")
     table = _table(value, admin=bool, namespaces=dict)
-    permissions = [*chain(*_each(table, "namespaces", _permissions).values())]
+    permissions: list[Permission] = []
+    for namespace, granted in sorted(table.get("namespaces", {}).items()):
+        with _at(_place("namespaces", namespace)):
+            permissions += _permissions(namespace, granted)
     if table.get("admin") and permissions:
         raise InvalidArgument("admin allows everything everywhere: remove admin or namespaces")
     permissions += [owner.permission] if owner else []
@@ -186,22 +244,32 @@ def _permissions(namespace: str, value: object) -> list[Permission]:
     return permissions
 
 
-def _user(owner: Owner | None, folder: Path, name: str, value: object) -> User:
+def _user(
+    owner: Owner | None, folder: Path, mistakes: list[Mistake], name: str, value: object
+) -> User:
     check_name(name, "user")
     table = _table(value, roles=list, token_files=list)
-    tokens, placeholders = {}, []
+    tokens, placeholders, is_complete = {}, [], True
     for number, path in enumerate(table.get("token_files", ())):
-        with _at(f"token_files[{number}]"):
-            try:
-                token = read_token_file(folder / path)
-            except (OSError, UnicodeDecodeError) as error:
-                reason = getattr(error, "strerror", None) or "it is not a text file"
-                raise InvalidArgument(f"cannot read the file: {reason}") from None
+        try:
+            token = _read_token(folder / path)
             tokens[token_id(token)] = imported_token(token)
-            if has_placeholder(token):
-                placeholders.append(number)
+        except ValueError as error:
+            mistakes.append(Mistake(f"users.{name}", f"token_files[{number}]: {error}"))
+            is_complete = False
+        else:
+            placeholders += [number] if has_placeholder(token) else []
     namespaces.check_limit("tokens", len(tokens), "MAX_USER_TOKENS")
-    return User(table.get("roles", []) + ([owner.role] if owner else []), tokens, placeholders)
+    roles = table.get("roles", []) + ([owner.role] if owner else [])
+    return User(roles, tokens, placeholders, is_complete)
+
+
+def _read_token(path: Path) -> str:
+    try:
+        return read_token_file(path)
+    except (OSError, UnicodeDecodeError) as error:
+        reason = getattr(error, "strerror", None) or "it is not a text file"
+        raise InvalidArgument(f"cannot read the file: {reason}") from None
 
 
 def _table(value: object, **types: type | tuple[type, ...]) -> dict[str, Any]:
@@ -220,12 +288,21 @@ def _table(value: object, **types: type | tuple[type, ...]) -> dict[str, Any]:
     return {key: item for key, item in table.items() if item is not None}
 
 
-def _each(table: dict[str, Any], key: str, parse: Callable[[str, object], T]) -> dict[str, T]:
-    parsed = {}
+def _entries(
+    table: dict[str, Any], key: str, parse: Callable[[str, object], T], mistakes: list[Mistake]
+) -> dict[str, T | None]:
+    parsed: dict[str, T | None] = {}
     for name, value in sorted(table.get(key, {}).items()):
-        with _at(f"{key}.{name if name.isprintable() else repr(name)}"):
+        try:
             parsed[name] = parse(name, value)
+        except (ValueError, typer.BadParameter) as error:
+            parsed[name] = None
+            mistakes.append(Mistake(_place(key, name), str(error)))
     return parsed
+
+
+def _place(key: str, name: str) -> str:
+    return f"{key}.{name if name.isprintable() else repr(name)}"
 
 
 def _unique(pairs: list[tuple[str, object]]) -> dict[str, object]:

@@ -1,8 +1,8 @@
-"""Applies the declaration of the release, and keeps it applied: `FILE CHECKSUM [OPTION...]`.
+"""Keeps the declaration of the release applied: `FILE CHECKSUM REVISION [OPTION...]`.
 
 It runs `kvorum apply` at its start, when a token changes, and when the cluster has been replaced,
-because a backup can contain revoked tokens. At other times it changes nothing, so an operator can
-still drop and restore a namespace.
+because a backup can contain revoked tokens. The cluster records what each revision has applied, so
+neither a restart nor a repeated attempt undoes what an operator has changed since then.
 
 Each declaration gets a new pod, and the kubelet updates the files of a pod with a delay. A pod
 therefore waits while its file has another checksum.
@@ -12,6 +12,7 @@ therefore waits while its file has another checksum.
 
 import hashlib
 import json
+import os
 import signal
 import subprocess
 import sys
@@ -19,7 +20,7 @@ import time
 from pathlib import Path
 
 APPLIED = Path("/dev/shm/applied")  # noqa: S108 - no other pod sees it
-"""The pod is ready while this file exists."""
+"""The pod is ready while this file exists. KvorumDeclarationNotApplied depends on that."""
 FILES_SECONDS = 1
 CLUSTER_SECONDS = 60
 RETRY_SECONDS = 10
@@ -48,17 +49,21 @@ def wait_for_change(file: Path, applied: dict[Path, bytes]) -> None:
             asked_at = time.monotonic()
 
 
-def reconcile(file: Path, checksum: str, *options: str) -> None:
+def reconcile(file: Path, checksum: str, revision: str, *options: str) -> None:
     """Make one attempt, and return when the next one is due."""
     APPLIED.unlink(missing_ok=True)
     files = read_files(file)
+    # The values may select an older image, which ignores these variables, but would refuse options.
+    variables = {"KVORUM_APPLY_REVISION": revision, "KVORUM_APPLY_REVOKE_UNUSABLE": "true"}
     if hashlib.sha256(files.get(file, b"")).hexdigest() != checksum:
         print("waiting: the ConfigMap has the declaration of another revision")
-    elif subprocess.call(["kvorum", "apply", file, *options]) == 0:
+    elif subprocess.call(["kvorum", "apply", file, *options], env=os.environ | variables) == 0:
         APPLIED.touch()
         wait_for_change(file, files)
         return
-    time.sleep(RETRY_SECONDS)
+    retry_at = time.monotonic() + RETRY_SECONDS
+    while time.monotonic() < retry_at and read_files(file) == files:
+        time.sleep(FILES_SECONDS)
 
 
 if __name__ == "__main__":

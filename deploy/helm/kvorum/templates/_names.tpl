@@ -50,6 +50,7 @@ because installed clusters must keep theirs. Subcharts share only .Release, so t
 {{- define "kvorum.hosts" -}}
 - "*.{{ include "kvorum.peers" . }}"
 - {{ include "kvorum.peers" . }}
+- {{ include "kvorum.peers" . }}.{{ .Values.clusterDomain }}
 - {{ include "kvorum.name" . }}
 - {{ include "kvorum.name" . }}.{{ .Release.Namespace }}
 - {{ include "kvorum.service" . }}

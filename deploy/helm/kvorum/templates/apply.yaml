@@ -44,8 +44,6 @@ data:
 metadata:
   annotations:
     kubectl.kubernetes.io/default-container: apply
-    # Each upgrade starts a new pod, which sees the current Secrets at once.
-    kvorum/revision: {{ quote .Release.Revision }}
 spec:
   # With a grace period, a pod on a lost machine would stay, and prevent the start of the next one.
   terminationGracePeriodSeconds: 0
@@ -57,6 +55,8 @@ spec:
       args:
         - /apply/cluster.json
         - {{ include "kvorum.declaration" . | sha256sum | quote }}
+        # Each upgrade applies all values again, in a new pod, which sees the current Secrets at once.
+        - revision-{{ .Release.Revision }}
         # The first write to a new namespace must reach two disks, but one of three nodes may be down.
         - --nodes={{ min .Values.replicas 2 }}
       readinessProbe:
@@ -79,7 +79,7 @@ spec:
           {{- $key := .key | default "token" }}
           - secret:
               name: {{ quote .name }}
-              # The log then names the user whose Secret is missing.
+              # A missing Secret must end its token, and must not stop the pod or the updates of other files.
               optional: true
               items:
                 - {key: {{ quote $key }}, path: {{ printf "tokens/%s/%s/%s" $name .name $key | quote }}}

@@ -59,6 +59,7 @@ spec:
   dnsNames:
     - "*.kvorum-peers.kvorum.svc"
     - kvorum-peers.kvorum.svc
+    - kvorum-peers.kvorum.svc.cluster.local
     - kvorum
     - kvorum.kvorum
     - kvorum.kvorum.svc

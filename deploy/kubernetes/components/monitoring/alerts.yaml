@@ -215,6 +215,16 @@ spec:
           annotations:
             summary: The certificate of a node expires soon.
             description: "{{ $labels.pod }} in {{ $labels.namespace }} has a certificate that is valid for another {{ $value | humanizeDuration }}."
+        # Only the Helm chart has this Deployment. Its pod is ready while everything is applied.
+        - alert: KvorumDeclarationNotApplied
+          expr: |
+            kube_deployment_status_replicas_available{deployment="kvorum-apply"} == 0
+          for: 10m
+          labels:
+            severity: warning
+          annotations:
+            summary: The declared namespaces, roles, users or tokens are not applied.
+            description: "A revoked token may still be valid. Read the log of the Deployment {{ $labels.deployment }} in {{ $labels.namespace }}."
     - name: kvorum-backup
       rules:
         # These metrics are from kube-state-metrics. If no backup has ever succeeded, the age of the
