@@ -17,7 +17,7 @@ from kvorum.local_cluster.processes import ProcessState
 from kvorum_node.process.server import NOT_TO_BE_RESTARTED
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage.engine import Batch, Family
-from kvorum_node.storage.layout import Space, data_key
+from kvorum_node.storage.layout import Space
 from kvorum_node.storage.rocks import RocksEngine, Role
 from kvorumpb.v1 import cluster_pb2
 from kvorumpb.v1.command_pb2 import Record
@@ -52,7 +52,7 @@ def alter_a_bit(node: LocalNode) -> None:
     """Change a bit of a record in the state of a stopped node."""
     engine = RocksEngine.open(node.data_dir / "state", Role.STATE, create=False)
     try:
-        key = data_key(Space(GroupId(1), 0), KEY.encode())
+        key = Space(GroupId(1), 0).prefix + KEY.encode()
         stored = engine.get(Family.DATA, key)
         assert stored is not None
         record = Record.FromString(stored)

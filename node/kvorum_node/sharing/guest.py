@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum import limits
-from kvorum._platform import descriptors, forks, system
+from kvorum._platform import descriptors, forks
 from kvorum._platform.os_threads import after_exit_handlers
 from kvorum._platform.primitives import sleep
 from kvorum._platform.process_stamp import PerProcess
@@ -21,7 +21,7 @@ from kvorum_node.embedded import EmbeddedNode
 from kvorum_node.sharing.launcher import start_helper
 from kvorum_node.sharing.owner import FAILED, MAX_REASON_BYTES, Owner
 from kvorum_node.storage import forked_rocksdb
-from kvorum_node.storage.data_directory import check_usable, require_rocksdb, unusable
+from kvorum_node.storage.data_directory import check_usable, require_rocksdb, using
 from kvorum_node.storage.directory_lock import displaced, is_open, last_pid, make_directory
 from kvorum_node.storage.sharing_folder import (
     GRPC_SOCKET,
@@ -66,13 +66,12 @@ async def join(
             it after the timeout.
         StorageError: see `Storage.open`.
     """
-    system.require_unix("a store in a directory")
     require_rocksdb()  # before the directory is created
     loop = asyncio.get_running_loop()
     guest = Guest(directory, history_seconds, wants_helper=helper)
     deadline = loop.time() + timeout_seconds
     start_seconds = max(timeout_seconds, _MIN_START_SECONDS)
-    try:
+    with using(directory):
         make_directory(directory)
         while (owner := await guest.try_to_own(start_seconds)) is None:
             if guest.try_to_register():
@@ -86,8 +85,6 @@ async def join(
                     " run on another machine: only processes of one machine can share a directory"
                 )
             await asyncio.sleep(LOOK_SECONDS)
-    except OSError as error:
-        raise unusable(directory, error) from error
     return owner
 
 
@@ -170,10 +167,8 @@ class Guest:
         if self._has_left:
             return None
         self.check_place()
-        try:
+        with using(self.directory):
             return await self.try_to_own(_RESTART_SECONDS)
-        except OSError as error:
-            raise unusable(self.directory, error) from error
 
     @asynccontextmanager
     async def visit(self) -> AsyncIterator["Visit | None"]:
@@ -191,10 +186,8 @@ class Guest:
             return
         self.check_place()
         connection, self._first_connection = self._first_connection, None
-        try:
+        with using(self.directory):
             connection = connection or _connect(self._folder)
-        except OSError as error:
-            raise unusable(self.directory, error) from error
         if connection is None:
             yield None
             return

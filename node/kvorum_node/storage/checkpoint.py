@@ -25,9 +25,8 @@ import re
 import shutil
 import struct
 import tempfile
-import threading
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol, runtime_checkable
@@ -37,7 +36,7 @@ from kvorum import limits
 from kvorum._platform.system import sync_data, sync_directory
 from kvorum._shared.atomic_file import write_durably
 from kvorum.errors import StorageError
-from kvorum_node.storage.directory_lock import Reach
+from kvorum_node.storage.directory_lock import Reach, reporting
 from kvorum_node.storage.engine import Engine
 from kvorum_node.storage.memory_budget import DEFAULT_WRITE_BUFFER_BYTES, MAX_WRITE_BUFFERS
 
@@ -151,7 +150,7 @@ class Checkpoint:
         yield bytes([FORMAT])
         checksum = crc32(bytes([FORMAT]))
         for name in self._names:
-            with _reporting("read", self.path / name), (self.path / name).open("rb") as file:
+            with reporting("read", self.path / name), (self.path / name).open("rb") as file:
                 size = os.fstat(file.fileno()).st_size
                 chunk = bytes([len(name)]) + name.encode() + _SIZE.pack(size)
                 while chunk:
@@ -243,7 +242,8 @@ class CheckpointDecoder:
 class CheckpointWriter:
     """Writes the chunks of a stream, in order, to a new folder.
 
-    All methods wait for the disk, and can be called in any thread. After an error, call `discard`.
+    All methods wait for the disk, and can be called in any thread, one at a time. After an error,
+    the caller deletes the folder.
     """
 
     def __init__(self, path: Path, reach: Reach = Path) -> None:
@@ -252,10 +252,7 @@ class CheckpointWriter:
         self._reach = reach
         self._decoder = CheckpointDecoder()
         self._unsynced_bytes = 0
-        self._lock = threading.Lock()
-        """Makes `discard` wait for a write whose caller was cancelled."""
-        self._is_discarded = False
-        with _reporting("create", path):
+        with reporting("create", path):
             reach(path).mkdir()
 
     def write(self, chunk: bytes) -> None:
@@ -265,7 +262,8 @@ class CheckpointWriter:
             CheckpointDamaged: the stream is damaged, or contains a file that is not allowed.
             StorageError: the disk is full or has failed.
         """
-        with self._writing() as folder:
+        with reporting("write", self.path):
+            folder = self._reach(self.path)
             for piece in self._decoder.decode(chunk):
                 with (folder / piece.name).open("xb" if piece.is_first else "ab") as file:
                     file.write(piece.data)
@@ -277,24 +275,12 @@ class CheckpointWriter:
 
     def finish(self) -> None:
         """Make the folder a durable database. RocksDB cannot open it before. Raises as `write`."""
-        with self._writing() as folder:
+        with reporting("write", self.path):
+            folder = self._reach(self.path)
             self._decoder.finish()
             sync_directory(folder)
             write_durably(folder / "CURRENT", f"{self._decoder.manifest}\n".encode())
             sync_directory(folder.parent)
-
-    def discard(self) -> None:
-        """Delete the folder, if possible. May be called twice."""
-        with self._lock:
-            self._is_discarded = True
-            delete(self.path, self._reach)
-
-    @contextmanager
-    def _writing(self) -> Iterator[Path]:
-        with self._lock, _reporting("write", self.path):
-            if self._is_discarded:
-                raise CheckpointDamaged("the checkpoint was discarded")
-            yield self._reach(self.path)
 
 
 def delete(folder: Path, reach: Reach = Path) -> None:
@@ -314,7 +300,7 @@ async def _flush(engine: Engine) -> None:
 
 
 def _require_space(path: Path) -> None:
-    with _reporting("measure", path):
+    with reporting("measure", path):
         free_bytes = shutil.disk_usage(path).free
     if free_bytes < MIN_FREE_BYTES:
         raise CheckpointUnavailable(f"the disk has only {free_bytes:,} free bytes")
@@ -329,11 +315,3 @@ def _require_hard_links(folder: Path) -> None:
     """Raise OSError without hard links. RocksDB would then copy all files, and hold the GIL."""
     (folder / "probe").touch()
     (folder / "link").hardlink_to(folder / "probe")
-
-
-@contextmanager
-def _reporting(action: str, path: Path) -> Iterator[None]:
-    try:
-        yield
-    except OSError as error:
-        raise StorageError(f"cannot {action} {path}: {error.strerror}") from error

@@ -52,7 +52,7 @@ from kvorum.errors import (
 )
 from kvorum_node.raft.types import GroupId, NodeId, node_name
 from kvorum_node.storage.checkpoint import CheckpointWriter
-from kvorum_node.storage.directory_lock import LOCK, DirectoryLock, make_directory
+from kvorum_node.storage.directory_lock import LOCK, DirectoryLock, make_directory, reporting
 from kvorum_node.storage.engine import REPLACE_NODE, Engine
 from kvorum_node.storage.file_owner import hand_over
 from kvorum_node.storage.known_peers import KnownPeers
@@ -130,6 +130,7 @@ class DataDirectory:
         """`pending` is the file that will become kvorum.json; None if that exists."""
         self.lock: Final = lock
         self.path = lock.path
+        self.log, self.state = self.path / _LOG, self.path / _STATE
         self.identity = content.identity
         self.known_peers = KnownPeers(content.peers, save=self._save_peers)
         self._content = content
@@ -153,7 +154,7 @@ class DataDirectory:
             StateCorrupt: its state was found corrupt.
             StorageError: it is not a kvorum data directory, or cannot be used.
         """
-        try:
+        with using(path):
             make_directory(path)
             _refuse_foreign(path)
             lock = DirectoryLock(path)
@@ -164,8 +165,6 @@ class DataDirectory:
             except BaseException:
                 lock.release()
                 raise
-        except OSError as error:
-            raise unusable(path, error) from error
 
     @classmethod
     def create_unfinished(cls, path: Path, identity: Identity) -> Self:
@@ -177,7 +176,7 @@ class DataDirectory:
             DataDirectoryInUse: another process has it locked.
             StorageError: it is not empty, or cannot be used.
         """
-        try:
+        with using(path):
             made = make_directory(path)
             _refuse_nonempty(path)
             directory = cls(DirectoryLock(path), _Content(identity), pending=_UNFINISHED)
@@ -188,8 +187,6 @@ class DataDirectory:
                 undo.callback(directory.clear)
                 directory._save(directory._content)
                 undo.pop_all()
-        except OSError as error:
-            raise unusable(path, error) from error
         return directory
 
     @property
@@ -197,24 +194,14 @@ class DataDirectory:
         """Whether `finish_creation` must still be called."""
         return self._pending is not None
 
-    @property
-    def log(self) -> Path:
-        return self.path / _LOG
-
-    @property
-    def state(self) -> Path:
-        return self.path / _STATE
-
     def finish_creation(self) -> None:
         """Complete the creation. From now on, nodes can start from the directory."""
         if self._pending is None:
             raise AssertionError(f"{self.path} was finished before")
-        try:
+        with reporting("create", self.path):
             folder = self.lock.reach(self.path)
             (folder / self._pending).rename(folder / _IDENTITY)
             sync_directory(folder)
-        except OSError as error:
-            raise StorageError(f"cannot create {self.path}: {error.strerror}") from error
         self._pending = None
 
     def clear(self) -> None:
@@ -331,7 +318,6 @@ class Storage:
             StorageError: see DataDirectory.open. Also if an engine is damaged, or RocksDB is not
                 installed.
         """
-        require_unix("a store in a directory")
         require_rocksdb()
         with ExitStack() as resources:
             directory = DataDirectory.open(path, identity)
@@ -360,7 +346,6 @@ class Storage:
         Raises:
             DataDirectoryInUse, StorageError: see create_unfinished; nothing was changed.
         """
-        require_unix("a store in a directory")
         require_rocksdb()
         directory = DataDirectory.create_unfinished(path, identity)
         with closing(directory):
@@ -425,7 +410,8 @@ class Storage:
 
 
 def require_rocksdb() -> None:
-    """Raise StorageError without RocksDB, which `memory:` does not need."""
+    """Raise an error without Unix or without RocksDB, which `memory:` does not need."""
+    require_unix("a store in a directory")
     try:
         import_module("kvorum_node.storage.rocks")
     except ModuleNotFoundError as error:
@@ -459,13 +445,11 @@ def check_usable(path: Path) -> None:
     Raises:
         DataDirectoryInUse, StateCorrupt, StorageError: see DataDirectory.open.
     """
-    try:
+    with using(path):
         make_directory(path)
         _refuse_foreign(path)
         DirectoryLock(path).release()
         _refuse_corrupt(path)
-    except OSError as error:
-        raise unusable(path, error) from error
 
 
 def discard_unfinished(path: Path) -> None:
@@ -474,7 +458,7 @@ def discard_unfinished(path: Path) -> None:
     Raises:
         DataDirectoryInUse, StorageError: see DataDirectory.open.
     """
-    try:
+    with using(path):
         make_directory(path)
         with ExitStack() as held:
             lock = DirectoryLock(path)
@@ -489,8 +473,6 @@ def discard_unfinished(path: Path) -> None:
             for mark in marks:
                 (folder / f"{mark}.tmp").unlink(missing_ok=True)
                 (folder / mark).unlink(missing_ok=True)
-    except OSError as error:
-        raise unusable(path, error) from error
 
 
 def _delete_engines(folder: Path) -> None:
@@ -499,16 +481,23 @@ def _delete_engines(folder: Path) -> None:
             shutil.rmtree(folder / name)
 
 
+@contextmanager
+def using(path: Path) -> Iterator[None]:
+    """Turn an OSError of the block into the error for a directory that cannot be used."""
+    try:
+        yield
+    except OSError as error:
+        raise unusable(path, error) from error
+
+
 def unusable(path: Path, error: OSError) -> StorageError:
     file = f" ({error.filename})" if error.filename else ""
     return StorageError(f"the data directory {path} cannot be used: {error.strerror}{file}")
 
 
 def _write(lock: DirectoryLock, name: str, content: bytes) -> None:
-    try:
+    with reporting("write", lock.path / name):
         write_durably(lock.reach(lock.path / name), content)
-    except OSError as error:
-        raise StorageError(f"cannot write {lock.path / name}: {error.strerror}") from error
 
 
 def _refuse_foreign(path: Path) -> None:

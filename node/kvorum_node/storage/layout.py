@@ -130,7 +130,6 @@ _END: Final = b"\0\1"
 _CLOCK: Final = struct.Struct(">qq")
 _STEADY_CLOCK: Final = struct.Struct(">q")
 _USAGE: Final = struct.Struct(">QQQ?")
-_INDEX: Final = struct.Struct(">Q")
 _ENTRY_KEY: Final = struct.Struct(">IcQ")
 _ENTRY: Final = struct.Struct(">QB")
 _HARD_STATE: Final = struct.Struct(">QQQ")
@@ -175,10 +174,6 @@ class Space:
 def without_prefix(key: bytes) -> bytes:
     """A key of the state without group and space. In DATA, this is the user's key."""
     return key[_STATE_PREFIX.size :]
-
-
-def data_key(space: Space, user_key: bytes) -> bytes:
-    return space.prefix + user_key
 
 
 # The following keys are relative to a space: machine/tables.py adds the prefix.
@@ -571,14 +566,14 @@ def decode_hard_state(key: bytes, value: bytes) -> HardState:
 
 
 def encode_configuration(key: bytes, index: Index, configuration: Configuration) -> bytes:
-    return seal(key, _INDEX.pack(index) + configuration.encode())
+    return seal(key, _NUMBER.pack(index) + configuration.encode())
 
 
 def decode_configuration(key: bytes, value: bytes) -> tuple[Index, Configuration]:
     content = unseal(key, value)
     try:
-        (index,) = _INDEX.unpack_from(content)
-        return Index(index), Configuration.decode(content[_INDEX.size :])
+        (index,) = _NUMBER.unpack_from(content)
+        return Index(index), Configuration.decode(content[_NUMBER.size :])
     except (struct.error, DecodeError) as error:
         raise StorageError(
             "the stored configuration of the group cannot be read: another version wrote it, or the"

@@ -20,7 +20,7 @@ class MemoryEngine:
     """An engine that loses its data when it is closed. `sync` does nothing."""
 
     def __init__(self) -> None:
-        self._maps = {family: _ordered_map() for family in Family}
+        self._maps = {family: cast("_OrderedMap", SortedDict()) for family in Family}
         self._bytes = 0
         self._scans: WeakScans[_Scan] = WeakScans()
 
@@ -175,10 +175,6 @@ class _OrderedMap(Protocol):
         inclusive: tuple[bool, bool],
         reverse: bool = False,
     ) -> Iterator[bytes]: ...
-
-
-def _ordered_map() -> _OrderedMap:
-    return cast("_OrderedMap", SortedDict())
 
 
 def _closed() -> StorageError:

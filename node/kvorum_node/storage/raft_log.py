@@ -14,9 +14,10 @@ Rules:
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
-from typing import Final
+from operator import itemgetter
+from typing import Final, TypeVar
 
 from google.protobuf.message import DecodeError
 
@@ -38,12 +39,15 @@ from kvorum_node.raft.types import (
 from kvorum_node.storage import layout
 from kvorum_node.storage.engine import REPLACE_NODE, Batch, Engine, Family
 
+T = TypeVar("T")
+
 CACHE_BYTES: Final = 16 * MIB
 """The size of the newest entries that a node keeps in memory. The last entry is always kept."""
 CACHE_ENTRIES: Final = 65_536
 _MAX_CACHE_SHARES: Final = 16
 """Each group may use at least this part of the cache, which holds the entries for one message."""
 
+_ORIGIN: Final = Position(Index(0), Term(0))
 _UNKNOWN: Final = (Index(0), Configuration())
 
 
@@ -58,10 +62,13 @@ class RaftLogStore:
         """
         self._engine = engine
         self._group = group
-        self._start = self._read_start()
-        self._hard_state = self._read_hard_state()
+        self._start = self._read(layout.start_key(group), layout.decode_start, _ORIGIN)
+        self._hard_state = self._read(
+            layout.hard_state_key(group), layout.decode_hard_state, HardState()
+        )
+        first = self._read(layout.configuration_key(group), layout.decode_configuration, _UNKNOWN)
         # The configuration at the start of the log, followed by those in its entries.
-        self._configurations = [self._read_configuration()]
+        self._configurations = [first]
         self._terms = _Terms(self._start)
         # _ends[i] is the data size of the first i entries, plus _ends[0].
         self._ends = array("Q", [0])
@@ -197,7 +204,7 @@ class RaftLogStore:
         self._delete(batch, self.first_index(), through)
         kept = self.last_index() - through
         start = Position(through, self._terms.at(through))
-        passed = bisect_right(self._configurations, through, key=_index_of)
+        passed = bisect_right(self._configurations, through, key=itemgetter(0))
         if passed > 1:
             del self._configurations[: passed - 1]
             self._save_first_configuration(batch)
@@ -287,7 +294,7 @@ class RaftLogStore:
         del self._ends[-removed:]
         del self._cache[-removed:]
         self._terms.truncate(first)
-        del self._configurations[bisect_left(self._configurations, first, key=_index_of) :]
+        del self._configurations[bisect_left(self._configurations, first, key=itemgetter(0)) :]
 
     def _index_within(self, low: Index, max_bytes: int) -> Index:
         """The last index up to which the entries from `low` on have at most max_bytes of data.
@@ -300,20 +307,9 @@ class RaftLogStore:
 
     # Data on disk.
 
-    def _read_start(self) -> Position:
-        key = layout.start_key(self._group)
+    def _read(self, key: bytes, decode: Callable[[bytes, bytes], T], missing: T) -> T:
         value = self._engine.get(Family.LOG, key)
-        return Position(Index(0), Term(0)) if value is None else layout.decode_start(key, value)
-
-    def _read_hard_state(self) -> HardState:
-        key = layout.hard_state_key(self._group)
-        value = self._engine.get(Family.LOG, key)
-        return HardState() if value is None else layout.decode_hard_state(key, value)
-
-    def _read_configuration(self) -> tuple[Index, Configuration]:
-        key = layout.configuration_key(self._group)
-        value = self._engine.get(Family.LOG, key)
-        return _UNKNOWN if value is None else layout.decode_configuration(key, value)
+        return missing if value is None else decode(key, value)
 
     def _checked_entries(self) -> Iterator[Entry]:
         """All entries on disk. Raises StorageError if they are incomplete or were altered."""
@@ -375,10 +371,6 @@ def _moved(configuration: Configuration, addresses: Mapping[NodeId, str]) -> Con
     """The configuration with these addresses. Addresses of other nodes are ignored."""
     known = {node: addresses[node] for node in addresses.keys() & configuration.members}
     return replace(configuration, addresses={**configuration.addresses, **known})
-
-
-def _index_of(configuration: tuple[Index, Configuration]) -> Index:
-    return configuration[0]
 
 
 def _configuration_of(entry: Entry) -> Configuration:

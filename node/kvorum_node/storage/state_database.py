@@ -86,9 +86,6 @@ class Databases(Protocol):
     def delete_group(self, group: GroupId) -> None:
         """Close all databases of a group, and delete them durably. Raises StorageError."""
 
-    def close(self) -> None:
-        """Close all engines."""
-
 
 class StateDatabase:
     """The current database of one group, and the one that may replace it."""

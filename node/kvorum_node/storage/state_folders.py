@@ -18,7 +18,7 @@ from kvorum.errors import StorageError
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage import checkpoint
 from kvorum_node.storage.checkpoint import Checkpoint, CheckpointWriter
-from kvorum_node.storage.directory_lock import Reach
+from kvorum_node.storage.directory_lock import Reach, reporting
 from kvorum_node.storage.engine import Engine
 from kvorum_node.storage.file_budget import FileBudget
 from kvorum_node.storage.memory_budget import EngineBudget
@@ -105,12 +105,10 @@ class StateFolders:
             if database.group == group:
                 self.delete(database)
         folder = self._others / str(group)
-        try:
+        with reporting("delete", folder):
             if (reached := self._reach(folder)).exists():
                 rmtree(reached)
                 sync_directory(reached.parent)
-        except OSError as error:
-            raise StorageError(f"cannot delete {folder}: {error.strerror}") from error
 
     def close(self) -> None:
         with ExitStack() as engines:
@@ -125,11 +123,9 @@ class StateFolders:
     def _make_parent(self, database: DatabaseId) -> int:
         """Create the folder of the group durably. Returns the free bytes of its disk."""
         parent = self._path(database).parent
-        try:
+        with reporting("create", parent):
             for folder in map(self._reach, (self._others, parent)):
                 if not folder.exists():
                     folder.mkdir()
                     sync_directory(folder.parent)
             return disk_usage(parent).free
-        except OSError as error:
-            raise StorageError(f"cannot create {parent}: {error.strerror}") from error

@@ -21,7 +21,7 @@ from kvorum_node.embedded import EmbeddedNode
 from kvorum_node.group.snapshots.check import read_checkpoint, verify
 from kvorum_node.machine import Machine
 from kvorum_node.raft.types import DEFAULT_GROUP, Index, NodeId
-from kvorum_node.storage import checkpoint, layout
+from kvorum_node.storage import checkpoint
 from kvorum_node.storage.data_directory import Storage
 from kvorum_node.storage.engine import Batch, Family
 from kvorum_node.storage.layout import ClockReading
@@ -101,7 +101,7 @@ async def test_both_formats_restore_the_same_state_without_the_rows_of_the_node(
     group = store._node.replica.group
     group.machine.store_clock(ClockReading(1, 2))
     staged = Batch()  # as on a follower that is receiving rows
-    staged.put(Family.DATA, layout.data_key(group.machine._space.other, b"staged"), b"")
+    staged.put(Family.DATA, group.machine._space.other.prefix + b"staged", b"")
     group.state.engine.write(staged)
     hashes = {}
     while len({found.applied for found in hashes.values()}) != 1:  # housekeeping adds entries

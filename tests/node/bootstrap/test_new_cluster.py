@@ -423,7 +423,7 @@ def test_an_invalid_record_is_found() -> None:
     machine = Machine(MemoryEngine(), DEFAULT_GROUP)
     run_one(machine, put(b"k", b"value"))
     content = snapshot_of(machine)
-    record = machine._engine.get(Family.DATA, layout.data_key(machine._space, b"k"))
+    record = machine._engine.get(Family.DATA, machine._space.prefix + b"k")
     assert record is not None
     content = content.replace(record, b"\xff" * len(record))
     assert "is damaged before byte" in refusal_of(
@@ -439,7 +439,7 @@ def test_data_that_the_disk_has_altered_is_found(
     def write_and_alter(engine: Engine, machine: Machine, *rest: object) -> None:
         write(engine, machine, *rest)  # type: ignore[arg-type]  # as they come
         batch = Batch()
-        batch.put(Family.DATA, layout.data_key(machine._space, b"stranger"), b"")
+        batch.put(Family.DATA, machine._space.prefix + b"stranger", b"")
         engine.write(batch)
 
     monkeypatch.setattr(new_cluster, "_write_rows", write_and_alter)

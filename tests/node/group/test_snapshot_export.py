@@ -31,7 +31,6 @@ from kvorum_node.group.verifier import state_corrupt
 from kvorum_node.machine import Machine, levels
 from kvorum_node.raft.log import Compacted
 from kvorum_node.raft.types import DEFAULT_GROUP, Index
-from kvorum_node.storage import layout
 from kvorum_node.storage.engine import Batch, Family
 from kvorum_node.storage.memory import MemoryEngine
 from kvorumpb.v1.cluster_pb2 import SaveSnapshotRequest, SaveSnapshotResponse
@@ -222,7 +221,7 @@ async def test_a_corrupt_node_exports_nothing(leader: Member) -> None:
 async def test_an_unreadable_state_is_an_error(leader: Member) -> None:
     machine = leader.node.replica.group.machine
     batch = Batch()
-    batch.put(Family.DATA, layout.data_key(machine._space, b"broken"), b"\xff\xff")
+    batch.put(Family.DATA, machine._space.prefix + b"broken", b"\xff\xff")
     leader.node.storage.state.write(batch)
     with pytest.raises(StorageError):
         await taken(leader)

@@ -17,7 +17,6 @@ from kvorum_node.machine import HASH_FORMAT
 from kvorum_node.machine.content_hash import ContentHash, ContentHasher
 from kvorum_node.raft.configuration import AddLearner, Configuration
 from kvorum_node.raft.types import Index, NodeId, node_name
-from kvorum_node.storage import layout
 from kvorum_node.storage.engine import Batch, Family
 from kvorumpb.v1.cluster_pb2 import GetVerificationResponse, VerifyRequest, VerifyResponse
 from kvorumpb.v1.command_pb2 import Command, Record, Verdict, Verification
@@ -52,7 +51,7 @@ def alter(member: Member, key: bytes = b"a", value: bytes = b"9") -> None:
 
 def write(member: Member, key: bytes, stored: bytes) -> None:
     batch = Batch()
-    batch.put(Family.DATA, layout.data_key(member.node.replica.group.machine._space, key), stored)
+    batch.put(Family.DATA, member.node.replica.group.machine._space.prefix + key, stored)
     member.node.storage.state.write(batch)
 
 

@@ -88,7 +88,7 @@ def test_everything_of_a_call_goes_into_one_write() -> None:
         for name in (layout.META_APPLIED, layout.META_REVISION, layout.META_LOG_TIME_MS)
     }
     keys = [key for family, key, _ in batch.puts if family is Family.DATA]
-    assert keys == [layout.data_key(SPACE, b"n"), layout.data_key(SPACE, b"a")]
+    assert keys == [SPACE.prefix + b"n", SPACE.prefix + b"a"]
 
 
 def _commands(index: int, *commands: Command) -> Entry:
@@ -250,7 +250,7 @@ def test_a_damaged_position_is_refused(engine: Engine, name: bytes) -> None:
 def test_a_damaged_record_is_refused_wherever_it_is_read(engine: Engine) -> None:
     machine = Machine(engine, GROUP)
     batch = Batch()
-    batch.put(Family.DATA, layout.data_key(SPACE, b"a"), b"\x12\xff")
+    batch.put(Family.DATA, SPACE.prefix + b"a", b"\x12\xff")
     engine.write(batch)
     with pytest.raises(StorageError, match="b'a' is not a record"):
         machine.get(b"a")

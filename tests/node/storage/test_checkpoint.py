@@ -127,8 +127,6 @@ def test_only_plain_names_of_data_files_are_accepted(name: str, tmp_path: Path) 
     with pytest.raises(CheckpointDamaged, match="must not contain a file named"):
         writer.write(stream_with(name))
     assert list(tmp_path.rglob("*")) == [writer.path]
-    writer.discard()
-    assert list(tmp_path.iterdir()) == []
 
 
 def test_every_change_of_a_stream_is_detected() -> None:

@@ -57,8 +57,8 @@ def test_every_family_has_its_own_tag() -> None:
 
 def test_the_bytes_on_the_disk_do_not_change() -> None:
     """These bytes must not change, because data of older versions must remain readable."""
-    assert layout.data_key(SPACE, b"user:1") == b"\0\0\0\1\0user:1"
-    assert layout.data_key(SPACE.other, b"user:1") == b"\0\0\0\1\1user:1"
+    assert SPACE.prefix + b"user:1" == b"\0\0\0\1\0user:1"
+    assert SPACE.other.prefix + b"user:1" == b"\0\0\0\1\1user:1"
     assert layout.meta_key(SPACE, layout.META_APPLIED) == b"\0\0\0\1\0applied"
     assert layout.meta_key(SPACE, layout.META_REVISION) == b"\0\0\0\1\0revision"
     assert layout.meta_key(SPACE, layout.META_LOG_TIME_MS) == b"\0\0\0\1\0log_time_ms"
@@ -105,14 +105,14 @@ def test_entries_are_in_the_order_of_their_indexes() -> None:
 @pytest.mark.parametrize("space", [SPACE, SPACE.other, layout.Space(GroupId(2**32 - 1), 1)])
 def test_a_range_of_user_keys_stays_within_its_space(space: layout.Space) -> None:
     start, end = space.range
-    assert start <= layout.data_key(space, b"") < end
-    assert start <= layout.data_key(space, b"\xff" * 20) < end
+    assert start <= space.prefix + b"" < end
+    assert start <= space.prefix + b"\xff" * 20 < end
     for stranger in (space.other, layout.Space(OTHER, 0), layout.Space(OTHER, 1)):
-        assert not start <= layout.data_key(stranger, b"") < end
-        assert not start <= layout.data_key(stranger, b"\xff" * 20) < end
+        assert not start <= stranger.prefix + b"" < end
+        assert not start <= stranger.prefix + b"\xff" * 20 < end
     assert not start <= layout.space_key(space.group) < end
     assert not start <= layout.staged_key(space.group) < end
-    assert layout.without_prefix(layout.data_key(space, b"a\0b")) == b"a\0b"
+    assert layout.without_prefix(space.prefix + b"a\0b") == b"a\0b"
 
 
 def test_the_state_has_all_families_except_the_log() -> None:
