@@ -98,7 +98,13 @@ class Security:
         """Return the address to connect to for the node with this address, and the credentials."""
         port = 0 if self.tls is None else self.tls.port
         reached_at = f"{address.rpartition(':')[0]}:{port}" if port else address
-        return reached_at, self._credentials()
+        if (files := self.files) is None:
+            return reached_at, None
+        credentials = grpc.ssl_channel_credentials(files.ca, files.key, files.cert)
+        if self._token is not None:
+            token = grpc.metadata_call_credentials(_TokenPlugin(self._token), name="kvorum")
+            credentials = grpc.composite_channel_credentials(credentials, token)
+        return reached_at, credentials
 
     def server_name(self, address: str) -> str:
         """Return the name in the certificate of the node. Empty: the host of the address."""
@@ -116,17 +122,6 @@ class Security:
 
     def _load(self, tls: TLS, previous: Files | None) -> Files:
         return load_files(tls, previous)
-
-    def _credentials(self) -> grpc.ChannelCredentials | None:
-        files = self.files
-        if files is None:
-            return None
-        credentials = grpc.ssl_channel_credentials(files.ca, files.key, files.cert)
-        if self._token is None:
-            return credentials
-        return grpc.composite_channel_credentials(
-            credentials, grpc.metadata_call_credentials(_TokenPlugin(self._token), name="kvorum")
-        )
 
 
 class _TokenPlugin(grpc.AuthMetadataPlugin):

@@ -14,6 +14,8 @@ from datetime import UTC, datetime
 from time import monotonic
 from typing import Final, Generic, TypeVar
 
+import grpc
+
 from kvorum.errors import CertificateInvalid
 from kvorum.security.der import summarize_pem
 from kvorum.security.handshake import USUAL_KEY_TYPES, NotYetValid, try_handshake, unusable_key
@@ -22,6 +24,9 @@ from kvorum.security.tls import TLS
 RETRY_SECONDS: Final = 1.0
 """The minimum time between two attempts to load the same unusable files."""
 
+WAIT_SECONDS: Final = 0.25
+"""How long a new connection waits for the check of new files, before it gets the old certificate.
+Other new connections block the threads of gRPC meanwhile, and the check needs these threads."""
 _VERIFICATION_FAILED: Final = re.compile("certificate.verify.failed", re.IGNORECASE)
 
 
@@ -118,6 +123,25 @@ class Reloader(Generic[FilesT]):
                 self._loading.release()
         return self._files
 
+    def server_credentials(self, *, requires_certificate: bool) -> grpc.ServerCredentials:
+        """Return the credentials for a port, which can require a certificate from every client."""
+        served = self.current()
+
+        def fetch() -> grpc.ServerCertificateConfiguration | None:
+            """Return the new certificate configuration, or None if it is unchanged.
+
+            gRPC calls this for each new connection, in one of its threads.
+            """
+            nonlocal served
+            before, served = served, self.current(wait_seconds=WAIT_SECONDS)
+            return None if served is before else _for_server(served)
+
+        return grpc.dynamic_ssl_server_credentials(
+            _for_server(served),
+            fetch,  # type: ignore[arg-type]  # the stubs lack None, which means "unchanged"
+            requires_certificate,
+        )
+
     def _reload(self) -> None:
         try:
             self._files = self._load(self._tls, self._files)
@@ -128,3 +152,8 @@ class Reloader(Generic[FilesT]):
             self._retry_time = monotonic() + RETRY_SECONDS
         else:
             self._problem = ""
+
+
+def _for_server(files: Files) -> grpc.ServerCertificateConfiguration:
+    assert files.key and files.cert  # noqa: S101, PT018 - a server refuses to load other files
+    return grpc.ssl_server_certificate_configuration([(files.key, files.cert)], files.ca)

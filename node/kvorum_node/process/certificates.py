@@ -13,18 +13,12 @@ import grpc
 
 from kvorum.security.certificates import Kind, is_valid_for
 from kvorum.security.files import Reloader
-from kvorum.security.handshake import NotYetValid
 from kvorum.security.node_files import NodeFiles, load_node_files
 from kvorum.security.tls import TLS
-
-__all__ = ["NodeCertificate", "NotYetValid"]
 
 WARNING_DAYS: Final = 14
 """The node warns when the certificate expires in less than this number of days."""
 
-_WAIT_SECONDS: Final = 0.25
-"""How long a new connection waits for the check of new files, before it gets the old certificate.
-Other new connections block the threads of gRPC meanwhile, and the check needs these threads."""
 
 logger = logging.getLogger("kvorum.node")
 
@@ -46,25 +40,7 @@ class NodeCertificate:
 
     def credentials(self, *, requires_certificate: bool) -> grpc.ServerCredentials:
         """Return the credentials for a port, which can require a certificate from every client."""
-        served = self._files.current()
-
-        def fetch() -> grpc.ServerCertificateConfiguration | None:
-            """Return the new certificate configuration, or None if it is unchanged.
-
-            gRPC calls this for each new connection, in one of its threads.
-            """
-            nonlocal served
-            files = self._files.current(wait_seconds=_WAIT_SECONDS)
-            if files is served:
-                return None
-            served = files
-            return _configuration(files)
-
-        return grpc.dynamic_ssl_server_credentials(
-            _configuration(served),
-            fetch,  # type: ignore[arg-type]  # the stubs lack None, which means "unchanged"
-            requires_certificate,
-        )
+        return self._files.server_credentials(requires_certificate=requires_certificate)
 
     @property
     def expires_at(self) -> datetime:
@@ -99,7 +75,3 @@ class NodeCertificate:
             for problem in self._problems(files):
                 logger.warning("%s", problem)
         return files
-
-
-def _configuration(files: NodeFiles) -> grpc.ServerCertificateConfiguration:
-    return grpc.ssl_server_certificate_configuration([(files.key, files.cert)], files.ca)

@@ -5,22 +5,13 @@ A new certificate applies to new connections. Files that cannot be used never re
 
 import logging
 import ssl
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import replace
 
 import grpc
 
 from kvorum.errors import CertificateInvalid
 from kvorum.security import TLS
-from kvorum.security.files import Files, Reloader, load_files
-
-_WAIT_SECONDS: Final = 0.25
-"""How long a new connection waits for the check of new files before it gets the old ones."""
-
-
-@dataclass(frozen=True, repr=False)
-class _ServerFiles(Files):
-    for_grpc: grpc.ServerCertificateConfiguration
+from kvorum.security.files import WAIT_SECONDS, Files, Reloader, load_files
 
 
 class Certificate:
@@ -35,22 +26,7 @@ class Certificate:
         self._files = Reloader(tls, _load, logging.getLogger("kvorum.etcd"))
 
     def credentials(self) -> grpc.ServerCredentials:
-        served = self._files.current()
-
-        def fetch() -> grpc.ServerCertificateConfiguration | None:
-            """Return the new certificate configuration, or None if it is unchanged.
-
-            gRPC calls this for each new connection, in one of its threads.
-            """
-            nonlocal served
-            before, served = served, self._files.current(wait_seconds=_WAIT_SECONDS)
-            return None if served is before else served.for_grpc
-
-        return grpc.dynamic_ssl_server_credentials(
-            served.for_grpc,
-            fetch,  # type: ignore[arg-type]  # the stubs lack None, which means "unchanged"
-            self._verifies_clients,
-        )
+        return self._files.server_credentials(requires_certificate=self._verifies_clients)
 
     def context(self) -> ssl.SSLContext:
         def choose(connection: ssl.SSLObject | ssl.SSLSocket, _name: object, _old: object) -> None:
@@ -58,14 +34,14 @@ class Certificate:
 
             The ssl module calls this in each handshake, also if the client sends no name.
             """
-            connection.context = self._files.current(wait_seconds=_WAIT_SECONDS).context
+            connection.context = self._files.current(wait_seconds=WAIT_SECONDS).context
 
         first = self._files.current().context
         first.sni_callback = choose
         return first
 
 
-def _load(tls: TLS, previous: _ServerFiles | None) -> _ServerFiles:
+def _load(tls: TLS, previous: Files | None) -> Files:
     files = load_files(tls, previous)
     if tls.cert is None or tls.key is None or files.cert is None or files.key is None:
         raise CertificateInvalid("a server needs a certificate and its key")
@@ -81,5 +57,4 @@ def _load(tls: TLS, previous: _ServerFiles | None) -> _ServerFiles:
         context.verify_mode = ssl.CERT_REQUIRED
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as gRPC does
         context.load_verify_locations(cadata=files.ca.decode("ascii"))
-    for_grpc = grpc.ssl_server_certificate_configuration([(files.key, files.cert)], files.ca)
-    return _ServerFiles(files.ca, files.key, files.cert, context, for_grpc)
+    return replace(files, context=context)
