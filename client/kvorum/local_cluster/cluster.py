@@ -103,6 +103,7 @@ class LocalCluster:
     def __init__(self, directory: Path = DEFAULT_DIRECTORY) -> None:
         system.require_unix("a local cluster")
         self.directory = directory
+        self._lock_path = directory / "lock"
         self._partition = Partition(directory)
 
     # State.
@@ -211,7 +212,7 @@ class LocalCluster:
                 members = ",".join(node.address for node in known)
                 [probes] = choose_admin_addresses([port], known)
                 record = NodeRecord(name, address, probes, introduction=("--join", members))
-                self._change(lambda file: replace(file, nodes=(*file.nodes, record)))
+                self._save_record(record)
                 started = {name: _size(self.node(name).log_file)}
                 try:
                     await self._start([name], write=False)
@@ -272,11 +273,9 @@ class LocalCluster:
             obeyed = processes.state(node.process) is ProcessState.DEAD
             if not obeyed:
                 await self._stop([node])
-            self._change(
-                lambda file: replace(
-                    file, nodes=tuple(record for record in file.nodes if record.name != name)
-                )
-            )
+            file = self._file()
+            others = tuple(record for record in file.nodes if record.name != name)
+            replace(file, nodes=others).write(self.directory)
             if not keep_data:
                 _delete_files(node)
         return obeyed
@@ -397,8 +396,9 @@ class LocalCluster:
         except BaseException:
             self._kill_now([self.node(name) for name in names])
             raise
-        for name in names:
-            self._change_record(name, lambda record: replace(record, introduction=()))
+        for record in self._file().nodes:
+            if record.name in names:
+                self._save_record(replace(record, introduction=()))
 
     def _spawn(self, name: str) -> None:
         file = self._file()
@@ -417,7 +417,7 @@ class LocalCluster:
             *file.flags,
         ]
         identity = processes.start(self._partition.add_to_command(name, command), node.log_file)
-        self._change_record(name, lambda record: replace(record, admin=probes, process=identity))
+        self._save_record(replace(record, admin=probes, process=identity))
 
     async def _wait_until_usable(self, started: Mapping[str, int], *, write: bool) -> None:
         """Wait until the started nodes answer and, if `write` is true, a write has succeeded.
@@ -523,18 +523,11 @@ class LocalCluster:
     def _file(self) -> ClusterFile:
         return ClusterFile.read(self.directory)
 
-    def _change(self, change: Callable[[ClusterFile], ClusterFile]) -> None:
-        change(self._file()).write(self.directory)
-
-    def _change_record(self, name: str, change: Callable[[NodeRecord], NodeRecord]) -> None:
-        self._change(
-            lambda file: replace(
-                file,
-                nodes=tuple(
-                    change(record) if record.name == name else record for record in file.nodes
-                ),
-            )
-        )
+    def _save_record(self, record: NodeRecord) -> None:
+        """Add the record to cluster.json, or replace the one with its name."""
+        file = self._file()
+        records = {one.name: one for one in (*file.nodes, record)}
+        replace(file, nodes=tuple(records.values())).write(self.directory)
 
     def _locate(self, record: NodeRecord) -> LocalNode:
         return LocalNode(
@@ -559,10 +552,6 @@ class LocalCluster:
             f"the cluster in {self.directory} {difference}; remove it with"
             " `kvorum cluster down --wipe`, or start another one with --dir"
         )
-
-    @property
-    def _lock_path(self) -> Path:
-        return self.directory / "lock"
 
     @contextlib.contextmanager
     def _exclusively(self, *, create: bool = False) -> Iterator[None]:

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from kvorum.admin import ClusterAdmin
+from kvorum.admin import ClusterAdmin, Survey
 from kvorum.errors import KvorumError
 from kvorum.local_cluster import processes
 from kvorum.local_cluster.cluster_file import LocalClusterError, ProcessIdentity
@@ -103,27 +103,22 @@ async def ask(admin: ClusterAdmin, node: LocalNode) -> NodeReport:
     return NodeReport(node, state, status)
 
 
+def survey_of(reports: Sequence[NodeReport]) -> Survey:
+    """Return the answers of the nodes, with their names in place of addresses."""
+    return Survey({one.node.name: one.status for one in reports if one.status is not None})
+
+
 def leader_of(reports: Sequence[NodeReport]) -> str | None:
     """Return the leader with the highest term, because an isolated node may still report to
     lead."""
-    leading = [
-        (report.status.term, report.node.name)
-        for report in reports
-        if report.status is not None and report.leads
-    ]
-    return max(leading)[1] if leading else None
+    return survey_of(reports).leader
 
 
 def are_members(reports: Sequence[NodeReport], names: Collection[str]) -> bool:
     """Return whether there is a leader, and the nodes are members according to it."""
-    leader = leader_of(reports)
-    members = {
-        member.name
-        for report in reports
-        if report.status is not None and report.node.name == leader
-        for member in report.status.members
-    }
-    return members.issuperset(names)
+    led = survey_of(reports).led_view
+    members = () if led is None else led.members
+    return {member.name for member in members}.issuperset(names)
 
 
 def explain_refused_writes(reports: Sequence[NodeReport], *, seconds: float) -> str:

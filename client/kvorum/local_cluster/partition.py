@@ -127,11 +127,11 @@ class Partition:
 
     def heal(self) -> bool:
         """End the partition. Returns whether there was one. The call can be repeated."""
-        groups = self._groups()
+        groups = list(self._groups())
         if not groups:
             return False  # control groups are created before the rules, and removed after them
         _require_root("end a partition")
-        self._delete_table()
+        _nft(f"table inet {self._id}\ndelete table inet {self._id}\n")
         for group in groups:
             _remove_group(group.path)
         return True
@@ -148,11 +148,9 @@ class Partition:
         _require_root("start a node during a partition")
         return ["sh", "-c", _ENTER, "sh", str(path / "cgroup.procs"), *command]
 
-    def _groups(self) -> list[_ControlGroup]:
-        mount = _mount()
-        return [] if mount is None else list(self._find_groups(mount))
-
-    def _find_groups(self, mount: Path) -> Iterator[_ControlGroup]:
+    def _groups(self) -> Iterator[_ControlGroup]:
+        if (mount := _mount()) is None:
+            return
         for folder, children, _ in os.walk(mount):
             for child in children:
                 if child.startswith(f"{self._id}-"):
@@ -182,7 +180,7 @@ class Partition:
         """Return the rules for nft, which applies them atomically."""
         ports = {CUT_OFF: _ports(cut_off), OTHERS: _ports(others)}
         outputs, inputs = [], []
-        for group in self._find_groups(mount):
+        for group in self._groups():
             other_ports = _set(map(str, ports[OTHERS if group.side == CUT_OFF else CUT_OFF]))
             outputs.append(f"{_socket_in(mount, group.path)} tcp dport {other_ports} drop")
             inputs.append(f"{_socket_in(mount, group.path)} tcp sport {other_ports} drop")
@@ -194,9 +192,6 @@ class Partition:
             pairs = _set(f"{source} . {destination}" for source, destination in both)
             outputs.append(f"tcp sport . tcp dport {pairs} drop")
         return _table(self._id, outputs, inputs)
-
-    def _delete_table(self) -> None:
-        _nft(f"table inet {self._id}\ndelete table inet {self._id}\n")
 
 
 def _check_requirements() -> Path:

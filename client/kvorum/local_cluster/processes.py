@@ -10,7 +10,6 @@ import errno
 import itertools
 import os
 import signal
-import socket
 import subprocess
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -21,6 +20,7 @@ from typing import Final
 
 import psutil
 
+from kvorum._shared.network.port_claim import try_to_bind
 from kvorum.local_cluster.cluster_file import ProcessIdentity
 
 CREATED_TOLERANCE_SECONDS: Final = 1.0
@@ -137,15 +137,12 @@ async def wait_until(condition: Callable[[], bool], within_seconds: float) -> bo
 
 def is_port_free(host: str, port: int) -> bool:
     """Return whether a server can listen on this port now."""
-    with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
-        # Servers set the same option: connections in the state TIME_WAIT do not block a port.
-        probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        try:
-            probe.bind((host, port))
-        except OSError as error:
-            if error.errno == errno.EADDRINUSE:
-                return False
-            raise
+    try:
+        try_to_bind(host, port)
+    except OSError as error:
+        if error.errno == errno.EADDRINUSE:
+            return False
+        raise
     return True
 
 

@@ -10,7 +10,7 @@ from typing import Final
 
 from kvorum.local_cluster.cluster import LocalCluster, NodeReport
 from kvorum.local_cluster.cluster_file import LocalClusterError
-from kvorum.local_cluster.local_node import leader_of
+from kvorum.local_cluster.local_node import survey_of
 from kvorum.local_cluster.processes import STATUS_POLL_SECONDS, ProcessState
 from kvorum.local_cluster.replicas import CatchUp
 
@@ -65,10 +65,11 @@ async def wait_until_ready(cluster: LocalCluster) -> str:
     while True:
         reports = await cluster.status()
         _refuse_down(reports)
-        leader = leader_of(reports)
+        survey = survey_of(reports)
+        leader = survey.leader
         problems: list[str] = []
         if leader is not None and goal is None:
-            goal = next(_committed(report) for report in reports if report.node.name == leader)
+            goal = survey.answers[leader].commit_index
         if leader is not None and goal is not None:
             lagging = [report for report in reports if not _is_ready(report, leader, goal)]
             if not lagging and not (problems := await groups.problems(reports)):
@@ -114,7 +115,3 @@ def _describe_lag(report: NodeReport, leader: str, goal: int | None) -> str:
     if status.leader != leader:
         return f"follows {status.leader}, not {leader}"
     return f"has applied {status.applied_index} of {goal} entries"
-
-
-def _committed(report: NodeReport) -> int:
-    return 0 if report.status is None else report.status.commit_index
