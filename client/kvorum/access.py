@@ -152,7 +152,7 @@ class AccessAdmin(ClusterAdmin):
         The feature level protects these nodes, but only if the leader is new enough to have one.
         """
         answers = (await self.survey(timeout=STATUS_TIMEOUT_SECONDS)).answers.values()
-        old = [f"{status.name} ({status.version})" for status in answers if _is_old(status.version)]
+        old = [f"{one.name} ({one.version})" for one in answers if one.version.startswith("0.1.")]
         if old:
             raise AccessChangeRefused(
                 f"nodes of version 0.1 do not support users and roles: update {', '.join(old)}"
@@ -185,10 +185,6 @@ class AccessAdmin(ClusterAdmin):
             if all(status.applied_index >= index for status in answers):
                 return
             await asyncio.sleep(_LOOK_SECONDS)
-
-
-def _is_old(version: str) -> bool:
-    return version.startswith("0.1.")
 
 
 def _encode(prefix: str | bytes) -> bytes:

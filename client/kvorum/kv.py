@@ -542,7 +542,7 @@ class KV(Reader):
         """Return how many partitions the calls of this store can go to. 0: all go to one group."""
         count = self._backend.partition_count()
         if count is None:
-            return await self._backend.count_partitions(self._seconds(timeout))
+            return len((await self._backend.resolve(self._seconds(timeout))).partitions)
         return count
 
     @asynccontextmanager

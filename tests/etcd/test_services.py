@@ -98,7 +98,7 @@ async def test_records_are_shared_with_the_clients_of_kvorum(tmp_path: Path) -> 
 async def test_a_partitioned_namespace_is_refused_with_the_reason(kv: KV) -> None:
     await kv.namespaces.create("split", partitions=2)
     with pytest.raises(errors.CrossPartition):
-        await revisions.prepare(kv.namespace("split"))
+        await revisions.refuse_partitions(kv.namespace("split"))
     with pytest.raises(EtcdError, match="'split' has partitions"):
         await call(kv.namespace("split"), "Put", key=b"a")
 

@@ -28,8 +28,8 @@ class ReplyAssembly:
     """Collects the parts of large replies."""
 
     def __init__(self) -> None:
-        self._data: dict[int, bytearray] = {}
-        self._missing: dict[int, int] = {}
+        self._arriving: dict[int, tuple[bytearray, int]] = {}
+        """The data so far, and the size of the whole reply."""
 
     def replies_of(self, response: SessionResponse) -> Sequence[Reply]:
         """Return the replies that are complete with this response."""
@@ -41,14 +41,12 @@ class ReplyAssembly:
     def _take(self, part: ReplyPart) -> Reply | None:
         """Add a part. Returns the reply if it is complete."""
         if part.total_bytes:
-            self._data[part.id] = bytearray()
-            self._missing[part.id] = part.total_bytes
-        if part.id not in self._data:
+            self._arriving[part.id] = bytearray(), part.total_bytes
+        if part.id not in self._arriving:
             return None
-        self._data[part.id] += part.data
-        self._missing[part.id] -= len(part.data)
-        if self._missing[part.id] > 0:
+        data, total_bytes = self._arriving[part.id]
+        data += part.data
+        if len(data) < total_bytes:
             return None
-        del self._missing[part.id]
-        data = self._data.pop(part.id)
+        del self._arriving[part.id]
         return Reply.FromString(data)  # type: ignore[arg-type]  # accepts any buffer

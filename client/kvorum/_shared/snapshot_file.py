@@ -202,7 +202,6 @@ class SnapshotFile:
             SnapshotFileDamaged: the file does not begin like a snapshot.
             OSError: the file cannot be read. All other methods raise this too.
         """
-        self.bytes_read = 0
         self._source = source
         self._name = name
         self.sections: list[Section] = []

@@ -75,7 +75,7 @@ class LoopThread:
             while callable(received := box.get()):  # Otherwise it is the request that has ended.
                 received()
         except BaseException:
-            self._cancel(request)
+            self.call_soon(request.cancel)
             raise
         finally:
             if self._may_fork_unannounced:
@@ -91,7 +91,9 @@ class LoopThread:
         future: Future[T] = Future()
         request = _Request(coroutine, from_any_thread(partial(_complete, future)))
         self._send(request)
-        future.add_done_callback(lambda done: self._cancel(request) if done.cancelled() else None)
+        future.add_done_callback(
+            lambda done: self.call_soon(request.cancel) if done.cancelled() else None
+        )
         return future
 
     def post(self, coroutine: Coroutine[Any, Any, None]) -> None:
@@ -153,9 +155,6 @@ class LoopThread:
             if not self._stopped:
                 self._loop.call_soon_threadsafe(request.begin, self._loop)
             return not self._stopped
-
-    def _cancel(self, request: "_Request[Any]") -> None:
-        self.call_soon(request.cancel)
 
     def _run(self) -> None:
         loop = self._loop

@@ -82,9 +82,9 @@ class NamespaceBackend(Backend):
         self.reference: Final = reference
         self.recorder: Recorder | None = None
         """`KV` passes each call through it. integrations/opentelemetry.py sets it."""
+        self.partition_key: bytes | None = None
+        """The key from `partition`. It selects the partition, if `reference` does not."""
         self._owns = owns
-        self._key: bytes | None = None
-        """The key that selects the partition, if `reference` does not."""
         self._pin = _Pin()
         self._destination: _Destination | None = None
         """Where calls go. If it is set, it belongs to the namespace to which the store is
@@ -102,26 +102,22 @@ class NamespaceBackend(Backend):
         If this backend already selects a partition, the result selects the same one.
         """
         other = NamespaceBackend(self.connection, self.reference)
-        other._pin, other._key = self._pin, key if self._key is None else self._key
+        other._pin = self._pin
+        other.partition_key = key if self.partition_key is None else self.partition_key
         return other
 
     def through(self, connection: Connection) -> "NamespaceBackend":
         """Return a backend for the same groups that uses a result of `Connection.for_threads`."""
         other = NamespaceBackend(connection, self.reference)
-        other._pin, other._key = self._pin, self._key
+        other._pin, other.partition_key = self._pin, self.partition_key
         return other
-
-    @property
-    def partition_key(self) -> bytes | None:
-        """The key that was passed to `partition`."""
-        return self._key
 
     def partition_count(self) -> int | None:
         """Return how many partitions the calls can go to.
 
         The result is 0 if all calls go to one group, and None if the name is not resolved yet.
         """
-        if self._name == DEFAULT or self._partition is not None or self._key is not None:
+        if self._name == DEFAULT or self._partition is not None or self.partition_key is not None:
             return 0
         known = self._find_known(self.connection.resolver_here())
         if known is None or (known.namespace.partitions and not self._pinned_id):
@@ -129,12 +125,6 @@ class NamespaceBackend(Backend):
         if not known.namespace.partitions:
             self._pin.unpartitioned_in = self.connection.generation
         return len(known.namespace.partitions)
-
-    async def count_partitions(self, timeout_seconds: float) -> int:
-        """Resolve the name and pin the store, if `partition_count` has returned None."""
-        destination = await self._find(timeout_seconds, again=True)
-        self._pin_to(destination)
-        return len(destination.namespace.partitions)
 
     def evicts(self) -> bool | None:
         """Return whether the namespace evicts records. None: not known yet."""
@@ -147,11 +137,11 @@ class NamespaceBackend(Backend):
             self._pin.not_evicting_in = self.connection.generation
         return known.namespace.evicts
 
-    async def ask_evicts(self, timeout_seconds: float) -> bool:
-        """Resolve the name and pin the store, if `evicts` has returned None."""
+    async def resolve(self, timeout_seconds: float) -> ResolvedNamespace:
+        """Resolve the name and pin the store, after None from `partition_count` or `evicts`."""
         destination = await self._find(timeout_seconds, again=True)
         self._pin_to(destination)
-        return destination.namespace.evicts
+        return destination.namespace
 
     async def call(self, call: Call, *, timeout_seconds: float) -> Reply:
         destination = self._destination
@@ -282,8 +272,8 @@ class NamespaceBackend(Backend):
                 f"the namespace {self._name!r} has no partition {number}: {known}",
                 namespace=self.reference,
             )
-        if number is None and self._key is not None and partitions:
-            number = partition_of(self._key, len(partitions))
+        if number is None and self.partition_key is not None and partitions:
+            number = partition_of(self.partition_key, len(partitions))
         return _Destination(namespace, namespace.whole if number is None else partitions[number])
 
     def _pin_to(self, destination: _Destination) -> None:

@@ -28,22 +28,14 @@ class ResolvedNamespace:
     """A namespace with its ID, and its backends in this process. Any thread may read it."""
 
     def __init__(
-        self,
-        resolver: "Resolver",
-        name: str,
-        namespace_id: int,
-        groups: Sequence[Backend],
-        *,
-        is_partitioned: bool = False,
-        evicts: bool = False,
+        self, resolver: "Resolver", info: NamespaceInfo, groups: Sequence[Backend]
     ) -> None:
         self.resolver: Final = resolver
-        self.name: Final = name
-        self.id: Final = namespace_id
+        self.id: Final = info.id
         self.groups: Final = groups
-        self.partitions: Final = groups if is_partitioned else ()
-        self.whole: Final = PartitionedBackend(groups) if is_partitioned else groups[0]
-        self.evicts: Final = evicts
+        self.partitions: Final = groups if info.partitions else ()
+        self.whole: Final = PartitionedBackend(groups) if info.partitions else groups[0]
+        self.evicts: Final = info.settings.evict
         self.stamp: Final = ProcessStamp()
         self.is_dropped = False
 
@@ -57,7 +49,8 @@ class Resolver:
 
     def __init__(self, root: RootBackend) -> None:
         self.root: Final = root
-        self.known: Final = {DEFAULT: ResolvedNamespace(self, DEFAULT, DEFAULT_GROUP, [root])}
+        default = ResolvedNamespace(self, NamespaceInfo(id=DEFAULT_GROUP), [root])
+        self.known: Final = {DEFAULT: default}
         """The resolved namespaces, by their names. Any thread may read this."""
         self.is_closed = False
         self._asking: dict[str, asyncio.Future[None]] = {}
@@ -150,7 +143,6 @@ class Resolver:
         await self.forget(name, below=info.id)
         if (known := self.known.get(name)) is not None:
             return known
-        is_partitioned = info.partitions > 0
         try:
             async with asyncio.timeout_at(deadline):
                 groups = [await self.root.group(group) for group in info.groups]
@@ -160,14 +152,7 @@ class Resolver:
                 " too slow"
             ) from None
         if name not in self.known:  # Otherwise another caller was faster.
-            self.known[name] = ResolvedNamespace(
-                self,
-                name,
-                info.id,
-                groups,
-                is_partitioned=is_partitioned,
-                evicts=info.settings.evict,
-            )
+            self.known[name] = ResolvedNamespace(self, info, groups)
         return self.known[name]
 
 

@@ -45,9 +45,9 @@ async def unlock(request: pb.UnlockRequest, caller: Caller) -> pb.UnlockResponse
 
 async def campaign(request: pb.CampaignRequest, caller: Caller) -> pb.CampaignResponse:
     place, _ = await _acquire(caller, request.name, request.lease, request.value)
-    return pb.CampaignResponse(
-        header=header(place.record.mod_revision), leader=_leader_key(request.name, place.record)
-    )
+    own = place.record
+    key = pb.LeaderKey(name=request.name, key=own.key, rev=own.create_revision, lease=own.lease)
+    return pb.CampaignResponse(header=header(own.mod_revision), leader=key)
 
 
 async def proclaim(request: pb.ProclaimRequest, caller: Caller) -> pb.ProclaimResponse:
@@ -194,7 +194,3 @@ def _line(name: bytes, *, limit: int = 0) -> pb.RangeRequest:
         sort_order=pb.RangeRequest.ASCEND,
         limit=limit,
     )
-
-
-def _leader_key(name: bytes, record: pb.KeyValue) -> pb.LeaderKey:
-    return pb.LeaderKey(name=name, key=record.key, rev=record.create_revision, lease=record.lease)

@@ -39,9 +39,3 @@ async def refuse_partitions(kv: KV) -> None:
             f"the namespace {kv.namespace_name!r} has partitions, each with its own revisions, but"
             " etcd's API needs one order of all writes: use a namespace without partitions"
         )
-
-
-async def prepare(kv: KV) -> None:
-    """Check the store at the start of a gateway, and let its first write have the revision 2."""
-    await refuse_partitions(kv)
-    await current(kv)

@@ -16,7 +16,7 @@ async def evicts(kv: KV, timeout: float | None = None) -> bool:
     """
     known = known_evicts(kv)
     if known is None:
-        return await kv._backend.ask_evicts(kv._seconds(timeout))  # noqa: SLF001 - programs use `NamespaceInfo.evict`
+        return (await kv._backend.resolve(kv._seconds(timeout))).evicts  # noqa: SLF001 - programs use `NamespaceInfo.evict`
     return known
 
 

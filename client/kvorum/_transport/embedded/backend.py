@@ -71,7 +71,7 @@ class GroupBackend(Backend):
         self._idle = asyncio.Event()
         """Set while no batch is scheduled or running."""
         self._idle.set()
-        self._closed = False
+        self.is_closed = False
         self._feeds: set[EmbeddedFeed] = set()
         self._handover = Handover(self, self._write_alone)
         self._direct_seconds = 0.0
@@ -81,7 +81,7 @@ class GroupBackend(Backend):
         self._stop_listening = node.when_dropped(self._on_dropped)
 
     async def call(self, call: Call, *, timeout_seconds: float) -> Reply:
-        if self._closed:
+        if self.is_closed:
             raise self._why_ended("the store is closed")
         check_loop(self._loop)
         if (reply := self.call_here(call, timeout_seconds, None)) is not DECLINED:
@@ -96,7 +96,7 @@ class GroupBackend(Backend):
             pending.move(None)
 
     def call_here(self, call: Call, timeout_seconds: float, wait: Wait | None) -> Reply | Declined:
-        if self._closed:
+        if self.is_closed:
             return DECLINED
         # A greenlet waits in `LoopThread.call`, which lets other greenlets run.
         if wait is not None and caller_may_block():
@@ -112,13 +112,13 @@ class GroupBackend(Backend):
         return reply
 
     def record_here(self, key: bytes) -> Record | Declined | None:
-        if self._closed or not caller_may_block():
+        if self.is_closed or not caller_may_block():
             return DECLINED
         self._share_the_gil()
         return self._node.reads.record(key)
 
     def watch(self, begin: BeginWatch, *, timeout_seconds: float) -> EmbeddedFeed:
-        if self._closed:
+        if self.is_closed:
             raise self._why_ended("the store is closed")
         feed = EmbeddedFeed(
             self._node.open_watches(), begin, self._feeds.discard, self._loop, self._node.revision
@@ -126,12 +126,8 @@ class GroupBackend(Backend):
         self._feeds.add(feed)
         return feed
 
-    @property
-    def is_closed(self) -> bool:
-        return self._closed
-
     async def close(self) -> None:
-        if not self._closed:
+        if not self.is_closed:
             check_loop(self._loop)
         self._handover.close()
         self._end()
@@ -143,9 +139,9 @@ class GroupBackend(Backend):
 
     def _end(self) -> None:
         """End all calls and watches, and refuse further ones."""
-        if not self._closed:
+        if not self.is_closed:
             self._stop_listening()
-        self._closed = True
+        self.is_closed = True
         self._deadlines.close()
         for feed in tuple(self._feeds):
             feed.end(self._why_ended("the store was closed"))
@@ -172,7 +168,7 @@ class GroupBackend(Backend):
 
     def _write_alone(self, call: Call) -> Reply | Declined:
         """Execute a small write at once, unless it can share an fsync with other calls."""
-        if self._closed or not self._idle.is_set() or call.ByteSize() > limits.MAX_BATCH_BYTES:
+        if self.is_closed or not self._idle.is_set() or call.ByteSize() > limits.MAX_BATCH_BYTES:
             return DECLINED
         reply = self._node.write_alone(call)
         if reply is not DECLINED and reply.HasField("error"):
@@ -189,7 +185,7 @@ class GroupBackend(Backend):
         """Start the next batch."""
         if self._direct_seconds > DIRECT_SECONDS:
             self._direct_seconds = 0.0
-        while self._waiting and not self._closed:
+        while self._waiting and not self.is_closed:
             batch = self._next_batch()
             if batch[0].call.list.count:
                 self._carry_out(batch, ended=lambda: None)
@@ -278,7 +274,7 @@ class EmbeddedBackend(GroupBackend, RootBackend):
 
     async def group(self, info: GroupInfo) -> GroupBackend:
         opened = await self._whole.open_group(info.id)
-        if self._closed:
+        if self.is_closed:
             raise Closed("the store was closed")
         self._groups = {key: group for key, group in self._groups.items() if not group.is_closed}
         if info.id not in self._groups:
@@ -286,7 +282,7 @@ class EmbeddedBackend(GroupBackend, RootBackend):
         return self._groups[info.id]
 
     async def close(self) -> None:
-        first = not self._closed
+        first = not self.is_closed
         await super().close()
         for group in tuple(self._groups.values()):
             await group.close()

@@ -59,7 +59,7 @@ async def _inspect(kv: KV, target: Target) -> None:
     await revisions.refuse_partitions(kv)
     await kv.leases.get(1)  # needs the feature level
     with suppress(EtcdError):  # the first caller who may write then uses up revision 1
-        await revisions.prepare(kv)
+        await revisions.current(kv)  # The first write must have the revision 2.
     await _check(kv)
     name = target.namespace.partition("/")[0]
     if target.place != "memory:" and (await kv.namespaces.get(name)).history != math.inf:
