@@ -5,7 +5,7 @@ InstallSnapshot has no protobuf form, because the recipient creates it when it h
 stream. Content that the core or the log could not process is refused with NotUnderstood.
 """
 
-from typing import assert_never
+from typing import TypedDict, assert_never
 
 from google.protobuf.message import DecodeError
 
@@ -18,6 +18,14 @@ from kvorumpb.v1 import raft_pb2 as pb
 
 class NotUnderstood(Exception):
     """The content comes from another version of kvorum. The message describes it."""
+
+
+class _Envelope(TypedDict):
+    """The fields that all messages have."""
+
+    sender: NodeId
+    recipient: NodeId
+    term: Term
 
 
 def encode(
@@ -87,107 +95,70 @@ def decode(wire: pb.RaftMessage) -> raft.Message | None:
     Raises:
         NotUnderstood: it contains an entry that this version cannot process.
     """
-    sender, recipient, term = NodeId(wire.sender), NodeId(wire.recipient), Term(wire.term)
+    envelope: _Envelope = {
+        "sender": NodeId(wire.sender),
+        "recipient": NodeId(wire.recipient),
+        "term": Term(wire.term),
+    }
     body = wire.WhichOneof("body")
     match body:
         case "request_vote":
             vote = wire.request_vote
-            return raft.RequestVote(
-                sender=sender,
-                recipient=recipient,
-                term=term,
-                last=Position(Index(vote.last_index), Term(vote.last_term)),
-                pre=vote.pre,
-                transfer=vote.transfer,
-            )
+            last = Position(Index(vote.last_index), Term(vote.last_term))
+            return raft.RequestVote(**envelope, last=last, pre=vote.pre, transfer=vote.transfer)
         case "request_vote_reply":
-            return raft.RequestVoteReply(
-                sender=sender,
-                recipient=recipient,
-                term=term,
-                granted=wire.request_vote_reply.granted,
-                pre=wire.request_vote_reply.pre,
-            )
+            answer = wire.request_vote_reply
+            return raft.RequestVoteReply(**envelope, granted=answer.granted, pre=answer.pre)
         case "append_entries":
-            return _decode_append_entries(wire)
+            append = wire.append_entries
+            numbered = enumerate(append.entries, append.previous_index + 1)
+            return raft.AppendEntries(
+                **envelope,
+                previous=Position(Index(append.previous_index), Term(append.previous_term)),
+                entries=tuple(_decode_entry(Index(index), entry) for index, entry in numbered),
+                commit=Index(append.commit),
+            )
         case "append_entries_reply":
             reply = wire.append_entries_reply
             hint = Position(Index(reply.hint_index), Term(reply.hint_term))
             return raft.AppendEntriesReply(
-                sender=sender,
-                recipient=recipient,
-                term=term,
-                index=Index(reply.index),
-                hint=hint if reply.rejected else None,
+                **envelope, index=Index(reply.index), hint=hint if reply.rejected else None
             )
         case "heartbeat":
-            return _decode_heartbeat(wire)
+            heartbeat = wire.heartbeat
+            return raft.Heartbeat(
+                **envelope,
+                commit=Index(heartbeat.commit),
+                read_round=heartbeat.read_round,
+                committed=Index(heartbeat.committed),
+                echo=heartbeat.echo,
+                answers_reads=heartbeat.answers_reads,
+                is_quiet=heartbeat.is_quiet,
+            )
         case "heartbeat_reply":
             return raft.HeartbeatReply(
-                sender=sender,
-                recipient=recipient,
-                term=term,
+                **envelope,
                 read_round=wire.heartbeat_reply.read_round,
                 clock=wire.heartbeat_reply.clock,
                 accepts_batches=wire.heartbeat_reply.accepts_batches,
                 has_watches=wire.heartbeat_reply.has_watches,
             )
         case "read_index_request":
-            number = wire.read_index_request.number
-            return raft.ReadIndexRequest(
-                sender=sender, recipient=recipient, term=term, number=number
-            )
+            return raft.ReadIndexRequest(**envelope, number=wire.read_index_request.number)
         case "read_index_reply":
-            return _decode_read_index_reply(wire)
+            read = wire.read_index_reply
+            return raft.ReadIndexReply(
+                **envelope,
+                number=read.number,
+                index=Index(read.index),
+                log_time_ms=read.log_time_ms,
+            )
         case "timeout_now":
-            return raft.TimeoutNow(sender=sender, recipient=recipient, term=term)
+            return raft.TimeoutNow(**envelope)
         case None:
             return None
         case _:
             assert_never(body)
-
-
-def _decode_heartbeat(wire: pb.RaftMessage) -> raft.Heartbeat:
-    heartbeat = wire.heartbeat
-    return raft.Heartbeat(
-        sender=NodeId(wire.sender),
-        recipient=NodeId(wire.recipient),
-        term=Term(wire.term),
-        commit=Index(heartbeat.commit),
-        read_round=heartbeat.read_round,
-        committed=Index(heartbeat.committed),
-        echo=heartbeat.echo,
-        answers_reads=heartbeat.answers_reads,
-        is_quiet=heartbeat.is_quiet,
-    )
-
-
-def _decode_read_index_reply(wire: pb.RaftMessage) -> raft.ReadIndexReply:
-    reply = wire.read_index_reply
-    return raft.ReadIndexReply(
-        sender=NodeId(wire.sender),
-        recipient=NodeId(wire.recipient),
-        term=Term(wire.term),
-        number=reply.number,
-        index=Index(reply.index),
-        log_time_ms=reply.log_time_ms,
-    )
-
-
-def _decode_append_entries(wire: pb.RaftMessage) -> raft.AppendEntries:
-    append = wire.append_entries
-    first = append.previous_index + 1
-    return raft.AppendEntries(
-        sender=NodeId(wire.sender),
-        recipient=NodeId(wire.recipient),
-        term=Term(wire.term),
-        previous=Position(Index(append.previous_index), Term(append.previous_term)),
-        entries=tuple(
-            _decode_entry(Index(first + offset), entry)
-            for offset, entry in enumerate(append.entries)
-        ),
-        commit=Index(append.commit),
-    )
 
 
 def _decode_entry(index: Index, wire: pb.LogEntry) -> Entry:
@@ -197,13 +168,15 @@ def _decode_entry(index: Index, wire: pb.LogEntry) -> Entry:
     except ValueError as error:
         raise NotUnderstood(f"entry {position} is of the unknown kind {wire.kind}") from error
     if kind is EntryKind.CONFIGURATION:
-        try:
-            Configuration.decode(wire.data)
-        except DecodeError as error:
-            raise NotUnderstood(
-                f"entry {position} is no configuration that this version can read"
-            ) from error
+        _decode_configuration(wire.data, f"entry {position} is")
     return Entry(index, position.term, kind, wire.data)
+
+
+def _decode_configuration(data: bytes, subject: str) -> Configuration:
+    try:
+        return Configuration.decode(data)
+    except DecodeError as error:
+        raise NotUnderstood(f"{subject} no configuration that this version can read") from error
 
 
 def encode_header(header: Header, hello: pb.PeerHello) -> pb.SnapshotMessage:
@@ -225,19 +198,13 @@ def encode_header(header: Header, hello: pb.PeerHello) -> pb.SnapshotMessage:
 def decode_header(wire: pb.SnapshotHeader) -> Header:
     """Raises NotUnderstood if this version cannot read the configuration."""
     last = Position(Index(wire.last_index), Term(wire.last_term))
-    try:
-        configuration = Configuration.decode(wire.configuration)
-    except DecodeError as error:
-        raise NotUnderstood(
-            f"the snapshot at {last} has no configuration that this version can read"
-        ) from error
     return Header(
         group=GroupId(wire.group),
         sender=NodeId(wire.sender or wire.hello.sender),
         recipient=NodeId(wire.recipient or wire.hello.recipient),
         term=Term(wire.term),
         last=last,
-        configuration=configuration,
+        configuration=_decode_configuration(wire.configuration, f"the snapshot at {last} has"),
         files_bytes=wire.files_bytes,
     )
 
