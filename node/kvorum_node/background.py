@@ -5,6 +5,13 @@ from collections.abc import Callable, Coroutine
 from typing import Any
 
 
+async def cancel_tasks(*tasks: asyncio.Future[Any]) -> None:
+    """Cancel the tasks, and wait until they have ended. Their errors are not raised."""
+    for task in tasks:
+        task.cancel()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
 class BackgroundTasks:
     """The background tasks of a node, or of one of its replicas."""
 
@@ -22,9 +29,7 @@ class BackgroundTasks:
 
     async def cancel(self) -> None:
         """Cancel all tasks, and wait until they have ended."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_tasks(*self._tasks)
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         del self._tasks[task]

@@ -29,3 +29,10 @@ class Listeners:
                     await happened.wait()
         finally:
             remove()
+
+    async def wait_until(self, condition: Callable[[], bool], seconds: float) -> None:
+        """Return when the condition holds, or after this time. It is checked after each event."""
+        now = asyncio.get_running_loop().time
+        until = now() + seconds
+        while not condition() and now() < until:
+            await self.wait(until - now())

@@ -10,7 +10,6 @@ import asyncio
 import logging
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from functools import partial
 
 from kvorum import limits
 from kvorum._shared.change_table import ChangeTable
@@ -276,8 +275,7 @@ class Node:
 
     # Methods of replica.Owner.
 
-    def on_leadership_changed(self, replica: Replica) -> None:
-        del replica
+    def on_leadership_changed(self) -> None:
         self.reports.send_soon()
         self.routes.notify()
 
@@ -323,7 +321,7 @@ class Node:
     ) -> Driver:
         return Driver(
             self.storage,
-            send=partial(self._transport.send, hold=True),
+            send=self._transport.send,
             flush=self._transport.flush,
             on_sync=self._on_log_sync,
             on_tick=self._join_heartbeats,
@@ -369,7 +367,7 @@ class Node:
         self._background.start(self.gate.run(), "gate")
         self._background.start(self.mover.run(), "mover")
         self._background.start(self._balancer.run(), "balancer")
-        if self.replica.group.addresses.get(self.id) != "":  # An embedded store has no peers.
+        if not self.replica.group.is_embedded:
             self._background.start(self._disk_monitor.run(), "disk")
         if self.storage.path is not None:
             self._background.start(self.space_monitor.run(), "space")
@@ -402,7 +400,7 @@ class Node:
             if failure is None:
                 try:
                     for replica in self.replicas.values():
-                        replica.store_clock()
+                        replica.housekeeper.store_clock()
                         await self.driver.flush_state(replica.group)
                 except StorageError as error:
                     logger.error("%s could not flush its state: %s", self, error)

@@ -7,7 +7,7 @@ step in which its time has passed, so each step must be short.
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
 from typing import Final
@@ -40,6 +40,18 @@ def begin_slice(slices: float = 1) -> Callable[[], bool]:
     now = asyncio.get_running_loop().time
     until = now() + slices * SLICE_SECONDS
     return lambda: now() >= until
+
+
+async def run_in_slices(
+    steps: Iterable[object], after_pause: Callable[[], None] = lambda: None
+) -> None:
+    """Run all steps, and let the event loop do other work after each slice."""
+    must_pause = begin_slice()
+    for _ in steps:
+        if must_pause():
+            await asyncio.sleep(0)
+            after_pause()
+            must_pause = begin_slice()
 
 
 class Pacer:

@@ -44,7 +44,6 @@ from kvorum_node.peers.client import PeerClient
 from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.core import Raft
-from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import (
     GroupId,
     HardState,
@@ -117,7 +116,7 @@ class SharedParts:
 class Owner(Protocol):
     """The node. A replica calls these methods before its listeners."""
 
-    def on_leadership_changed(self, replica: "Replica") -> None: ...
+    def on_leadership_changed(self) -> None: ...
     def on_members_changed(self, replica: "Replica") -> None: ...
     def on_documents_changed(self) -> None:
         """The access rules or the catalogue may have changed."""
@@ -256,10 +255,6 @@ class Replica:
         await self._background.cancel()
         await self.verifier.close()
 
-    def store_clock(self) -> None:
-        """Store the log clock for the next start. Raises StorageError."""
-        self.housekeeper.store_clock()
-
     def end_streams(self) -> None:
         """End all watches and snapshot exports, because the node is shutting down."""
         why = f"{self._name} is shutting down"
@@ -289,11 +284,11 @@ class Replica:
             NoLeader: the transfer was cancelled after a timeout; this node may still be the leader.
         """
         raft = self.group.raft
-        if not isinstance(raft.role, Leader):
+        if not self.group.leads:
             raise self.group.not_leader()
         if target is None:
             # An unreachable member may have an equally new log, but could not take over.
-            progress = raft.role.progress
+            progress = raft.followers
             target = max(
                 progress.keys() & raft.configuration.voters - {*avoiding},
                 key=lambda member: (
@@ -332,11 +327,9 @@ class Replica:
     def alarms(self) -> list[Alarm]:
         """The alarms of this node. On the leader, also those of the members that it hears from."""
         alarms = list(self._shared.space_monitor.alarms)
-        role = self.group.raft.role
-        if isinstance(role, Leader):
-            for member, progress in role.progress.items():
-                if progress.is_alive and node_of(member) in self._shared.notices:
-                    alarms.extend(self._shared.notices[node_of(member)].alarms)
+        for member, progress in self.group.raft.followers.items():
+            if progress.is_alive and node_of(member) in self._shared.notices:
+                alarms.extend(self._shared.notices[node_of(member)].alarms)
         return alarms
 
     def shortage(self) -> KvorumError | None:
@@ -404,7 +397,7 @@ class Replica:
         self._reload_documents()
 
     def on_leadership_changed(self) -> None:
-        self._owner.on_leadership_changed(self)
+        self._owner.on_leadership_changed()
         self.housekeeper.events.notify()
         self._observe_size()
         self._listeners.notify()
@@ -460,7 +453,7 @@ class Replica:
 
     async def _stop_corrupt(self, why: StateCorrupt, corrupt: frozenset[NodeId]) -> None:
         """Stop. A leader first transfers leadership to a voter that is not corrupt."""
-        if isinstance(self.group.raft.role, Leader):
+        if self.group.leads:
             try:
                 await self.transfer_leadership(None, avoiding=corrupt)
             except (KvorumError, ValueError) as error:

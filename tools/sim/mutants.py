@@ -28,6 +28,7 @@ from kvorum_node.group.log_clock import LogClock
 from kvorum_node.group.read_queue import ReadQueue
 from kvorum_node.group.snapshots.stream import Header
 from kvorum_node.group.snapshots.transfer import Snapshots
+from kvorum_node.group.submissions import fail
 from kvorum_node.machine import Machine
 from kvorum_node.machine.clients import Clients
 from kvorum_node.machine.transactions import commit
@@ -126,7 +127,7 @@ def _refuse_what_is_in_doubt(group: Group, why: str) -> None:
     del why
     proposals, group._proposals = group._proposals, {}
     for proposal in proposals.values():
-        group._refuse(proposal.submissions)
+        fail(proposal.submissions, group.not_leader)
 
 
 def _answer_before_it_is_applied(reads: ReadQueue, confirmed: Sequence[Any]) -> None:

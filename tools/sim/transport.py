@@ -57,7 +57,7 @@ class Transport:
 
     # Called by the node.
 
-    def send(self, group: GroupId, messages: Iterable[Message], *, hold: bool = False) -> None:
+    def send(self, group: GroupId, messages: Iterable[Message]) -> None:
         process = self._process
         if process.dead:
             return
@@ -73,8 +73,6 @@ class Transport:
             held.append((group, self._on_wire(group, message)))
             if (old := self._host.reads.repeat_for(group, message)) is not None:
                 process.loop.call_soon(process.node.driver.receive, group, old)
-        if not hold:
-            self.flush()
 
     def flush(self) -> None:
         held, self._held = self._held, {}

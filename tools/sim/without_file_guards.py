@@ -40,7 +40,7 @@ GUARDS: Final = (
         "use-damaged-files",
         "received files are read once before they are used",
         received_files,
-        "_check",
+        "run_in_slices",
         _skip,
     ),
     (

@@ -129,10 +129,9 @@ class CatalogueCalls:
                 raise InvalidArgument("the request has no change that this version knows")
 
     async def _wait_for_leaders(self, groups: tuple[GroupId, ...], deadline: float) -> None:
-        now = asyncio.get_running_loop().time
-        until = min(deadline - REPORT_SECONDS, now() + _LEADERS_SECONDS)
-        while now() < until and not all(map(self._reports.leader_of, groups)):
-            await self._reports.changes.wait(until - now())
+        reports, left = self._reports, deadline - asyncio.get_running_loop().time()
+        seconds = min(left - REPORT_SECONDS, _LEADERS_SECONDS)
+        await reports.changes.wait_until(lambda: all(map(reports.leader_of, groups)), seconds)
 
     def _describe(self, namespace: pb.CatalogueNamespace) -> pb.NamespaceInfo:
         groups = groups_of(namespace)

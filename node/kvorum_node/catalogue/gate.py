@@ -85,15 +85,12 @@ class Gate:
 
     async def wait_until_current(self) -> None:
         """Wait until this node has the newest rules. Raises Unavailable if that takes too long."""
-        now = asyncio.get_running_loop().time
-        until = now() + CATCH_UP_SECONDS + _REFRESH_SECONDS
-        while not self.is_current:
-            if now() >= until:
-                raise Unavailable(
-                    f"{self._name} does not have the newest users and roles yet, which it gets from"
-                    " the leader of 'default': retry"
-                )
-            await self.changes.wait(until - now())
+        await self.changes.wait_until(lambda: self.is_current, CATCH_UP_SECONDS + _REFRESH_SECONDS)
+        if not self.is_current:
+            raise Unavailable(
+                f"{self._name} does not have the newest users and roles yet, which it gets from"
+                " the leader of 'default': retry"
+            )
 
     async def refresh(self) -> None:
         """Get the newest rules and catalogue, if the default group has a leader that answers."""

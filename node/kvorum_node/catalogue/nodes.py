@@ -1,6 +1,5 @@
 """The state of each node for the placement, from the catalogue, the members and the reports."""
 
-import asyncio
 from dataclasses import dataclass
 from typing import Final
 
@@ -8,7 +7,6 @@ from kvorum_node.catalogue.placement import NodeState
 from kvorum_node.catalogue.reports import REPORT_SECONDS, Reports
 from kvorum_node.catalogue.room import Room
 from kvorum_node.group.group import Group
-from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import NodeId
 from kvorumpb.v1.namespace_pb2 import Catalogue, CatalogueNode
 
@@ -55,9 +53,9 @@ def node_states(catalogue: Catalogue, default: Group, reports: Reports) -> dict[
     A node that does not answer the leader is down, even if it sends reports: its disk may hang, or
     it may receive nothing.
     """
-    voters, role = sorted(default.raft.configuration.voters), default.raft.role
+    voters = sorted(default.raft.configuration.voters)
     states = {node: node_state(catalogue, reports, node) for node in voters}
-    for node, peer in role.progress.items() if isinstance(role, Leader) else ():
+    for node, peer in default.raft.followers.items():
         if node in states and not peer.recently_active:
             states[node] = states[node]._replace(up=False)
     if (leader := default.raft.leader) in states:
@@ -71,14 +69,10 @@ async def wait_for_reports(default: Group, reports: Reports) -> None:
     These nodes would count as down.
     """
 
-    def is_missing() -> bool:
-        role = default.raft.role
-        followers = role.progress.items() if isinstance(role, Leader) else ()
-        return any(peer.recently_active and not reports.is_up(node) for node, peer in followers)
+    def have_all_reported() -> bool:
+        followers = default.raft.followers.items()
+        return all(reports.is_up(node) for node, peer in followers if peer.recently_active)
 
-    now = asyncio.get_running_loop().time
-    until = now() + 1.5 * REPORT_SECONDS
-    if is_missing():
+    if not have_all_reported():
         reports.send_soon()  # a node answers the first report of a peer
-    while is_missing() and now() < until:
-        await reports.changes.wait(until - now())
+        await reports.changes.wait_until(have_all_reported, 1.5 * REPORT_SECONDS)

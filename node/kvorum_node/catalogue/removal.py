@@ -67,11 +67,9 @@ class Removal:
             if not self._is_draining(node):
                 raise MembershipChangeRefused(f"the removal of {node_name(node)} was cancelled")
 
-        now, was_draining = asyncio.get_running_loop().time, self._is_draining(node)
+        was_draining = self._is_draining(node)
         await self._catalogue.update(begin)
-        until = now() + _WAIT_SECONDS
-        while needing() and now() < until:
-            await self._catalogue.changes.wait(until - now())
+        await self._catalogue.changes.wait_until(lambda: not needing(), _WAIT_SECONDS)
         require_drained()
         try:
             return await remove(require=require_drained)

@@ -33,6 +33,7 @@ from kvorum_node.catalogue.store import CatalogueStore
 from kvorum_node.group.driver import Driver
 from kvorum_node.group.snapshots.adoption import begin_log
 from kvorum_node.group.snapshots.incoming import IncomingState
+from kvorum_node.machine import levels
 from kvorum_node.raft.types import GroupId, NodeId, node_name
 from kvorum_node.requests.space import SpaceMonitor
 from kvorum_node.storage.data_directory import Storage
@@ -151,7 +152,7 @@ class Restores:
         state = IncomingState(group, self._storage.databases, self._driver.files, self._admit)
         await state.receive(parts)
         if state.has_had_leases:
-            await self._catalogue.require_key_leases()
+            await self._catalogue.require_level(levels.KEY_LEASES, "a backup with leases")
         self._store_bytes += state.trailer.content_bytes
         batch = Batch()
         begin_log(batch, RaftLogStore(self._storage.log, group), state.header, self._node)

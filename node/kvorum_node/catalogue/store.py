@@ -45,9 +45,11 @@ class CatalogueStore:
             self.current = View(self._data)
             self.changes.notify()
 
-    async def require_level(self, *, deadline: float | None = None) -> None:
-        """Return when the feature level allows a catalogue. Raises: see FeatureLevel.require."""
-        await self._level.require(levels.NAMESPACES, "a namespace", deadline=_or_usual(deadline))
+    async def require_level(
+        self, level: int, feature: str, *, deadline: float | None = None
+    ) -> None:
+        """Like FeatureLevel.require, by default with the timeout of a change."""
+        await self._level.require(level, feature, deadline=_or_usual(deadline))
 
     async def require_level_of(
         self, request: CreateNamespace, *, deadline: float | None = None
@@ -58,19 +60,11 @@ class CatalogueStore:
             InvalidArgument: the settings are not valid. They must not raise the level.
             KvorumError: see FeatureLevel.require.
         """
-        if not request.settings.evict:
-            await self.require_level(deadline=deadline)
-            return
-        check_settings(request.settings)
-        await self._level.require(
-            levels.EVICTION, "a namespace that evicts", deadline=_or_usual(deadline)
-        )
-
-    async def require_key_leases(self) -> None:
-        """Return when the feature level allows key leases. Raises: see FeatureLevel.require."""
-        await self._level.require(
-            levels.KEY_LEASES, "a backup with leases", deadline=_or_usual(None)
-        )
+        if request.settings.evict:
+            check_settings(request.settings)
+            await self.require_level(levels.EVICTION, "a namespace that evicts", deadline=deadline)
+        else:
+            await self.require_level(levels.NAMESPACES, "a namespace", deadline=deadline)
 
     async def update(
         self, change: Callable[[Catalogue], None], *, deadline: float | None = None
@@ -94,7 +88,7 @@ class CatalogueStore:
                 return
             # Raise the feature level only for a real change, because older versions cannot open the
             # directory afterwards.
-            await self.require_level(deadline=deadline)
+            await self.require_level(levels.NAMESPACES, "a namespace", deadline=deadline)
             changed.version += 1
             if changed.last_group == before.last_group:  # skipped IDs must not count as used
                 changed.last_group, changed.cluster_id = stored.last_group, stored.cluster_id

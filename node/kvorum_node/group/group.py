@@ -23,6 +23,7 @@ from kvorum.errors import (
     KvorumError,
     NoLeader,
     NotLeader,
+    OutcomeUnknown,
     ShuttingDown,
     TooStale,
 )
@@ -37,7 +38,6 @@ from kvorum_node.group.submissions import (
     Write,
     cut_into_entries,
     fail,
-    fail_as_unknown,
     overloaded,
     resolve,
 )
@@ -458,7 +458,7 @@ class Group:
     def close(self, why: str) -> None:
         """Fail all waiting requests, and refuse new ones."""
         self._closed_because = why
-        self._refuse(self._queued)
+        fail(self._queued, self.not_leader)
         self._queued = []
         self._queued_bytes = 0
         self._reads.fail_all()
@@ -484,11 +484,9 @@ class Group:
 
     def needed_after(self) -> Index:
         """The log after this index is still needed by an active follower that is catching up."""
-        role = self.raft.role
-        followers = role.progress.values() if isinstance(role, Leader) else ()
         reached = [
             peer.match if peer.state is ProgressState.REPLICATE else Index(peer.next - 1)
-            for peer in followers
+            for peer in self.raft.followers.values()
             if peer.recently_active and peer.state is not ProgressState.SNAPSHOT
         ]
         return min(reached, default=self.machine.applied)
@@ -575,7 +573,7 @@ class Group:
             position: Position = self.raft.propose(data)
         except NotLeading:
             self._stats.proposals_failed += 1
-            self._refuse(submissions)
+            fail(submissions, self.not_leader)
         except TooManyUncommitted:
             self._stats.proposals_failed += 1
             fail(submissions, overloaded)
@@ -612,9 +610,6 @@ class Group:
         self._reads.expire(now)
         self.members.expire(now)
 
-    def _refuse(self, submissions: Sequence[Submission]) -> None:
-        fail(submissions, self.not_leader)
-
     def _refuse_replaced(self, term: Term) -> None:
         """Fail the proposals whose term is older than that of a committed entry.
 
@@ -623,11 +618,11 @@ class Group:
         proposals = self._proposals
         for index in [index for index, proposal in proposals.items() if proposal.term < term]:
             self._stats.proposals_failed += 1
-            self._refuse(proposals.pop(index).submissions)
+            fail(proposals.pop(index).submissions, self.not_leader)
 
     def _fail_as_unknown(self, proposal: Proposal, why: str) -> None:
         self._stats.proposals_failed += 1
-        fail_as_unknown(proposal, why)
+        fail(proposal.submissions, lambda: OutcomeUnknown(f"outcome unknown: {why}"))
 
     def _fail_proposals_as_unknown(self, why: str) -> None:
         proposals, self._proposals = self._proposals, {}

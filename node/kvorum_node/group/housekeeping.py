@@ -155,7 +155,8 @@ class Housekeeper:
             if began >= self._next_clock:
                 if self._stored is not None:  # until a clock is stored, check in each round
                     self._next_clock = began + CLOCK_SECONDS
-                await self._keep_clock()
+                if self.store_clock(drift_ms=CLOCK_DRIFT_MS):
+                    await self._flush()
             await self._free_disk_space(began)
             await self._limit_replay()
             if pause_until is not None:
@@ -270,10 +271,6 @@ class Housekeeper:
         )
         pauses = LATE_PAUSES if is_late else PAUSES
         return max(pauses * group.apply_seconds, MIN_PAUSE_SECONDS)
-
-    async def _keep_clock(self) -> None:
-        if self.store_clock(drift_ms=CLOCK_DRIFT_MS):
-            await self._flush()
 
     async def _limit_replay(self) -> None:
         if len(self._group.raft.configuration.voters) > 1:

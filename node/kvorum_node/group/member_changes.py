@@ -104,11 +104,9 @@ class MemberChanges:
             asyncio.get_running_loop().time() + CHANGE_TIMEOUT_SECONDS,
         )
 
-    async def apply(
-        self, plan: Plan, *, force: bool = False, timeout_seconds: float = CHANGE_TIMEOUT_SECONDS
-    ) -> Configuration:
+    async def apply(self, plan: Plan, *, force: bool = False) -> Configuration:
         """Carry out the planned changes in one step, and return the new configuration."""
-        group, deadline = self._group, asyncio.get_running_loop().time() + timeout_seconds
+        group, deadline = self._group, asyncio.get_running_loop().time() + CHANGE_TIMEOUT_SECONDS
 
         def begin() -> ChangeOfMembers:
             changes = plan(group.raft.configuration)

@@ -74,11 +74,6 @@ class Members:
         """Replaces the stored address while this node is the only one (process/copies.py)."""
 
     @property
-    def configuration(self) -> Configuration:
-        """The configuration in effect."""
-        return self._raft.configuration
-
-    @property
     def addresses(self) -> Mapping[NodeId, str]:
         """The address (host:port) of each member."""
         configuration = self._raft.configuration
@@ -95,7 +90,9 @@ class Members:
 
     def member_on(self, node: NodeId) -> NodeId | None:
         """The member ID that a node has in this group."""
-        return max((m for m in self.configuration.members if node_of(m) == node), default=None)
+        return max(
+            (m for m in self._raft.configuration.members if node_of(m) == node), default=None
+        )
 
     @property
     def nodes_to_connect(self) -> Mapping[NodeId, str]:
@@ -127,7 +124,7 @@ class Members:
         name, role = node_name(node), self._raft.role
         if not isinstance(role, Leader):
             raise self._not_leader()
-        if self.configuration.addresses.get(node) != address:
+        if self._raft.configuration.addresses.get(node) != address:
             raise MembershipChangeRefused(f"there is no member {name} at {address}")
         progress = role.progress.get(node)  # None for the leader itself
         if progress is None or progress.recently_active:

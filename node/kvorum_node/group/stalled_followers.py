@@ -8,7 +8,6 @@ from collections import Counter
 from typing import Final
 
 from kvorum_node.raft.core import Raft
-from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.progress import Progress, ProgressState
 from kvorum_node.raft.types import Index, NodeId
 
@@ -32,16 +31,15 @@ class StalledFollowers:
 
     def observe(self, now: float) -> bool:
         """Check all followers. Returns whether `members` has changed."""
-        role, before = self._raft.role, self.members
+        followers, before = self._raft.followers, self.members
         last = self._raft.log.last_index
-        if isinstance(role, Leader) and any(one.match < last for one in role.progress.values()):
+        if any(one.match < last for one in followers.values()):
             self._since = {
-                node: self._unchanged(node, progress, now)
-                for node, progress in role.progress.items()
+                node: self._unchanged(node, progress, now) for node, progress in followers.items()
             }
             self.members = frozenset(
                 node
-                for node, progress in role.progress.items()
+                for node, progress in followers.items()
                 if _is_stalled(progress, now - self._since[node][1])
             )
         elif self._since:
@@ -51,10 +49,10 @@ class StalledFollowers:
 
     def stuck_learners(self) -> list[NodeId]:
         """The learners that are stalled, do not answer, or whose snapshots fail."""
-        role, voters = self._raft.role, self._raft.configuration.all_voters
+        voters = self._raft.configuration.all_voters
         return [
             node
-            for node, progress in (role.progress.items() if isinstance(role, Leader) else ())
+            for node, progress in self._raft.followers.items()
             if node not in voters
             and (
                 node in self.members

@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from kvorum import limits
-from kvorum.errors import KvorumError, OutcomeUnknown, Overloaded
+from kvorum.errors import KvorumError, Overloaded
 from kvorum_node.raft.types import Term
 from kvorumpb.v1.command_pb2 import TransactionResult
 
@@ -70,10 +70,6 @@ def fail(submissions: Sequence[Submission], error: Callable[[], KvorumError]) ->
     for submission in submissions:
         if not submission.future.done():
             submission.future.set_exception(error())
-
-
-def fail_as_unknown(proposal: Proposal, why: str) -> None:
-    fail(proposal.submissions, lambda: OutcomeUnknown(f"outcome unknown: {why}"))
 
 
 def overloaded() -> Overloaded:

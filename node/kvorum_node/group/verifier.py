@@ -18,20 +18,20 @@ Rules:
 """
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager, closing
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
 from kvorum._shared.namespaces import group_reference
 from kvorum.errors import DeadlineExceeded, KvorumError, OutcomeUnknown, StateCorrupt, StorageError
+from kvorum_node.background import cancel_tasks
 from kvorum_node.group.group import Group
 from kvorum_node.group.members import how_to_replace
 from kvorum_node.machine import HASH_FORMAT, ContentHash, ContentHasher
 from kvorum_node.raft.configuration import Configuration
-from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.quorum import is_quorum
-from kvorum_node.raft.types import Index, NodeId, Term, node_name
+from kvorum_node.raft.types import Index, NodeId, Term, node_name, node_names
 from kvorumpb.v1.cluster_pb2 import GetVerificationResponse, VerifyResponse
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, Verdict, Verification
 
@@ -92,8 +92,7 @@ class Verifier:
         """Stop hashing, so that the storage engine can be closed."""
         self._is_closed = True
         if self._hashing is not None:
-            self._hashing.cancel()
-            await asyncio.gather(self._hashing, return_exceptions=True)
+            await cancel_tasks(self._hashing)
 
     # On every member.
 
@@ -197,8 +196,7 @@ class Verifier:
             if remaining > 0:
                 await asyncio.sleep(remaining)
                 continue
-            raft = self._group.raft
-            if isinstance(raft.role, Leader) and len(raft.configuration.members) > 1:
+            if self._group.leads and len(self._group.raft.configuration.members) > 1:
                 try:
                     await self.verify(deadline=loop.time() + MAX_VERIFY_SECONDS)
                 except KvorumError as error:
@@ -250,8 +248,7 @@ class Verifier:
                 members = group.raft.configuration.members
                 asked = sorted(members - answers.keys())
                 said = await asyncio.gather(*(self._ask(peers, node, index) for node in asked))
-                role = group.raft.role
-                if not isinstance(role, Leader) or group.raft.term != term:
+                if not group.leads or group.raft.term != term:
                     raise group.not_leader()
                 answers |= {
                     node: answer
@@ -259,7 +256,9 @@ class Verifier:
                     if answer is not None and (answer.done or answer.missed)
                 }
                 alive = {
-                    node for node, progress in role.progress.items() if progress.recently_active
+                    node
+                    for node, progress in group.raft.followers.items()
+                    if progress.recently_active
                 }
                 alive -= group.stalled.members  # they will not reach the index
                 waiting = (alive | {group.raft.node}) & members - answers.keys()
@@ -291,11 +290,11 @@ class Verifier:
         if finding.corrupt:
             logger.error(
                 "%s had another state than the majority at index %d, and must be replaced",
-                _names(finding.corrupt),
+                node_names(finding.corrupt),
                 index,
             )
         elif finding.hash:
-            logger.info("%s had the same state at index %d", _names(finding.same), index)
+            logger.info("%s had the same state at index %d", node_names(finding.same), index)
         elif len({answer.hash for answer in answers.values() if answer.done}) > 1:
             logger.error(
                 "the members have different states at index %d, and no majority agrees. The correct"
@@ -353,7 +352,3 @@ def state_corrupt(node: NodeId, index: Index) -> StateCorrupt:
         node=name,
         index=index,
     )
-
-
-def _names(nodes: Iterable[NodeId]) -> str:
-    return ", ".join(map(node_name, sorted(nodes)))

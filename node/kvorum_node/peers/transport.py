@@ -26,6 +26,7 @@ from kvorum._shared.network.channels import FAILING_SECONDS, connect
 from kvorum._shared.network.stream_errors import original_error
 from kvorum._shared.status import from_rpc_error
 from kvorum.errors import DataDirectoryLost, KvorumError, RemovedFromCluster
+from kvorum_node.background import cancel_tasks
 from kvorum_node.group.feature_level import Report
 from kvorum_node.group.snapshots.stream import (
     CannotStore,
@@ -153,10 +154,10 @@ class Transport:
             if key in self._lanes:
                 self._lanes[key].retry()
 
-    def send(self, group: GroupId, messages: Iterable[Message], *, hold: bool = False) -> None:
-        """Send messages, which may be lost. They leave soon, unless their lane is busy.
+    def send(self, group: GroupId, messages: Iterable[Message]) -> None:
+        """Queue messages, which may be lost.
 
-        With `hold`, they wait for `flush`, and leave together with the messages of other groups.
+        They leave after `flush`, together with those of other groups, unless their lane is busy.
         A reply that may wait leaves with the next other message, or at `flush_all`.
         """
         for message in messages:
@@ -165,8 +166,6 @@ class Transport:
                 lane.put(group, message)
                 if not (isinstance(message, HeartbeatReply) and message.may_wait):
                     self._filled[lane] = None
-        if not hold:
-            self.flush()
 
     def flush(self) -> None:
         if self._filled:
@@ -294,22 +293,16 @@ class Transport:
         """Handle a peer that refuses this node, or a port that does not serve peers."""
         if refusal.code() is grpc.StatusCode.UNIMPLEMENTED:
             why = "serves no other nodes there: is the setting peer_port the same on all nodes?"
-            self._log_refusal(peer, f"{node_name(peer)} at {address} {why}")
-            return
-        error = from_rpc_error(refusal)
-        match error:
-            case RemovedFromCluster():
+        else:
+            error = from_rpc_error(refusal)
+            is_this_node = error.metadata.get("node") == node_name(self._node)
+            is_lost = isinstance(error, DataDirectoryLost) and is_this_node
+            if is_lost or isinstance(error, RemovedFromCluster):
                 self._must_stop(error)
-            case DataDirectoryLost() if error.metadata.get("node") == node_name(self._node):
-                self._must_stop(error)
-            case _:
-                self._log_refusal(
-                    peer, f"{node_name(peer)} at {address} refuses this node: {error}"
-                )
-
-    def _log_refusal(self, peer: NodeId, line: str) -> None:
-        """Log the same line only once a minute, because both lanes retry every few seconds."""
-        now = asyncio.get_running_loop().time()
+                return
+            why = f"refuses this node: {error}"
+        # Log the same line only once a minute, because both lanes retry every few seconds.
+        line, now = f"{node_name(peer)} at {address} {why}", asyncio.get_running_loop().time()
         before, logged_at = self._refusals.get(peer, ("", 0.0))
         if line != before or now - logged_at >= _REFUSAL_LOG_SECONDS:
             self._refusals[peer] = (line, now)
@@ -326,8 +319,8 @@ class Transport:
         for key, lane in tuple(self._lanes.items()):
             if wanted.get(key) != lane.address:
                 del self._lanes[key]
-                stopping = asyncio.create_task(lane.stop()) if lane.is_running else None
-                if stopping is not None:
+                if lane.is_running:
+                    stopping = asyncio.create_task(lane.stop())
                     self._stopping.add(stopping)
                     stopping.add_done_callback(self._stopping.discard)
         for key, address in wanted.items():
@@ -365,6 +358,7 @@ class _Lane:
         refused: Callable[[NodeId, str, grpc.aio.AioRpcError], None],
     ) -> None:
         self.address = address
+        self.is_connected = False
         self.report: NodeReport | None = None
         """The report that the next message will contain."""
         self._peer = peer
@@ -378,7 +372,6 @@ class _Lane:
         self._refused = refused
         self._queue: deque[tuple[GroupId, Message]] = deque()
         self._has_work = asyncio.Event()
-        self._connected = False
         self._ending = False
         self._connecting: asyncio.Timeout | None = None
         self._connecting_since = 0.0
@@ -388,12 +381,8 @@ class _Lane:
     def is_running(self) -> bool:
         return self._task is not None
 
-    @property
-    def is_connected(self) -> bool:
-        return self._connected
-
     def put(self, group: GroupId, message: Message) -> None:
-        if not self._connected or len(self._queue) >= _MAX_LANE_MESSAGES:
+        if not self.is_connected or len(self._queue) >= _MAX_LANE_MESSAGES:
             self._stats.sent_failures += 1
             self._unreachable(self._peer)
             return
@@ -420,10 +409,9 @@ class _Lane:
         assert self._task is not None  # noqa: S101 - a lane that was not started has no stream
         self._ending = True
         self.flush()
-        if self._connected:
+        if self.is_connected:
             await asyncio.wait([self._task], timeout=_STOP_SECONDS)
-        self._task.cancel()
-        await asyncio.gather(self._task, return_exceptions=True)
+        await cancel_tasks(self._task)
 
     async def _run(self) -> None:
         """Keep a stream open until the lane is stopped."""
@@ -441,10 +429,10 @@ class _Lane:
                         self._refused(self._peer, self.address, error)
             timeout_seconds = (
                 FAILING_SECONDS
-                if self._connected
+                if self.is_connected
                 else min(2 * timeout_seconds, _MAX_CONNECT_SECONDS)
             )
-            self._connected = False
+            self.is_connected = False
             self._queue.clear()
             if not self._ending:
                 self._unreachable(self._peer)
@@ -470,7 +458,7 @@ class _Lane:
                 self._connecting_since = asyncio.get_running_loop().time()
                 await call.write(raft_pb2.PeerMessage(hello=self._hello(self._peer)))
             self._connecting = None
-            self._connected = True
+            self.is_connected = True
             await self._write_all(call)
             await call.done_writing()
             await call

@@ -22,7 +22,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from kvorum_node.raft.types import NodeId, node_name
+from kvorum_node.raft.types import NodeId, node_names
 from kvorum_node.unknown_fields import has_unknown_fields
 from kvorumpb.v1.command_pb2 import GroupConfiguration
 
@@ -116,15 +116,15 @@ class Configuration:
         )
 
     def __str__(self) -> str:
-        text = f"voters {_names(self.voters)}"
+        text = f"voters {node_names(self.voters)}"
         if self.outgoing:
-            text += f" && {_names(self.outgoing)}"
+            text += f" && {node_names(self.outgoing)}"
         if self.learners:
-            text += f" learners {_names(self.learners)}"
+            text += f" learners {node_names(self.learners)}"
         if self.next_learners:
-            text += f" next learners {_names(self.next_learners)}"
+            text += f" next learners {node_names(self.next_learners)}"
         if self.joining:
-            text += f" joining {_names(self.joining)}"
+            text += f" joining {node_names(self.joining)}"
         return text
 
     # Changes.
@@ -262,7 +262,3 @@ def _without_removed_addresses(configuration: Configuration) -> Configuration:
 
 def _ids(numbers: Iterable[int]) -> frozenset[NodeId]:
     return frozenset(NodeId(number) for number in numbers)
-
-
-def _names(nodes: Iterable[NodeId]) -> str:
-    return ", ".join(node_name(node) for node in sorted(nodes))

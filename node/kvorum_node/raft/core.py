@@ -10,7 +10,7 @@ type of the message. The roles are in follower.py, candidate.py and leader.py, e
 state. This module has the state that all roles share: the term, the vote and the log.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 from kvorum_node.raft import candidate, follower, follower_reads, leader
 from kvorum_node.raft.candidate import Candidate
@@ -33,6 +33,7 @@ from kvorum_node.raft.messages import (
     RequestVoteReply,
     TimeoutNow,
 )
+from kvorum_node.raft.progress import Progress
 from kvorum_node.raft.read_index import FollowerRequest, ReadState
 from kvorum_node.raft.types import (
     Demand,
@@ -112,6 +113,11 @@ class Raft:
                 return self.node
             case Candidate():
                 return None
+
+    @property
+    def followers(self) -> Mapping[NodeId, Progress]:
+        """The progress of the other members. Empty unless this member is the leader."""
+        return self.role.progress if isinstance(self.role, Leader) else {}
 
     @property
     def configuration(self) -> Configuration:

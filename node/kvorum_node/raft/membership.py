@@ -30,7 +30,7 @@ from kvorum_node.raft.configuration import (
 )
 from kvorum_node.raft.progress import ProgressState
 from kvorum_node.raft.quorum import is_quorum
-from kvorum_node.raft.types import ChangeRefused, NodeId, node_name
+from kvorum_node.raft.types import ChangeRefused, NodeId, node_name, node_names
 
 if TYPE_CHECKING:
     from kvorum_node.raft.core import Raft
@@ -84,11 +84,7 @@ def promotions(raft: Raft, role: Leader) -> list[Change]:
 
 def leader_is_removed(raft: Raft) -> bool:
     """Whether a completed change has removed this leader from the voters."""
-    return (
-        raft.node not in raft.configuration.voters
-        and not raft.configuration.is_joint
-        and raft.log.configuration_index <= raft.log.committed
-    )
+    return raft.node not in raft.configuration.voters and not raft.members_are_changing
 
 
 def _check_valid(configuration: Configuration, change: Change) -> None:
@@ -139,7 +135,7 @@ def _check_quorum(raft: Raft, role: Leader, planned: Configuration) -> None:
     alive = {node for node, progress in role.progress.items() if progress.is_alive}
     alive.add(raft.node)
     if not is_quorum(Configuration(voters=planned.voters), alive):
-        silent = ", ".join(node_name(node) for node in sorted(planned.voters - alive))
+        silent = node_names(planned.voters - alive)
         raise ChangeRefused(
             f"{silent} cannot be reached now: the others would not be a majority of the"
             f" {len(planned.voters)} voters after the change, and nothing could be written",

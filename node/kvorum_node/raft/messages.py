@@ -64,10 +64,6 @@ class AppendEntriesReply(Message):
     index: Index
     hint: Position | None = None
 
-    @property
-    def rejected(self) -> bool:
-        return self.hint is not None
-
 
 @immutable
 class InstallSnapshot(Message):

@@ -4,6 +4,7 @@ All types are immutable. Numbers with different meanings have different types. A
 is written `index@term`.
 """
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from enum import Enum, IntEnum, auto
 from typing import Final, NewType, TypeVar, dataclass_transform
@@ -97,6 +98,10 @@ def node_of(member: NodeId) -> NodeId:
 def node_name(node: NodeId) -> str:
     """The name of a node or a member in all texts: `n1` for 1."""
     return f"n{node_of(node)}"
+
+
+def node_names(nodes: Iterable[NodeId]) -> str:
+    return ", ".join(map(node_name, sorted(nodes)))
 
 
 class LogDiverged(Exception):

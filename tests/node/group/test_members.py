@@ -13,7 +13,6 @@ from kvorum.errors import (
     RemovedFromCluster,
 )
 from kvorum_node.group.timing import Timing
-from kvorum_node.raft.configuration import Remove
 from kvorum_node.raft.types import DEFAULT_GROUP, NodeId
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node_group import TIMING, Member, NodeGroup, until_accepted
@@ -208,7 +207,9 @@ async def test_a_member_id_is_never_used_again() -> None:
 
 
 @pytest.mark.slow
-async def test_a_change_that_endangers_the_quorum_is_refused_unless_it_is_forced() -> None:
+async def test_a_change_that_endangers_the_quorum_is_refused_unless_it_is_forced(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with NodeGroup(3) as group:
         [gone, stays] = await group.followers()
         leader = await group.leader()
@@ -220,11 +221,10 @@ async def test_a_change_that_endangers_the_quorum_is_refused_unless_it_is_forced
             await leader.node.replica.member_changes.remove(stays.id)
         assert caught.value.endangers_quorum
         assert leader.members == {1, 2, 3}
+        monkeypatch.setattr("kvorum_node.group.member_changes.CHANGE_TIMEOUT_SECONDS", 0.3)
         with pytest.raises(DeadlineExceeded) as late:
             # One of the two remaining voters is down, so the change cannot complete.
-            await leader.node.replica.member_changes.apply(
-                lambda _: [Remove(stays.id)], force=True, timeout_seconds=0.3
-            )
+            await leader.node.replica.member_changes.remove(stays.id, force=True)
         assert late.value.maybe_applied
         await gone.start(None)
         await eventually(lambda: leader.members == {leader.id, gone.id})

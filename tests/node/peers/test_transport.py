@@ -2,7 +2,7 @@
 
 import asyncio
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 
 import grpc
@@ -140,6 +140,11 @@ async def peer_and_transport() -> AsyncIterator[tuple[Peer, Transport, list[Node
         await peer.stop()
 
 
+def send(lanes: Transport, messages: Iterable[Message]) -> None:
+    lanes.send(GROUP, messages)
+    lanes.flush()
+
+
 def beat(number: int) -> Heartbeat:
     return heartbeat(1, read_round=number, sender=N1, to=N2)
 
@@ -149,7 +154,7 @@ async def until_heard(lanes: Transport, peer: Peer, number: int) -> None:
 
     def arrived() -> bool:
         if number not in peer.rounds():
-            lanes.send(GROUP, [beat(number)])
+            send(lanes, [beat(number)])
         return number in peer.rounds()
 
     await eventually(arrived)
@@ -202,10 +207,10 @@ async def test_entries_have_a_separate_connection() -> None:
         large = entries("1@1", data=bytes(20 << 20))
         await eventually(lambda: is_connected(lanes))
         for _ in range(3):  # more than is buffered while the peer does not read
-            lanes.send(GROUP, [append(1, log=large, sender=N1, to=N2)])
+            send(lanes, [append(1, log=large, sender=N1, to=N2)])
         await eventually(lambda: "AppendEntries" in peer.connections)
         for number in range(2, 50):
-            lanes.send(GROUP, [beat(number)])
+            send(lanes, [beat(number)])
         await eventually(lambda: 49 in peer.rounds())
         assert len([one for one in peer.heard if not isinstance(one, Heartbeat)]) == 1
         assert peer.connections["AppendEntries"].isdisjoint(peer.connections["Heartbeat"])
@@ -218,7 +223,7 @@ async def test_messages_of_a_lane_arrive_in_order() -> None:
         await until_heard(lanes, peer, 0)
         del peer.heard[:]
         for number in range(1, 500):
-            lanes.send(GROUP, [beat(number)])
+            send(lanes, [beat(number)])
             if number % 7 == 0:
                 await asyncio.sleep(0)
         await eventually(lambda: 499 in peer.rounds())
@@ -287,13 +292,13 @@ async def test_a_returning_peer_is_connected_at_once(
 
 async def test_messages_that_cannot_be_sent_are_reported_and_dropped() -> None:
     async with peer_and_transport() as (peer, lanes, lost):
-        lanes.send(GROUP, [beat(1)])  # not connected yet
+        send(lanes, [beat(1)])  # not connected yet
         assert lost == [N2]
         await until_heard(lanes, peer, 2)
         await eventually(lambda: not lanes._lanes[N2, False]._queue)  # it may have sent several
         del lost[:]
         bound = transport._MAX_LANE_MESSAGES
-        lanes.send(GROUP, [beat(number) for number in range(3, 3 + bound + 5)])
+        send(lanes, [beat(number) for number in range(3, 3 + bound + 5)])
         assert lost == [N2] * 5
         await eventually(lambda: peer.rounds()[-1] == 2 + bound)
 
@@ -306,7 +311,7 @@ async def test_the_queue_for_a_stalled_peer_is_limited() -> None:
         del lost[:]
         one = append(1, log=entries("1@1", data=bytes(100_000)), sender=N1, to=N2)
         for _ in range(3 * transport._MAX_LANE_MESSAGES):
-            lanes.send(GROUP, [one])
+            send(lanes, [one])
             await asyncio.sleep(0)
         assert len(lanes._lanes[N2, True]._queue) == transport._MAX_LANE_MESSAGES
         assert lost
@@ -355,7 +360,7 @@ async def test_a_restarted_peer_is_connected_again() -> None:
             del lost[:]
 
             def is_noticed() -> bool:
-                lanes.send(GROUP, [beat(0)])
+                send(lanes, [beat(0)])
                 return bool(lost)
 
             await eventually(is_noticed)
@@ -374,7 +379,7 @@ async def test_a_broken_idle_stream_is_detected() -> None:
             await eventually(lambda: len(lost) >= 2)
             await peer.start()
             await eventually(lambda: is_connected(lanes))
-            lanes.send(GROUP, [beat(number)])
+            send(lanes, [beat(number)])
             await eventually(lambda: number in peer.rounds())  # noqa: B023 - awaited
 
 
@@ -395,7 +400,7 @@ async def test_a_refusal_by_a_peer_is_logged_and_retried_slowly(
         await until_heard(lanes, peer, 1)
 
         def is_refused() -> bool:
-            lanes.send(GROUP, [beat(2)])
+            send(lanes, [beat(2)])
             return transport._REFUSED_SECONDS in waits
 
         await eventually(is_refused)
@@ -409,14 +414,14 @@ async def test_nothing_remains_after_a_stop() -> None:
         await until_heard(lanes, peer, 1)
         await lanes.stop()
         await eventually(lambda: peer.streams == 0)
-        lanes.send(GROUP, [beat(2)])  # not an error
+        send(lanes, [beat(2)])  # not an error
     await eventually(lambda: asyncio.all_tasks() <= before)
 
 
 async def test_messages_to_itself_or_to_unknown_nodes_are_dropped() -> None:
     async with peer_and_transport() as (peer, lanes, lost):
         await until_heard(lanes, peer, 1)
-        lanes.send(GROUP, [heartbeat(1, sender=N1, to=N1), heartbeat(1, sender=N1, to=9)])
+        send(lanes, [heartbeat(1, sender=N1, to=N1), heartbeat(1, sender=N1, to=9)])
         await until_heard(lanes, peer, 2)
         assert peer.rounds().count(0) == 0
         assert NodeId(9) not in lost
@@ -431,7 +436,7 @@ async def test_messages_are_sent_to_new_members_but_not_to_removed_ones() -> Non
         lanes.set_members({N1: "127.0.0.1:1"})
         await eventually(lambda: peer.streams == 0)
         del lost[:]
-        lanes.send(GROUP, [beat(2)])
+        send(lanes, [beat(2)])
         assert lost == []
         lanes.set_members({N1: "127.0.0.1:1", N2: peer.address})
         await until_heard(lanes, peer, 3)
@@ -461,7 +466,7 @@ async def test_changes_of_members_do_not_affect_other_lanes() -> None:
         members = {N1: "127.0.0.1:1", N2: peer.address}
         lanes.set_members({**members, NodeId(3): "127.0.0.1:1"})
         lanes.set_members(members)
-        lanes.send(GROUP, [beat(2)])
+        send(lanes, [beat(2)])
         await eventually(lambda: 2 in peer.rounds())
         assert (len(peer.hellos), N2 in lost) == (2, False)
 
@@ -505,7 +510,7 @@ async def test_queued_messages_are_sent_before_a_stop(monkeypatch: pytest.Monkey
         await until_heard(lanes, peer, 1)
         await eventually(lambda: is_connected(lanes))
         large = entries("1@1", data=bytes(limits.MAX_BATCH_BYTES))  # one message for each entry
-        lanes.send(GROUP, [append(1, log=large, sender=N1, to=N2) for _ in range(5)])
+        send(lanes, [append(1, log=large, sender=N1, to=N2) for _ in range(5)])
         await lanes.stop()
         assert len([one for one in peer.heard if not isinstance(one, Heartbeat)]) == 5
 
@@ -520,7 +525,7 @@ async def test_a_stalled_peer_does_not_delay_a_stop(
         peer.reading_appends.clear()
         large = entries("1@1", data=bytes(20 << 20))
         for _ in range(3):
-            lanes.send(GROUP, [append(1, log=large, sender=N1, to=N2)])
+            send(lanes, [append(1, log=large, sender=N1, to=N2)])
         async with asyncio.timeout(DEADLINE_SECONDS):
             await lanes.stop()
         peer.reading_appends.set()

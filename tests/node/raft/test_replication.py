@@ -39,7 +39,7 @@ def rejections(leader: tuple[Entry, ...], follower: tuple[Entry, ...]) -> int:
 
     def counted(message: Message) -> bool:
         nonlocal count
-        count += isinstance(message, AppendEntriesReply) and message.rejected
+        count += isinstance(message, AppendEntriesReply) and message.hint is not None
         return False
 
     group.lost = counted
@@ -155,7 +155,7 @@ def test_appends_may_arrive_in_any_order_and_twice(order: tuple[int, ...]) -> No
 
     for at in (*order, *reversed(order)):
         for reply in group[2].ask(appends[at]):
-            if isinstance(reply, AppendEntriesReply) and not reply.rejected:
+            if isinstance(reply, AppendEntriesReply) and reply.hint is None:
                 assert group[2].disk.synced_log[: reply.index] == group[1].disk.log[: reply.index]
             group[1].step(reply)
     group.run()

@@ -21,7 +21,6 @@ from kvorum._shared.snapshot_file import CHECKSUM_BYTES, FILES, SnapshotFile, fo
 from kvorum.errors import KvorumError, StorageError
 from kvorum_node.machine import Decoder, Machine, RowHasher, SnapshotDamaged
 from kvorum_node.machine.applied_state import AppliedState
-from kvorum_node.raft.types import Index
 from kvorum_node.storage import layout
 from kvorum_node.storage.checkpoint import CheckpointDamaged, CheckpointDecoder
 from kvorum_node.storage.engine import Batch, Engine, Family
@@ -43,17 +42,6 @@ class Source(Protocol):
     @property
     def trailer(self) -> BackupTrailer: ...
     def damaged(self, what: str) -> KvorumError: ...
-
-
-class State(Protocol):
-    """The position of a state in the log. `AppliedState` and `Machine` have these properties."""
-
-    @property
-    def applied(self) -> Index: ...
-    @property
-    def revision(self) -> int: ...
-    @property
-    def log_time_ms(self) -> int: ...
 
 
 def verify(file: SnapshotFile, report: Report) -> None:
@@ -132,16 +120,13 @@ def check_written_rows(source: Source, machine: Machine) -> Generator[int, None,
 
 def _verify_rows(file: SnapshotFile, report: Report) -> None:
     decoder, hasher, meta = Decoder(), RowHasher(), Batch()
-    for chunk in file.chunks():
-        try:
+    try:
+        for chunk in file.chunks():
             for family, key, value in decoder.decode(chunk):
                 hasher.add(family, key, value)
                 if family is Family.META:
                     meta.put(family, _SPACE.prefix + key, value)
-        except (SnapshotDamaged, StorageError) as error:
-            raise file.damaged(str(error)) from error
-        report(file.bytes_read)
-    try:
+            report(file.bytes_read)
         decoder.finish()
         engine = MemoryEngine()
         engine.write(meta)
@@ -151,7 +136,7 @@ def _verify_rows(file: SnapshotFile, report: Report) -> None:
     compare(file, hasher, applied_state)
 
 
-def compare(file: Source, hasher: RowHasher, state: State) -> None:
+def compare(file: Source, hasher: RowHasher, state: AppliedState | Machine) -> None:
     """Raise SnapshotFileDamaged unless the rows and the position match those in the file."""
     trailer = file.trailer
     if (trailer.content_hash, trailer.record_count) != (hasher.digest(), hasher.record_count):
@@ -159,7 +144,7 @@ def compare(file: Source, hasher: RowHasher, state: State) -> None:
     compare_position(file, state)
 
 
-def compare_position(file: Source, state: State) -> None:
+def compare_position(file: Source, state: AppliedState | Machine) -> None:
     """Raise SnapshotFileDamaged unless the state is the one that the header describes."""
     header = file.header
     says = (header.index, header.revision, header.log_time_ms)

@@ -34,8 +34,10 @@ from kvorum import limits
 from kvorum._shared.snapshot_file import CHECKSUM_BYTES, FILES, ROWS
 from kvorum._shared.version import installed_version
 from kvorum.errors import InvalidArgument, KvorumError, NoLeader, Overloaded, StorageError
+from kvorum_node.background import cancel_tasks
 from kvorum_node.group.group import Group
 from kvorum_node.group.snapshots.check import read_checkpoint
+from kvorum_node.group.snapshots.stream import row_chunks
 from kvorum_node.machine import RowHasher, levels
 from kvorum_node.machine.snapshot import SnapshotReader
 from kvorum_node.raft.log import Compacted
@@ -129,8 +131,8 @@ class Backups:
     async def _begin(self, max_format: int, resources: AsyncExitStack) -> _Export:
         """Pin the state until `resources` is closed. No await may separate it from its header."""
         group, trailer = self._group, BackupTrailer()
-        is_embedded = group.addresses.get(group.raft.node) == ""  # it does not raise its level
-        if max_format >= FILES and (is_embedded or group.feature_level >= levels.FILES):
+        # An embedded store does not raise its level.
+        if max_format >= FILES and (group.is_embedded or group.feature_level >= levels.FILES):
             try:
                 files = await resources.enter_async_context(group.state.checkpoint())
             except CheckpointUnavailable as error:
@@ -153,8 +155,7 @@ class Backups:
                     yield chunk
             trailer.record_count = await counting
         finally:
-            counting.cancel()
-            await asyncio.gather(counting, return_exceptions=True)
+            await cancel_tasks(counting)
 
     async def _count_records(self, files: Files) -> int:
         now, count = asyncio.get_running_loop().time, 0
@@ -222,12 +223,7 @@ def refuse_incomplete(part: SaveSnapshotResponse, namespace: str) -> None:
 async def _rows(
     reader: SnapshotReader, hasher: RowHasher, trailer: BackupTrailer
 ) -> AsyncGenerator[bytes, None]:
-    now = asyncio.get_running_loop().time
-    while True:
-        started = now()
-        chunk = reader.chunk()
-        await asyncio.sleep(now() - started)
-        if not chunk:
-            break
-        yield chunk
+    async with aclosing(row_chunks(reader)) as chunks:
+        async for chunk in chunks:
+            yield chunk
     trailer.content_hash, trailer.record_count = hasher.digest(), hasher.record_count

@@ -21,7 +21,7 @@ from kvorum_node.group.snapshots.received_files import ReceivedFiles
 from kvorum_node.group.snapshots.revisions import skip_used_revisions
 from kvorum_node.machine import Machine, SnapshotDamaged
 from kvorum_node.machine.snapshot import MAX_UNSYNCED_BYTES
-from kvorum_node.pacing import begin_slice
+from kvorum_node.pacing import run_in_slices
 from kvorum_node.raft.types import GroupId, Index
 from kvorum_node.storage.checkpoint import CheckpointDamaged
 from kvorum_node.storage.state_database import DatabaseId, Databases
@@ -126,13 +126,8 @@ class IncomingState:
         return Machine(self._databases.open(self._database), self._database.group)
 
     async def _in_steps(self, steps: Generator[int, None, None]) -> None:
-        must_pause = begin_slice()
         with closing(steps):
-            for _ in steps:
-                if must_pause():
-                    await asyncio.sleep(0)
-                    self._admit(0)
-                    must_pause = begin_slice()
+            await run_in_slices(steps, after_pause=lambda: self._admit(0))
 
     async def _in_thread(self, work: Callable[[*Arguments], T], *values: *Arguments) -> T:
         self._admit(0)

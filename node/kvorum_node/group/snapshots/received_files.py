@@ -22,7 +22,7 @@ from kvorum.errors import StorageError
 from kvorum_node.group.group import Group
 from kvorum_node.group.snapshots.stream import CannotStore, FilesRefused, Header
 from kvorum_node.machine import Machine
-from kvorum_node.pacing import begin_slice
+from kvorum_node.pacing import run_in_slices
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage.checkpoint import CheckpointDamaged
 from kvorum_node.storage.engine import Engine
@@ -94,7 +94,7 @@ class ReceivedFiles:
         try:
             engine = self._databases.open(database)
             _adopt(Machine(engine, group.id), group, database.number)
-            await _check(engine)
+            await run_in_slices(engine.check_files())
             await self.in_thread(engine.sync)
         except StorageError as error:
             raise FilesRefused(str(error)) from error
@@ -115,11 +115,3 @@ def _adopt(received: Machine, group: Group, index: int) -> None:
     clock = group.machine.clock
     if clock is not None:
         received.store_clock(clock)
-
-
-async def _check(engine: Engine) -> None:
-    must_pause = begin_slice()
-    for _ in engine.check_files():
-        if must_pause():
-            await asyncio.sleep(0)
-            must_pause = begin_slice()

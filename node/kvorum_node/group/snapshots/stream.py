@@ -1,9 +1,11 @@
 """What two nodes exchange for a snapshot: a header, chunks with checksums, and the outcome."""
 
+import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
 from zlib import crc32
 
+from kvorum_node.machine.snapshot import SnapshotReader
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.types import GroupId, Index, NodeId, Position, Term
 
@@ -67,3 +69,16 @@ async def checked(chunks: AsyncIterator[Chunk]) -> AsyncGenerator[bytes, None]:
         if chunk.last:
             return
     raise SnapshotFailed("the stream ended before the snapshot was complete")
+
+
+async def row_chunks(reader: SnapshotReader) -> AsyncGenerator[bytes, None]:
+    """The data of a state that is sent as rows, to a follower or as a backup."""
+    now = asyncio.get_running_loop().time
+    while True:
+        started = now()
+        data = reader.chunk()
+        # Reading takes some milliseconds. Leave at least the same time to other work.
+        await asyncio.sleep(now() - started)
+        if not data:
+            return
+        yield data

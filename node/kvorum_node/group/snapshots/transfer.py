@@ -18,15 +18,16 @@ Rules:
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing, closing
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Protocol
+from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
 from kvorum.errors import StorageError
 from kvorum.limits import MIB
+from kvorum_node.background import cancel_tasks
 from kvorum_node.group.group import Group
 from kvorum_node.group.snapshots.received_files import ReceivedFiles
 from kvorum_node.group.snapshots.stream import (
@@ -37,20 +38,19 @@ from kvorum_node.group.snapshots.stream import (
     SnapshotFailed,
     Stream,
     checked,
+    row_chunks,
 )
 from kvorum_node.machine import levels
-from kvorum_node.machine.snapshot import (
-    MAX_UNSYNCED_BYTES,
-    SnapshotDamaged,
-    SnapshotReader,
-)
-from kvorum_node.raft.leader import Leader
-from kvorum_node.raft.messages import InstallSnapshot, Message
+from kvorum_node.machine.snapshot import MAX_UNSYNCED_BYTES, SnapshotDamaged
+from kvorum_node.raft.messages import InstallSnapshot
 from kvorum_node.raft.types import GroupId, Index, NodeId, Position, Term, node_name
 from kvorum_node.stats import Stats
 from kvorum_node.storage.checkpoint import CheckpointUnavailable, Throttle
 from kvorum_node.storage.engine import Engine
 from kvorum_node.storage.state_database import DatabaseId
+
+if TYPE_CHECKING:
+    from kvorum_node.group.driver import Driver
 
 STALLED_SECONDS: Final = 30.0
 """The transfer is cancelled if the follower accepts no chunk for this long. The follower may be
@@ -66,25 +66,6 @@ flush and a checkpoint."""
 
 _MIN_CHECKED_BYTES_PER_SECOND: Final = 4 * MIB
 """After the last chunk, the follower reads all files. The leader waits as long as this may take."""
-
-
-class Host(Protocol):
-    """The methods of the driver that this module uses."""
-
-    @property
-    def groups(self) -> Mapping[GroupId, Group]: ...
-
-    def wake(self) -> None:
-        """Schedule a turn, which reports to the cores."""
-
-    def deliver(self, group: GroupId, message: Message) -> asyncio.Future[bool]:
-        """Pass a message to the core. True after its effects, False if the node stops before."""
-
-    async def flush_state(self, group: Group) -> None:
-        """Make all writes to the state of the group durable."""
-
-    def fail(self, error: Exception) -> None:
-        """Stop the node, because its disk has failed."""
 
 
 @dataclass(slots=True, eq=False)
@@ -111,9 +92,14 @@ class Snapshots:
     """Sends and receives the snapshots of all groups of a node."""
 
     def __init__(
-        self, host: Host, stream: Stream, files: ReceivedFiles, throttle: Throttle, stats: Stats
+        self,
+        driver: "Driver",
+        stream: Stream,
+        files: ReceivedFiles,
+        throttle: Throttle,
+        stats: Stats,
     ) -> None:
-        self._host = host
+        self._driver = driver
         self._throttle = throttle
         self._files = files
         self._stats = stats
@@ -125,33 +111,20 @@ class Snapshots:
 
     async def close(self) -> None:
         """Cancel all transfers. The next start deletes the files that remain."""
-        tasks: list[asyncio.Task[Index | None] | asyncio.Task[None]] = [
-            *(transfer.task for transfer in self._sending.values()),
-            *(transfer.task for transfer in self._receiving.values()),
-            *self._deleting,
-        ]
+        sending = [transfer.task for transfer in self._sending.values()]
+        receiving = [transfer.task for transfer in self._receiving.values()]
         self._receiving.clear()
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_tasks(*sending, *receiving, *self._deleting)
 
     async def cancel(self, group: GroupId) -> None:
         """Cancel the transfers of a group that the driver no longer serves."""
-        tasks: list[asyncio.Task[Index | None] | asyncio.Task[None]] = [
-            self._sending.pop(key).task for key in tuple(self._sending) if key[0] == group
-        ]
-        if group in self._receiving:
-            tasks.append(self._receiving.pop(group).task)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        sending = [self._sending.pop(key).task for key in tuple(self._sending) if key[0] == group]
+        receiving = [self._receiving.pop(group).task] if group in self._receiving else []
+        await cancel_tasks(*sending, *receiving)
         if group in self._installing:
             await asyncio.wait([self._installing[group]])
         # A late deletion could hit a database of the next replica, which has the same numbers.
-        deleting = [task for task, of in self._deleting.items() if of == group]
-        for task in deleting:
-            task.cancel()
-        await asyncio.gather(*deleting, return_exceptions=True)
+        await cancel_tasks(*(task for task, of in self._deleting.items() if of == group))
 
     # Sending.
 
@@ -207,9 +180,9 @@ class Snapshots:
             except SnapshotFailed:
                 await asyncio.sleep(RETRY_SECONDS)
         except StorageError as error:
-            self._host.fail(error)
+            self._driver.fail(error)
         finally:
-            self._host.wake()
+            self._driver.wake()
         return None
 
     async def _send_state(self, sending: _Sending) -> Index:
@@ -223,7 +196,7 @@ class Snapshots:
                 name = node_name(sending.node)
                 group.logger.warning("sends %s rows instead of files: %s", name, error)
         with closing(group.machine.read_snapshot()) as reader:
-            return await self._stream_to(sending, _rows(reader))
+            return await self._stream_to(sending, row_chunks(reader))
 
     async def _stream_to(
         self, sending: _Sending, data: AsyncGenerator[bytes, None], files_bytes: int = 0
@@ -272,7 +245,7 @@ class Snapshots:
         Raises:
             SnapshotFailed: the state of this node is unchanged.
         """
-        group = self._host.groups.get(header.group)
+        group = self._driver.groups.get(header.group)
         if group is None or group.raft.node != header.recipient:
             raise SnapshotFailed(f"{node_name(header.recipient)} has no group {header.group}")
         await self._wait_for_turn(header)
@@ -335,7 +308,7 @@ class Snapshots:
             )
             raise
         except StorageError as error:
-            self._host.fail(error)
+            self._driver.fail(error)
             raise SnapshotFailed(str(error)) from error
         self._stats.snapshots_received += 1
         group.logger.info("has installed the snapshot at %s from %s", header.last, sender)
@@ -346,10 +319,10 @@ class Snapshots:
             async for chunk in data:
                 staging.write(chunk)
                 if staging.unsynced_bytes >= MAX_UNSYNCED_BYTES:
-                    await self._host.flush_state(group)
+                    await self._driver.flush_state(group)
                     staging.synced()
             staging.finish(header.last.index)
-            await self._host.flush_state(group)
+            await self._driver.flush_state(group)
         except BaseException as error:
             group.machine.discard_staged()  # the next snapshot may come much later
             if isinstance(error, SnapshotDamaged):
@@ -368,13 +341,13 @@ class Snapshots:
             last=header.last,
             configuration=header.configuration,
         )
-        installing = self._installing[group.id] = self._host.deliver(group.id, message)
+        installing = self._installing[group.id] = self._driver.deliver(group.id, message)
         installing.add_done_callback(
             partial(self._end_install, group, group.state.id, group.state.engine)
         )
         if not await asyncio.shield(installing):
             raise SnapshotFailed("the node has stopped")
-        await self._host.flush_state(group)  # frees the disk space of the state that was replaced
+        await self._driver.flush_state(group)  # frees the disk space of the state that was replaced
         if group.raft.log.committed < header.last.index:
             raise SnapshotFailed(f"it came too late: the current term is {group.raft.term}")
 
@@ -393,19 +366,19 @@ class Snapshots:
             self._files.discard_staged(group)
             group.machine.discard_staged()
         except StorageError as error:
-            self._host.fail(error)
+            self._driver.fail(error)
 
     async def _delete_replaced(self, group: Group, database: DatabaseId, engine: Engine) -> None:
         try:
-            await self._host.flush_state(group)  # follows all queued syncs of the old engine
+            await self._driver.flush_state(group)  # follows all queued syncs of the old engine
         except StorageError as error:
-            self._host.fail(error)
+            self._driver.fail(error)
         else:
             await self._files.delete_after_scans(database, engine)
 
 
 def _leads_in(group: Group, term: Term) -> bool:
-    return isinstance(group.raft.role, Leader) and group.raft.term == term
+    return group.leads and group.raft.term == term
 
 
 def _header(sending: _Sending, files_bytes: int) -> Header:
@@ -419,18 +392,6 @@ def _header(sending: _Sending, files_bytes: int) -> Header:
         configuration=group.members.configuration_at(applied),
         files_bytes=files_bytes,
     )
-
-
-async def _rows(reader: SnapshotReader) -> AsyncGenerator[bytes, None]:
-    loop = asyncio.get_running_loop()
-    while True:
-        started = loop.time()
-        data = reader.chunk()
-        # Reading takes some milliseconds. Leave at least the same time to other work.
-        await asyncio.sleep(loop.time() - started)
-        if not data:
-            return
-        yield data
 
 
 async def _chunks(
