@@ -57,14 +57,9 @@ def on_hash(machine: Machine, listener: Callable[[ContentHasher], object]) -> No
     on_applied(machine, lambda applied: applied.must_hash and listener(machine.content_hash()))
 
 
-def hub_of(machine: Machine, node: Vouching | None = None, **options: Any) -> WatchHub:
+def hub_of(machine: Machine, node: Vouching | None = None) -> WatchHub:
     node = node or Vouching()
-    hub = WatchHub(
-        machine,
-        connected=lambda: node.hears_leader,
-        fail=node.failures.append,
-        **options,
-    )
+    hub = WatchHub(machine, connected=lambda: node.hears_leader, fail=node.failures.append)
     on_transitions(machine, hub.observe)
     on_applied(machine, lambda _: hub.observe_compaction())
     return hub

@@ -30,13 +30,6 @@ class Cache:
         """The revisions in order, and the size of each."""
         self._bytes = 0
 
-    @property
-    def size_bytes(self) -> int:
-        return self._bytes
-
-    def __len__(self) -> int:
-        return len(self._kept)
-
     def add(self, transition: Transition) -> None:
         size = size_of(transition)
         if size > self._max_bytes:

@@ -16,7 +16,7 @@ from kvorum import limits
 from kvorum._shared.status import to_status
 from kvorum_node.machine import Machine
 from kvorum_node.machine.steps import Steps
-from kvorum_node.pacing import begin_slice
+from kvorum_node.pacing import run_in_slices
 from kvorum_node.storage.layout import EventKind
 from kvorum_node.watches.selection import Index
 from kvorum_node.watches.updates import compacted
@@ -68,11 +68,7 @@ class CatchingUp:
                 pick = min if last_first else max
                 start = pick(watch.scanned for watch in self._behind)
                 served = {watch: None for watch in self._behind if watch.scanned >= start}
-                must_pause = begin_slice()
-                for _ in self._step(start, served):
-                    if must_pause():
-                        await asyncio.sleep(0)
-                        must_pause = begin_slice()
+                await run_in_slices(self._step(start, served))
                 last_first = not last_first
                 await asyncio.sleep(0)
         except Exception as error:  # noqa: BLE001 - otherwise the watches would wait forever

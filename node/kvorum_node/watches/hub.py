@@ -64,8 +64,6 @@ class WatchHub:
         *,
         connected: Callable[[], bool],
         fail: Callable[[Exception], None],
-        max_watches: int = limits.MAX_WATCHES,
-        patience_seconds: float = PATIENCE_SECONDS,
         stats: Stats | None = None,
     ) -> None:
         """Create a hub without watches. The caller reports all changes of `machine` to `observe`.
@@ -78,8 +76,6 @@ class WatchHub:
         self._machine = machine
         self.connected: Final = connected
         self._fail = fail
-        self._max_watches = max_watches
-        self._patience_seconds = patience_seconds
         self._stats = stats or Stats()
         self._revision = machine.revision
         """The newest revision of the machine."""
@@ -218,12 +214,12 @@ class WatchHub:
             raise _no_leader()
         if self._refusal is not None and stream.accepts_redirects:
             raise self._refusal.with_traceback(None)
-        if len(self._watches) >= self._max_watches:
+        if len(self._watches) >= limits.MAX_WATCHES:
             raise Overloaded(
                 f"this node has {len(self._watches):,} watches, which is the maximum: try another"
                 " node",
                 limit="MAX_WATCHES",
-                maximum=self._max_watches,
+                maximum=limits.MAX_WATCHES,
             )
         newest = self._revision
         after = begin.after_revision if begin.HasField("after_revision") else newest
@@ -238,7 +234,7 @@ class WatchHub:
         if after > newest:
             watch.state = State.EARLY
             self._early[watch] = asyncio.get_running_loop().call_later(
-                self._patience_seconds, self._on_early_timeout, watch
+                PATIENCE_SECONDS, self._on_early_timeout, watch
             )
         else:
             self._start(watch)

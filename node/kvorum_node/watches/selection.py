@@ -153,9 +153,6 @@ class Index(Generic[T]):
                 found += group
         return found
 
-    def __bool__(self) -> bool:
-        return bool(self._exact or self._prefixes or self._ranges)
-
 
 KeyT = TypeVar("KeyT")
 

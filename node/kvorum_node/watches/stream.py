@@ -49,7 +49,9 @@ class WatchStream:
         self, hub: "WatchHub", authorize: Authorize | None, report: Report | None, budget: Share
     ) -> None:
         self.accepts_redirects = True
+        """False if the client may know only this node. Late changes are then better than none."""
         self.message_bytes = limits.MAX_WATCH_MESSAGE_BYTES
+        """A message of this size gets no further changes."""
         self.memory: Final = budget.take(0)
         """For the last message. A caller of `next` that stops early must release it."""
         self._budget = budget
@@ -71,14 +73,10 @@ class WatchStream:
         self._filled = asyncio.Event()
         self._drained = asyncio.Event()
         self._drained.set()
-        self._is_closed = False
+        self.is_closed = False
 
     def __contains__(self, watch_id: int) -> bool:
         return watch_id in self._watches
-
-    @property
-    def is_closed(self) -> bool:
-        return self._is_closed
 
     async def handle(self, request: WatchRequest) -> None:
         """Handle a request of the client. Waits while the client does not read the responses.
@@ -90,7 +88,9 @@ class WatchStream:
             case "begin":
                 await self._begin(request.begin)
             case "end":
-                self._end_watch(request.end.watch_id)
+                # The watch may have ended in the meantime.
+                if (watch := self._watches.get(request.end.watch_id)) is not None:
+                    self.end(watch, Status())
             case "progress":
                 if (watch := self._watches.get(request.progress.watch_id)) is not None:
                     self._hub.request_progress(watch, request.progress.revision)
@@ -105,7 +105,7 @@ class WatchStream:
         loop = asyncio.get_running_loop()
         while True:
             self.memory.release()
-            if (wait := self._next_message_time - loop.time()) > 0 and not self._is_closed:
+            if (wait := self._next_message_time - loop.time()) > 0 and not self.is_closed:
                 await asyncio.sleep(wait)
             while self._hub.sending.is_spent:  # noqa: ASYNC110 - until an iteration has time
                 await asyncio.sleep(0)
@@ -115,7 +115,7 @@ class WatchStream:
                 if not self._ready:  # Otherwise the next message has enough updates already.
                     self._next_message_time = self._hub.next_message_time(self)
                 return response
-            if self._is_closed:
+            if self.is_closed:
                 return None
             if self._ready and self._request is None:
                 await asyncio.sleep(0)  # The watch is skipping many events that it does not select.
@@ -133,7 +133,7 @@ class WatchStream:
             self._hub.sending.run(map(self._forget, tuple(self._watches.values())))
         self._hub.forget_stream(self)
         give_up(self._request)
-        self._is_closed, self._request = True, None
+        self.is_closed, self._request = True, None
         self._drained.set()
         self._filled.set()
 
@@ -185,7 +185,7 @@ class WatchStream:
             validation.validate_begin_watch(begin)
             if self._authorize is not None:
                 await self._authorize(begin)
-            if self._is_closed:
+            if self.is_closed:
                 return
             watch = self._hub.begin(begin, self)
         except KvorumError as error:
@@ -197,11 +197,6 @@ class WatchStream:
         self._by_interval.setdefault(watch.interval_ms, {})[watch] = None
         if watch.interval_ms not in self._timers:
             self._start_timer(watch.interval_ms)
-
-    def _end_watch(self, watch_id: int) -> None:
-        watch = self._watches.get(watch_id)
-        if watch is not None:  # The watch may have ended in the meantime.
-            self.end(watch, Status())
 
     def _forget(self, watch: Watch) -> None:
         self._hub.remove(watch)

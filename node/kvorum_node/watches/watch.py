@@ -12,14 +12,17 @@ Its position in the sequence of revisions:
 """
 
 from enum import Enum, auto
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from google.rpc.status_pb2 import Status
 
 from kvorum import limits
 from kvorum_node.storage.layout import EventKind
 from kvorum_node.watches.selection import kinds_of, selection_of
-from kvorumpb.v1.watch_pb2 import BeginWatch, WatchUpdate
+from kvorumpb.v1.watch_pb2 import BeginWatch
+
+if TYPE_CHECKING:
+    from kvorum_node.watches.stream import WatchStream
 
 
 class State(Enum):
@@ -28,31 +31,6 @@ class State(Enum):
     FULL = auto()
     EARLY = auto()
     ENDED = auto()
-
-
-class Owner(Protocol):
-    """The stream to which the watch belongs."""
-
-    accepts_redirects: bool
-    """False if the client may know only this node. Late changes are then better than none."""
-
-    message_bytes: int
-    """A message of this size gets no further changes."""
-
-    def has_room(self, watch: "Watch", size_bytes: int) -> bool:
-        """Whether there is memory for values of this size. If not, the watch tries again later."""
-
-    def mark_ready(self, watch: "Watch") -> None:
-        """Called when the watch has changes to send."""
-
-    def mark_due(self, watch: "Watch") -> None:
-        """Called when the watch must send its progress."""
-
-    def notify(self, update: WatchUpdate) -> None:
-        """Send this update before any changes."""
-
-    def end(self, watch: "Watch", status: Status) -> None:
-        """End the watch immediately."""
 
 
 class WatchBudget:
@@ -84,7 +62,7 @@ class Watch:
     )
 
     def __init__(
-        self, begin: BeginWatch, owner: Owner, *, scanned: int, budget: WatchBudget
+        self, begin: BeginWatch, owner: "WatchStream", *, scanned: int, budget: WatchBudget
     ) -> None:
         """`scanned` is the revision after which the watch starts. `begin` has been validated."""
         self.budget = budget

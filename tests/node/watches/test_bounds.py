@@ -100,12 +100,12 @@ async def test_the_cache_is_bounded(machine: Machine, hub: WatchHub) -> None:
     await client.begin()
     for _ in range(60):
         write(machine, *(put(b"%d" % number, bytes(4_000)) for number in range(100)))
-    assert hub._cache.size_bytes <= limits.MAX_WATCH_CACHE_BYTES
-    assert 10 < len(hub._cache) < 30
+    assert hub._cache._bytes <= limits.MAX_WATCH_CACHE_BYTES
+    assert 10 < len(hub._cache._kept) < 30
     heard = await client.read_until(60)
     assert [len(one.changes) for one in heard.revisions] == [100] * 60
     client.stream.close()
-    assert hub._cache.size_bytes == 0
+    assert hub._cache._bytes == 0
 
 
 async def test_the_cache_does_not_contain_large_values(machine: Machine, hub: WatchHub) -> None:
@@ -114,11 +114,11 @@ async def test_the_cache_does_not_contain_large_values(machine: Machine, hub: Wa
     await client.begin(previous=True)
     write(machine, put(b"a", bytes(20 * limits.MIB)))
     write(machine, put(b"a", b"small"))
-    assert len(hub._cache) == 2
+    assert len(hub._cache._kept) == 2
     # This revision is larger than the whole cache.
     write(machine, *(put(b"%d" % number) for number in range(10)))
     assert hub._cache.get(3) is None
-    assert len(hub._cache) == 2  # It does not remove other revisions from the cache.
+    assert len(hub._cache._kept) == 2  # It does not remove other revisions from the cache.
     heard = await client.read_until(3)
     [large], [small], _ = (one.changes for one in heard.revisions)
     assert len(large.record.value) == len(small.previous.value) == 20 * limits.MIB

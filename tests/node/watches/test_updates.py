@@ -255,15 +255,21 @@ async def test_several_revisions_of_one_entry_may_pass_the_one_that_is_waited_fo
     assert [one.revision for one in heard.revisions] == [3, 4, 5]
 
 
-async def test_a_revision_that_does_not_come_is_an_error(machine: Machine) -> None:
-    client = Client(hub_of(machine, patience_seconds=0.01))
+async def test_a_revision_that_does_not_come_is_an_error(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum_node.watches.hub.PATIENCE_SECONDS", 0.01)
+    client = Client(hub_of(machine))
     await client.begin(after_revision=1)
     await client.read()
     assert client.heard[1].ended == "FUTURE_REVISION"
 
 
-async def test_there_is_a_limit_to_watches(machine: Machine) -> None:
-    hub = hub_of(machine, max_watches=2)
+async def test_there_is_a_limit_to_watches(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum.limits.MAX_WATCHES", 2)
+    hub = hub_of(machine)
     client, other = Client(hub), Client(hub)
     await client.begin(1)
     await other.begin(1)
