@@ -9,7 +9,8 @@ depend on the size of values. For small messages, `is_all_known` is called first
 sufficient.
 """
 
-from typing import Final, NamedTuple
+from functools import cache
+from typing import NamedTuple
 
 from google.protobuf.message import Message
 from google.protobuf.unknown_fields import UnknownFieldSet
@@ -22,10 +23,6 @@ class _MessageFields(NamedTuple):
     """The oneofs, with those of their fields that are messages."""
     single: tuple[str, ...]
     repeated: tuple[str, ...]
-
-
-_MESSAGE_FIELDS: Final[dict[str, _MessageFields]] = {}
-"""By the full name of the message type. This is only a cache, whose values never change."""
 
 
 def is_all_known(message: Message, data: bytes) -> bool:
@@ -43,7 +40,7 @@ def has_unknown_fields(message: Message) -> bool:
     """Whether the message, or a message inside it, has a field that this version does not know."""
     if len(UnknownFieldSet(message)):
         return True
-    choices, single, repeated = _message_fields(message)
+    choices, single, repeated = _message_fields(type(message))  # type: ignore[arg-type]  # a class is hashable
     for choice, names in choices:
         chosen = message.WhichOneof(choice)
         if chosen in names and has_unknown_fields(getattr(message, chosen)):
@@ -58,23 +55,21 @@ def has_unknown_fields(message: Message) -> bool:
     return False
 
 
-def _message_fields(message: Message) -> _MessageFields:
-    descriptor = message.DESCRIPTOR
-    found = _MESSAGE_FIELDS.get(descriptor.full_name)
-    if found is None:
-        fields = [field for field in descriptor.fields if field.message_type is not None]
-        repeated = tuple(
-            field.name for field in fields if not isinstance(getattr(message, field.name), Message)
-        )
-        choices = tuple(
-            (choice.name, names)
-            for choice in descriptor.oneofs
-            if (names := frozenset(field.name for field in choice.fields if field.message_type))
-        )
-        single = tuple(
-            field.name
-            for field in fields
-            if field.containing_oneof is None and field.name not in repeated
-        )
-        found = _MESSAGE_FIELDS[descriptor.full_name] = _MessageFields(choices, single, repeated)
-    return found
+@cache
+def _message_fields(kind: type[Message]) -> _MessageFields:
+    descriptor, empty = kind.DESCRIPTOR, kind()
+    fields = [field for field in descriptor.fields if field.message_type is not None]
+    repeated = tuple(
+        field.name for field in fields if not isinstance(getattr(empty, field.name), Message)
+    )
+    choices = tuple(
+        (choice.name, names)
+        for choice in descriptor.oneofs
+        if (names := frozenset(field.name for field in choice.fields if field.message_type))
+    )
+    single = tuple(
+        field.name
+        for field in fields
+        if field.containing_oneof is None and field.name not in repeated
+    )
+    return _MessageFields(choices, single, repeated)

@@ -27,7 +27,7 @@ from concurrent.futures import Future
 from contextlib import ExitStack
 from importlib import import_module
 from pathlib import Path
-from typing import Final, Generic, TypeVar
+from typing import Final, TypeVar
 
 from kvorum._shared.version import installed_version
 from kvorum.errors import (
@@ -41,7 +41,9 @@ from kvorum.errors import (
 )
 from kvorum.security.connection import Security
 from kvorum.security.diagnosis import find_reason
+from kvorum.security.handshake import NotYetValid
 from kvorum_node.access.audit import Audit
+from kvorum_node.background import cancel_tasks
 from kvorum_node.bootstrap.founding import Founding
 from kvorum_node.bootstrap.joining import CannotJoin, identify
 from kvorum_node.catalogue.nodes import PlacementSettings
@@ -55,7 +57,6 @@ from kvorum_node.observability.links import LinkMonitor
 from kvorum_node.observability.probes import Probes
 from kvorum_node.observability.security_status import SecurityStatus
 from kvorum_node.process import logs
-from kvorum_node.process.certificates import NotYetValid
 from kvorum_node.process.copies import CopyGuard
 from kvorum_node.process.empty_port import EmptyPort
 from kvorum_node.process.exposure import warn_daily
@@ -168,9 +169,9 @@ async def _serve(config: NodeConfig, probes: Probes, termination: Termination) -
     """Like `serve`, but raise StopRequested if the process stops before the node serves."""
     identity = await termination.cancel_on_stop(_find_identity(config, probes))
     probes.starting(f"it is opening {config.data_dir}")
-    opening = _InThread(lambda: _open_node(config, identity), _close_node)
+    opening = _in_thread(lambda: _open_node(config, identity), _close_node)
     try:
-        node, audit = await termination.cancel_on_stop(opening.result())
+        node, audit = await termination.cancel_on_stop(opening)
     except StopRequested:
         # Opening RocksDB cannot be interrupted. An exit loses nothing, because the node has not
         # acknowledged anything since the process started.
@@ -262,30 +263,27 @@ def _close_node(opened: tuple[Node, Audit]) -> None:
     node.storage.close()
 
 
-class _InThread(Generic[T]):
-    """Runs a function in a thread of its own. The function cannot be interrupted, only ignored."""
+def _in_thread(work: Callable[[], T], discard: Callable[[T], None]) -> asyncio.Future[T]:
+    """Run a function in a thread of its own. The function cannot be interrupted, only ignored.
 
-    def __init__(self, work: Callable[[], T], discard: Callable[[T], None]) -> None:
-        """Start the thread. `discard` gets the result if nothing waits for it any more."""
-        self._work = work
-        self._discard = discard
-        self._future: Future[T] = Future()
-        threading.Thread(target=self._run, name="kvorum-opening", daemon=True).start()
+    `discard` gets the result if the future was cancelled.
+    """
+    future: Future[T] = Future()
 
-    async def result(self) -> T:
-        return await asyncio.wrap_future(self._future)
-
-    def _run(self) -> None:
+    def run() -> None:
         try:
-            result = self._work()
-        except BaseException as error:  # noqa: BLE001 - raised by `result`
-            if self._future.set_running_or_notify_cancel():
-                self._future.set_exception(error)
+            result = work()
+        except BaseException as error:  # noqa: BLE001 - raised by the future
+            if future.set_running_or_notify_cancel():
+                future.set_exception(error)
             return
-        if self._future.set_running_or_notify_cancel():
-            self._future.set_result(result)
+        if future.set_running_or_notify_cancel():
+            future.set_result(result)
         else:
-            self._discard(result)
+            discard(result)
+
+    threading.Thread(target=run, name="kvorum-opening", daemon=True).start()
+    return asyncio.wrap_future(future)
 
 
 def _open_admin_port(config: NodeConfig, probes: Probes) -> AdminPort | None:
@@ -325,7 +323,7 @@ async def _wait_for_stop(
 ) -> None:
     await _wait_for_first(
         node.wait_failed(),
-        termination.wait_for_stop(),
+        termination.stop.wait(),
         warn_daily(node, security),
         _warn_without_leader(node),
         measure_load(node.reports.announce_load),
@@ -338,7 +336,7 @@ async def _wait_for_stop(
         node,
         DRAIN_SECONDS,
     )
-    await _wait_for_first(_drain(node), termination.wait_for_second_stop(), node.wait_failed())
+    await _wait_for_first(_drain(node), termination.second_stop.wait(), node.wait_failed())
 
 
 async def _warn_without_leader(node: Node) -> None:
@@ -408,6 +406,4 @@ async def _wait_for_first(*awaitables: Awaitable[object]) -> None:
         for task in done:
             task.result()
     finally:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_tasks(*tasks)

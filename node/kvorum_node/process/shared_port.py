@@ -9,7 +9,10 @@ it.
 import asyncio
 import errno
 from contextlib import suppress
+from functools import partial
 from typing import Final
+
+from kvorum_node.background import cancel_tasks
 
 _TLS_HANDSHAKE: Final = 0x16
 """The first byte of a TLS connection. Unencrypted HTTP/2 begins with a "P"."""
@@ -43,28 +46,23 @@ class SharedPort:
 
     async def start(self, host: str, port: int) -> None:
         """Listen for connections. Raise `OSError` if the port cannot be bound."""
+        listen = partial(asyncio.start_server, self._accept, port=port, backlog=1024)
         if host not in _ALL_ADDRESSES:
-            self._server = await asyncio.start_server(self._accept, host, port, backlog=1024)
+            self._server = await listen(host)
             return
         # gRPC serves IPv4 and IPv6 at either of these addresses.
         try:
-            self._server = await asyncio.start_server(
-                self._accept, _ALL_ADDRESSES, port, backlog=1024
-            )
+            self._server = await listen(_ALL_ADDRESSES)
         except OSError as error:
             if error.errno == errno.EADDRINUSE:
                 raise
             # This machine has no IPv6.
-            self._server = await asyncio.start_server(
-                self._accept, _ALL_ADDRESSES[0], port, backlog=1024
-            )
+            self._server = await listen(_ALL_ADDRESSES[0])
 
     async def stop(self) -> None:
         if self._server is not None:
             self._server.close()
-        for task in self._connections:
-            task.cancel()
-        await asyncio.gather(*self._connections, return_exceptions=True)
+        await cancel_tasks(*self._connections)
 
     async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         if len(self._connections) >= self._max_connections:

@@ -19,8 +19,9 @@ import os
 import signal
 import threading
 from collections.abc import Awaitable, Callable
-from types import TracebackType
 from typing import Final, Self, TypeVar
+
+from kvorum_node.background import cancel_tasks
 
 HANDOVER_SECONDS: Final = 5.0
 """How long a leader tries to transfer its leadership."""
@@ -48,7 +49,8 @@ class Termination:
         """`on_stop` is called immediately when the process is told to stop."""
         self._name = name
         self._on_stop = on_stop
-        self._stop, self._second_stop = asyncio.Event(), asyncio.Event()
+        self.stop, self.second_stop = asyncio.Event(), asyncio.Event()
+        """Set by the first and by the second signal that tells the process to stop."""
         self._time_limit: threading.Timer | None = None
 
     def __enter__(self) -> Self:
@@ -62,12 +64,7 @@ class Termination:
             )
         return self
 
-    def __exit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    def __exit__(self, *_: object) -> None:
         if self._time_limit is not None:
             self._time_limit.cancel()
         loop = asyncio.get_running_loop()
@@ -80,22 +77,14 @@ class Termination:
         Raises:
             StopRequested
         """
-        working, stopping = asyncio.ensure_future(work), asyncio.ensure_future(self._stop.wait())
+        working, stopping = asyncio.ensure_future(work), asyncio.ensure_future(self.stop.wait())
         try:
             await asyncio.wait((working, stopping), return_when=asyncio.FIRST_COMPLETED)
             if not working.done():
                 raise StopRequested
             return working.result()
         finally:
-            stopping.cancel()
-            working.cancel()
-            await asyncio.gather(working, stopping, return_exceptions=True)
-
-    async def wait_for_stop(self) -> None:
-        await self._stop.wait()
-
-    async def wait_for_second_stop(self) -> None:
-        await self._second_stop.wait()
+            await cancel_tasks(stopping, working)
 
     def start_time_limit(self) -> None:
         """Terminate the process unless it ends within DRAIN_SECONDS after the first call."""
@@ -105,10 +94,10 @@ class Termination:
             self._time_limit.start()
 
     def _on_signal(self) -> None:
-        if self._stop.is_set():
-            self._second_stop.set()
+        if self.stop.is_set():
+            self.second_stop.set()
         else:
-            self._stop.set()
+            self.stop.set()
             self._on_stop()
 
     def _ignore_hangup(self) -> None:
