@@ -150,6 +150,20 @@ async def test_a_record_that_is_written_while_the_catalog_is_created(kv: KV) -> 
         await users(kv, EMAIL).find("email")
 
 
+async def test_no_write_overtakes_the_creation_of_the_catalog(kv: KV) -> None:
+    """The second write begins when the object has just seen that there is no catalog."""
+    app, read, late = users(kv, EMAIL), kv.list, ["bob"]
+
+    async def overtaken(*arguments: Any, **options: Any) -> Any:
+        if late:
+            await app.create(late.pop(), {"email": "bob@x"})
+        return await read(*arguments, **options)
+
+    with patch.object(kv, "list", overtaken):
+        await app.create("ann", ANN)
+    assert await ids(app, "email") == ["ann", "bob"]
+
+
 async def test_own_transactions_check_the_catalog(kv: KV) -> None:
     script, cities = users(kv), users(kv, {"city": Index("city")})
     await script.put_to(atomic := kv.atomic(), "ann", ANN)

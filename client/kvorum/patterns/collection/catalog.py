@@ -50,6 +50,8 @@ class Catalog:
         self._model = model
         self.version: Version | None = None
         self._data: bytes | None = None
+        self._opened: Version | None = None
+        """The version after the last attempt to create the catalog."""
         self._may_write = may_write
         """False once the store has denied an optional change of the catalog. It is not tried again,
         because each denial adds a line to the audit log."""
@@ -67,9 +69,15 @@ class Catalog:
         """Read the catalog before a write. Create it if the collection is new."""
         with self.naming_prefixes("--write"):
             version = await self.read(timeout)
-            if version.revision or not self.schema.indexes or not self._may_write:
-                return version
-            return await self._create(value, timeout) or await self.read(timeout)
+            if self._may_be_new(version):
+                version = await self._create(value, timeout) or await self.read(timeout)
+                self._opened = version
+            return version
+
+    def _may_be_new(self, version: Version) -> bool:
+        """A record that is written before the catalog would leave all indexes incomplete."""
+        can_create = bool(self.schema.indexes) and self._may_write
+        return can_create and not version.revision and version is not self._opened
 
     async def store(self, changed: Version, timeout: float | None) -> Version:
         """Replace the version from which `changed` was made. Raises `Conflict`."""
@@ -196,7 +204,7 @@ class Catalog:
         """
         version, is_fresh = self.version, False
         while True:
-            if version is None:
+            if version is None or self._may_be_new(version):
                 version, is_fresh = await self.open(timeout, value), True
             try:
                 for name in version.binding:
