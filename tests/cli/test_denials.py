@@ -49,3 +49,17 @@ async def test_an_import_writes_nothing_unless_all_of_it_is_permitted(tmp_path: 
         async with node.store("administrator") as kv:
             assert [entry.key async for entry in kv.scan()] == ["a:x", "a:y"]
     assert "allows to write 'b'" in refused.stderr
+
+
+async def test_the_permissions_of_a_prefix_are_enough_to_undo_its_deletion(tmp_path: Path) -> None:
+    async with secured_node(tmp_path) as node, node.store("administrator") as kv:
+        before, file = await kv.put("a:x", 1), str(tmp_path / "lines")
+        await kv.delete("a:x")
+        for command in (
+            ["deletions", "a:"],
+            ["export", "a:", "--revision", str(before), "--output", file],
+            ["import", file, "--keep-existing"],
+        ):
+            ran = await asyncio.to_thread(run_as, "writer", node, *command)
+            assert ran.returncode == 0, ran.stderr
+        assert await kv.exists("a:x")

@@ -9,6 +9,7 @@ import pytest
 from kvorum import KV, IndexEntry
 from kvorum.cli.common.store import OpenStore
 from kvorum.cli.data import bulk, transfer
+from kvorum.cli.data.importing import procedure
 from kvorum.patterns import Cache, Collection, Queue, SessionStore, ShardedCounter, Unique, chunked
 from tests.support.command_line import Ran, kvorum
 
@@ -131,7 +132,7 @@ def test_a_file_above_the_memory_limit_is_checked_completely(
 
 
 def test_the_rest_of_a_long_pipe_is_written_as_it_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(transfer, "PIPE_CHECK_SECONDS", 0.0)
+    monkeypatch.setattr(procedure, "PIPE_CHECK_SECONDS", 0.0)
     monkeypatch.setattr(transfer, "size_of", lambda _: None)
     assert import_(PLAIN, "other").err.splitlines() == [
         "the pipe has not ended: writing before all records are checked",

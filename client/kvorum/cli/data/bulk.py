@@ -24,6 +24,7 @@ from collections.abc import (
 from tempfile import SpooledTemporaryFile
 from typing import IO, TYPE_CHECKING, BinaryIO, Final
 
+from kvorum.cli.data.importing.collections import Collections
 from kvorum.cli.data.record_writer import Put, RecordWriter
 from kvorum.errors import InvalidArgument, UniqueViolation
 from kvorum.json_lines.records import Record
@@ -55,7 +56,8 @@ async def write_records(
                 on_acknowledged(put.record)
         raise_first_error(puts)
 
-    await write_chunks(RecordWriter(await kv.partitions()), records, in_flight, report)
+    stores = list(map(Collections, await kv.partitions()))
+    await write_chunks(RecordWriter(stores), records, in_flight, report)
 
 
 def raise_first_error(puts: Iterable[Put]) -> None:

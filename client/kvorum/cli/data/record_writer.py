@@ -1,20 +1,18 @@
 """Writes one chunk of records, with one transaction for each partition.
 
-`batch_put` cannot do this, because the puts have conditions.
+`batch_put` cannot do this, because the transaction checks catalogs and keys.
 """
 
 import asyncio
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from kvorum import toolkit
+from kvorum.cli.data.importing.collections import CATALOGS, Collections
 from kvorum.errors import Conflict, InvalidArgument, KvorumError, OperationFailed
 from kvorum.json_lines.records import Record
-
-if TYPE_CHECKING:
-    from kvorum import KV
 
 RETRY_SECONDS: Final = 60.0
 """How long a chunk of records is retried before the import fails."""
@@ -42,8 +40,8 @@ def number_of(record: Record, partitions: int) -> int:
 class RecordWriter:
     """Writes records whose keys differ."""
 
-    stores: "Sequence[KV]"
-    """The partitions, or only the store itself."""
+    stores: Sequence[Collections]
+    """One for each partition."""
     keeps_existing: bool = False
     """Write only the records whose keys are absent."""
     retry_seconds: float = RETRY_SECONDS
@@ -70,10 +68,11 @@ class RecordWriter:
                 await self._write(number, puts[len(puts) // 2 :])
 
     async def _commit(self, number: int, puts: list[Put]) -> None:
-        store, seconds = self.stores[number], self.retry_seconds
+        collections, seconds = self.stores[number], self.retry_seconds
+        store = collections.kv
         while puts:
             atomic = store.atomic()
-            for record in (put.record for put in puts):
+            for record in await collections.prepare([put.record for put in puts], atomic):
                 if self.keeps_existing:
                     atomic.check(record.key, exists=False)
                 atomic.put(
@@ -86,7 +85,11 @@ class RecordWriter:
                 )
             try:
                 await atomic.commit(timeout=seconds)
-            except Conflict:
+            except Conflict as error:
+                if error.key.startswith(CATALOGS):
+                    collections.forget(error.key)
+                if not self.keeps_existing:
+                    continue
                 reads = (store.exists(put.record.key, timeout=seconds) for put in puts)
                 found = await asyncio.gather(*reads)
                 puts = [put for put, exists in zip(puts, found, strict=True) if not exists]

@@ -1,13 +1,11 @@
 """`kvorum import | export`: reads records from files in many formats, and writes lines of JSON."""
 
 import codecs
-import math
 import re
 import shlex
 import sys
-from collections.abc import AsyncIterator, Iterable, Iterator
-from contextlib import aclosing, contextmanager, suppress
-from dataclasses import dataclass
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, BinaryIO, Final
 
@@ -20,18 +18,16 @@ from kvorum.cli.common.options import TargetOption, TimeoutOption
 from kvorum.cli.common.partitions import ForeignOption
 from kvorum.cli.common.paths import open_source, size_of
 from kvorum.cli.common.store import choose_namespace, choose_target, with_store
-from kvorum.cli.data import bulk
-from kvorum.cli.data.importing.destination import Destination
 from kvorum.cli.data.importing.formats import Format
 from kvorum.cli.data.importing.other_stores import ValueEncoding
+from kvorum.cli.data.importing.procedure import Import
 from kvorum.cli.data.importing.reader import Options, Reader
-from kvorum.cli.data.progress import RecordCounter, show_progress
+from kvorum.cli.data.progress import show_progress
 from kvorum.cli.data.reading import RevisionOption
-from kvorum.cli.data.record_writer import RETRY_SECONDS, Put, RecordWriter
-from kvorum.errors import InvalidArgument, KvorumError, UniqueViolation
+from kvorum.cli.data.record_writer import RETRY_SECONDS
+from kvorum.errors import InvalidArgument, KvorumError
 from kvorum.json_lines import records
 from kvorum.json_lines.export import Export
-from kvorum.json_lines.records import Record
 from kvorum.patterns.batch import CHUNK_ITEMS, DEFAULT_IN_FLIGHT, MAX_IN_FLIGHT
 
 if TYPE_CHECKING:
@@ -41,11 +37,6 @@ STDOUT: Final = "-"
 
 _FILE_NAME: Final = re.compile(r"(\.{1,2}|~)/.*|.*\.(jsonl?|ndjson|csv|txt|bak|backup|dump|out)")
 """A prefix that is probably meant as a file name."""
-
-PIPE_CHECK_SECONDS: Final = 10.0
-"""How long records from a pipe are checked before the first write. A pipe may never end."""
-MAX_COMPARED_KEYS: Final = 1_000_000
-"""Repeated keys are not counted in a larger file, because all keys would be in memory."""
 
 
 def _check_encoding(name: str | None) -> str | None:
@@ -115,6 +106,12 @@ CheckOption = Annotated[
 KeepExistingOption = Annotated[
     bool, typer.Option("--keep-existing", help="Write only the records whose keys are absent.")
 ]
+TrustIndexesOption = Annotated[
+    bool,
+    typer.Option(
+        "--trust-indexes", help="Assume that no record lacks entries that cannot be computed."
+    ),
+]
 InFlightOption = Annotated[
     int,
     typer.Option(
@@ -134,6 +131,7 @@ def import_(
     prefix: PrefixOption = "",
     keep_indexes: KeepIndexesOption = False,
     keep_existing: KeepExistingOption = False,
+    trust_indexes: TrustIndexesOption = False,
     ttl_field: TtlFieldOption = "",
     expiry_field: ExpiryFieldOption = "",
     columns: ColumnsOption = "",
@@ -163,6 +161,10 @@ def import_(
     With --keep-existing, no record of the store changes, also if other programs write at the same
     time. A record whose unique value belongs to another key is reported and left out, and the exit
     status is 1.
+
+    Records of a collection get the entries of the indexes in its catalog. If only a program can
+    compute an index, the file must have its entries. A catalog in the file is written only if the
+    collection has no catalog and no records.
 
     The file can be compressed with gzip. The format is detected automatically:
 
@@ -213,7 +215,7 @@ def import_(
     reader = Reader(open_source(file), options)
     file_bytes = size_of(reader.source)
     with show_progress("importing", file_bytes, is_summary_needed=not check) as progress:
-        work = _Import(
+        work = Import(
             reader,
             file_bytes,
             progress,
@@ -222,6 +224,7 @@ def import_(
             allows_foreign=foreign,
             is_check=check,
             keeps_existing=keep_existing,
+            trusts_indexes=trust_indexes,
         )
         notes = with_store(chosen, namespace, timeout, work.run, create=not check)
     for note in notes:
@@ -244,94 +247,6 @@ def _print_all(reader: Reader) -> int:
             sys.stdout.buffer.write(records.format_record(record))
     sys.stdout.buffer.flush()
     return repeated
-
-
-@dataclass(slots=True)
-class _Import:
-    """Checks the records of a file, and then writes them."""
-
-    reader: Reader
-    file_bytes: int | None
-    """None for a pipe."""
-    progress: RecordCounter
-    in_flight: int
-    retry_seconds: float
-    allows_foreign: bool
-    is_check: bool
-    keeps_existing: bool
-    repeated: int = 0
-    """How many records repeat an earlier key, or 0 if this is unknown."""
-    kept: int = 0
-    """How many records were left out because their keys exist."""
-    refused: int = 0
-    """How many were left out because of a unique value."""
-
-    async def run(self, kv: "KV") -> list[str]:
-        """Return notes for the user."""
-        destination = await Destination.of(kv, allows_foreign=self.allows_foreign)
-        may_be_endless = self.file_bytes is None and not self.is_check
-        async with aclosing(bulk.read_ahead(self._read(destination), self.reader.source)) as rest:
-            with bulk.holding() as held:
-                is_all = await held.fill(rest, PIPE_CHECK_SECONDS if may_be_endless else math.inf)
-                taken = await destination.check(held)
-                first = [] if self.keeps_existing else destination.owners(taken, held)
-                notes = await destination.notes(held)
-                if not is_all:
-                    console.hint("the pipe has not ended: writing before all records are checked")
-                else:
-                    self.progress.expect(held.count)
-                    if held.count <= MAX_COMPARED_KEYS:
-                        keys = {(one.key, destination.number_of(one)) for one in held}
-                        self.repeated = held.count - len(keys)
-                if self.is_check:
-                    for one in taken if self.keeps_existing else ():
-                        if not await destination.stores[one.number].exists(one.key):
-                            self._refuse(str(one))
-                    existing = await destination.count_existing(held)
-                    summary = f"records: {held.count:,}, with a key that exists: {existing:,}"
-                    return [f"nothing was written; {summary}", *notes]
-                await self._write(destination, first)
-                await self._write(destination, held, rest)
-        return [f"keys that exist, and were kept: {self.kept:,}", *notes] if self.kept else notes
-
-    def _refuse(self, message: str) -> None:
-        self.refused += 1
-        console.hint(message)
-
-    def _read(self, destination: Destination) -> Iterator[Record]:
-        for record in self.reader:
-            destination.place(record)
-            if self.file_bytes is not None:
-                self.progress.bytes = self.reader.source.tell()
-            self.progress.check()
-            yield record
-
-    async def _write(
-        self,
-        destination: Destination,
-        held: Iterable[Record],
-        rest: AsyncIterator[Record] | None = None,
-    ) -> None:
-        """Without `rest`, the records are not counted, because they are written again."""
-
-        async def placed() -> AsyncIterator[Record]:
-            for record in held:
-                yield destination.place(record)
-            if rest is not None:
-                async for record in rest:
-                    yield destination.place(record)
-
-        def report(puts: list[Put]) -> None:
-            self.progress.count(0 if rest is None else sum(put.is_written for put in puts))
-            for put in puts:
-                if self.keeps_existing and isinstance(put.error, UniqueViolation):
-                    self._refuse(f"{put.record.key!r} was not written: {put.error}")
-                elif not put.is_written:
-                    bulk.raise_first_error([put])
-                    self.kept += 1
-
-        writer = RecordWriter(destination.stores, self.keeps_existing, self.retry_seconds)
-        await bulk.write_chunks(writer, placed(), self.in_flight, report)
 
 
 def _print_notes(reader: Reader, repeated: int, *, is_first_kept: bool) -> None:

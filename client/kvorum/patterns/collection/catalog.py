@@ -232,14 +232,17 @@ class Catalog:
             if name not in binding:
                 places += self._by_program(name, index, index.unique, value)
         for name in binding:
+            stored_name = schema.stored_name(name)
+            is_trusted = name not in schema.indexes and (trusted is None or stored_name in trusted)
             try:
-                places += self._by_catalog(version, name, value)
+                if not (is_trusted and name in version.guessed):
+                    places += self._by_catalog(version, name, value)
+                    continue
             except IndexRequired:
-                stored_name = schema.stored_name(name)
-                if name in schema.indexes or not (trusted is None or stored_name in trusted):
+                if not is_trusted:
                     raise
-                entries = (entry for entry in kept if entry.index == stored_name)
-                places += (IndexedValue(name, str(entry.value), entry) for entry in entries)
+            entries = (entry for entry in kept if entry.index == stored_name)
+            places += (IndexedValue(name, str(entry.value), entry) for entry in entries)
         return places
 
     def define(self, name: str, value: Value | None = None) -> Definition:
@@ -369,6 +372,8 @@ class Catalog:
         if stored.json is None:
             page = await self._kv.list(index=index, limit=1, type="bytes", timeout=timeout)
             samples = [(Value(one.key, one.value, value.codec), one) for one in page]
+            if not (samples or is_own):
+                version.guessed.add(name)
             if stored.is_open:
                 rules += [stored.plain(), *(stored.with_times_of(one) for one, _ in samples)]
             if value.codec is not JSON and stored.codec in (None, value.codec.name):
@@ -388,10 +393,12 @@ class Catalog:
         return version
 
 
-async def catalog_named(kv: KV, name: str, timeout: float | None) -> Catalog | None:
+async def catalog_named(
+    kv: KV, name: str, timeout: float | None, *, may_write: bool = True
+) -> Catalog | None:
     """For a program without definitions. None if no collection in this store can have the name."""
     try:
-        catalog = Catalog(kv, Schema(name, {}))
+        catalog = Catalog(kv, Schema(name, {}), may_write=may_write)
         encode_key(catalog.key + "\0")
     except InvalidArgument:
         return None

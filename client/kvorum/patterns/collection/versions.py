@@ -34,6 +34,8 @@ class Version:
         default_factory=dict[str, Definition | None], init=False, compare=False
     )
     """How this program reads fields for which the catalog does not say it. None: it cannot."""
+    guessed: set[str] = field(default_factory=set[str], init=False, compare=False)
+    """Those of them whose index was empty. Trusted entries are better than such a guess."""
 
     @classmethod
     def parse(cls, entry: Entry[bytes] | None) -> Self:

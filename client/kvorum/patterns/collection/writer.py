@@ -49,7 +49,9 @@ class Catalogs:
     that only if the catalog exists.
     """
 
-    def __init__(self, kv: KV) -> None:
+    def __init__(self, kv: KV, *, may_write: bool = True) -> None:
+        """Without `may_write`, `demand` never changes a catalog, and never ends a `reindex`."""
+        self._may_write = may_write
         self._kv = check_store(kv)
         self._catalogs: dict[str, Catalog | None] = {}
 
@@ -153,7 +155,7 @@ class Catalogs:
         if not rest:
             return None
         if name not in self._catalogs:
-            catalog = await catalog_named(self._kv, name, timeout)
+            catalog = await catalog_named(self._kv, name, timeout, may_write=self._may_write)
             if catalog is not None and assume_absent:
                 catalog.remember(Version())
             elif catalog is not None and not await self._read(catalog, timeout):

@@ -1,5 +1,6 @@
-"""Reads records from files in many formats.
+"""Imports records from files in many formats.
 
+    procedure.py     checks the records, and then writes them
     reader.py        selects the format and reads the records
     source.py        unpacks gzip, and provides the beginning of the file
     formats.py       the shape of the records of each format, and the guess that is based on it
@@ -12,6 +13,7 @@
     rows.py          converts rows of tables
     lifetimes.py     finds the TTL of a record in a column or field
     destination.py   selects the partition of a record, and finds what the store would refuse
+    collections.py   gives the records of collections their index entries
 
 json_lines/records.py defines kvorum's own format.
 

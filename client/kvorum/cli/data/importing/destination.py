@@ -130,21 +130,30 @@ class Destination:
                     taken.append(Taken(number, key, index, value, owner=entry.key))
         return taken
 
-    def owners(self, taken: list[Taken], records: Iterable[Record]) -> list[Record]:
-        """Return the records that must be written first, to free the taken values.
+    def owners(self, taken: list[Taken], records: Iterable[Record]) -> list[list[Record]]:
+        """Return the records that must be written first, because they free the taken values.
+
+        Records that need values of each other are in the same group.
 
         Raises:
             InvalidArgument: no record replaces the owner of a value.
         """
         left = {(one.number, one.owner): one for one in taken}
-        first = [
-            replace(record, index_entries=tuple(e for e in record.index_entries if not e.unique))
+        found = {
+            place: record
             for record in (records if left else ())
-            if left.pop((self.number_of(record), record.key), None)
-        ]
+            if left.pop(place := (self.number_of(record), record.key), None)
+        }
         for one in left.values():
             raise InvalidArgument(f"{one}: delete or change one of the records")
-        return first
+        groups = {place: [place] for place in found}
+        for one in taken:
+            pair = groups.get((one.number, one.key), []), groups[one.number, one.owner]
+            smaller, larger = sorted(pair, key=len)
+            if smaller is not larger:
+                larger += smaller
+                groups |= dict.fromkeys(smaller, larger)
+        return [[found[one] for one in group] for key, group in groups.items() if key == group[0]]
 
     def number_of(self, record: Record) -> int:
         """Return the position in `stores` of the store that gets a record which `place` accepts."""
