@@ -321,7 +321,8 @@ class Run:
         inside = within(request.range)
         if request.revision:
             self._require_readable(request.revision, self.model.oldest_revision)
-            live = self.model.cells_at(request.revision)
+            time_ms = self.model.time_of(request.revision) if self.model.is_reading else 0
+            live = self.model.live(self.model.cells_at(request.revision), time_ms)
         keys = sorted((key for key in live if inside(key)), reverse=request.reverse)
         count = request.limit or 1000
         result.list.more = len(keys) > count

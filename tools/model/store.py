@@ -78,6 +78,8 @@ class Model:
     windows: dict[int, Window] = field(default_factory=dict)
     replaced_bytes: int = 0
     """The bytes that the current entry has replaced."""
+    is_reading: bool = False
+    """Whether `run` executes a transaction that is not in the log."""
 
     def begin_entry(self, log_time_ms: int) -> None:
         self.log_time_ms = max(self.log_time_ms, log_time_ms)
@@ -114,13 +116,19 @@ class Model:
             del window.results[sequence]
         return result
 
-    def live(self, cells: Cells | None = None) -> Cells:
+    def time_of(self, revision: int) -> int:
+        """The time at which a revision is read. 0 if the machine has deleted its first event."""
+        earlier = sum(len(some) for at, some in self.events.items() if at < revision)
+        return self.times.get(revision, 0) if earlier >= self.trimmed_events else 0
+
+    def live(self, cells: Cells | None = None, time_ms: int | None = None) -> Cells:
         """The cells that have not expired."""
         cells = self.cells if cells is None else cells
+        time_ms = self.log_time_ms if time_ms is None else time_ms
         return {
             key: cell
             for key, cell in sorted(cells.items())
-            if not 0 < cell.expire_time_ms <= self.log_time_ms
+            if not 0 < cell.expire_time_ms <= time_ms
         }
 
     def cells_at(self, revision: int) -> Cells:

@@ -243,9 +243,9 @@ class Oracle:
         if not self._in_time(at, response.log_time_ms, floor, is_past=request.revision > 0):
             return
         if request.revision:
-            cell = self.model.past[at].get(key)
-            if at != request.revision or not self._is(key, cell, record):
-                self.report(f"value: {key!r} at {at} was {_text(record)}, not {cell}")
+            cells = [past.get(key) for past in self._past(at)]
+            if at != request.revision or not any(self._is(key, cell, record) for cell in cells):
+                self.report(f"value: {key!r} at {at} was {_text(record)}, not {cells}")
             return
         candidates = self._at(at, response.log_time_ms)
         if not any(
@@ -263,10 +263,12 @@ class Oracle:
             return
         command = Command(transaction=transaction, short_searches=True)
         expected = [
-            replace(self._as_of(at, time_ms, oldest, cells), leases=leases).run(command)
+            replace(model, leases=leases, trimmed_events=trimmed).run(command)
             for cells in self._at(at, time_ms)
             for oldest in self._oldest[at, time_ms]
+            for model in [self._as_of(at, time_ms, oldest, cells)]
             for leases in self._leases[at, time_ms]
+            for trimmed in {0, sum(len(some) for n, some in model.events.items() if n <= oldest)}
         ]
         if not any(same_result(candidate, result) for candidate in expected):
             self.report(
@@ -284,7 +286,7 @@ class Oracle:
             log_time_ms=log_time_ms,
             oldest_revision=oldest,
             events=events,
-            trimmed_events=0,
+            is_reading=True,
         )
 
     def listed(
@@ -300,7 +302,7 @@ class Oracle:
         if not self._in_time(at, time_ms, floor, is_past=is_past):
             return
         if request.revision:
-            states = [self.model.past[at]]
+            states = self._past(at)
             time_ms = 0
         else:
             # If a record is touched during the list, it may be included or not.
@@ -361,6 +363,12 @@ class Oracle:
 
     def is_live(self, cell: Cell) -> bool:
         return not 0 < cell.expire_time_ms <= self.model.log_time_ms
+
+    def _past(self, revision: int) -> list[Cells]:
+        """The cells at the time of a revision. A node may have deleted that of its oldest one."""
+        model = self.model
+        times = {model.times.get(revision, 0), model.time_of(revision)}
+        return [model.live(model.past[revision], time_ms) for time_ms in times]
 
     def _at(self, revision: int, log_time_ms: int) -> list[Cells]:
         return [cells for known_ms, cells in self._states[revision] if known_ms == log_time_ms]

@@ -401,7 +401,7 @@ class Comparison(RuleBasedStateMachine):
         for key in KEYS:
             assert machine.get(key) == (live[key].record(key) if key in live else None)
         for revision in range(max(1, model_.oldest_revision), model_.revision + 1):
-            past = model_.past[revision]
+            past = model_.live(model_.past[revision], model_.time_of(revision))
             for key in KEYS:
                 record = machine.get(key, revision=revision)
                 assert (record is None) == (key not in past)
@@ -433,7 +433,8 @@ class Comparison(RuleBasedStateMachine):
         oldest = model_.oldest_revision
         for revision in {0, oldest, model_.revision}:
             page = machine.list(ListRequest(page_size=1, count=True, revision=revision))
-            assert page.count == len(model_.past[revision] if revision else model_.live())
+            at = (model_.past[revision], model_.time_of(revision)) if revision else ()
+            assert page.count == len(model_.live(*at))
         after = oldest - (0 < oldest == model_.kept_revision)
         assert machine.oldest_watch_revision == after
         assert [(one.revision, one.key) for one in machine.read_history().events(after + 1)] == [
