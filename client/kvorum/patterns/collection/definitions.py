@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property, lru_cache
 from types import NoneType
-from typing import Any, Final, Self, get_args
+from typing import Any, Final, Self, get_args, get_type_hints
 
 from kvorum.codecs import JSON, Codec, decode_value
 from kvorum.errors import DecodeError, InvalidArgument
@@ -189,11 +189,12 @@ def _sources_of(kind: type) -> Mapping[str, Source]:
         alias = field.serialization_alias
         key = alias if alias and alias == field.validation_alias else name
         sources[name] = _source(key, field.annotation, field.default)
-    if hasattr(kind, "__struct_fields__"):
-        from msgspec.structs import fields  # noqa: PLC0415 - optional, but the program uses it
-
-        for field in fields(kind):
-            sources[field.name] = _source(field.encode_name, field.type, field.default)
+    if names := getattr(kind, "__struct_fields__", ()):  # of msgspec
+        types, stored = get_type_hints(kind), getattr(kind, "__struct_encode_fields__", names)
+        last = getattr(kind, "__struct_defaults__", ())
+        defaults = (None,) * (len(names) - len(last)) + last
+        for name, key, default in zip(names, stored, defaults, strict=True):
+            sources[name] = _source(key, types.get(name), default)
     return sources
 
 
