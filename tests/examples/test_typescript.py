@@ -3,6 +3,7 @@
 import asyncio
 import os
 import re
+import socket
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -788,6 +789,19 @@ async def test_a_token_file_is_read_again(example: Path, node: SecuredNode, tmp_
             await ts("kv.putJson('secret', 1)")
         file.write_text(node.tokens["administrator"])
         assert await ts("kv.putJson('secret', 1)")
+
+
+async def test_a_proxy_for_the_internet_is_not_used(
+    example: Path, node: SecuredNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tls, token = {"ca": node.certificates.tls().ca}, node.tokens["administrator"]
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{refusing.getsockname()[1]}")
+        for name in ("grpc_proxy", "no_grpc_proxy", "no_proxy"):
+            monkeypatch.delenv(name, raising=False)
+        async with connected(example, target=node.address, tls=tls, token=token) as ts:
+            assert await ts("kv.putJson('direct', 1)")
 
 
 async def test_the_package_works_in_an_empty_project(node: SecuredNode, tmp_path: Path) -> None:

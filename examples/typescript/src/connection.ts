@@ -27,6 +27,8 @@ const CHANNEL_OPTIONS = {
   "grpc.service_config": '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}',
   // Otherwise, a new channel would share the connection of the channel that it replaces.
   "grpc.use_local_subchannel_pool": 1,
+  // As in Python: https_proxy is meant for the internet, not for the nodes.
+  "grpc.enable_http_proxy": 0,
   "grpc.keepalive_time_ms": 10_000,
   "grpc.keepalive_timeout_ms": 3_000,
   "grpc.max_reconnect_backoff_ms": 1_000,
