@@ -12,11 +12,11 @@ EVENTS: Final = 5000
 """The length of the runs for which the seeds hold."""
 
 KNOWN_SEEDS: Final = {
-    "accept-any-read-index": 0,
+    "accept-any-read-index": 2,
     "admit-old-nodes": 114,
     "always-truncate": 6,
     "answer-before-the-time": 0,
-    "any-follower-is-a-majority": 53351,
+    "any-follower-is-a-majority": 45431,
     "any-log-wins": 4,
     "append-commits-all": 31,
     "apply-a-retry": 0,
@@ -29,8 +29,8 @@ KNOWN_SEEDS: Final = {
     "commit-by-half-of-joint": 25,
     "commit-without-own-sync": 2,
     "compact-one-more": 1,
-    "confirm-before-the-watch": 36,
-    "confirm-touched-keys": 153,
+    "confirm-before-the-watch": 43,
+    "confirm-touched-keys": 189,
     "count-an-overdue-record": 0,
     "count-requests-from-the-start": 9,
     "count-the-newest-keys": 1,
@@ -106,6 +106,6 @@ KNOWN_SEEDS: Final = {
     "transact-with-an-overdue-record": 0,
     "use-damaged-files": 0,
     "vote-twice": 2,
-    "wait-although-it-fits": 209,
+    "wait-although-it-fits": 134,
     "write-without-the-lease": 22,
 }
