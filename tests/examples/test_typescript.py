@@ -7,7 +7,7 @@ import socket
 import subprocess
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -529,6 +529,19 @@ async def test_changed_arguments_apply_to_existing_records(
         assert not await ts(f"{brief}.update(token, () => ({{}}))", token=token)
         assert await ts(f"{brief}.refresh(token)", token=token) is None
         assert await old.get(token) is None
+
+
+async def test_a_new_lifetime_ends_a_session_while_nobody_writes(
+    example: Path, node: SecuredNode
+) -> None:
+    brief = "new SessionStore(kv, {ttlMs: 300, lifetimeMs: 300}, '{session}')"
+    async with both(example, node) as (kv, ts):
+        token, session = await SessionStore(kv, ttl=9000, name="{session}").create("ann")
+        end = session.created_at + timedelta(seconds=0.3)
+        while (await kv.list()).at < end:  # noqa: ASYNC110 - time sets no event
+            await asyncio.sleep(0.05)
+        assert (await ts(f"{brief}.ofUser('ann')"))["sessions"] == []
+        assert await ts(f"{brief}.refresh(token)", token=token) is None
 
 
 async def test_the_ttls_and_the_list_of_a_collection(example: Path, node: SecuredNode) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from kvorum import KV, DecodeError, InvalidArgument, OutOfBounds, SyncKV, UniqueViolation
+from kvorum.atomic import Atomic
 from kvorum.patterns import (
     Cache,
     Collection,
@@ -210,6 +211,26 @@ async def test_a_refresh_stores_a_new_lifetime_for_all_programs(
     assert [one.created_at for one in await old.of_user("ann")] == [began, began]
     stop_clock(began + timedelta(seconds=600))
     assert [await old.refresh(token) for token in (first, second)] == [None, None]
+
+
+async def test_a_rotation_keeps_the_lifetime_that_a_concurrent_refresh_has_stored(
+    kv: KV, stop_clock: StopClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    old, new = SessionStore(kv, ttl=900), SessionStore(kv, ttl=60, lifetime=600)
+    stop_clock(began := await log_time(kv))
+    token, _ = await old.create("ann")
+    stop_clock(began + timedelta(seconds=100))
+    commit, waiting = Atomic.commit, [new]
+
+    async def overtaken(self: Atomic, **options: Any) -> Any:
+        if waiting:
+            assert await waiting.pop().refresh(token)
+        return await commit(self, **options)
+
+    monkeypatch.setattr(Atomic, "commit", overtaken)
+    assert (rotated := await old.rotate(token))
+    stop_clock(began + timedelta(seconds=600))
+    assert await old.get(rotated) is None
 
 
 async def test_the_cookie_of_a_login_without_remember_is_a_token(kv: KV) -> None:

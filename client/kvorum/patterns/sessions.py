@@ -324,11 +324,13 @@ class SessionStore:
             return None
         new = _Token.new(urlsafe_b64decode(old.id))
         atomic = self._if_it_exists(old, found).delete(self._life(old))
+        atomic.check(self._life(old), revision=found.life_revision)
         self._put_life(atomic, new, found.rewritten_life)
         atomic.touch(self._data(new.id), found.idle)
         self._retire(atomic, old)
         result = await atomic.otherwise().commit(timeout=timeout)
-        return new.text if result.succeeded else None
+        # A concurrent refresh may have stored a new end, which the new life record must keep.
+        return new.text if result.succeeded else await self.rotate(token, timeout=timeout)
 
     @starts_in_calling_thread
     async def destroy(

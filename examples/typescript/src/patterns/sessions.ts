@@ -169,7 +169,7 @@ export class SessionStore {
       const [name, id, part] = record.key.toString().split(":");
       return name === this.name && part === "life" ? [{ id, record }] : [];
     });
-    return { lives, next: found.nextPageToken, nowMs: found.logTimeMs };
+    return { lives, next: found.nextPageToken, nowMs: found.nowMs };
   }
 
   private async end(sessions: { id: string }[]): Promise<number> {
@@ -188,13 +188,13 @@ export class SessionStore {
   private async read(token: string) {
     if (!/^~?[\w-]{64}$/.test(token)) return undefined;
     const keys = keysOf(this.name, token);
-    const { records, logTimeMs } = await this.kv.list({ range: keys.range });
+    const { records, nowMs } = await this.kv.list({ range: keys.range });
     const find = (key: Buffer) => records.find((record) => record.key.equals(key));
     const [stored, data, end] = [keys.life, keys.data, keys.end].map(find);
     const life = stored && fromJson<Life>(stored.value);
     if (!life || !data || (life.ends && !end)) return undefined;
-    const leftMs = this.leftMs(stored, logTimeMs);
-    const storedMs = life.ends && end?.expireTimeMs ? end.expireTimeMs - logTimeMs : Infinity;
+    const leftMs = this.leftMs(stored, nowMs);
+    const storedMs = life.ends && end?.expireTimeMs ? end.expireTimeMs - nowMs : Infinity;
     const needsEnd = storedMs > leftMs + END_TOLERANCE_MS;
     const needed = life.ends ? [keys.life, keys.end] : [keys.life];
     const checks = needed.map((key) => ({ key, exists: true }));
