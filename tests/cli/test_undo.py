@@ -9,6 +9,7 @@ import pytest
 from kvorum import IndexEntry, limits, open_sync
 from kvorum.atomic import Atomic
 from kvorum.json_lines import records
+from kvorum.patterns import Index, sync
 from tests.support.command_line import Store
 from tests.support.page_commands import commands_below
 from tests.support.polling import wait_for
@@ -87,6 +88,8 @@ def test_the_recipe_restores_a_prefix_and_keeps_newer_writes(
 
     deletion = json.loads(place("deletions", "{user}:", "--json").out.splitlines()[-1])
     assert (deletion["deleted"], deletion["first"], deletion["last"]) == (3, "{user}:1", "{user}:3")
+    mistaken = place("export", "{user}:", "--revision", str(deletion["revision"]))
+    assert (mistaken.out, "export the revision before it" in mistaken.err) == ("", True)
     commands = commands_below(f"Restore a prefix from {source}", PAGE)
     for command in commands.replace("/backup/kvorum.snap", backup).splitlines():
         words = command.replace("user:", "{user}:").replace("4710", str(deletion["revision"] - 1))
@@ -132,16 +135,26 @@ def test_deletions_are_those_in_the_history(tmp_path: Path) -> None:
 
 
 def test_a_newer_owner_of_a_unique_value_keeps_it(place, tmp_path: Path) -> None:
+    def mail_and_login(value: str) -> list[IndexEntry]:
+        return [*mail(value), IndexEntry("{user}:login", value, unique=True)]
+
     kv = place.kv.partition("{user}")
     for number, name in enumerate(("ann", "bob", "cy")):
-        kv.put(f"{{user}}:{number}", "old", index_entries=mail(name))
+        kv.put(f"{{user}}:{number}", "old", index_entries=mail_and_login(name))
     place("export", "{user}:", "--output", file := str(tmp_path / "lines"))
     kv.delete_range("{user}:")
-    kv.put("{user}:2", "new", index_entries=mail("ann"))
+    kv.put("{user}:2", "new", index_entries=mail_and_login("ann"))
     for options in (["--check"], []):
         ran = place("import", file, "--keep-existing", *options)
         assert (ran.status, "'{user}:0'" in ran.err, "other keys: 1." in ran.err) == (1, True, True)
     assert content(place) == {"{user}:1": "old", "{user}:2": "new"}
+
+
+def test_a_catalog_that_exists_counts_as_kept(place, tmp_path: Path) -> None:
+    sync.Collection(place.kv, "{user}", indexes={"mail": Index("mail")}).put("1", {"mail": "a"})
+    place("export", "--output", file := str(tmp_path / "lines"))
+    ran = place("import", file, "--keep-existing")
+    assert "imported 0 records\nkeys that exist, and were kept: 2\n" in ran.err
 
 
 def test_a_key_that_is_written_during_the_import_is_kept(place, monkeypatch, tmp_path) -> None:

@@ -332,6 +332,11 @@ def export(
             notes = await _notes_of_export(kv, is_named=bool(choose_namespace(chosen, namespace)))
             if source.expired:
                 notes.append(f"left out records that have expired since: {source.expired:,}")
+            elif revision is not None and not progress.records:
+                notes.append(
+                    f"no key had this prefix at revision {revision}. To undo a deletion, export the"
+                    " revision before it"
+                )
             return notes
 
         chosen = choose_target(target)

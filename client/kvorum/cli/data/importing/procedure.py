@@ -72,7 +72,8 @@ class Import:
                         keys = {(one.key, destination.number_of(one)) for one in held}
                         self.repeated = held.count - len(keys)
                 if self.is_check:
-                    for one in taken if self.keeps_existing else ():
+                    per_record = {(one.number, one.key): one for one in taken}
+                    for one in per_record.values() if self.keeps_existing else ():
                         if not await destination.stores[one.number].exists(one.key):
                             self._refuse(str(one))
                     existing = await destination.count_existing(held)
@@ -127,7 +128,11 @@ class Import:
             return await self._destination.check(prepared)
 
     async def _adopt(self, catalog: Record, *, is_late: bool) -> None:
-        self.progress.count(int(await self._store_of(catalog).adopt(catalog, is_late=is_late)))
+        store = self._store_of(catalog)
+        is_kept = self.keeps_existing and await store.kv.exists(catalog.key)
+        is_there = await store.adopt(catalog, is_late=is_late)
+        self.kept += is_kept
+        self.progress.count(int(is_there and not is_kept))
 
     async def _free_values(self, writer: RecordWriter, groups: list[list[Record]]) -> None:
         """Write each group in one transaction. The records are counted when they are written again.
