@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum import InvalidArgument, keys
-from kvorum.patterns import Index, Unique
+from kvorum import IndexEntry, InvalidArgument, UniqueViolation, keys
+from kvorum.patterns import Index, Unique, indexes
 from kvorum.patterns.collection.indexes import IndexValue, Schema, encode
 
 TEXTS = st.text(max_size=6)
@@ -100,6 +100,15 @@ class Person:
 def places(index: Index, value: object) -> list[IndexValue]:
     found = Schema("a", {}).places_in("i", index.values(value), index.unique)
     return [place.value for place in found]
+
+
+def test_the_released_methods_of_a_schema() -> None:
+    schema, ann = indexes.Schema("a", {"i": Unique("name")}), Person("ann")
+    assert schema.definition() == {"i": {"unique": True, "fields": ["name"]}}
+    assert schema.entries(ann) == [IndexEntry("a:i", "ann", unique=True)]
+    error = UniqueViolation("taken", index="a:i", value="ann", owner="a:1", operation=0)
+    assert [schema.taken(error, ann)] == schema.places(ann)
+    assert schema.violation(error, ann).owner == "1"
 
 
 def test_index_entries_of_a_record() -> None:

@@ -134,7 +134,7 @@ class Collection(Generic[T]):
         """
         version = self._catalog.version or Version()
         places = self._catalog.places(self._value(self._schema.prefix, value), version)
-        return self._schema.entries(places)
+        return self._schema.entries_of(places)
 
     async def put_to(
         self,
@@ -163,7 +163,7 @@ class Collection(Generic[T]):
         version, places = await catalog.prepare(record, timeout)
         if isinstance(atomic, Atomic):
             atomic.check(catalog.key, revision=version.revision)
-        entries = self._schema.entries(places)
+        entries = self._schema.entries_of(places)
         atomic.put(
             record.key, record.data, ttl=ttl, keep_ttl=keep_ttl, index_entries=entries, type="bytes"
         )
@@ -426,12 +426,12 @@ class Collection(Generic[T]):
             if revision is not None or exists is not None:
                 atomic.check(value.key, revision=revision, exists=exists)
             atomic.check(self._catalog.key, revision=version.revision)
-            entries = self._schema.entries(places, kept)
+            entries = self._schema.entries_of(places, kept)
             atomic.put(value.key, value.data, index_entries=entries, type="bytes", **options)
             try:
                 return (await atomic.commit(timeout=timeout)).revision
             except UniqueViolation as error:
-                raise self._schema.violation(error, places) from None
+                raise self._schema.violation_of(error, places) from None
             except Conflict as error:
                 if error.key != self._catalog.key:
                     raise

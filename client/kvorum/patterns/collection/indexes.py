@@ -171,7 +171,7 @@ class Schema:
             found.setdefault(entry, IndexedValue(index, value, entry))
         return list(found.values())
 
-    def entries(
+    def entries_of(
         self, places: Iterable[IndexedValue], kept: Iterable[IndexEntry] = ()
     ) -> list[IndexEntry]:
         """The entries of the places, and those of `kept` that do not belong to the collection."""
@@ -193,7 +193,7 @@ class Schema:
             entry, key=self.id_of(entry.key), index_entries=self.own(entry.index_entries)
         )
 
-    def taken(self, error: UniqueViolation, places: Iterable[IndexedValue]) -> IndexedValue | None:
+    def taken_of(self, error: UniqueViolation, places: Iterable[IndexedValue]) -> IndexedValue | None:
         """The indexed value that another record already has, according to the error."""
         for indexed in places:
             # The error contains text. Bytes that are not valid UTF-8 are escaped in it.
@@ -202,10 +202,10 @@ class Schema:
                 return indexed
         return None
 
-    def violation(self, error: UniqueViolation, places: Iterable[IndexedValue]) -> UniqueViolation:
+    def violation_of(self, error: UniqueViolation, places: Iterable[IndexedValue]) -> UniqueViolation:
         """The same error with the names of the program: its index, its value and the id of the
         owner."""
-        indexed = self.taken(error, places)
+        indexed = self.taken_of(error, places)
         if indexed is None:
             return error
         shown, owner = str(indexed.value), self.id_of(error.owner)

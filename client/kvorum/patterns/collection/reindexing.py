@@ -239,7 +239,7 @@ class Reindexing:
         while entry is not None and self._schema.is_record(entry):
             version, places = await _places(self._catalog, entry, self._codec, self._timeout)
             self._require_own(version)
-            wanted = self._schema.entries(places, entry.index_entries)
+            wanted = self._schema.entries_of(places, entry.index_entries)
             entries = [one for one in wanted if one not in taken]
             differs = set(entries) != set(entry.index_entries)
             if not differs and entries == wanted and listed is not None:
@@ -252,7 +252,7 @@ class Reindexing:
             try:
                 await atomic.check(key, revision=entry.revision).commit(timeout=self._timeout)
             except UniqueViolation as error:
-                if (indexed := self._schema.taken(error, places)) is None:
+                if (indexed := self._schema.taken_of(error, places)) is None:
                     raise
                 if await self._is_older(entry, error.owner, indexed):
                     younger[indexed.entry] = error.owner
@@ -357,7 +357,7 @@ async def differences(kv: KV, schema: Schema, codec: Codec[Any]) -> AsyncIterato
         catalog.remember(Version())
     async for entry in Records(kv, schema, "bytes").scan(page_size=PAGE_RECORDS):
         _, places = await _places(catalog, entry, codec, None)
-        wanted = schema.entries(places, entry.index_entries)
+        wanted = schema.entries_of(places, entry.index_entries)
         missing = [indexed for indexed in wanted if indexed not in entry.index_entries]
         surplus = [indexed for indexed in entry.index_entries if indexed not in wanted]
         if missing or surplus:

@@ -89,7 +89,7 @@ class Catalogs:
         version, places = await catalog.prepare(
             Value(name, value, JSON), timeout, kept=kept, trusted=trusted
         )
-        entries = tuple(schema.entries(places, kept)) if version.binding else kept
+        entries = tuple(schema.entries_of(places, kept)) if version.binding else kept
         return Demand(entries, catalog.key, version.revision)
 
     def forget(self, catalog: str) -> None:
