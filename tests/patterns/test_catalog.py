@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock, patch
 
 import msgspec
 import pytest
-from pydantic import AwareDatetime, BaseModel, Field, model_validator
+from pydantic import AwareDatetime, BaseModel, Field, create_model, model_validator
 
 import kvorum
 from kvorum import KV, Conflict, IndexIncomplete, IndexRequired, InvalidArgument, UniqueViolation
@@ -226,6 +226,61 @@ async def test_all_writers_read_the_fields_of_a_model_alike(
     assert await ids(app, "guest", "ann") == ["3"]
     assert await ids(app, "at", start=NINE) == ["1", "3"]
     assert [found async for found in app.verify()] == []
+
+
+@pytest.mark.parametrize("index", [Index("plan"), Unique("plan")])
+async def test_a_new_default_does_not_interrupt_an_index(memory: KV, index: Index) -> None:
+    old, new = (
+        users(memory, {"plan": index}, create_model("User", plan=(str, default)))
+        for default in ("free", "trial")
+    )
+    await old.reindex()
+    await users(memory).create("1", {})
+
+    async def search(_: object) -> None:
+        await old.find("plan")
+
+    await users(memory).create("2", {"plan": "paid"})
+    with patch.object(reindexing, "PAGE_RECORDS", 1):
+        await new.reindex(progress=search)
+    assert await ids(new, "plan", "trial") == ["1"]
+
+
+class Member(BaseModel):
+    roles: list[str] = Field(default_factory=lambda: ["reader"])
+    since: datetime = NINE
+
+
+class Guest(msgspec.Struct):
+    roles: set[str] = msgspec.field(default_factory=lambda: {"reader"})
+    since: datetime = NINE
+
+
+@pytest.mark.parametrize("model", [Member, Guest])
+async def test_an_old_release_writes_the_defaults_of_new_fields(memory: KV, model: Any) -> None:
+    old, new = users(memory), users(memory, {one: Index(one) for one in ("roles", "since")}, model)
+    await old.create("1", {})
+    await new.reindex()
+    await old.create("2", {})
+    assert await ids(new, "roles", "reader") == await ids(new, "since", NINE) == ["1", "2"]
+
+
+async def test_a_new_alias_does_not_free_a_unique_value(memory: KV) -> None:
+    class Old(BaseModel):
+        email: str
+
+    class New(BaseModel, populate_by_name=True):
+        email: str = Field(alias="mail")
+
+    old, new = users(memory, EMAIL, Old), users(memory, EMAIL, New)
+    await old.create("1", Old(email="ann@x"))
+    with pytest.raises(UniqueViolation):
+        await new.create("2", New(mail="ann@x"))
+    await new.update("1", {})
+    with pytest.raises(UniqueViolation):
+        await old.create("2", Old(email="ann@x"))
+    with pytest.raises(IndexRequired, match="only the type New"):
+        await users(memory).update("1", {"seen": True})
 
 
 async def test_a_script_learns_from_a_record_what_an_old_catalog_lacks(memory: KV) -> None:

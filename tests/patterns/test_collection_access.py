@@ -35,6 +35,7 @@ async def test_a_reader_is_told_the_prefixes_and_needs_no_others(tmp_path: Path)
 async def test_a_user_who_may_not_read_the_catalog(tmp_path: Path) -> None:
     async with (
         secured_node(tmp_path) as node,
+        AccessAdmin([node.address], security=node.security("administrator")) as admin,
         node.store("writer") as kv,
         node.store("administrator") as administrator,
     ):
@@ -44,3 +45,7 @@ async def test_a_user_who_may_not_read_the_catalog(tmp_path: Path) -> None:
             await Catalogs(kv).put("a:2", b'{"city": "Rome"}')
         assert len(await Paginator(kv, index="a:city").page()) == 1
         assert [found async for found in Collection(kv, "a", indexes=INDEXES).verify()] == []
+        await admin.put_role("writer", write=["a:1", "b:1"])
+        await Catalogs(kv).put("b:1", b"{}")
+        with pytest.raises(PermissionDenied, match=r"--write collection:a$"):
+            await Catalogs(kv).put("a:1", b'{"city": "Oslo"}')

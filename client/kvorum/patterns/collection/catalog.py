@@ -257,7 +257,7 @@ class Catalog:
     def _own(self, name: str, stored: Definition | None) -> Index | None:
         """The index of this program, if it has the same fields as the stored one."""
         own = self.schema.indexes.get(name)
-        return own if own and stored and Definition.of(own).fields == stored.fields else None
+        return own if own and stored and tuple(own.fields or ()) == (stored.fields or ()) else None
 
     def _by_program(
         self, name: str, index: Index, unique: bool, value: Value
@@ -285,6 +285,8 @@ class Catalog:
     def _stable(self, name: str, own: Index, unique: bool, value: Value) -> list[IndexedValue]:
         """The places by the index of the program. Refuses those that the next update would lose."""
         places = self._by_program(name, own, unique, value)
+        if own.fields and value.has_plain_fields(own.fields):
+            return places
         try:
             again = self.schema.places_in(name, own.values(value.decoded), unique)
         except Exception:  # noqa: BLE001 - an update then fails too, and loses nothing
@@ -330,13 +332,24 @@ class Catalog:
 
     def _describe(self, name: str, stored: Definition, value: Value) -> Definition:
         """How other programs can compute what the index of this program gives for the value."""
-        own = self.schema.indexes[name]
         described = stored.for_class(value.given.__class__)
-        wanted = self._by_program(name, own, stored.unique, value)
-        if self._gives(name, described, value, _entries(wanted)):
+        if self._agrees(name, described, value):
             return described
-        self._stable(name, own, stored.unique, value)
+        return self._with_codec(name, stored, value)
+
+    def _with_codec(self, name: str, stored: Definition, value: Value) -> Definition:
+        """Raises `InvalidArgument` if not even the codec reads the same fields back."""
+        self._stable(name, self.schema.indexes[name], stored.unique, value)
         return stored.for_codec(value.codec)
+
+    def _agrees(self, name: str, rule: Definition, value: Value) -> bool:
+        """Whether a rule gives the same entries as the index of this program."""
+        own = self.schema.indexes[name]
+        with suppress(DecodeError, InvalidArgument):
+            if list(own.values(value.given)) == list(rule.values(value)):  # saves their encoding
+                return True
+        wanted = self._by_program(name, own, rule.unique, value)
+        return self._gives(name, rule, value, _entries(wanted))
 
     def _gives(self, name: str, rule: Definition, value: Value, entries: set[IndexEntry]) -> bool:
         try:
@@ -352,45 +365,54 @@ class Catalog:
             return False
         if not self._own(name, stored):
             return stored.json is None
-        if stored.is_open:
-            plain = stored.plain()
-            return not self._describe(name, stored, value) == stored.with_times_of(value) == plain
-        if value.has_plain_fields(stored.fields) or stored != stored.for_class(type(value.given)):
+        if stored.is_open and value.has_times(stored.fields):
+            return True
+        if stored.codec or value.has_plain_fields(stored.fields):
             return False
+        if stored.is_open:
+            return self._describe(name, stored, value) != stored.plain()
         with suppress(DecodeError):  # a value that is not JSON is refused later
             value.field("")
-            return self._describe(name, stored, value) != stored
+            return not (stored.overrules(type(value.given)) or self._agrees(name, stored, value))
         return False
 
     async def _settle(
         self, version: Version, name: str, value: Value, timeout: float | None
     ) -> Version:
-        """Choose how the fields of an index are read, so that a record in it keeps its entries."""
-        stored, index = version.indexes[name], self.schema.stored_name(name)
-        is_own = self._own(name, stored) is not None
-        rules = [self._describe(name, stored, value)] if is_own else []
+        """Choose how the fields of an index are read, and store that if other programs need it."""
+        stored, rule = version.indexes[name], None
         if stored.json is None:
-            page = await self._kv.list(index=index, limit=1, type="bytes", timeout=timeout)
-            samples = [(Value(one.key, one.value, value.codec), one) for one in page]
-            if not (samples or is_own):
-                version.guessed.add(name)
-            if stored.is_open:
-                rules += [stored.plain(), *(stored.with_times_of(one) for one, _ in samples)]
-            if value.codec is not JSON and stored.codec in (None, value.codec.name):
-                rules.append(stored.for_codec(value.codec))
-            for sample, entry in samples:
-                has = {one for one in entry.index_entries if one.index == index}
-                fitting = [rule for rule in rules if self._gives(name, rule, sample, has)]
-                rules = fitting or rules[:is_own]
-        rule = rules[0] if rules else None
-        # A guess for an empty index is stored only if this value depends on it.
-        is_needed = is_own or (stored.is_open and stored.with_times_of(value) != stored.plain())
-        if rule is not None and is_needed:
+            rule = await self._infer(version, name, value, timeout)
+        else:  # The index has entries from this `json`, so another one cannot replace it.
+            rule = self._with_codec(name, stored, value)
+        # A program that lacks the index stores its guess only if this value depends on it.
+        depends = stored.is_open and value.has_times(stored.fields or ())
+        if rule is not None and (depends or self._own(name, stored)):
             changed = await self._store_if_allowed(version.with_index(name, rule), timeout)
             if changed is not None:
                 return changed
         version.inferred[name] = rule
         return version
+
+    async def _infer(
+        self, version: Version, name: str, value: Value, timeout: float | None
+    ) -> Definition | None:
+        """The first possible rule with which a record in the index keeps its entries."""
+        stored, index = version.indexes[name], self.schema.stored_name(name)
+        own = self._describe(name, stored, value) if self._own(name, stored) else None
+        rules = [own] if own else []
+        page = await self._kv.list(index=index, limit=1, type="bytes", timeout=timeout)
+        samples = [Value(entry.key, entry.value, value.codec) for entry in page]
+        if stored.is_open:
+            rules += [stored.plain(), *map(stored.with_times_of, samples)]
+        if value.codec is not JSON and stored.codec in (None, value.codec.name):
+            rules.append(stored.for_codec(value.codec))
+        if samples:
+            has = {one for one in page.entries[0].index_entries if one.index == index}
+            rules = [rule for rule in rules if self._gives(name, rule, samples[0], has)]
+        elif not own:
+            version.guessed.add(name)
+        return next(iter(rules), own)
 
 
 async def catalog_named(

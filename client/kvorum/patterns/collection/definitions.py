@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from functools import cached_property, lru_cache
 from types import NoneType
-from typing import Any, Final, Self, get_args, get_type_hints
+from typing import Any, Final, Self, get_args, get_origin, get_type_hints
 
 from kvorum.codecs import JSON, Codec, decode_value
 from kvorum.errors import DecodeError, InvalidArgument
@@ -52,6 +52,12 @@ class Value:
             and type(given) is dict
             and all(type(given.get(name)) in (str, int, bool, NoneType) for name in names)
         )
+
+    def has_times(self, names: Iterable[str]) -> bool:
+        """Whether one of these fields of the JSON has text that looks like a time."""
+        with suppress(DecodeError):
+            return any(_has_time(self.field(name)) for name in names)
+        return False
 
     def field(self, key: str, default: Any = None) -> Any:
         """A field of the JSON. Raises `DecodeError` if the value is not JSON."""
@@ -159,9 +165,25 @@ class Definition:
 
     def for_class(self, kind: type) -> Self:
         """The index with the sources of a model. Like `plain` for other classes."""
+        return replace(self, json=self._declared_by(kind), codec=None)
+
+    def overrules(self, kind: type) -> bool:
+        """Whether `json` applies to a value of this class, even if its fields give other entries.
+
+        A dict lacks what a model declares, and another release can have other times and defaults.
+        But `json` cannot find a field that a model stores under another key.
+        """
+        stored, declared = self.json or (), self._declared_by(kind)
+        if stored == declared:
+            return False
+        return not _sources_of(kind) or [s.key for s in stored] == [s.key for s in declared]
+
+    def without_defaults(self) -> list[Source]:
+        return [replace(source, default=None) for source in self.json or ()]
+
+    def _declared_by(self, kind: type) -> tuple[Source, ...]:
         known = _sources_of(kind)
-        sources = [known.get(name) or Source(name) for name in self.fields or ()]
-        return replace(self, json=tuple(sources), codec=None)
+        return tuple(known.get(name) or Source(name) for name in self.fields or ())
 
     def for_codec(self, codec: Codec[Any]) -> Self:
         return replace(self, json=None, codec=codec.name)
@@ -188,17 +210,25 @@ def _sources_of(kind: type) -> Mapping[str, Source]:
     for name, field in getattr(kind, "__pydantic_fields__", {}).items():
         alias = field.serialization_alias
         key = alias if alias and alias == field.validation_alias else name
-        sources[name] = _source(key, field.annotation, field.default)
+        sources[name] = _source(key, field.annotation, field.default, field.default_factory)
     if names := getattr(kind, "__struct_fields__", ()):  # of msgspec
         types, stored = get_type_hints(kind), getattr(kind, "__struct_encode_fields__", names)
         last = getattr(kind, "__struct_defaults__", ())
         defaults = (None,) * (len(names) - len(last)) + last
         for name, key, default in zip(names, stored, defaults, strict=True):
-            sources[name] = _source(key, types.get(name), default)
+            sources[name] = _source(
+                key, types.get(name), default, getattr(default, "factory", None)
+            )
     return sources
 
 
-def _source(key: str, annotation: Any, default: Any) -> Source:
+def _source(key: str, annotation: Any, default: Any, factory: Any) -> Source:
+    # The factories of other types return a new value each time, such as an ID.
+    if factory and get_origin(annotation) in (list, set, frozenset):
+        with suppress(TypeError):  # it needs the other fields
+            default = sorted(factory()) or None
+    if isinstance(default, datetime):
+        default = default.isoformat()
     try:
         default = JSON.decode(JSON.encode(default))
     except ValueError:  # the marker of a field without a default

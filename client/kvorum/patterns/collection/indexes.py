@@ -193,7 +193,9 @@ class Schema:
             entry, key=self.id_of(entry.key), index_entries=self.own(entry.index_entries)
         )
 
-    def taken_of(self, error: UniqueViolation, places: Iterable[IndexedValue]) -> IndexedValue | None:
+    def taken_of(
+        self, error: UniqueViolation, places: Iterable[IndexedValue]
+    ) -> IndexedValue | None:
         """The indexed value that another record already has, according to the error."""
         for indexed in places:
             # The error contains text. Bytes that are not valid UTF-8 are escaped in it.
@@ -202,7 +204,9 @@ class Schema:
                 return indexed
         return None
 
-    def violation_of(self, error: UniqueViolation, places: Iterable[IndexedValue]) -> UniqueViolation:
+    def violation_of(
+        self, error: UniqueViolation, places: Iterable[IndexedValue]
+    ) -> UniqueViolation:
         """The same error with the names of the program: its index, its value and the id of the
         owner."""
         indexed = self.taken_of(error, places)

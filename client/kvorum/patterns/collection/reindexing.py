@@ -170,13 +170,13 @@ class Reindexing:
         return (await self._save(begun)).put(self._catalog.key, begun.dump(), type="json")
 
     def _define(self, name: str, stored: Definition | None) -> Definition:
-        """The definition that the catalog gets. It stays complete if its entries stay the same."""
+        """The definition that the catalog gets. It stays complete if only a default changes."""
         index = self._catalog.define(name)
-        is_read_alike = stored is not None and (
-            None in (index.json, stored.json) or index.json == stored.json
-        )
-        if stored is not None and is_read_alike and stored.brief() == index.brief():
-            return stored
+        if stored is not None and stored.brief() == index.brief():
+            if None in (index.json, stored.json):
+                return stored
+            if index.without_defaults() == stored.without_defaults():
+                return replace(stored, json=index.json)
         if stored is not None and stored.complete and stored.unique:
             raise InvalidArgument(
                 f"the unique index {name!r} of {self._schema.name!r} has another definition in the "

@@ -1,6 +1,7 @@
 """`Catalogs`: lets a program that knows no definitions write the records of any collection."""
 
 from collections.abc import Container, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -158,14 +159,14 @@ class Catalogs:
             catalog = await catalog_named(self._kv, name, timeout, may_write=self._may_write)
             if catalog is not None and assume_absent:
                 catalog.remember(Version())
-            elif catalog is not None and not await self._read(catalog, timeout):
+            elif catalog is not None and not await self._read(catalog, key, timeout):
                 catalog = None
             if len(self._catalogs) >= _MAX_REMEMBERED:
                 self._catalogs.clear()
             self._catalogs[name] = catalog
         return self._catalogs[name]
 
-    async def _read(self, catalog: Catalog, timeout: float | None) -> bool:
+    async def _read(self, catalog: Catalog, key: str, timeout: float | None) -> bool:
         """Return False if the keys are no collection, as far as the user can tell."""
         try:
             await catalog.read(timeout)
@@ -173,17 +174,17 @@ class Catalogs:
             return False
         except PermissionDenied:
             with catalog.naming_prefixes("--write"):
-                if await self._has_index_entries(catalog.schema, timeout):
+                if await self._has_index_entries(catalog.schema, key, timeout):
                     raise
             return False
         return True
 
-    async def _has_index_entries(self, schema: Schema, timeout: float | None) -> bool:
+    async def _has_index_entries(self, schema: Schema, key: str, timeout: float | None) -> bool:
         """Most users who may not read a catalog write ordinary keys. The first keys show that."""
-        try:
-            page = await self._kv.list(
-                schema.prefix, limit=limits.DEFAULT_PAGE_RECORDS, keys_only=True, timeout=timeout
-            )
-        except PermissionDenied:
-            return False
-        return any(schema.own(entry.index_entries) for entry in page)
+        for prefix in (schema.prefix, key):  # a role can cover only a part of the collection
+            with suppress(PermissionDenied):
+                page = await self._kv.list(
+                    prefix, limit=limits.DEFAULT_PAGE_RECORDS, keys_only=True, timeout=timeout
+                )
+                return any(schema.own(entry.index_entries) for entry in page)
+        return False
