@@ -24,8 +24,9 @@ later."""
 
 Emit = Callable[[Iterable[Answer]], None]
 
-RESERVE_SECONDS: Final = 1.0
-"""A call is dropped if it has less time left, and has spent more than half of its time waiting."""
+RESERVE_SECONDS: Final = 2.0
+"""A call is dropped if it has less time left, and has spent more than half of its time waiting.
+On overloaded nodes, a call that has started can still need more than a second."""
 
 
 @dataclass(slots=True)
