@@ -404,6 +404,14 @@ async def test_a_paginator_checks_the_catalog(kv: KV) -> None:
         await pages.page()
     await new.reindex()
     assert [entry.key for entry in await pages.page()] == ["user:ann", "user:bob"]
+    by_hand = Paginator(kv, index="user:posts")
+    assert not await by_hand.page()
+    await kv.put("post:1", 1, index_entries=[kvorum.IndexEntry("user:posts", "ann")])
+    assert len(await by_hand.page()) == 1
+
+
+async def test_index_entries_of_a_value_for_another_type(memory: KV) -> None:
+    assert len(users(memory, {"at": Index("at")}).index_entries({"at": NINE})) == 1
 
 
 # Programs without definitions

@@ -132,8 +132,12 @@ class Collection(Generic[T]):
 
         Nothing checks that the catalog is still the same when you write them. Prefer `put_to`.
         """
-        version = self._catalog.version or Version()
-        places = self._catalog.places(self._value(self._schema.prefix, value), version)
+        try:
+            encoded = self._value(self._schema.prefix, value)
+        except InvalidArgument:  # The program stores the value with another type.
+            encoded = Value(self._schema.prefix, b"", self._codec, value)
+            return self._schema.entries_of(self._catalog.places(encoded, Version()))
+        places = self._catalog.places(encoded, self._catalog.version or Version())
         return self._schema.entries_of(places)
 
     async def put_to(
