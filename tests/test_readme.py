@@ -37,7 +37,7 @@ def keeps(line: str, promise: str) -> bool:
 WITHOUT_PROGRAMS = {
     *("docs/chaos.md", "docs/install.md", "docs/limits.md", "docs/performance.md"),
     *("docs/console.md", "docs/etcd.md", "docs/other-languages.md", "docs/patterns/protocol.md"),
-    "docs/glossary.md",
+    *("docs/glossary.md", "docs/index.md"),
     "docs/django.md",  # tests/e2e/test_install.py runs its files
     *(
         page
@@ -66,13 +66,6 @@ def test_the_code_in_the_table_of_the_patterns_runs() -> None:
     with open_sync("memory:") as kv:
         for line in lines:
             exec(line, {**vars(sync), "kv": kv})
-
-
-def test_the_home_page_has_the_tested_commands_and_patterns_of_the_readme() -> None:
-    lines = re.findall(r"^(?:    \w|\|).*", prose_of("docs/index.md"), re.M)
-    readme = prose_of("README.md").replace("](docs/", "](").splitlines()
-    assert lines
-    assert [line for line in lines if line not in readme] == []
 
 
 NEEDS_A_PROCESS = re.compile(

@@ -7,8 +7,8 @@ Rules:
 
 - Nothing waits unless this node or a peer has had single calls recently (catalogue/reports.py).
 - All groups of a node share one queue, because they share the event loop and the disk.
-- The queue has *lanes*, which take turns, so that a lone write does not wait for all chunks of a
-  load. Each client has a lane for each power of two of the weight, because a load and other calls
+- The queue has *flows*, which take turns, so that a lone write does not wait for all chunks of a
+  load. Each client has a flow for each power of two of the weight, because a load and other calls
   can have the same client ID, or none.
 - The queue only delays writes, and for a limited time. It never refuses one.
 """
@@ -41,7 +41,7 @@ RECENT_SECONDS: Final = 2.0
 """For this time after a single call or a bulk write, the node expects further ones. It exceeds the
 interval of the reports of peers."""
 
-_Lane = tuple[int, int]
+_Flow = tuple[int, int]
 
 
 def weight_of(transaction: Transaction) -> int:
@@ -72,8 +72,8 @@ class BulkQueue:
         self._single_calls_until = 0.0
         self._on_peers_until = 0.0
         self._load_until = 0.0
-        self._waiting = OrderedDict[_Lane, deque[tuple[int, Callable[[], Write | None]]]]()
-        """The lanes that are not empty. The first one has the next turn."""
+        self._waiting = OrderedDict[_Flow, deque[tuple[int, Callable[[], Write | None]]]]()
+        """The flows that are not empty. The first one has the next turn."""
         self._waiting_weight = 0
         self._running: dict[Write, int] = {}
 
@@ -122,22 +122,22 @@ class BulkQueue:
             self._start_next()
 
     def _start_next(self) -> None:
-        lane, writes = self._waiting.popitem(last=False)
+        flow, writes = self._waiting.popitem(last=False)
         weight, submit = writes.popleft()
         if writes:
-            self._waiting[lane] = writes
+            self._waiting[flow] = writes
         self._waiting_weight -= weight
         if (write := submit()) is not None:
             self._running[write] = weight
             loop = write.get_loop()
-            write.add_done_callback(partial(self._pause, loop.time(), lane))
-            loop.call_later(RUNNING_SECONDS, self._release, lane, write)
+            write.add_done_callback(partial(self._pause, loop.time(), flow))
+            loop.call_later(RUNNING_SECONDS, self._release, flow, write)
 
-    def _pause(self, began: float, lane: _Lane, write: Write) -> None:
+    def _pause(self, began: float, flow: _Flow, write: Write) -> None:
         loop = write.get_loop()
-        loop.call_later(PAUSE_FACTOR * (loop.time() - began), self._release, lane, write)
+        loop.call_later(PAUSE_FACTOR * (loop.time() - began), self._release, flow, write)
 
-    def _release(self, lane: _Lane, write: Write) -> None:
-        if self._running.pop(write, 0) and lane in self._waiting:
-            self._waiting.move_to_end(lane)  # behind the lanes that have begun during this write
+    def _release(self, flow: _Flow, write: Write) -> None:
+        if self._running.pop(write, 0) and flow in self._waiting:
+            self._waiting.move_to_end(flow)  # behind the flows that have begun during this write
         self._admit()
