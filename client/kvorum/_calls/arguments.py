@@ -174,7 +174,9 @@ def check_past_revision(revision: object) -> int:
     if revision is None:
         return 0
     if not isinstance(revision, int) or not 1 <= revision <= limits.MAX_INTEGER:
-        raise InvalidArgument(f"the revision must be an int from 1 to 2^63 - 1, not {revision!r}")
+        raise InvalidArgument(
+            f"the revision must be an int of at least 1 and below 2^63, not {revision!r}"
+        )
     return revision
 
 
