@@ -46,7 +46,7 @@ def test_a_flag_has_no_type_in_the_help(command: str) -> None:
 def test_paragraphs_of_the_help_fit_the_terminal() -> None:
     """Paragraphs are wrapped only at the terminal width, not at the line breaks of the source."""
     lines = iter(kvorum("export", "--help", env={"TERMINAL_WIDTH": "80"}).out.splitlines())
-    first = next(line for line in lines if "Records are read page by page" in line)
+    first = next(line for line in lines if "The output shows one revision" in line)
     paragraph = [first.strip(), *takewhile(bool, map(str.strip, lines))]
     assert len(paragraph) > 2
     for line, following in pairwise(paragraph):

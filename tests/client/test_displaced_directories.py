@@ -125,7 +125,7 @@ async def test_no_work_of_a_node_reaches_a_copy_that_has_taken_the_place(tmp_pat
             engine.reclaim()
         for work in (
             lambda: incoming.write(b"\2\x0a000001.sst" + bytes(8)),
-            incoming.discard,
+            incoming.finish,
             lambda: storage.known_peers.add(NodeId(2), "directory"),
             lambda: storage.mark_corrupt("its state differs"),
             lambda: databases.open(DatabaseId(GroupId(3), 0)),

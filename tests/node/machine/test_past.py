@@ -8,7 +8,7 @@ from typing import NamedTuple
 import pytest
 
 from kvorum.errors import Compacted, FutureRevision
-from kvorum_node.machine import Machine, listing, past
+from kvorum_node.machine import Machine, history, listing, past
 from kvorum_node.raft.types import GroupId
 from kvorumpb.v1.command_pb2 import KeyRange, Record
 from kvorumpb.v1.kv_pb2 import ListRequest, ListResponse
@@ -44,6 +44,8 @@ class Model:
     expiry: dict[bytes, int] = field(default_factory=dict)
     revisions: list[dict[bytes, Held]] = field(default_factory=lambda: [{}])
     """All stored records at each revision, including expired ones that were not deleted yet."""
+    visible: list[dict[bytes, Held]] = field(default_factory=lambda: [{}])
+    """Those of them that had not expired when the revision was written."""
     now: int = 0
     oldest: int = 0
 
@@ -88,6 +90,7 @@ class Model:
 
     def _end_revision(self) -> None:
         self.revisions.append(dict(self.records))
+        self.visible.append(self.live())
 
 
 def _held(record: Record) -> Held:
@@ -174,7 +177,7 @@ def _begin_snapshot(source: random.Random, model: Model) -> _Snapshot:
     revision, records = model.newest, model.live()
     if source.random() < 0.3 and model.oldest < model.newest:
         revision = request.revision = source.randint(model.oldest + 1, model.newest)
-        records = model.revisions[revision]
+        records = model.visible[revision]
     return _Snapshot(request, revision, _selected(request, records))
 
 
@@ -237,7 +240,9 @@ def test_past_revisions_never_change(
             with pytest.raises(Compacted):
                 machine.get(key, revision=revision)
             continue
-        expected = model.revisions[revision] if revision else model.live()
+        expected = model.visible[revision] if revision else model.live()
+        if revision and revision == model.oldest and not history.time_of(machine.tables, revision):
+            expected = model.revisions[revision]  # Compaction has deleted its time.
         pages = list(_pages(machine, request))
         listed = [(record.key, _held(record)) for page in pages for record in page]
         assert listed == _selected(request, expected)

@@ -114,6 +114,7 @@ async def send_to_peer(*, as_snapshot: bool) -> None:
             else:
                 log = entries("1@1", data=VALUE)
                 lanes.send(DEFAULT_GROUP, [append(1, log=log, sender=N1, to=N2)])
+                lanes.flush()
             await eventually(lambda: lost or VALUE in received[-1])
             assert lost == []
         finally:
