@@ -121,7 +121,8 @@ test-newest:  ## Run all tests with the newest versions of all packages, in a se
 	.venv-newest/bin/python -m pytest $(PYTEST_OPTIONS)
 
 # These tests depend on how gRPC handles forks, threads and the end of a process.
-GRPC_TESTS := $(patsubst %,tests/client/test_%.py,forks gevent shutdown blocking_sessions event_loops instrumentation unannounced_forks)
+GRPC_TESTS := $(patsubst %,tests/client/runtime/test_%.py,forks gevent shutdown event_loops instrumentation unannounced_forks) \
+	tests/client/transport/test_blocking_sessions.py
 
 test-newest-grpc: $(call with,test-all)  ## Run the tests of forks, threads and shutdown with the newest grpcio and protobuf
 	rm -rf $(VENV)/newest
@@ -133,8 +134,9 @@ LOWEST := $(VENV)/lowest
 # These tests depend most on other packages. Sessions have asynchronous methods since Django 5.1.
 # msgpack 1.1 accepts one of the damaged values, a timestamp with too many nanoseconds.
 LOWEST_TESTS := tests/integrations tests/console/test_app.py tests/etcd/server/test_json_api.py \
-	$(patsubst %,tests/cli/test_%.py,app certs data importing lock node_command) tests/client/test_codecs.py \
-	tests/node/process tests/node/observability/test_admin_port.py tests/patterns/test_queue_schedules.py \
+	$(patsubst %,tests/cli/%.py,test_app test_certs test_lock data/test_data data/test_importing nodes/test_node_command) \
+	tests/client/test_codecs.py \
+	tests/node/process tests/node/observability/test_admin_port.py tests/patterns/queue/test_queue_schedules.py \
 	--deselect tests/client/test_codecs.py::test_a_value_of_another_type_is_a_decode_error_with_its_key \
 	--deselect tests/integrations/test_django_cache.py::test_sessions \
 	--deselect tests/integrations/test_django_sessions.py::test_a_session_that_was_not_read_is_not_overwritten
@@ -158,7 +160,7 @@ test-django-6:  ## Run the tasks and the project of docs/django.md with Django 6
 	$(DJANGO_6)/bin/python -m pip install --quiet --no-compile --constraint $(DJANGO_6)/constraints.txt --editable '.[node]' \
 		'django==6.*' gunicorn httpx hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 	$(DJANGO_6)/bin/python -m pytest $(PYTEST_OPTIONS) tests/integrations/test_django_tasks.py \
-		tests/e2e/test_django_project.py::test_the_project_of_the_manual
+		tests/e2e/web/test_django_project.py::test_the_project_of_the_manual
 
 ##@ Fault injection and random tests
 

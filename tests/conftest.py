@@ -25,7 +25,7 @@ from hypothesis import settings
 
 from kvorum._platform.poller import prepare_poller
 from kvorum.local_cluster import processes
-from tests.support import clusters
+from tests.support.cluster import clusters
 from tests.support.slow_groups import slow_groups
 
 reused_cluster = clusters.reused_cluster
@@ -42,9 +42,9 @@ SLOW_GROUP = pytest.mark.slow("its file is in slow_groups.txt")
 SLOW_FILES = {path for paths in slow_groups().values() for path in paths}
 
 LONGEST_FILES = (
-    *("sim/test_mutants.py", "e2e/test_backup.py", "sim/test_simulation.py", "kubernetes/"),
-    *("conformance/", "e2e/test_install.py", "bench/", "e2e/", "chaos/", "patterns/test_queue"),
-    "test_",
+    *("sim/test_mutants.py", "e2e/operations/test_backup.py", "sim/test_simulation.py"),
+    *("kubernetes/", "conformance/", "e2e/local/test_install.py", "bench/", "e2e/", "chaos/"),
+    *("patterns/queue/", "test_"),
 )
 """These begin first. Otherwise, all workers but one would be idle at the end."""
 

@@ -22,8 +22,8 @@ from kvorum_node.raft.types import GroupId
 from kvorum_node.storage.memory import MemoryEngine
 from kvorumpb.v1.kv_pb2 import ListRequest, ListResponse
 from tests.support.command_line import kvorum
-from tests.support.snapshot_files import header_of, trailer_of, written
-from tests.support.snapshots import snapshot_of
+from tests.support.node.snapshot_files import header_of, trailer_of, written
+from tests.support.node.snapshots import snapshot_of
 from tools.support.commands import put, run_one
 
 TOKENS = [

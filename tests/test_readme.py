@@ -17,7 +17,7 @@ from typer.core import TyperGroup
 from kvorum import limits, open_sync
 from kvorum.cli.app import app
 from kvorum.patterns import sync
-from tests.support import targets as stores
+from tests.support.client import targets as stores
 from tests.support.pages import LOCAL_CLUSTER, blocks_of, commands_of, programs_of
 
 target = stores.target
@@ -38,7 +38,7 @@ WITHOUT_PROGRAMS = {
     *("docs/chaos.md", "docs/install.md", "docs/limits.md", "docs/performance.md"),
     *("docs/console.md", "docs/etcd.md", "docs/other-languages.md", "docs/patterns/protocol.md"),
     *("docs/glossary.md", "docs/index.md"),
-    "docs/django.md",  # tests/e2e/test_install.py runs its files
+    "docs/django.md",  # tests/e2e/local/test_install.py runs its files
     *(
         page
         for page in PAGES

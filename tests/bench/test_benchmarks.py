@@ -13,7 +13,7 @@ from subprocess import PIPE
 
 import pytest
 
-from tests.support.manifests import program
+from tests.support.deploy.manifests import program
 from tools.bench import datacenter, everyday, jobs, websites
 from tools.bench.fleet import cpu_limits
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.node_processes import nodes_of
+from tests.support.cluster.node_processes import nodes_of
 from tools.chaos.faults import FAULTS as ALL_FAULTS
 from tools.support import slow_disk
 

@@ -8,10 +8,10 @@ import pytest
 
 from kvorum._transport.cluster import advice, blocking_sessions
 from kvorum.security.connection import Security
-from tests.support.backends import follower_in_use
+from tests.support.client.backends import follower_in_use
+from tests.support.client.write_order import Writer, running_writers, until_each
+from tests.support.cluster.fleet import running_fleet
 from tests.support.eventually import eventually
-from tests.support.fleet import running_fleet
-from tests.support.write_order import Writer, running_writers, until_each
 from tools.chaos.disks import Disks
 from tools.chaos.network import BLOCKED, Quality, between
 from tools.chaos.nodes import Nodes

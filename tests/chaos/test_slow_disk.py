@@ -9,7 +9,7 @@ import pytest
 
 import kvorum
 from kvorum.local_cluster.cluster import LocalCluster
-from tests.support.slow_disks import slow_disks
+from tests.support.cluster.slow_disks import slow_disks
 from tools.support.slow_disk import HANG, SlowDisk, missing
 
 pytestmark = pytest.mark.slow

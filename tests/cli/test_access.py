@@ -15,7 +15,7 @@ from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns.permissions import KINDS
 from tests.support.command_line import Ran, kvorum
 from tests.support.eventually import DEADLINE_SECONDS
-from tests.support.secured import Certificates, create_certificates
+from tests.support.node.secured import Certificates, create_certificates
 
 TOKEN = re.compile(r"kvorum_[0-9a-f]{12}_[\w-]{43}")
 

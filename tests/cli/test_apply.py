@@ -19,7 +19,7 @@ from kvorum.security.connection import read_token
 from kvorum.security.tokens import token_id
 from tests.support.command_line import Ran, kvorum
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.secured import SecuredNode, secured_node
+from tests.support.node.secured import SecuredNode, secured_node
 from tests.support.sources import ROOT
 
 

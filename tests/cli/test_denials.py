@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.secured import SecuredNode, secured_node
+from tests.support.node.secured import SecuredNode, secured_node
 
 pytestmark = pytest.mark.slow
 

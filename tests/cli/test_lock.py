@@ -1,4 +1,4 @@
-"""`kvorum lock show` and `kvorum lock list`. tests/e2e/test_lock_run.py tests `run`."""
+"""`kvorum lock show` and `kvorum lock list`. tests/e2e/local/test_lock_run.py tests `run`."""
 
 import json
 from collections.abc import Iterator

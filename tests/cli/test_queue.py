@@ -20,8 +20,8 @@ from kvorum.cli.common.store import OpenStore
 from kvorum.patterns import Queue, sync
 from kvorum.patterns.shared.leases import this_process
 from kvorum.toolkit import partition_of
+from tests.support.client.jobs import fail, take
 from tests.support.command_line import Ran, kvorum
-from tests.support.jobs import fail, take
 
 MAILS = "{mails}"
 """A name that suits every store."""

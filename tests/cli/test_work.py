@@ -19,9 +19,9 @@ import kvorum
 from kvorum import KV
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import Queue
+from tests.support.client.jobs import take
 from tests.support.command_line import kvorum as command
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.jobs import take
 from tests.support.sources import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -74,7 +74,7 @@ class Site:
         return self.workers[-1]
 
     def work(self, *options: str, handler: str = "obey") -> Worker:
-        named = ["jobs", f"tests.support.handlers:{handler}", "-t", self.target]
+        named = ["jobs", f"tests.support.client.handlers:{handler}", "-t", self.target]
         return self.python("-m", "kvorum", "queue", "work", *named, *options)
 
     async def put(self, queue: Queue[Any], *actions: str) -> None:
@@ -234,7 +234,7 @@ async def test_a_worker_whose_output_is_not_read_goes_on_and_can_be_stopped(
         while True:
             os.write(writing, bytes(512))
     os.set_blocking(writing, True)
-    named = ["jobs", "tests.support.handlers:obey", "-t", site.target, "--grace", "0"]
+    named = ["jobs", "tests.support.client.handlers:obey", "-t", site.target, "--grace", "0"]
     command = [sys.executable, "-m", "kvorum", "queue", "work", *named]
     worker = await asyncio.create_subprocess_exec(*command, stdout=writing, cwd=ROOT)
     try:

@@ -14,8 +14,8 @@ import pytest
 
 import kvorum
 from kvorum import KV
-from tests.support import targets
-from tests.support.fake_server import FakeNode, Nodes, target_of
+from tests.support.client import targets
+from tests.support.client.fake_server import FakeNode, Nodes, target_of
 
 target = targets.target
 store = targets.kv

@@ -11,8 +11,8 @@ from kvorum.codecs import BYTES
 from kvorum.transaction import Attempts
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorumpb.v1.kv_pb2 import Call, Reply
-from tests.support.calls import ask_one
-from tests.support.driven_node import DrivenNode
+from tests.support.node.calls import ask_one
+from tests.support.node.driven_node import DrivenNode
 from tools.support.commands import put
 
 KEYS = "uvwxyz"

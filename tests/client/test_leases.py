@@ -12,8 +12,8 @@ from kvorum import KV, LeaseLost, LeaseNotFound, SyncKV, limits
 from kvorum._calls import renewed_lease
 from kvorum.json_lines.export import Export
 from kvorumpb.v1.kv_pb2 import Call, Reply
+from tests.support.client.outages import connect
 from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually
-from tests.support.outages import connect
 
 HOUR = 3600
 

@@ -11,8 +11,8 @@ import kvorum
 from kvorum import KV, DeadlineExceeded, NoNodeReachable, Overloaded
 from kvorum._transport.cluster import retries
 from kvorum.errors import ClientForgotten
+from tests.support.client.fake_server import Nodes, first, silent, target_of
 from tests.support.eventually import eventually
-from tests.support.fake_server import Nodes, first, silent, target_of
 
 SECRETS = ("a-key", "a-value", "some-metadata")
 

@@ -34,9 +34,9 @@ from kvorum import (
 from kvorum._blocking.wrapper import entries
 from kvorum._threads.loop_thread import LoopThread
 from kvorum.local_cluster.cluster import LocalCluster
-from tests.support.backends import hold_batches, unanswered_calls
+from tests.support.client.backends import hold_batches, unanswered_calls
+from tests.support.client.fake_server import Nodes, silent, succeed, target_of
 from tests.support.eventually import eventually
-from tests.support.fake_server import Nodes, silent, succeed, target_of
 
 TWINS = [
     (KV, SyncKV),
@@ -289,7 +289,7 @@ def test_an_interrupted_call_is_cancelled(pytestconfig: pytest.Config) -> None:
     """Ctrl-C raises an exception in the waiting thread. The call must not continue."""
     code = (
         "import kvorum, signal, threading, time, os\n"
-        "from tests.support.backends import unanswered_calls\n"
+        "from tests.support.client.backends import unanswered_calls\n"
         "kv = kvorum.open_sync('kvorum://127.0.0.1:1')\n"
         "try:\n"
         "    threading.Timer(0.3, os.kill, (os.getpid(), signal.SIGINT)).start()\n"

@@ -9,7 +9,7 @@ from kvorum._calls.optimistic import RetryLoop
 from kvorum.codecs import JSON
 from kvorum.transaction import Attempts
 from kvorumpb.v1.kv_pb2 import Call, Reply
-from tests.support.transactions import Counted, value_of
+from tests.support.client.transactions import Counted, value_of
 
 
 @pytest.fixture

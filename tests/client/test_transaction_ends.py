@@ -22,8 +22,8 @@ from kvorum._calls.optimistic import MAX_PAUSE_SECONDS, RetryLoop, _pause_second
 from kvorum.codecs import JSON
 from kvorum.transaction import Attempts
 from kvorumpb.v1.kv_pb2 import Call, Reply
+from tests.support.client.transactions import Counted, value_of
 from tests.support.eventually import eventually
-from tests.support.transactions import Counted, value_of
 
 
 @pytest.fixture

@@ -25,10 +25,10 @@ from kvorum._shared.network.cluster_view import ClusterView
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from kvorumpb.v1.watch_pb2 import BeginWatch
 from kvorumpb.v1.watch_pb2 import Change as WireChange
-from tests.support.backends import watches_of
+from tests.support.client.backends import watches_of
+from tests.support.client.fake_server import succeed
+from tests.support.client.fake_watches import WatchingNode, as_asked, begun, changes, progress
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.fake_server import succeed
-from tests.support.fake_watches import WatchingNode, as_asked, begun, changes, progress
 
 Nodes = tuple[WatchingNode, WatchingNode]
 

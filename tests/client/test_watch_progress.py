@@ -7,9 +7,9 @@ import pytest
 import kvorum
 from kvorum import KV, Closed, FeatureUnavailable
 from kvorumpb.v1.watch_pb2 import BeginWatch, WatchBegun, WatchUpdate
+from tests.support.client.fake_server import target_of
+from tests.support.client.fake_watches import WatchingNode, progress
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.fake_server import target_of
-from tests.support.fake_watches import WatchingNode, progress
 
 
 async def test_a_waiting_task_learns_that_it_has_all_changes(store: KV) -> None:

@@ -21,13 +21,13 @@ from kvorum import KV
 from tests.conformance import stores
 from tests.conformance.combinations import Combination
 from tests.conformance.servers import Servers
-from tests.support.consoles import GuardedCluster, guarded_cluster, web_client
 from tests.support.folders import shared_by_folder
+from tests.support.web.consoles import GuardedCluster, guarded_cluster, web_client
 
 if TYPE_CHECKING:
     from playwright.async_api import Browser
 
-    from tests.support.browser import Visit
+    from tests.support.web.browser import Visit
 
 KINDS = [
     pytest.param(("memory", "named"), id="namespace"),
@@ -95,7 +95,7 @@ async def store(guarded: GuardedCluster) -> AsyncIterator[KV]:
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def browser() -> "AsyncIterator[Browser]":
-    from tests.support.browser import chromium  # noqa: PLC0415 - playwright is optional
+    from tests.support.web.browser import chromium  # noqa: PLC0415 - playwright is optional
 
     async with chromium() as running:
         yield running
@@ -104,7 +104,7 @@ async def browser() -> "AsyncIterator[Browser]":
 @pytest_asyncio.fixture(loop_scope="module")
 async def visit(browser: "Browser", guarded: GuardedCluster) -> "AsyncIterator[Visit]":
     """`await visit("/keys", user="reader", read_only=True)` starts a console and opens a page."""
-    from tests.support.browser import DESKTOP, Tab  # noqa: PLC0415 - playwright is optional
+    from tests.support.web.browser import DESKTOP, Tab  # noqa: PLC0415 - playwright is optional
 
     tabs: list[Tab] = []
 

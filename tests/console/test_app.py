@@ -13,7 +13,7 @@ from kvorum import KV, errors
 from kvorum.console import context, formats
 from kvorum.console.context import form_of, redirect, url
 from kvorum.console.pages import cluster
-from tests.support.consoles import HTML, web_client
+from tests.support.web.consoles import HTML, web_client
 
 
 @pytest.mark.parametrize(

@@ -4,8 +4,8 @@ import pytest
 from playwright.async_api import expect
 
 from kvorum import KV
-from tests.support.browser import Visit
-from tests.support.consoles import HTML, READABLE, GuardedCluster
+from tests.support.web.browser import Visit
+from tests.support.web.consoles import HTML, READABLE, GuardedCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 

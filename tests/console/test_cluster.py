@@ -11,7 +11,7 @@ from kvorum.console import monitor as monitor_module
 from kvorum.console.monitor import Monitor
 from kvorum.console.pages.cluster import chart
 from kvorumpb.v1.cluster_pb2 import FOLLOWER, LEADER, Activity, Alarm, Member
-from tests.support.consoles import HTML, web_client
+from tests.support.web.consoles import HTML, web_client
 
 DEAD = NoNodeReachable("connection refused", nodes=["h:1"])
 

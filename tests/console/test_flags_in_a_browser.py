@@ -5,8 +5,8 @@ from playwright.async_api import expect
 
 from kvorum import KV
 from kvorum.patterns import FeatureFlags, Flag
-from tests.support.browser import Visit
-from tests.support.consoles import HTML, READABLE
+from tests.support.web.browser import Visit
+from tests.support.web.consoles import HTML, READABLE
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 

@@ -10,7 +10,7 @@ import pytest
 from kvorum import KV
 from kvorum.console.pages import flags as flags_page
 from kvorum.patterns import FeatureFlags
-from tests.support.consoles import hidden_fields, web_client
+from tests.support.web.consoles import hidden_fields, web_client
 
 SAVE = "/flags/save?name=a"
 

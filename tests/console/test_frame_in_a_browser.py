@@ -14,8 +14,8 @@ from kvorum.errors import NoLeader
 from kvorum.json_lines.export import Export
 from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns import Queue
-from tests.support.browser import Visit
-from tests.support.consoles import GuardedCluster
+from tests.support.web.browser import Visit
+from tests.support.web.consoles import GuardedCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 

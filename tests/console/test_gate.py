@@ -12,7 +12,7 @@ from kvorum.console import context
 from kvorum.console.app import PAGES, create_app
 from kvorum.console.context import Console
 from kvorum.console.gate import HEADERS, Secrets
-from tests.support.consoles import ORIGIN, web_client
+from tests.support.web.consoles import ORIGIN, web_client
 
 ROUTES = [route for page in PAGES for route in page.routes]
 POSTS = [route.path for route in ROUTES if "POST" in route.methods] or ["/"]

@@ -13,7 +13,7 @@ from kvorum import KV, IndexEntry, limits
 from kvorum.errors import DeadlineExceeded
 from kvorum.json_lines import json_text, records
 from kvorum.patterns import Collection, Index, Unique
-from tests.support.consoles import hidden_fields, links, web_client
+from tests.support.web.consoles import hidden_fields, links, web_client
 
 MAIL = IndexEntry("mail", "ann@example.org")
 

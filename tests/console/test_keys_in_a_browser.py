@@ -7,8 +7,8 @@ from playwright.async_api import expect
 
 from kvorum import KV, IndexEntry, limits
 from kvorum.patterns import Queue, SessionStore
-from tests.support.browser import Visit
-from tests.support.consoles import HTML, READABLE, GuardedCluster
+from tests.support.web.browser import Visit
+from tests.support.web.consoles import HTML, READABLE, GuardedCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 

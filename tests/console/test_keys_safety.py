@@ -11,8 +11,8 @@ import kvorum.console
 from kvorum import KV
 from kvorum.console.records import deletion, listing
 from kvorum.patterns import Lock, Queue
-from tests.support.consoles import hidden_fields, links
 from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.web.consoles import hidden_fields, links
 
 NEW = {"value": "1", "format": "JSON", "ttl": ""}
 

@@ -9,7 +9,7 @@ import pytest
 from kvorum import KV
 from kvorum.console.pages import locks
 from kvorum.patterns import Lock
-from tests.support.consoles import web_client
+from tests.support.web.consoles import web_client
 
 
 async def test_links_lead_to_all_names_and_to_their_callers(

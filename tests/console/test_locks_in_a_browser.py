@@ -7,8 +7,8 @@ from playwright.async_api import expect
 
 from kvorum import KV
 from kvorum.patterns import Election, Lock, Semaphore
-from tests.support.browser import Visit
-from tests.support.consoles import HTML, GuardedCluster
+from tests.support.web.browser import Visit
+from tests.support.web.consoles import HTML, GuardedCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 

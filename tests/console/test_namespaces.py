@@ -15,8 +15,8 @@ from kvorum.console.monitor import Monitor
 from kvorum.console.namespace_list import NamespaceList
 from kvorum.console.records.values import Format
 from kvorum.patterns import FeatureFlags, Lock, Queue
-from tests.support.consoles import web_client
 from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.web.consoles import web_client
 
 
 def addresses(page: httpx.Response) -> set[str]:

@@ -7,8 +7,8 @@ import pytest
 from playwright.async_api import expect
 
 from kvorum import KV
-from tests.support.browser import Visit
-from tests.support.consoles import GuardedCluster, guarded_cluster
+from tests.support.web.browser import Visit
+from tests.support.web.consoles import GuardedCluster, guarded_cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 

@@ -9,8 +9,8 @@ import pytest
 from kvorum import KV
 from kvorum.console.pages import queues
 from kvorum.patterns import Queue
-from tests.support.consoles import hidden_fields, links, web_client
-from tests.support.jobs import fail, take
+from tests.support.client.jobs import fail, take
+from tests.support.web.consoles import hidden_fields, links, web_client
 
 
 async def follow_pages(web: httpx.AsyncClient, address: str, row: str) -> list[list[str]]:

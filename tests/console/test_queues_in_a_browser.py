@@ -11,10 +11,10 @@ from kvorum import KV
 from kvorum.console.pages import queues
 from kvorum.patterns import Queue
 from kvorum.patterns.shared.leases import this_process
-from tests.support.browser import Visit
+from tests.support.client.jobs import fail, take
 from tests.support.command_line import kvorum
-from tests.support.consoles import HTML, GuardedCluster
-from tests.support.jobs import fail, take
+from tests.support.web.browser import Visit
+from tests.support.web.consoles import HTML, GuardedCluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 

@@ -6,9 +6,9 @@ from typing import Final
 
 import kvorum
 from tests.container.podman import Podman, run
-from tests.support.image import DOCKERFILE, pairs
-from tests.support.manifests import program
-from tests.support.sandbox import ROOT
+from tests.support.deploy.image import DOCKERFILE, pairs
+from tests.support.deploy.manifests import program
+from tests.support.deploy.sandbox import ROOT
 
 IMAGE: Final = f"localhost/kvorum:{kvorum.__version__}"
 BASE: Final = f"docker.io/library/{pairs('ARG')['PYTHON']}"

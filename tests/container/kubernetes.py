@@ -16,7 +16,7 @@ from typing import Final
 
 from tests.container.podman import run
 from tests.kubernetes.control_plane import ControlPlane
-from tests.support.manifests import PROGRAMS, program
+from tests.support.deploy.manifests import PROGRAMS, program
 from tests.support.polling import wait_for
 
 MACHINE: Final = str(Path(__file__).with_name("machine.sh"))

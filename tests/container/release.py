@@ -9,7 +9,7 @@ from functools import partial
 from typing import Final
 
 from tests.kubernetes.control_plane import ControlPlane
-from tests.support.manifests import Object
+from tests.support.deploy.manifests import Object
 from tests.support.polling import wait_for
 
 CHART: Final = "deploy/helm/kvorum"

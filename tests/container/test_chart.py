@@ -23,11 +23,11 @@ from tests.container.kubernetes import check_requirements, kubernetes
 from tests.container.podman import install_packages, run
 from tests.container.release import CHART, WAIT, Release
 from tests.kubernetes.control_plane import ControlPlane
-from tests.support.manifests import documented, program
+from tests.support.deploy.manifests import documented, program
+from tests.support.deploy.sandbox import ROOT
 from tests.support.page_commands import commands_below
 from tests.support.polling import wait_for
 from tests.support.releases import has_commit
-from tests.support.sandbox import ROOT
 
 pytestmark = pytest.mark.timeout(3600)
 

@@ -9,8 +9,8 @@ import pytest
 import kvorum
 from tests.container.images import IMAGE
 from tests.container.podman import Podman
+from tests.support.deploy.sandbox import ROOT
 from tests.support.polling import wait_for
-from tests.support.sandbox import ROOT
 
 pytestmark = pytest.mark.timeout(3600)
 

@@ -10,9 +10,9 @@ from typing import Final
 import pytest
 import yaml
 
-from tests.support import manifests
-from tests.support.alerts import rules
-from tests.support.manifests import Object
+from tests.support.deploy import manifests
+from tests.support.deploy.alerts import rules
+from tests.support.deploy.manifests import Object
 
 pytestmark = pytest.mark.slow
 

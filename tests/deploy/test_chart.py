@@ -13,7 +13,7 @@ import yaml
 
 import kvorum
 from kvorum_node.process.certificates import NodeCertificate
-from tests.support.manifests import (
+from tests.support.deploy.manifests import (
     ALL_FEATURES,
     CHART,
     CHART_PAGE,
@@ -25,8 +25,8 @@ from tests.support.manifests import (
     render,
     render_chart,
 )
-from tests.support.pods import node_settings, started
-from tests.support.sandbox import PATH
+from tests.support.deploy.pods import node_settings, started
+from tests.support.deploy.sandbox import PATH
 
 pytestmark = pytest.mark.slow
 

@@ -11,8 +11,8 @@ from threading import Thread
 
 import pytest
 
-from tests.support.manifests import pod_specs, program, render_chart
-from tests.support.pods import started
+from tests.support.deploy.manifests import pod_specs, program, render_chart
+from tests.support.deploy.pods import started
 
 pytestmark = pytest.mark.slow
 

@@ -18,11 +18,11 @@ import yaml
 
 import kvorum
 from kvorum_node.process.termination import DRAIN_SECONDS
-from tests.support.image import DOCKERFILE, instruction, pairs
-from tests.support.manifests import NODE_USER, cannot_run
-from tests.support.pods import ENTRYPOINT, Started, node_settings, read_variables
+from tests.support.deploy.image import DOCKERFILE, instruction, pairs
+from tests.support.deploy.manifests import NODE_USER, cannot_run
+from tests.support.deploy.pods import ENTRYPOINT, Started, node_settings, read_variables
+from tests.support.deploy.sandbox import PATH, ROOT, Mount, sandbox, write_hosts
 from tests.support.polling import wait_for
-from tests.support.sandbox import PATH, ROOT, Mount, sandbox, write_hosts
 from tools.chaos import netns
 
 pytestmark = pytest.mark.slow

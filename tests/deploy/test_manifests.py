@@ -12,7 +12,7 @@ from kvorum import limits
 from kvorum.etcd.server.running import GRACE_SECONDS
 from kvorum.security.certificates import Kind
 from kvorum_node.process.termination import DRAIN_SECONDS
-from tests.support.manifests import (
+from tests.support.deploy.manifests import (
     KUBERNETES,
     NODE_USER,
     OVERLAYS,
@@ -24,7 +24,7 @@ from tests.support.manifests import (
     read,
     render,
 )
-from tests.support.pods import node_settings, quantity, read_variables, started
+from tests.support.deploy.pods import node_settings, quantity, read_variables, started
 from tests.support.releases import (
     BEFORE_BOOTSTRAP_NODES,
     BEFORE_EVICTION,

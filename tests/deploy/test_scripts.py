@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from kvorum.local_cluster.cluster import LocalCluster
-from tests.support.manifests import KUBERNETES
-from tests.support.sandbox import PATH
+from tests.support.deploy.manifests import KUBERNETES
+from tests.support.deploy.sandbox import PATH
 
 pytestmark = pytest.mark.slow
 

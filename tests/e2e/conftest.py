@@ -11,7 +11,7 @@ import kvorum
 from kvorum import KV
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.local_cluster.cluster_file import NoClusterHere
-from tests.support.clusters import PatientCluster
+from tests.support.cluster.clusters import PatientCluster
 
 
 @pytest.fixture

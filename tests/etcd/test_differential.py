@@ -25,10 +25,10 @@ from kvorum.etcd.records import span_of
 from kvorum.etcd.server.users import Target
 from kvorum.local_cluster.processes import free_ports
 from kvorumpb.etcd import etcd_pb2 as pb
-from tests.support.etcd_requests import Requests
+from tests.support.deploy.manifests import program
+from tests.support.etcd.etcd_requests import Requests
+from tests.support.etcd.gateways import MEMORY, channel_to, gateway
 from tests.support.eventually import eventually
-from tests.support.gateways import MEMORY, channel_to, gateway
-from tests.support.manifests import program
 
 pytestmark = pytest.mark.slow
 

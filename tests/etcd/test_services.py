@@ -17,7 +17,7 @@ from kvorum.etcd.errors import EtcdError, Known, translate
 from kvorum.etcd.kv import range_
 from kvorum.etcd.methods import unimplemented
 from kvorumpb.etcd import etcd_pb2 as pb
-from tests.support.etcd_calls import call, stream
+from tests.support.etcd.etcd_calls import call, stream
 from tests.support.eventually import eventually
 
 ALL: dict[str, Any] = {"key": b"\0", "range_end": b"\0"}

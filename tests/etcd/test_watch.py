@@ -16,7 +16,7 @@ from kvorum.etcd.watches import outbox, stream, watch, watcher
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.watching import Watch
 from kvorumpb.etcd import etcd_pb2 as pb
-from tests.support.backends import backend_of
+from tests.support.client.backends import backend_of
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 
 ALL: dict[str, Any] = {"key": b"\0", "range_end": b"\0"}

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.shop import running_shop
+from tests.support.web.shop import running_shop
 
 
 @pytest.fixture(

@@ -15,7 +15,7 @@ from examples.shop import passwords
 from examples.shop.web import create_app
 from kvorum.local_cluster.cluster import LocalCluster
 from tests.support.eventually import DEADLINE_SECONDS
-from tests.support.shop import running_shop
+from tests.support.web.shop import running_shop
 
 OWN = "http://127.0.0.1:8000"  # of an application in this process, which has no socket
 PASSWORD = "correct horse battery"

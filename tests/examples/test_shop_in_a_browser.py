@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from playwright.async_api import Browser, Page, expect
 
-from tests.support.browser import chromium
-from tests.support.shop import running_shop
+from tests.support.web.browser import chromium
+from tests.support.web.shop import running_shop
 
 WIDTHS = {"desktop": (1280, 800), "phone": (375, 667)}
 

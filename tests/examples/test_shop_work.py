@@ -13,9 +13,9 @@ import pytest
 import kvorum
 from examples.shop.shop import Shop
 from examples.shop.work import Work
+from tests.support.client.jobs import take
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.jobs import take
-from tests.support.shop import ROOT, running_shop
+from tests.support.web.shop import ROOT, running_shop
 
 
 async def test_several_workers_pack_each_order_once_and_count_the_sales() -> None:

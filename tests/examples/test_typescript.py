@@ -37,7 +37,7 @@ from kvorum.patterns import (
 from kvorum.security.certificates import CertificateDirectory, Kind
 from kvorum.security.connection import Security
 from tests.support.eventually import DEADLINE_SECONDS
-from tests.support.secured import Certificates, SecuredNode, create_users, secured_node
+from tests.support.node.secured import Certificates, SecuredNode, create_users, secured_node
 from tests.support.sources import ROOT
 from tests.support.typescript import README, Thrown, TypeScript, build, connected, install
 from tools.support.wire_client import WireClient

@@ -6,7 +6,7 @@ import pytest
 
 import kvorum
 from kvorum import KV
-from tests.support.round_trips import RoundTrips, counting
+from tests.support.client.round_trips import RoundTrips, counting
 
 
 @pytest.fixture

@@ -32,8 +32,8 @@ from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns.permissions import prefixes
 from kvorum.patterns.sync import Queue
 from tests.integrations import django_site
+from tests.support.node.secured import secured_node
 from tests.support.polling import wait_for
-from tests.support.secured import secured_node
 
 django_site.configure()  # The decorator of a task reads the settings.
 tasks = import_module("tests.integrations.django_example_tasks")

@@ -31,7 +31,7 @@ from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import FeatureFlags, RateLimiter, SessionStore
 from tests.integrations import django_site
 from tests.integrations.asgi import client_of
-from tests.support import lasting_nodes as shared
+from tests.support.cluster import lasting_nodes as shared
 from tests.support.eventually import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]

@@ -34,7 +34,7 @@ from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.local_cluster.processes import free_ports
 from kvorum.model import RateLimitState
 from tests.integrations.asgi import client_of
-from tests.support import targets
+from tests.support.client import targets
 
 target = targets.target
 

@@ -13,7 +13,7 @@ from kvorum.integrations import cachelib
 from kvorum.integrations.django import KvorumCache, get_store
 from kvorum.integrations.shared_store import close_shared_stores, shared_store
 from tests.integrations import django_site
-from tests.support.secured import secured_node
+from tests.support.node.secured import secured_node
 
 django_site.configure()
 

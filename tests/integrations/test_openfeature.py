@@ -17,8 +17,8 @@ import kvorum
 from kvorum import KV
 from kvorum.integrations.openfeature import KvorumProvider
 from kvorum.patterns.flags import FeatureFlags
+from tests.support.client.round_trips import RoundTrips
 from tests.support.eventually import eventually
-from tests.support.round_trips import RoundTrips
 
 
 @pytest.fixture

@@ -21,9 +21,9 @@ from kvorum.toolkit import DECLINED, partition_of, unwrap
 from tests.integrations import django_site
 from tests.integrations.asgi import bare_response, client_of
 from tests.integrations.silence import Silence
-from tests.support import partitioned
+from tests.support.client import partitioned
+from tests.support.client.partitioned import used_partitions
 from tests.support.eventually import eventually
-from tests.support.partitioned import used_partitions
 
 django_site.configure()
 

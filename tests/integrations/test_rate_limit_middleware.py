@@ -26,7 +26,7 @@ from kvorum.integrations.starlette import (
 )
 from kvorum.patterns import RateDecisions, RateLimiter, SessionStore
 from tests.integrations.asgi import bare_response, client_of
-from tests.support.round_trips import RoundTrips
+from tests.support.client.round_trips import RoundTrips
 
 
 async def hello(request: Request) -> Response:

@@ -24,7 +24,7 @@ from kvorum.patterns import RateLimiter, SessionStore
 from kvorum.toolkit import async_store
 from tests.integrations import django_site
 from tests.integrations.asgi import bare_response, client_of
-from tests.support.round_trips import counting
+from tests.support.client.round_trips import counting
 
 django_site.configure()
 tasks = import_module("tests.integrations.django_example_tasks")

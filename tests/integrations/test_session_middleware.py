@@ -25,7 +25,7 @@ from kvorum.integrations.starlette import (
 )
 from kvorum.patterns import SessionStore, sync
 from tests.integrations.asgi import bare_response, client_of
-from tests.support.round_trips import RoundTrips
+from tests.support.client.round_trips import RoundTrips
 
 
 def session_of(request: Request) -> RequestSession:

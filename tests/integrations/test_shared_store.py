@@ -12,8 +12,8 @@ from kvorum.integrations.limits import KvorumStorage
 from kvorum.integrations.shared_store import close_shared_stores, shared_store
 from kvorum.local_cluster.processes import free_ports
 from kvorum.toolkit.stores import thread_of
+from tests.support.node.served import config_at, serving
 from tests.support.programs import run_program
-from tests.support.served import config_at, serving
 
 
 @pytest.fixture(autouse=True)

@@ -9,7 +9,7 @@ import sys
 
 import kvorum
 from kvorum import KV
-from tests.support.workload import PAUSE_SECONDS, Workload, assert_found, assert_kept, pause
+from tests.support.cluster.workload import PAUSE_SECONDS, Workload, assert_found, assert_kept, pause
 
 SLOW_PAUSE_SECONDS = 0.3
 """The average pause of a client while the test runs. No pause is longer than the election timeout,

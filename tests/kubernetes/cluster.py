@@ -12,9 +12,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.kubernetes.control_plane import ControlPlane
-from tests.support.manifests import Object
+from tests.support.deploy.manifests import Object
+from tests.support.deploy.sandbox import ROOT, Mount, sandbox
 from tests.support.polling import WAIT_SECONDS, wait_for
-from tests.support.sandbox import ROOT, Mount, sandbox
 from tools.chaos import netns
 
 PROD = "deploy/kubernetes/overlays/prod"

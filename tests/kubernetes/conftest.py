@@ -9,7 +9,7 @@ import pytest
 
 from tests.kubernetes.cluster import PROD, Cluster
 from tests.kubernetes.control_plane import control_plane
-from tests.support.manifests import KUBERNETES, cannot_run, documented
+from tests.support.deploy.manifests import KUBERNETES, cannot_run, documented
 from tests.support.polling import wait_for
 from tools.chaos import netns
 

@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from kvorum.local_cluster import processes
-from tests.support.manifests import Object, program
+from tests.support.deploy.manifests import Object, program
+from tests.support.deploy.sandbox import PATH
 from tests.support.polling import WAIT_SECONDS, wait_for
-from tests.support.sandbox import PATH
 
 CONTROLLERS: Final = (
     "statefulset,deployment,replicaset,job,endpointslice,garbagecollector,pvc-protection"

@@ -37,9 +37,9 @@ import yaml
 from websockets.sync.server import ServerConnection, serve
 
 from tests.kubernetes.control_plane import machines
-from tests.support.manifests import Object, find
-from tests.support.pods import quantity, started
-from tests.support.sandbox import PATH, Mount, sandbox, write_hosts
+from tests.support.deploy.manifests import Object, find
+from tests.support.deploy.pods import quantity, started
+from tests.support.deploy.sandbox import PATH, Mount, sandbox, write_hosts
 from tools.chaos import netns
 
 PORT: Final = 10250

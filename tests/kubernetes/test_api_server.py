@@ -9,7 +9,7 @@ import pytest
 import yaml
 
 from tests.kubernetes.control_plane import ZONE, ControlPlane, control_plane, machines
-from tests.support.manifests import (
+from tests.support.deploy.manifests import (
     ALL_FEATURES,
     OVERLAYS,
     Object,

@@ -7,8 +7,8 @@ import pytest
 import yaml
 
 from tests.kubernetes.control_plane import ControlPlane
-from tests.support.gateways import GatewayProcess, Served, served_cluster
-from tests.support.manifests import program, render
+from tests.support.deploy.manifests import program, render
+from tests.support.etcd.gateways import GatewayProcess, Served, served_cluster
 from tests.support.polling import wait_for
 from tools.support.plain_http import ask_now
 

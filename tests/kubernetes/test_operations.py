@@ -18,9 +18,9 @@ from kvorum_node.bootstrap import new_cluster
 from kvorum_node.process.server import NOT_TO_BE_RESTARTED
 from kvorum_node.raft.types import NodeId
 from tests.kubernetes.cluster import PROD, Cluster
-from tests.support import alerts
-from tests.support.manifests import documented, documented_hosts, read
-from tests.support.metrics import exposed_names
+from tests.support.deploy import alerts
+from tests.support.deploy.manifests import documented, documented_hosts, read
+from tests.support.node.metrics import exposed_names
 from tests.support.polling import wait_for
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]

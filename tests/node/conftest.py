@@ -5,8 +5,8 @@ from collections.abc import AsyncIterator
 import pytest
 
 from kvorum_node.requests.dispatch import Dispatcher
-from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
+from tests.support.node.driven_node import DrivenNode
 
 
 @pytest.fixture(autouse=True)

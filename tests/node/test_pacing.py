@@ -28,8 +28,8 @@ from kvorumpb.v1.command_pb2 import (
 )
 from kvorumpb.v1.kv_pb2 import STALE, Call, IndexSelection, ListRequest, Reply, TxnRequest
 from kvorumpb.v1.watch_pb2 import BeginWatch, WatchRequest
-from tests.support import calls
 from tests.support.eventually import eventually
+from tests.support.node import calls
 from tools.support.commands import get, indexed, put, transaction
 
 T = TypeVar("T")

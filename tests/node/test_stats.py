@@ -13,10 +13,10 @@ from kvorum_node.requests.message import Answer
 from kvorum_node.stats import SECONDS, Calls, GroupStats, Histogram, Stats, timed
 from kvorumpb.v1.kv_pb2 import Call, GetRequest, ListRequest, PutRequest
 from kvorumpb.v1.raft_pb2 import PeerNotice
-from tests.support.calls import execute
-from tests.support.driven_node import DrivenNode
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.served import put_call
+from tests.support.node.calls import execute
+from tests.support.node.driven_node import DrivenNode
+from tests.support.node.served import put_call
 
 # Histograms.
 

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.support.gateways import Served, served_cluster
+from tests.support.etcd.gateways import Served, served_cluster
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from subprocess import PIPE
 
 import pytest
 
-from tests.support.gateways import Served
+from tests.support.etcd.gateways import Served
 from tests.support.polling import wait_for
 from tools.support.go import ETCD_CLIENT, build
 

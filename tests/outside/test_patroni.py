@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from kvorum.local_cluster.processes import free_ports
-from tests.support.gateways import Served
+from tests.support.etcd.gateways import Served
 from tests.support.polling import wait_for
 
 pytestmark = [pytest.mark.cluster, pytest.mark.timeout(600)]

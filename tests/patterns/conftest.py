@@ -10,8 +10,9 @@ import pytest
 
 import kvorum
 from kvorum import KV
-from tests.support import clusters, log_clock, targets
-from tests.support.round_trips import RoundTrips, counting
+from tests.support.client import log_clock, targets
+from tests.support.client.round_trips import RoundTrips, counting
+from tests.support.cluster import clusters
 
 kv = targets.kv
 stop_clock = log_clock.stop_clock

@@ -26,9 +26,9 @@ from kvorum import (
 )
 from kvorum.patterns import BatchProgress, BatchResult, Put, batch_delete, batch_get, batch_put
 from kvorum.patterns import batch as module
+from tests.support.client.round_trips import RoundTrips
+from tests.support.client.targets import on_every_kind
 from tests.support.eventually import eventually
-from tests.support.round_trips import RoundTrips
-from tests.support.targets import on_every_kind
 
 
 def numbered(count: int, first: int = 0) -> Iterator[tuple[str, int]]:

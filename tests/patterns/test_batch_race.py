@@ -9,7 +9,7 @@ import kvorum
 from kvorum import BatchInterrupted
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import BatchProgress, batch_get, batch_put
-from tests.support import clusters
+from tests.support.cluster import clusters
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 

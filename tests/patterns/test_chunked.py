@@ -19,9 +19,9 @@ from kvorum import (
     limits,
 )
 from kvorum.patterns import chunked, sync
+from tests.support.client.round_trips import RoundTrips
+from tests.support.client.targets import on_every_kind
 from tests.support.eventually import DEADLINE_SECONDS
-from tests.support.round_trips import RoundTrips
-from tests.support.targets import on_every_kind
 
 
 def some_bytes(size: int, seed: int = 0) -> bytes:

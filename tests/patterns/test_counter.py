@@ -11,9 +11,9 @@ import pytest
 import kvorum
 from kvorum import KV, Conflict, IntegerOverflow, InvalidArgument, NotAnInteger, limits
 from kvorum.patterns import Count, Counter, ShardedCounter
+from tests.support.client.round_trips import RoundTrips
+from tests.support.client.targets import on_every_kind
 from tests.support.eventually import DEADLINE_SECONDS
-from tests.support.round_trips import RoundTrips
-from tests.support.targets import on_every_kind
 
 
 async def test_additions_are_added_up(kv: KV, round_trips: RoundTrips) -> None:

@@ -11,8 +11,8 @@ import pytest
 import kvorum
 from kvorum import KV, Change, Compacted, DecodeError, InvalidArgument, LimitExceeded
 from kvorum.patterns import Expiring
+from tests.support.client.round_trips import RoundTrips
 from tests.support.eventually import DEADLINE_SECONDS
-from tests.support.round_trips import RoundTrips
 
 
 async def test_no_reader_gets_an_expired_value(kv: KV) -> None:

@@ -13,7 +13,7 @@ from kvorum import KV, Compacted, IndexEntry, InvalidArgument, InvalidCursor, Li
 from kvorum.entry import Page
 from kvorum.patterns import Paginator
 from kvorum_node.storage.memory import MemoryEngine
-from tests.support.round_trips import RoundTrips
+from tests.support.client.round_trips import RoundTrips
 
 
 async def fill(kv: KV, count: int, prefix: str = "user:") -> list[str]:

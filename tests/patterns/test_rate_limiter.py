@@ -11,8 +11,8 @@ import kvorum
 from kvorum import KV, InvalidArgument, LimitExceeded, limits
 from kvorum.model import Algorithm
 from kvorum.patterns import RateDecision, RateLimiter, RateStanding
+from tests.support.client.round_trips import RoundTrips
 from tests.support.eventually import DEADLINE_SECONDS
-from tests.support.round_trips import RoundTrips
 from tests.support.seeds import seeds
 
 ALGORITHMS: tuple[Algorithm, ...] = ("sliding_log", "sliding_counter", "gcra")

@@ -17,10 +17,10 @@ from kvorum.codecs import BYTES
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import sessions as module
 from kvorum.patterns.sessions import MAX_SESSION_BYTES, MAX_SESSION_PAGE, Session, SessionStore
+from tests.support.client.log_clock import StopClock, log_time
+from tests.support.client.round_trips import RoundTrips
+from tests.support.client.targets import on_every_kind
 from tests.support.eventually import DEADLINE_SECONDS
-from tests.support.log_clock import StopClock, log_time
-from tests.support.round_trips import RoundTrips
-from tests.support.targets import on_every_kind
 
 SECRET_DATA = "what-the-session-holds"
 

@@ -3,7 +3,7 @@
 import pytest
 
 from kvorum_node.raft.types import Entry, EntryKind, HardState, Index, NodeId, Term
-from tools.sim.checkers import (
+from tools.sim.checks.checkers import (
     CommittedIsForever,
     LogMatching,
     LogTime,

@@ -7,7 +7,7 @@ import pytest
 
 from kvorum.errors import StorageError
 from kvorum_node.storage.engine import Batch, Family
-from tools.sim.disk import Disk
+from tools.sim.world.disk import Disk
 
 
 def batch(*puts: tuple[bytes, bytes]) -> Batch:

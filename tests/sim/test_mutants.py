@@ -2,9 +2,9 @@
 
 import pytest
 
+from tools.sim.actors.near_cache import MUTANTS as OF_THE_NEAR_CACHE
 from tools.sim.known_seeds import EVENTS, KNOWN_SEEDS
 from tools.sim.mutants import MUTANTS, Mutant, seeds_until_found
-from tools.sim.near_cache import MUTANTS as OF_THE_NEAR_CACHE
 from tools.sim.simulation import Simulation
 
 

@@ -14,7 +14,7 @@ from kvorumpb.v1.command_pb2 import (
     TransactionResult,
 )
 from kvorumpb.v1.kv_pb2 import GetRequest, GetResponse, ListRequest, ListResponse
-from tools.sim.oracle import AppliedState, Floor, Identity, Oracle
+from tools.sim.checks.oracle import AppliedState, Floor, Identity, Oracle
 from tools.support.commands import add, entry_of, get, put, touch, transaction
 
 ALICE = 7

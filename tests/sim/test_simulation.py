@@ -10,8 +10,8 @@ from unittest.mock import MagicMock
 
 import pytest
 
-from tools.sim import versions
 from tools.sim.__main__ import main
+from tools.sim.actors import versions
 from tools.sim.namespaces import eviction
 from tools.sim.plan import KINDS, Plan
 from tools.sim.simulation import Outcome, Simulation

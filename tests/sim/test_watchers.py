@@ -4,8 +4,8 @@ import pytest
 
 from kvorumpb.v1.command_pb2 import Command, Compaction, Record
 from kvorumpb.v1.watch_pb2 import BeginWatch, Change, Changes
-from tools.sim.oracle import Oracle
-from tools.sim.watchers import Heard
+from tools.sim.actors.watchers import Heard
+from tools.sim.checks.oracle import Oracle
 from tools.support.commands import delete, entry, entry_of, put, transaction
 
 reports: list[str] = []

@@ -7,7 +7,7 @@ import sys
 from functools import partial
 from pathlib import Path
 
-from tests.support.node_processes import nodes_of
+from tests.support.cluster.node_processes import nodes_of
 
 ROOT = Path(__file__).parents[2]
 

@@ -13,33 +13,16 @@ TigerBeetle have shown that such simulators find errors that nobody writes a tes
 
 Files:
 
-    scheduler.py    simulated time: the order of the events
-    loop.py         the event loop of a process       disk.py       disks that can crash
-    host.py         a machine                         process.py    its process, with the node
-    transport.py    messages between nodes            network.py    loss, order, partitions
-    streams.py      snapshots on the network          databases.py  state databases and their files
-    calls.py        random calls                      clients.py    clients, which retry calls
-    watchers.py     watches that change their node    operators.py  membership changes
-    programs.py     programs that use locks, elections and jobs
-    near_cache.py   programs that read through a near cache
-    key_leases.py   calls that use key leases         revisions.py  operations on revisions
-    versions.py     nodes of different versions
+    world/          simulated time, machines, event loops, disks and the network
+    actors/         clients, watchers, programs that use patterns, and operators
+    checks/         the rules of Raft, of log time and of reads, and the oracle for all answers
+    namespaces/     operators, rules and mutants for runs with namespaces
     plan.py         the decisions of a seed           faults.py     faults and their repair
     simulation.py   one run with its two phases       healing.py    the second phase
     workload.py     the clients and the checkers of one group; groups.py has all groups
-    namespaces/     operators, rules and mutants for runs with namespaces
-    checkers.py     the rules of Raft and of log time
-    oracle.py       checks the answers to clients with the model of tools/model
-    inspector.py    reads the state of the nodes, and passes it to the checkers
-    expiry.py       reads of keys that have just expired, and their mutants
-    reads.py        checks reads inside the nodes, and provokes the races of reads on followers
-    history.py      checks some runs again, with the checker in tools/linearizability
     campaign.py     many runs                         shrink.py     simplifies a failing run
     mutants.py      removes guards from the code, to prove that the simulator finds the errors
-                    (without_core_guards.py: for the Raft core; without_guards.py: the data model;
-                    without_file_guards.py: for the files of snapshots;
-                    without_sync_guards.py: for turns during a sync;
-                    without_read_guards.py: for reads on followers)
+    guards/         the functions of the node without their guards
     known_seeds.py  a seed that finds each mutant
 
 A run has two phases. The first one tests safety, for a given number of events:

@@ -13,13 +13,13 @@ from typing import Final, Protocol
 from kvorum_node.group.group import Group
 from kvorum_node.machine import levels
 from kvorum_node.raft.types import NodeId, ProposalRefused
+from tools.sim.actors.operators import Operators
 from tools.sim.groups import Groups
-from tools.sim.host import Host
-from tools.sim.network import Link, Network
-from tools.sim.operators import Operators
 from tools.sim.plan import KINDS, Fault
-from tools.sim.scheduler import Scheduler
-from tools.sim.streams import Streams
+from tools.sim.world.host import Host
+from tools.sim.world.network import Link, Network
+from tools.sim.world.scheduler import Scheduler
+from tools.sim.world.streams import Streams
 
 End = Callable[[], None]
 

@@ -17,11 +17,11 @@ from kvorum_node.raft.types import DEFAULT_GROUP, Entry, EntryKind, GroupId, Nod
 from kvorum_node.storage import layout
 from kvorum_node.storage.engine import Family
 from kvorumpb.v1.kv_pb2 import Reply
-from tools.sim.disk import Change
-from tools.sim.host import Host
 from tools.sim.namespaces.checkers import Catalogues, Replicas
-from tools.sim.process import Process
 from tools.sim.workload import Surroundings, Workload
+from tools.sim.world.disk import Change
+from tools.sim.world.host import Host
+from tools.sim.world.process import Process
 
 LINGER_TICKS: Final = 25
 """How long the clients of a dropped namespace continue to call it."""

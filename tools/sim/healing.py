@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 from kvorum_node.observability.links import LinkMonitor
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId
-from tools.sim.clients import PATIENCE_TICKS
-from tools.sim.host import Host
+from tools.sim.actors.clients import PATIENCE_TICKS
 from tools.sim.namespaces.eviction import excess
 from tools.sim.namespaces.liveness import misplaced
-from tools.sim.scheduler import SECOND
 from tools.sim.workload import Workload
+from tools.sim.world.host import Host
+from tools.sim.world.scheduler import SECOND
 
 if TYPE_CHECKING:
     from tools.sim.simulation import Simulation

@@ -43,11 +43,9 @@ from kvorum_node.storage.raft_log import RaftLogStore
 from kvorum_node.watches import hub
 from kvorum_node.watches.hub import WatchHub
 from kvorum_node.watches.watch import Watch
-from tools.sim import (
-    expiry,
-    key_leases,
-    near_cache,
-    revisions,
+from tools.sim.actors import key_leases, near_cache, revisions
+from tools.sim.checks import expiry
+from tools.sim.guards import (
     without_core_guards,
     without_file_guards,
     without_guards,

@@ -23,19 +23,19 @@ from kvorum_node.group.snapshots import transfer
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.types import DEFAULT_GROUP, NodeId, Settings
 from kvorum_node.storage import layout
-from tools.sim.calls import APART_BYTES
+from tools.sim.actors.calls import APART_BYTES
+from tools.sim.actors.operators import Operators, address_of
+from tools.sim.actors.programs import adapted_patterns
+from tools.sim.actors.versions import Versions
 from tools.sim.faults import Faults
 from tools.sim.groups import Groups
 from tools.sim.healing import Healing
-from tools.sim.host import Host
 from tools.sim.namespaces.operators import NamespaceOperators
-from tools.sim.network import Network
-from tools.sim.operators import Operators, address_of
 from tools.sim.plan import Plan
-from tools.sim.programs import adapted_patterns
-from tools.sim.scheduler import MILLISECOND, SECOND, Scheduler
-from tools.sim.streams import Streams
-from tools.sim.versions import Versions
+from tools.sim.world.host import Host
+from tools.sim.world.network import Network
+from tools.sim.world.scheduler import MILLISECOND, SECOND, Scheduler
+from tools.sim.world.streams import Streams
 
 NOTICED_TICKS = 100
 """The maximum time until a process must notice that its disk has failed."""

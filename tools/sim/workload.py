@@ -11,18 +11,18 @@ from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.quorum import is_quorum
 from kvorum_node.raft.types import DEFAULT_GROUP, Entry, GroupId, NodeId, node_name, node_of
 from tools.linearizability.search import Outcome
-from tools.sim.clients import Client, Operated
-from tools.sim.history import judge
-from tools.sim.host import Host
-from tools.sim.inspector import Inspector
-from tools.sim.key_leases import WITH_LEASES
-from tools.sim.near_cache import WITH_NEAR_CACHES, NearProgram
-from tools.sim.network import Network
-from tools.sim.oracle import Oracle
+from tools.sim.actors.clients import Client, Operated
+from tools.sim.actors.key_leases import WITH_LEASES
+from tools.sim.actors.near_cache import WITH_NEAR_CACHES, NearProgram
+from tools.sim.actors.programs import Program, judge_programs
+from tools.sim.actors.watchers import Watcher
+from tools.sim.checks.history import judge
+from tools.sim.checks.inspector import Inspector
+from tools.sim.checks.oracle import Oracle
 from tools.sim.plan import Plan
-from tools.sim.programs import Program, judge_programs
-from tools.sim.scheduler import Scheduler
-from tools.sim.watchers import Watcher
+from tools.sim.world.host import Host
+from tools.sim.world.network import Network
+from tools.sim.world.scheduler import Scheduler
 
 SEARCHED = 0.05
 """The share of groups whose history is also checked by history.py. Their clients make only calls

@@ -1,7 +1,7 @@
 """The prefixes of keys, indexes and rate limits that a role needs to use a pattern.
 
-A pattern that gets a new kind of key needs a change here. tests/patterns/test_permissions.py uses
-each pattern with nothing but these prefixes.
+A pattern that gets a new kind of key needs a change here. tests/patterns/common/test_permissions.py
+uses each pattern with nothing but these prefixes.
 """
 
 from collections.abc import Callable

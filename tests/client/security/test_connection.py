@@ -22,7 +22,7 @@ from kvorum.security import certificates as module
 from kvorum.security.certificates import CertificateDirectory, Kind
 from kvorum.security.connection import Security, read_token
 from kvorum.security.diagnosis import find_tls_problem
-from tests.support.secured import SecuredNode, secured_node
+from tests.support.node.secured import SecuredNode, secured_node
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -14,7 +14,7 @@ from kvorum.security import files, handshake
 from kvorum.security.connection import Security
 from kvorum.security.der import summarize_pem
 from kvorum.security.diagnosis import NO_TLS, find_reason
-from tests.support.foreign_certificates import CLIENT, KEYS, create_ca, issue
+from tests.support.node.foreign_certificates import CLIENT, KEYS, create_ca, issue
 
 DAY = timedelta(days=1)
 UNSUPPORTED = [one for one in KEYS if one not in handshake.USUAL_KEY_TYPES]

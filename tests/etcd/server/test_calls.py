@@ -20,8 +20,8 @@ from kvorum.etcd.server.addresses import Address
 from kvorum.etcd.server.running import Urls
 from kvorum.local_cluster.processes import free_ports
 from kvorumpb.etcd import etcd_pb2 as pb
+from tests.support.etcd.gateways import channel_to, gateway, outcome
 from tests.support.eventually import eventually
-from tests.support.gateways import channel_to, gateway, outcome
 from tools.support.plain_http import connect, until
 
 PUT = pb.PutRequest(key=b"k")

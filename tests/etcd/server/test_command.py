@@ -18,8 +18,8 @@ from kvorum.etcd.server.running import GRACE_SECONDS
 from kvorum.etcd.server.users import Target
 from kvorum.local_cluster.processes import free_ports
 from tests.support.command_line import kvorum
-from tests.support.gateways import b64, gateway, gateway_process
-from tests.support.served import config_at, serving
+from tests.support.etcd.gateways import b64, gateway, gateway_process
+from tests.support.node.served import config_at, serving
 from tests.support.sources import ROOT
 
 FREE = ("--listen=127.0.0.1:0", "--http-listen=127.0.0.1:0")

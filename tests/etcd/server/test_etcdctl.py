@@ -12,10 +12,10 @@ from subprocess import PIPE
 
 import pytest
 
-from tests.support.gateways import Served, gateway_process, served_cluster
-from tests.support.manifests import program
+from tests.support.deploy.manifests import program
+from tests.support.etcd.gateways import Served, gateway_process, served_cluster
+from tests.support.node.secured import secured_node
 from tests.support.polling import wait_for
-from tests.support.secured import secured_node
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 

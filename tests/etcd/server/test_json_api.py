@@ -18,7 +18,7 @@ from kvorum.etcd.server import json_api
 from kvorum.etcd.server.addresses import Address
 from kvorum.etcd.server.http_port import HttpPort, Receive, Scope, Send, respond
 from kvorumpb.etcd import etcd_pb2 as pb
-from tests.support.gateways import ANY_PORT, b64, channel_to, gateway
+from tests.support.etcd.gateways import ANY_PORT, b64, channel_to, gateway
 from tools.support.plain_http import until
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

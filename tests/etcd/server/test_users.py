@@ -15,8 +15,8 @@ from kvorum.etcd.server import users
 from kvorum.etcd.server.users import Target
 from kvorum.security.tokens import create_token, token_id
 from kvorumpb.etcd import etcd_pb2 as pb
-from tests.support.gateways import b64, channel_to, gateway, outcome
-from tests.support.secured import SecuredNode, create_certificates, secured_node
+from tests.support.etcd.gateways import b64, channel_to, gateway, outcome
+from tests.support.node.secured import SecuredNode, create_certificates, secured_node
 from tools.support.plain_http import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]

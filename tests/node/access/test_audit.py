@@ -22,9 +22,9 @@ from kvorum_node.process.server import serve
 from kvorum_node.services.authentication import Throttle
 from kvorumpb.v1.access_pb2 import ChangeAccessRequest
 from kvorumpb.v1.kv_pb2 import Call
-from tests.support.file_systems import small_file_system
-from tests.support.secured import secured_node
-from tests.support.served import config_at
+from tests.support.cluster.file_systems import small_file_system
+from tests.support.node.secured import secured_node
+from tests.support.node.served import config_at
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

@@ -18,10 +18,10 @@ from kvorum.local_cluster.processes import free_ports
 from kvorum.security.connection import Security
 from kvorumpb.v1.cluster_pb2 import GetStatusRequest
 from kvorumpb.v1.kv_pb2 import PutRequest
-from tests.support.calls import error_of
-from tests.support.secured import create_certificates, create_users, secured_node
-from tests.support.served import config_at, serving, until_serving
-from tests.support.wire_calls import Session
+from tests.support.node.calls import error_of
+from tests.support.node.secured import create_certificates, create_users, secured_node
+from tests.support.node.served import config_at, serving, until_serving
+from tests.support.node.wire_calls import Session
 from tools.support.wire_client import WireClient
 
 CLIENT = "ipv4:127.0.0.7"

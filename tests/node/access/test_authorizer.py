@@ -10,9 +10,9 @@ from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.message import Answer
 from kvorumpb.v1.access_pb2 import AccessRules, Permission
 from kvorumpb.v1.kv_pb2 import Call, Consistency
-from tests.support.calls import ask, create_replies, error_of, execute, put
-from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
+from tests.support.node.calls import ask, create_replies, error_of, execute, put
+from tests.support.node.driven_node import DrivenNode
 
 
 class State:

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvorum import PermissionDenied
-from tests.support.secured import secured_node
+from tests.support.node.secured import secured_node
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

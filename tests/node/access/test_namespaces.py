@@ -29,11 +29,11 @@ from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
 from kvorumpb.v1 import kv_pb2, watch_pb2
 from kvorumpb.v1.cluster_pb2 import GetStatusRequest
 from kvorumpb.v1.namespace_pb2 import ChangeNamespacesRequest, GetNamespacesRequest
-from tests.support.calls import error_of
 from tests.support.eventually import eventually
-from tests.support.secured import Certificates, create_certificates, create_users
-from tests.support.served import config_at, serving
-from tests.support.wire_calls import Session, Watches, in_namespace, isolate, refusal, unary
+from tests.support.node.calls import error_of
+from tests.support.node.secured import Certificates, create_certificates, create_users
+from tests.support.node.served import config_at, serving
+from tests.support.node.wire_calls import Session, Watches, in_namespace, isolate, refusal, unary
 from tools.support.wire_client import WireClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]

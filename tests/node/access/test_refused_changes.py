@@ -12,8 +12,8 @@ from kvorum.local_cluster.processes import free_ports
 from kvorum.security.connection import Security
 from kvorum_node.machine import levels
 from tests.support import command_line
-from tests.support.secured import create_certificates, secured_node
-from tests.support.served import config_at, serving
+from tests.support.node.secured import create_certificates, secured_node
+from tests.support.node.served import config_at, serving
 
 
 async def test_users_need_tls(tmp_path: Path) -> None:

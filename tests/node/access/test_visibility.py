@@ -18,8 +18,8 @@ from kvorum_node.access.permissions import Permissions
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorumpb.v1.command_pb2 import RateLimit
 from kvorumpb.v1.kv_pb2 import Call, Reply
-from tests.support.calls import execute
-from tests.support.driven_node import DrivenNode
+from tests.support.node.calls import execute
+from tests.support.node.driven_node import DrivenNode
 
 PREFIXES = [b"", b"a", b"ab", b"b", b"b\xff"]
 KEYS = [b"a", b"a1", b"ab", b"ab1", b"b", b"b1", b"b\xff1", b"c"]

@@ -27,8 +27,8 @@ from kvorum_node.storage.engine import Batch, Family
 from kvorum_node.storage.layout import ClockReading
 from kvorumpb.v1.cluster_pb2 import BackupTrailer
 from kvorumpb.v1.command_pb2 import Command, CommandBatch
-from tests.support.snapshot_files import opened, stream_of, written
-from tests.support.snapshots import hash_of
+from tests.support.node.snapshot_files import opened, stream_of, written
+from tests.support.node.snapshots import hash_of
 from tools.support.commands import put, transaction
 
 RECORDS = 300

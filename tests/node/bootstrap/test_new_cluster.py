@@ -35,8 +35,8 @@ from kvorum_node.storage.memory import MemoryEngine
 from kvorum_node.storage.raft_log import RaftLogStore
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, Transaction, TransactionResult
 from tests.support.eventually import DEADLINE_SECONDS
-from tests.support.snapshot_files import file_of, header_of, opened, trailer_of, written
-from tests.support.snapshots import hash_of, snapshot_of
+from tests.support.node.snapshot_files import file_of, header_of, opened, trailer_of, written
+from tests.support.node.snapshots import hash_of, snapshot_of
 from tools.support.commands import (
     at_revision,
     get,

@@ -19,8 +19,8 @@ from kvorumpb.v1.namespace_pb2 import (
     DropNamespace,
 )
 from tests.support.eventually import eventually
-from tests.support.node_group import NEWEST, NodeGroup
-from tests.support.state_files import databases_in
+from tests.support.node.node_group import NEWEST, NodeGroup
+from tests.support.node.state_files import databases_in
 
 
 async def put(nodes: NodeGroup, namespace: str, value: bytes) -> None:

@@ -23,7 +23,7 @@ from kvorum_node.raft.types import GroupId, NodeId, member_id
 from kvorumpb.v1.kv_pb2 import Call, PutRequest
 from kvorumpb.v1.namespace_pb2 import Catalogue, GetNamespacesRequest
 from tests.support.eventually import eventually
-from tests.support.moves import (
+from tests.support.node.moves import (
     catalogue_of,
     holders,
     join,
@@ -35,7 +35,7 @@ from tests.support.moves import (
     set_replicas,
     writing,
 )
-from tests.support.node_group import NEWEST, Member, NodeGroup
+from tests.support.node.node_group import NEWEST, Member, NodeGroup
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.
 pytestmark = pytest.mark.asyncio(loop_scope="session")

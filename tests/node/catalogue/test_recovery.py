@@ -22,7 +22,7 @@ from kvorumpb.v1.namespace_pb2 import (
     RecoverGroup,
 )
 from tests.support.eventually import eventually
-from tests.support.node_group import NEWEST, NodeGroup
+from tests.support.node.node_group import NEWEST, NodeGroup
 
 SHOP = GroupId(2)
 

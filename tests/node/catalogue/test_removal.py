@@ -11,8 +11,16 @@ from kvorum_node.group.timing import Timing
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import GroupId
 from tests.support.eventually import eventually
-from tests.support.moves import catalogue_of, drop, holders, join, pause_moves, result_of, writing
-from tests.support.node_group import NEWEST, NodeGroup
+from tests.support.node.moves import (
+    catalogue_of,
+    drop,
+    holders,
+    join,
+    pause_moves,
+    result_of,
+    writing,
+)
+from tests.support.node.node_group import NEWEST, NodeGroup
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -39,9 +39,9 @@ from kvorumpb.v1.command_pb2 import Command, CommandBatch, SetAccess
 from kvorumpb.v1.kv_pb2 import Call, GetRequest, PutRequest, RegisterClientRequest
 from kvorumpb.v1.namespace_pb2 import Catalogue, CatalogueGroup, CreateNamespace
 from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually
-from tests.support.node_group import NEWEST, Member, NodeGroup
-from tests.support.secured import secured_node
-from tests.support.state_files import databases_in
+from tests.support.node.node_group import NEWEST, Member, NodeGroup
+from tests.support.node.secured import secured_node
+from tests.support.node.state_files import databases_in
 
 Parts = Sequence[SaveSnapshotResponse]
 SECRET = "a-user-of-the-source"

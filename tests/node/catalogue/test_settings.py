@@ -12,7 +12,7 @@ from kvorum_node.raft.types import GroupId
 from kvorumpb.v1.kv_pb2 import Call, DeleteRequest, PutRequest
 from kvorumpb.v1.namespace_pb2 import NamespaceSettings
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.node_group import NEWEST, NodeGroup
+from tests.support.node.node_group import NEWEST, NodeGroup
 
 VALUE = Random(0).randbytes(400_000)
 """While RocksDB flushes, the measured size of a namespace can be too large by half of this."""

@@ -19,9 +19,9 @@ from typing import Any
 from kvorum_node.storage import checkpoint, data_directory
 from kvorum_node.storage.checkpoint import CheckpointWriter
 from kvorum_node.storage.rocks import RocksEngine
-from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
-from tests.support.state_files import databases_in, open_storage, receive
+from tests.support.node.driven_node import DrivenNode
+from tests.support.node.state_files import databases_in, open_storage, receive
 
 STEPS = (
     (CheckpointWriter, "write"),

@@ -14,11 +14,11 @@ from kvorum_node.raft.types import Entry, Index
 from kvorum_node.storage.engine import Family
 from kvorum_node.storage.memory import MemoryEngine
 from kvorumpb.v1.command_pb2 import DeleteRangeOperation, KeyRange, Operation
-from tests.support.driven_node import GROUP, DrivenNode
 from tests.support.eventually import eventually
-from tests.support.raft_messages import append, heartbeat
-from tests.support.scripted_disk import ScriptedDisk
-from tests.support.watched_machine import on_transitions
+from tests.support.node.driven_node import GROUP, DrivenNode
+from tests.support.node.scripted_disk import ScriptedDisk
+from tests.support.node.watched_machine import on_transitions
+from tests.support.raft.raft_messages import append, heartbeat
 from tools.support.commands import add, entry, put, transaction
 
 DELETE_RANGE = Operation(

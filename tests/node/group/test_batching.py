@@ -6,10 +6,10 @@ from kvorum_node.observability.readiness import Readiness
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import Demand
 from kvorumpb.v1.kv_pb2 import STALE, Call, GetRequest
-from tests.support.calls import execute
 from tests.support.eventually import eventually
-from tests.support.node_group import NodeGroup
-from tests.support.watch_client import Client
+from tests.support.node.calls import execute
+from tests.support.node.node_group import NodeGroup
+from tests.support.node.watch_client import Client
 
 
 async def test_reads_and_watches_end_the_batching_but_probes_do_not(

@@ -21,9 +21,10 @@ from kvorum_node.raft.messages import (
 from kvorum_node.raft.types import GroupId, NodeId, Settings
 from kvorum_node.storage.data_directory import Storage
 from kvorumpb.v1.command_pb2 import CommandBatch
-from tests.support.driven_node import DrivenNode, may_fail
 from tests.support.eventually import eventually
-from tests.support.raft_messages import (
+from tests.support.node.driven_node import DrivenNode, may_fail
+from tests.support.node.scripted_disk import ScriptedDisk
+from tests.support.raft.raft_messages import (
     accepted,
     append,
     entries,
@@ -31,7 +32,6 @@ from tests.support.raft_messages import (
     heartbeat_reply,
     request_vote,
 )
-from tests.support.scripted_disk import ScriptedDisk
 from tools.support.commands import add, put
 
 FULL = StorageError("cannot write: No space left on device")

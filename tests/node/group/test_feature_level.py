@@ -10,7 +10,7 @@ from kvorum_node.embedded import EmbeddedNode
 from kvorum_node.group.feature_level import Report
 from kvorum_node.machine import levels
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.node_group import Member, NodeGroup
+from tests.support.node.node_group import Member, NodeGroup
 
 NEWEST = Report.of_this_version()
 SILENT = Report()

@@ -30,9 +30,10 @@ from kvorum_node.raft.messages import (
 )
 from kvorum_node.raft.types import Entry, EntryKind, GroupId, Index, NodeId, Settings, Term
 from kvorumpb.v1.command_pb2 import CommandBatch
-from tests.support.driven_node import DrivenNode, may_fail
 from tests.support.eventually import eventually
-from tests.support.raft_messages import (
+from tests.support.node.driven_node import DrivenNode, may_fail
+from tests.support.node.scripted_disk import ScriptedDisk
+from tests.support.raft.raft_messages import (
     accepted,
     append,
     entries,
@@ -41,7 +42,6 @@ from tests.support.raft_messages import (
     timeout_now,
     vote,
 )
-from tests.support.scripted_disk import ScriptedDisk
 from tools.support.commands import add, put
 
 ELECTION_TICKS = Settings().election_ticks

@@ -14,9 +14,9 @@ from kvorum_node.storage.data_directory import Identity, Storage
 from kvorum_node.storage.engine import Family
 from kvorum_node.storage.layout import ClockReading
 from kvorumpb.v1.command_pb2 import CommandBatch, Operation, PutOperation
-from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
-from tests.support.raft_messages import append, entries, heartbeat
+from tests.support.node.driven_node import DrivenNode
+from tests.support.raft.raft_messages import append, entries, heartbeat
 from tools.support.commands import put
 
 HOUR_MS = 3_600_000

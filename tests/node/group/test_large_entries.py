@@ -7,9 +7,9 @@ import pytest
 from kvorum import limits
 from kvorum.errors import NotLeader, Overloaded
 from kvorum_node.raft.messages import AppendEntries
-from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
-from tests.support.raft_messages import heartbeat
+from tests.support.node.driven_node import DrivenNode
+from tests.support.raft.raft_messages import heartbeat
 from tools.support.commands import put
 
 LARGE = bytes(limits.MAX_BATCH_BYTES + 1)

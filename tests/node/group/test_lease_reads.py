@@ -5,8 +5,8 @@ import asyncio
 import pytest
 
 from kvorum_node.raft.messages import Heartbeat
-from tests.support.driven_node import NEVER_SECONDS, DrivenNode, may_fail
-from tests.support.raft_messages import heartbeat_reply
+from tests.support.node.driven_node import NEVER_SECONDS, DrivenNode, may_fail
+from tests.support.raft.raft_messages import heartbeat_reply
 from tools.support.commands import put
 
 

@@ -18,10 +18,10 @@ from kvorumpb.v1.command_pb2 import (
     Transaction,
 )
 from kvorumpb.v1.kv_pb2 import LEASE, Call, GetRequest, Reply
-from tests.support.calls import ask_one, error_of, get
-from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
-from tests.support.raft_messages import append, entries, heartbeat, heartbeat_reply
+from tests.support.node.calls import ask_one, error_of, get
+from tests.support.node.driven_node import DrivenNode
+from tests.support.raft.raft_messages import append, entries, heartbeat, heartbeat_reply
 from tools.support.commands import put
 
 MINUTE = 60_000

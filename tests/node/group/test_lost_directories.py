@@ -27,8 +27,8 @@ from kvorum_node.raft.types import GroupId, Index, NodeId, Position, Term
 from kvorum_node.storage.known_peers import KnownPeers
 from kvorumpb.v1 import raft_pb2
 from tests.support.eventually import eventually
-from tests.support.node_group import Member, NodeGroup, until_accepted
-from tests.support.raft_messages import heartbeat
+from tests.support.node.node_group import Member, NodeGroup, until_accepted
+from tests.support.raft.raft_messages import heartbeat
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -19,11 +19,11 @@ from kvorum_node.raft.messages import AppendEntriesReply, Heartbeat, HeartbeatRe
 from kvorum_node.raft.types import Demand, GroupId, NodeId
 from kvorumpb.v1.kv_pb2 import Call, PutRequest
 from kvorumpb.v1.raft_pb2 import PeerMessage
-from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
-from tests.support.node_group import NEWEST, Member, NodeGroup
-from tests.support.raft_group import Host
-from tests.support.scripted_disk import ScriptedDisk
+from tests.support.node.driven_node import DrivenNode
+from tests.support.node.node_group import NEWEST, Member, NodeGroup
+from tests.support.node.scripted_disk import ScriptedDisk
+from tests.support.raft.raft_group import Host
 from tools.support.commands import put
 
 

@@ -15,8 +15,8 @@ from kvorum.errors import (
 from kvorum_node.group.timing import Timing
 from kvorum_node.raft.types import DEFAULT_GROUP, NodeId
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.node_group import TIMING, Member, NodeGroup, until_accepted
-from tests.support.raft_messages import request_vote
+from tests.support.node.node_group import TIMING, Member, NodeGroup, until_accepted
+from tests.support.raft.raft_messages import request_vote
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -16,9 +16,9 @@ from kvorumpb.v1.command_pb2 import (
     TransactionResult,
 )
 from kvorumpb.v1.kv_pb2 import Call, PutRequest, Reply, TxnRequest
-from tests.support.calls import execute
-from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
+from tests.support.node.calls import execute
+from tests.support.node.driven_node import DrivenNode
 from tools.support import commands
 
 A, B = Operation(get=GetOperation(key=b"a")), Operation(get=GetOperation(key=b"b"))

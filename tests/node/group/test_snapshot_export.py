@@ -35,9 +35,9 @@ from kvorum_node.storage.engine import Batch, Family
 from kvorum_node.storage.memory import MemoryEngine
 from kvorumpb.v1.cluster_pb2 import SaveSnapshotRequest, SaveSnapshotResponse
 from tests.support.eventually import eventually
-from tests.support.node_group import Member, NodeGroup
-from tests.support.snapshot_files import opened
-from tests.support.snapshots import hash_of
+from tests.support.node.node_group import Member, NodeGroup
+from tests.support.node.snapshot_files import opened
+from tests.support.node.snapshots import hash_of
 
 pytestmark = pytest.mark.slow
 

@@ -24,12 +24,12 @@ from kvorum_node.storage.layout import ClockReading, Space
 from kvorum_node.storage.memory import MemoryEngine
 from kvorum_node.storage.raft_log import RaftLogStore
 from kvorum_node.storage.rocks import RocksEngine
-from tests.support.driven_node import GROUP, DrivenNode
 from tests.support.eventually import eventually
-from tests.support.node_group import Member, NodeGroup
-from tests.support.raft_messages import heartbeat
-from tests.support.snapshots import contents, hash_of, snapshot_of, stage
-from tests.support.state_files import databases_in, files_at, fill, open_storage, receive
+from tests.support.node.driven_node import GROUP, DrivenNode
+from tests.support.node.node_group import Member, NodeGroup
+from tests.support.node.snapshots import contents, hash_of, snapshot_of, stage
+from tests.support.node.state_files import databases_in, files_at, fill, open_storage, receive
+from tests.support.raft.raft_messages import heartbeat
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.
 pytestmark = pytest.mark.asyncio(loop_scope="session")

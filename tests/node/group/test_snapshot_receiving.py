@@ -14,11 +14,11 @@ from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.messages import AppendEntries, AppendEntriesReply
 from kvorum_node.raft.types import Index, NodeId, Position, Term
 from kvorum_node.storage.memory import MemoryEngine
-from tests.support.driven_node import GROUP, DrivenNode, may_fail
 from tests.support.eventually import eventually
-from tests.support.raft_messages import append, heartbeat
-from tests.support.scripted_disk import ScriptedDisk
-from tests.support.snapshots import hash_of, snapshot_of
+from tests.support.node.driven_node import GROUP, DrivenNode, may_fail
+from tests.support.node.scripted_disk import ScriptedDisk
+from tests.support.node.snapshots import hash_of, snapshot_of
+from tests.support.raft.raft_messages import append, heartbeat
 from tools.support.commands import entry, put, transaction
 
 N1, N2, N3 = NodeId(1), NodeId(2), NodeId(3)

@@ -13,11 +13,11 @@ from kvorum_node.machine import SnapshotReader
 from kvorum_node.raft.configuration import Configuration, Remove
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import Index, NodeId, Position, Term
-from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
-from tests.support.raft_messages import accepted, heartbeat, heartbeat_reply, rejected
-from tests.support.scripted_disk import ScriptedDisk
-from tests.support.snapshots import snapshot_of
+from tests.support.node.driven_node import DrivenNode
+from tests.support.node.scripted_disk import ScriptedDisk
+from tests.support.node.snapshots import snapshot_of
+from tests.support.raft.raft_messages import accepted, heartbeat, heartbeat_reply, rejected
 from tools.support.commands import put
 
 N1, N2, N3 = NodeId(1), NodeId(2), NodeId(3)

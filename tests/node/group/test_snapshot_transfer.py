@@ -12,7 +12,7 @@ from kvorum_node.group.snapshots.stream import Chunk, Header
 from kvorum_node.node import Node
 from kvorum_node.raft.types import Index, NodeId
 from tests.support.eventually import eventually
-from tests.support.node_group import TIMING, Member, NodeGroup
+from tests.support.node.node_group import TIMING, Member, NodeGroup
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]

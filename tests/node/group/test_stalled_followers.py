@@ -7,8 +7,8 @@ from kvorum_node.group.stalled_followers import (
     STALLED_SECONDS,
     StalledFollowers,
 )
-from tests.support.raft_group import Host
-from tests.support.raft_messages import accepted, heartbeat_reply, rejected
+from tests.support.raft.raft_group import Host
+from tests.support.raft.raft_messages import accepted, heartbeat_reply, rejected
 
 SOON = STALLED_SECONDS - 1
 

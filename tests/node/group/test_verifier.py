@@ -20,9 +20,9 @@ from kvorum_node.raft.types import Index, NodeId, node_name
 from kvorum_node.storage.engine import Batch, Family
 from kvorumpb.v1.cluster_pb2 import GetVerificationResponse, VerifyRequest, VerifyResponse
 from kvorumpb.v1.command_pb2 import Command, Record, Verdict, Verification
-from tests.support import calls
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.node_group import Member, NodeGroup
+from tests.support.node import calls
+from tests.support.node.node_group import Member, NodeGroup
 
 SAME = VerifyResponse.MemberHash.SAME
 CORRUPT = VerifyResponse.MemberHash.CORRUPT

@@ -14,7 +14,7 @@ from kvorum_node.storage.engine import is_damage
 from kvorum_node.storage.rocks.errors import storage_error
 from kvorumpb.v1.namespace_pb2 import NodeReport
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.node_group import NEWEST, Member, NodeGroup
+from tests.support.node.node_group import NEWEST, Member, NodeGroup
 
 KEYS = [f"k{number:03}" for number in range(100)]
 

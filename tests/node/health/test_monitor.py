@@ -14,7 +14,7 @@ from kvorum_node.health import monitor
 from kvorum_node.raft.types import DEFAULT_GROUP
 from kvorumpb.v1.namespace_pb2 import DiskReport
 from tests.support.eventually import eventually
-from tests.support.node_group import NEWEST, NodeGroup
+from tests.support.node.node_group import NEWEST, NodeGroup
 
 FAST_DISK = DiskReport(sync_seconds=0.003, stall_seconds=0)
 

@@ -11,7 +11,7 @@ import pytest
 
 from kvorum_node.machine import Machine
 from kvorum_node.storage.engine import Engine
-from tests.support.machine_disks import GROUP, Disk, MemoryDisk, RocksDisk
+from tests.support.node.machine_disks import GROUP, Disk, MemoryDisk, RocksDisk
 
 
 @pytest.fixture(params=["memory", pytest.param("rocks", marks=pytest.mark.slow)])

@@ -6,8 +6,8 @@ from kvorum_node.raft.types import Entry, EntryKind, Index, Term
 from kvorum_node.storage.memory import MemoryEngine
 from kvorumpb.v1.access_pb2 import AccessRules
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, SetAccess
-from tests.support.machine_disks import GROUP, Disk
-from tests.support.snapshots import hash_of, snapshot_of, stage
+from tests.support.node.machine_disks import GROUP, Disk
+from tests.support.node.snapshots import hash_of, snapshot_of, stage
 from tools.support.commands import put, run_one
 
 

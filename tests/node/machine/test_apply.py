@@ -9,7 +9,7 @@ from kvorum_node.storage import layout
 from kvorum_node.storage.engine import Batch, Engine, Family
 from kvorum_node.storage.memory import MemoryEngine
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, Verdict, Verification
-from tests.support.watched_machine import on_applied, on_hash
+from tests.support.node.watched_machine import on_applied, on_hash
 from tools.support.commands import add, delete, entry, get, noop, put, run_one, transaction
 
 GROUP = GroupId(1)

@@ -26,7 +26,7 @@ from kvorumpb.v1.command_pb2 import (
     RegisterClient,
     TransactionResult,
 )
-from tests.support.machine_disks import GROUP
+from tests.support.node.machine_disks import GROUP
 from tools.support.commands import (
     add,
     delete,

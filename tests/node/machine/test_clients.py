@@ -23,10 +23,10 @@ from kvorumpb.v1.command_pb2 import (
     RegisterClient,
     TransactionResult,
 )
-from tests.support.machine_disks import Disk
+from tests.support.node.machine_disks import Disk
+from tests.support.node.snapshots import snapshot_of, stage
+from tests.support.node.watched_machine import on_transitions
 from tests.support.seeds import seeds
-from tests.support.snapshots import snapshot_of, stage
-from tests.support.watched_machine import on_transitions
 from tools.support.commands import (
     add,
     at_revision,

@@ -23,8 +23,8 @@ from kvorumpb.v1.command_pb2 import (
     Record,
     Verification,
 )
+from tests.support.node.watched_machine import on_hash
 from tests.support.seeds import seeds
-from tests.support.watched_machine import on_hash
 from tools.support.commands import (
     add,
     delete,

@@ -12,7 +12,7 @@ from kvorum_node.storage.engine import Family
 from kvorum_node.storage.rocks import RocksEngine, Role
 from kvorumpb.v1.command_pb2 import GrantLeaseOperation, KeyRange, Operation
 from kvorumpb.v1.kv_pb2 import ListRequest, ListResponse
-from tests.support.machine_disks import GROUP, CountingEngine
+from tests.support.node.machine_disks import GROUP, CountingEngine
 from tools.support.commands import delete, put, run, run_one, sweep, touch, transaction
 
 

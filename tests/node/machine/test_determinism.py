@@ -10,8 +10,8 @@ from kvorum_node.storage import layout
 from kvorum_node.storage.engine import Engine, Family
 from kvorum_node.storage.memory import MemoryEngine
 from kvorumpb.v1.command_pb2 import TransactionResult
+from tests.support.node.snapshots import hash_of
 from tests.support.seeds import seeds
-from tests.support.snapshots import hash_of
 from tools.support.commands import random_entries
 
 GROUP = GroupId(1)

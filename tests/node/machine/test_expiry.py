@@ -21,7 +21,7 @@ from kvorumpb.v1.command_pb2 import (
     TransactionResult,
 )
 from kvorumpb.v1.kv_pb2 import ListRequest
-from tests.support.watched_machine import on_transitions
+from tests.support.node.watched_machine import on_transitions
 from tools.support.commands import delete, get, put, run_one
 
 

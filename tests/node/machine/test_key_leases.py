@@ -9,8 +9,8 @@ from kvorum_node.machine.steps import advance, always, complete
 from kvorum_node.storage.layout import EventKind
 from kvorum_node.storage.memory import MemoryEngine
 from kvorumpb.v1.command_pb2 import Check, GrantLeaseOperation, Operation, OperationError
-from tests.support.machine_disks import GROUP
-from tests.support.snapshots import hash_of, snapshot_of, stage
+from tests.support.node.machine_disks import GROUP
+from tests.support.node.snapshots import hash_of, snapshot_of, stage
 from tools.support.commands import entry, indexed, put, run, run_one, transaction
 
 

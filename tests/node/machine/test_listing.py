@@ -14,7 +14,7 @@ from kvorum_node.machine import Machine, listing
 from kvorum_node.raft.types import GroupId
 from kvorumpb.v1.command_pb2 import KeyRange, Operation, Record
 from kvorumpb.v1.kv_pb2 import IndexSelection, ListRequest, ListResponse
-from tests.support.machine_disks import CountingEngine
+from tests.support.node.machine_disks import CountingEngine
 from tools.support.commands import (
     KEYS,
     compact,

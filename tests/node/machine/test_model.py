@@ -56,8 +56,8 @@ from kvorumpb.v1.command_pb2 import (
     TransactionResult,
 )
 from kvorumpb.v1.kv_pb2 import ListRequest
-from tests.support.machine_disks import GROUP, Disk, MemoryDisk, RocksDisk
-from tests.support.watched_machine import on_transitions
+from tests.support.node.machine_disks import GROUP, Disk, MemoryDisk, RocksDisk
+from tests.support.node.watched_machine import on_transitions
 from tools.model import leases as lease_model
 from tools.model import store
 from tools.model.store import Model

@@ -12,7 +12,7 @@ from kvorum_node.machine import Machine, history, listing, past
 from kvorum_node.raft.types import GroupId
 from kvorumpb.v1.command_pb2 import KeyRange, Record
 from kvorumpb.v1.kv_pb2 import ListRequest, ListResponse
-from tests.support.machine_disks import CountingEngine
+from tests.support.node.machine_disks import CountingEngine
 from tests.support.seeds import seeds
 from tools.support.commands import (
     KEYS,

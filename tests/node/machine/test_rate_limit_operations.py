@@ -27,9 +27,9 @@ from kvorumpb.v1.command_pb2 import (
     Transaction,
     TransactionResult,
 )
-from tests.support.machine_disks import GROUP, Disk
+from tests.support.node.machine_disks import GROUP, Disk
+from tests.support.node.watched_machine import on_transitions
 from tests.support.seeds import seeds
-from tests.support.watched_machine import on_transitions
 from tools.support.commands import add, entry, exists, get, put, transaction
 
 LOG, COUNTER, GCRA = RateLimit.SLIDING_LOG, RateLimit.SLIDING_COUNTER, RateLimit.GCRA

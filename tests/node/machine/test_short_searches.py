@@ -14,7 +14,7 @@ from kvorumpb.v1.command_pb2 import (
     Operation,
 )
 from kvorumpb.v1.kv_pb2 import ListRequest
-from tests.support.machine_disks import GROUP, CountingEngine
+from tests.support.node.machine_disks import GROUP, CountingEngine
 from tools.support.commands import delete, put, run_command, run_one, transaction
 
 MINE = KeyRange(start=b"m", end=b"n")

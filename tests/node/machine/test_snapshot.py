@@ -17,8 +17,8 @@ from kvorum_node.storage.engine import Batch, Engine, Family
 from kvorum_node.storage.memory import MemoryEngine
 from kvorum_node.storage.rocks import RocksEngine, Role
 from kvorumpb.v1.kv_pb2 import ListRequest
-from tests.support.machine_disks import CountingEngine, Disk
-from tests.support.snapshots import contents, hash_of, snapshot_of, stage, write_all
+from tests.support.node.machine_disks import CountingEngine, Disk
+from tests.support.node.snapshots import contents, hash_of, snapshot_of, stage, write_all
 from tools.support.commands import delete, entry, put, random_entries, run, run_one, transaction
 
 GROUP = GroupId(1)

@@ -21,7 +21,7 @@ from kvorumpb.v1.command_pb2 import (
     RateLimit,
     RateLimitOperation,
 )
-from tests.support.machine_disks import GROUP
+from tests.support.node.machine_disks import GROUP
 from tools.support.commands import (
     compact,
     delete,

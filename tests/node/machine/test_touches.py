@@ -8,7 +8,7 @@ from kvorum_node.storage.engine import Engine
 from kvorum_node.validation import validate_list
 from kvorumpb.v1.command_pb2 import Operation, TouchOperation
 from kvorumpb.v1.kv_pb2 import ListRequest
-from tests.support.machine_disks import GROUP
+from tests.support.node.machine_disks import GROUP
 from tools.support.commands import put, run_one
 
 

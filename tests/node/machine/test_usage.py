@@ -7,8 +7,8 @@ import pytest
 from kvorum_node.machine import Machine, victims
 from kvorum_node.machine.usage import Usage
 from kvorum_node.storage.memory import MemoryEngine
-from tests.support.machine_disks import GROUP
-from tests.support.snapshots import hash_of, snapshot_of, stage
+from tests.support.node.machine_disks import GROUP
+from tests.support.node.snapshots import hash_of, snapshot_of, stage
 from tools.support.commands import compact, delete, put, random_entries, run_one
 
 LARGE = bytes(10_000)

@@ -27,8 +27,8 @@ from kvorum_node.process.server import serve
 from kvorum_node.storage.data_directory import Storage
 from kvorumpb.v1 import kv_pb2
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.scripted_disk import ScriptedDisk
-from tests.support.served import config_at, serving, told, until_serving
+from tests.support.node.scripted_disk import ScriptedDisk
+from tests.support.node.served import config_at, serving, told, until_serving
 from tools.support.plain_http import ask, ask_now, connect, exchange, until
 from tools.support.wire_client import NOT_SERVING, SERVING, WireClient
 

@@ -1,4 +1,4 @@
-"""Tests a follower that gets heartbeats, but no entries. See also tests/e2e/test_bad_links.py."""
+"""Tests a follower that gets heartbeats, but no entries. See e2e/failures/test_bad_links.py."""
 
 import asyncio
 from collections.abc import Iterable
@@ -16,10 +16,10 @@ from kvorum_node.peers.transport import Transport
 from kvorum_node.raft.messages import AppendEntries, Message
 from kvorum_node.raft.types import GroupId, node_name
 from kvorumpb.v1.watch_pb2 import WatchRequest
+from tests.support.cluster.workload import until
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.node_group import NodeGroup
-from tests.support.served import serving
-from tests.support.workload import until
+from tests.support.node.node_group import NodeGroup
+from tests.support.node.served import serving
 from tools.support.port_forwards import unreachable
 from tools.support.wire_client import WireClient
 

@@ -15,9 +15,9 @@ from kvorum_node.raft.types import NodeId
 from kvorum_node.requests.space import Bounds, Space
 from kvorumpb.v1 import cluster_pb2, kv_pb2, watch_pb2
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.metrics import Reading, exposed_names
-from tests.support.node_group import LOG_MAX_BYTES, Member, NodeGroup
-from tests.support.served import config_at, failure, put_call, serving
+from tests.support.node.metrics import Reading, exposed_names
+from tests.support.node.node_group import LOG_MAX_BYTES, Member, NodeGroup
+from tests.support.node.served import config_at, failure, put_call, serving
 from tools.support.wire_client import WireClient
 
 # grpc.aio has one poller per process, which does not work with a second event loop.

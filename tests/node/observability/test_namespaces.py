@@ -13,8 +13,8 @@ from kvorum_node.raft.freshness import Freshness
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
 from kvorumpb.v1.kv_pb2 import Call
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.metrics import Reading
-from tests.support.node_group import NEWEST, NodeGroup, until_accepted
+from tests.support.node.metrics import Reading
+from tests.support.node.node_group import NEWEST, NodeGroup, until_accepted
 
 # grpc.aio has one poller per process, which does not work with a second event loop.
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -24,8 +24,8 @@ from kvorum_node.raft.types import Index, NodeId
 from kvorum_node.storage.data_directory import Identity, Storage
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, Transaction
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.node_group import NodeGroup
-from tests.support.scripted_disk import ScriptedDisk
+from tests.support.node.node_group import NodeGroup
+from tests.support.node.scripted_disk import ScriptedDisk
 from tools.support.commands import put
 
 ENOUGH_CHECKS = round(STUCK_SECONDS / CHECK_SECONDS)

@@ -9,7 +9,7 @@ import pytest
 from kvorum.security.certificates import CertificateDirectory, Kind
 from kvorum.security.connection import Security
 from kvorum_node.peers.security import PeerSecurity
-from tests.support.secured import Certificates
+from tests.support.node.secured import Certificates
 
 
 @pytest.fixture

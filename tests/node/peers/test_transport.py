@@ -25,8 +25,8 @@ from kvorum_node.storage.data_directory import Identity
 from kvorum_node.storage.known_peers import KnownPeers
 from kvorumpb.v1 import raft_pb2
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.node_group import is_connected
-from tests.support.raft_messages import append, entries, heartbeat
+from tests.support.node.node_group import is_connected
+from tests.support.raft.raft_messages import append, entries, heartbeat
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -25,8 +25,8 @@ from kvorum_node.config import NodeConfig
 from kvorum_node.node import Node
 from kvorum_node.process import server
 from kvorum_node.process.certificates import NodeCertificate
-from tests.support.secured import Certificates, secured_node
-from tests.support.served import config_at
+from tests.support.node.secured import Certificates, secured_node
+from tests.support.node.served import config_at
 
 
 @pytest.fixture

@@ -20,9 +20,9 @@ from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.process import certificates as process_certificates
 from kvorum_node.process.certificates import NodeCertificate
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.foreign_certificates import CLIENT, SERVER, create_ca, issue
-from tests.support.secured import Certificates
-from tests.support.served import config_at, serving
+from tests.support.node.foreign_certificates import CLIENT, SERVER, create_ca, issue
+from tests.support.node.secured import Certificates
+from tests.support.node.served import config_at, serving
 
 
 @pytest.mark.parametrize(

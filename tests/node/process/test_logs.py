@@ -8,9 +8,9 @@ from collections.abc import Iterator
 import pytest
 
 from kvorum_node.process import logs
-from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
-from tests.support.raft_messages import heartbeat
+from tests.support.node.driven_node import DrivenNode
+from tests.support.raft.raft_messages import heartbeat
 
 TIME = r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d+Z"
 

@@ -17,8 +17,8 @@ from kvorum_node.node import Node
 from kvorum_node.process.exposure import find_warnings
 from kvorum_node.process.shared_port import SharedPort
 from tests.support.eventually import DEADLINE_SECONDS
-from tests.support.secured import create_certificates
-from tests.support.served import config_at, serving
+from tests.support.node.secured import create_certificates
+from tests.support.node.served import config_at, serving
 
 
 async def test_clients_with_and_without_tls_share_a_port(tmp_path: Path) -> None:

@@ -31,7 +31,7 @@ from kvorum_node.process.server import serve
 from kvorumpb.v1 import cluster_pb2, kv_pb2, raft_pb2
 from kvorumpb.v1.command_pb2 import Operation, PutOperation, Transaction
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.served import config_at, failure, put_call, serving, told, until_serving
+from tests.support.node.served import config_at, failure, put_call, serving, told, until_serving
 from tools.support.wire_client import NOT_SERVING, SERVING, WireClient, details
 
 # grpc.aio has one poller per process, which does not work with a second event loop.

@@ -7,8 +7,8 @@ import pytest
 from kvorum_node.raft.configuration import AddLearner
 from kvorum_node.raft.messages import AppendEntries, Message
 from kvorum_node.raft.types import Demand, NodeId
-from tests.support.raft_group import HEARTBEAT_TICKS, SETTINGS, Group, Host
-from tests.support.raft_messages import append, heartbeat
+from tests.support.raft.raft_group import HEARTBEAT_TICKS, SETTINGS, Group, Host
+from tests.support.raft.raft_messages import append, heartbeat
 
 
 def busy_group(voters: int = 3, *, readers_at: int = 1) -> Group:

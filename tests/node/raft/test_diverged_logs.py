@@ -6,8 +6,8 @@ Raft cannot repair such a log. The member must report the error, and not look li
 import pytest
 
 from kvorum_node.raft.types import LogDiverged
-from tests.support.raft_group import Host
-from tests.support.raft_messages import accepted, append, heartbeat
+from tests.support.raft.raft_group import Host
+from tests.support.raft.raft_messages import accepted, append, heartbeat
 
 
 def test_a_member_that_has_lost_acknowledged_entries_stops() -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from kvorum_node.raft.messages import AppendEntries, Message, RequestVote, TimeoutNow
 from kvorum_node.raft.types import NodeId, NotLeading
-from tests.support.raft_group import (
+from tests.support.raft.raft_group import (
     ELECTION_TICKS,
     HEARTBEAT_TICKS,
     Group,
@@ -14,7 +14,7 @@ from tests.support.raft_group import (
     is_follower,
     is_leader,
 )
-from tests.support.raft_messages import (
+from tests.support.raft.raft_messages import (
     append,
     entries,
     heartbeat,

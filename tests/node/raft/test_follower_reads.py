@@ -9,8 +9,8 @@ from kvorum_node.raft.configuration import AddLearner
 from kvorum_node.raft.messages import Heartbeat, ReadIndexRequest
 from kvorum_node.raft.read_index import FollowerRequest, ReadState
 from kvorum_node.raft.types import Index, NodeId, NotLeading
-from tests.support.raft_group import Host, as_leader, rounds_asked
-from tests.support.raft_messages import (
+from tests.support.raft.raft_group import Host, as_leader, rounds_asked
+from tests.support.raft.raft_messages import (
     append,
     heartbeat,
     heartbeat_reply,

@@ -5,8 +5,8 @@ from dataclasses import replace
 from kvorum_node.raft.freshness import MAX_PROMISES, Freshness
 from kvorum_node.raft.messages import Heartbeat, HeartbeatReply
 from kvorum_node.raft.types import Index, NodeId
-from tests.support.raft_group import HEARTBEAT_TICKS, Group, Host
-from tests.support.raft_messages import append, heartbeat
+from tests.support.raft.raft_group import HEARTBEAT_TICKS, Group, Host
+from tests.support.raft.raft_messages import append, heartbeat
 
 
 def follower(*, clock: int) -> Host:

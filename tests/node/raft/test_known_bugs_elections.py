@@ -10,14 +10,14 @@ from kvorum_node.raft import candidate
 from kvorum_node.raft.configuration import Remove
 from kvorum_node.raft.messages import TimeoutNow
 from kvorum_node.raft.types import NodeId
-from tests.support.raft_group import (
+from tests.support.raft.raft_group import (
     ELECTION_TICKS,
     HEARTBEAT_TICKS,
     Group,
     is_candidate,
     is_follower,
 )
-from tests.support.raft_messages import heartbeat, timeout_now, whole
+from tests.support.raft.raft_messages import heartbeat, timeout_now, whole
 
 
 def test_a_member_that_was_cut_off_does_not_disrupt() -> None:

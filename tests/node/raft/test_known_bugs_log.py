@@ -14,8 +14,8 @@ import pytest
 
 from kvorum_node.raft.progress import ProgressState
 from kvorum_node.raft.types import Index, NodeId
-from tests.support.raft_group import ELECTION_TICKS, Host, as_leader
-from tests.support.raft_messages import (
+from tests.support.raft.raft_group import ELECTION_TICKS, Host, as_leader
+from tests.support.raft.raft_messages import (
     accepted,
     append,
     install_snapshot,

@@ -9,7 +9,7 @@ import pytest
 from kvorum_node.raft.configuration import AddLearner, Remove
 from kvorum_node.raft.messages import RequestVote
 from kvorum_node.raft.types import ChangeRefused, NodeId, NotLeading
-from tests.support.raft_group import (
+from tests.support.raft.raft_group import (
     ELECTION_TICKS,
     Group,
     Host,
@@ -17,7 +17,7 @@ from tests.support.raft_group import (
     is_leader,
     rounds_asked,
 )
-from tests.support.raft_messages import accepted, heartbeat_reply
+from tests.support.raft.raft_messages import accepted, heartbeat_reply
 
 
 def test_no_member_changes_before_an_entry_of_the_leaders_own_term_is_committed() -> None:

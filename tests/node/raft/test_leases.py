@@ -5,8 +5,8 @@ import pytest
 from kvorum_node.raft.configuration import Remove
 from kvorum_node.raft.messages import Heartbeat, RequestVoteReply, TimeoutNow
 from kvorum_node.raft.types import NodeId, Settings
-from tests.support.raft_group import ELECTION_TICKS, Group, Host, is_follower
-from tests.support.raft_messages import (
+from tests.support.raft.raft_group import ELECTION_TICKS, Group, Host, is_follower
+from tests.support.raft.raft_messages import (
     heartbeat,
     heartbeat_reply,
     request_vote,

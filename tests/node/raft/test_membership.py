@@ -19,8 +19,8 @@ from kvorum_node.raft.configuration import (
 from kvorum_node.raft.messages import AppendEntries, TimeoutNow
 from kvorum_node.raft.quorum import is_quorum
 from kvorum_node.raft.types import ChangeRefused, Entry, EntryKind, Index, NodeId, NotLeading, Term
-from tests.support.raft_group import ELECTION_TICKS, Host, as_leader, is_follower
-from tests.support.raft_messages import accepted, append, heartbeat_reply, whole
+from tests.support.raft.raft_group import ELECTION_TICKS, Host, as_leader, is_follower
+from tests.support.raft.raft_messages import accepted, append, heartbeat_reply, whole
 
 N1, N2, N3, N4, N5 = (NodeId(node) for node in range(1, 6))
 

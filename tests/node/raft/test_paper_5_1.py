@@ -3,8 +3,8 @@
 import pytest
 
 from kvorum_node.raft.messages import Message
-from tests.support.raft_group import Host, is_candidate, is_follower, is_leader
-from tests.support.raft_messages import (
+from tests.support.raft.raft_group import Host, is_candidate, is_follower, is_leader
+from tests.support.raft.raft_messages import (
     accepted,
     append,
     heartbeat,

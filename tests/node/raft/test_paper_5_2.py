@@ -13,7 +13,7 @@ import pytest
 
 from kvorum_node.raft.messages import Heartbeat, RequestVote
 from kvorum_node.raft.types import Settings
-from tests.support.raft_group import (
+from tests.support.raft.raft_group import (
     ELECTION_TICKS,
     HEARTBEAT_TICKS,
     Host,
@@ -21,7 +21,7 @@ from tests.support.raft_group import (
     is_follower,
     is_leader,
 )
-from tests.support.raft_messages import append, heartbeat, heartbeat_reply, request_vote, vote
+from tests.support.raft.raft_messages import append, heartbeat, heartbeat_reply, request_vote, vote
 
 TWENTY_TICKS = Settings(election_ticks=20, heartbeat_ticks=2)
 

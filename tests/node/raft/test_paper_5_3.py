@@ -7,8 +7,8 @@ import pytest
 
 from kvorum_node.raft.messages import AppendEntries, Message
 from kvorum_node.raft.types import Entry, Index
-from tests.support.raft_group import Group, Host, is_leader
-from tests.support.raft_messages import (
+from tests.support.raft.raft_group import Group, Host, is_leader
+from tests.support.raft.raft_messages import (
     accepted,
     append,
     entries,

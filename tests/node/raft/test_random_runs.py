@@ -34,7 +34,7 @@ from kvorum_node.raft.types import (
     Settings,
     Term,
 )
-from tests.support.raft_group import Host
+from tests.support.raft.raft_group import Host
 
 pytestmark = pytest.mark.slow
 

@@ -3,13 +3,13 @@
 from kvorum_node.raft.messages import Heartbeat
 from kvorum_node.raft.read_index import ReadIndex, ReadState
 from kvorum_node.raft.types import Index, NodeId
-from tests.support.raft_group import (
+from tests.support.raft.raft_group import (
     HEARTBEAT_TICKS,
     Host,
     is_follower,
     rounds_asked,
 )
-from tests.support.raft_messages import heartbeat, heartbeat_reply
+from tests.support.raft.raft_messages import heartbeat, heartbeat_reply
 
 
 def answered(host: Host) -> list[tuple[tuple[int, ...], int]]:

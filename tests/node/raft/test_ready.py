@@ -11,8 +11,15 @@ import pytest
 from kvorum_node.raft.configuration import AddLearner
 from kvorum_node.raft.messages import AppendEntries, Heartbeat, Message
 from kvorum_node.raft.types import HardState, Index, NodeId, Settings, Term
-from tests.support.raft_group import ELECTION_TICKS, NO_EFFECTS, Group, Host, is_follower, is_leader
-from tests.support.raft_messages import (
+from tests.support.raft.raft_group import (
+    ELECTION_TICKS,
+    NO_EFFECTS,
+    Group,
+    Host,
+    is_follower,
+    is_leader,
+)
+from tests.support.raft.raft_messages import (
     accepted,
     append,
     entries,

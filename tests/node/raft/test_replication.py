@@ -7,8 +7,8 @@ import pytest
 from kvorum_node.raft.messages import AppendEntries, AppendEntriesReply, Heartbeat, Message
 from kvorum_node.raft.progress import ProgressState
 from kvorum_node.raft.types import Entry, Index, NodeId, Settings
-from tests.support.raft_group import ELECTION_TICKS, HEARTBEAT_TICKS, Group, Host, as_leader
-from tests.support.raft_messages import (
+from tests.support.raft.raft_group import ELECTION_TICKS, HEARTBEAT_TICKS, Group, Host, as_leader
+from tests.support.raft.raft_messages import (
     accepted,
     append,
     appends_to,

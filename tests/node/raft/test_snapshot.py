@@ -11,8 +11,8 @@ from kvorum_node.raft.log import Snapshot
 from kvorum_node.raft.messages import Heartbeat
 from kvorum_node.raft.progress import ProgressState
 from kvorum_node.raft.types import Index, NodeId
-from tests.support.raft_group import ELECTION_TICKS, Host, as_leader, is_follower
-from tests.support.raft_messages import (
+from tests.support.raft.raft_group import ELECTION_TICKS, Host, as_leader, is_follower
+from tests.support.raft.raft_messages import (
     accepted,
     append,
     appends_to,

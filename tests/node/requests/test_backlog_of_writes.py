@@ -9,8 +9,8 @@ from kvorum.errors import Overloaded, ShuttingDown
 from kvorum_node.requests import backlog, message
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorumpb.v1.kv_pb2 import STALE, Call, Reply
-from tests.support.calls import create_replies, error_of, get, put
-from tests.support.driven_node import DrivenNode
+from tests.support.node.calls import create_replies, error_of, get, put
+from tests.support.node.driven_node import DrivenNode
 
 
 class Leader(DrivenNode):

@@ -12,11 +12,11 @@ from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.translation import PendingWrite
 from kvorumpb.v1.kv_pb2 import Call, Reply, TxnRequest
-from tests.support.calls import add, create_replies, error_of, execute, get, put
-from tests.support.driven_node import NEVER_SECONDS, DrivenNode
 from tests.support.eventually import eventually
-from tests.support.node_group import NEWEST, NodeGroup
-from tests.support.raft_messages import heartbeat
+from tests.support.node.calls import add, create_replies, error_of, execute, get, put
+from tests.support.node.driven_node import NEVER_SECONDS, DrivenNode
+from tests.support.node.node_group import NEWEST, NodeGroup
+from tests.support.raft.raft_messages import heartbeat
 from tools.support import commands
 
 WEIGHT = bulk.MIN_WEIGHT

@@ -48,7 +48,8 @@ from kvorumpb.v1.kv_pb2 import (
     Reply,
     TxnRequest,
 )
-from tests.support.calls import (
+from tests.support.eventually import eventually
+from tests.support.node.calls import (
     add,
     ask,
     ask_one,
@@ -59,9 +60,8 @@ from tests.support.calls import (
     get,
     put,
 )
-from tests.support.driven_node import DrivenNode
-from tests.support.eventually import eventually
-from tests.support.raft_messages import append, heartbeat, heartbeat_reply
+from tests.support.node.driven_node import DrivenNode
+from tests.support.raft.raft_messages import append, heartbeat, heartbeat_reply
 from tools.support import commands
 
 # Every kind of call.

@@ -22,7 +22,7 @@ from kvorumpb.v1.command_pb2 import (
     TransactionResult,
 )
 from kvorumpb.v1.kv_pb2 import Call, Origin, PutRequest, RegisterClientRequest
-from tests.support.calls import add, ask, ask_one, delete, error_of, get, put
+from tests.support.node.calls import add, ask, ask_one, delete, error_of, get, put
 
 ALICE = 7
 

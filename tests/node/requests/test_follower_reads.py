@@ -16,11 +16,11 @@ from kvorum_node.requests.dispatch import Dispatcher
 from kvorumpb.v1.access_pb2 import AccessRules
 from kvorumpb.v1.command_pb2 import Operation
 from kvorumpb.v1.kv_pb2 import Call, Reply
-from tests.support.calls import ask_one, error_of, execute, get
-from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
-from tests.support.raft_messages import append, heartbeat, read_index_reply, read_index_request
-from tests.support.scripted_disk import ScriptedDisk
+from tests.support.node.calls import ask_one, error_of, execute, get
+from tests.support.node.driven_node import DrivenNode
+from tests.support.node.scripted_disk import ScriptedDisk
+from tests.support.raft.raft_messages import append, heartbeat, read_index_reply, read_index_request
 from tools.support import commands
 
 

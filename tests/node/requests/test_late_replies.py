@@ -10,11 +10,11 @@ from kvorum_node.raft.messages import AppendEntries, Heartbeat
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.message import Answer
 from kvorumpb.v1.kv_pb2 import Call, ListRequest, Reply
-from tests.support.backends import long_reads_of
-from tests.support.calls import ask, create_replies, get, put
-from tests.support.driven_node import DrivenNode
+from tests.support.client.backends import long_reads_of
 from tests.support.eventually import eventually
-from tests.support.raft_messages import heartbeat_reply
+from tests.support.node.calls import ask, create_replies, get, put
+from tests.support.node.driven_node import DrivenNode
+from tests.support.raft.raft_messages import heartbeat_reply
 from tools.support import commands
 
 

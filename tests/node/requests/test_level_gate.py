@@ -20,9 +20,9 @@ from kvorum_node.machine.commands import (
 )
 from kvorum_node.raft.types import Index
 from kvorumpb.v1.kv_pb2 import Call
-from tests.support.calls import ask_one, error_of, execute, put
 from tests.support.eventually import eventually
-from tests.support.node_group import NEWEST, NodeGroup
+from tests.support.node.calls import ask_one, error_of, execute, put
+from tests.support.node.node_group import NEWEST, NodeGroup
 
 GRANT = {"grant_lease": {"id": 1, "ttl_ms": 3_600_000}}
 

@@ -8,7 +8,7 @@ from kvorum_node.group.group import Group
 from kvorumpb.v1.command_pb2 import Operation
 from kvorumpb.v1.kv_pb2 import Call
 from tests.support.eventually import eventually
-from tests.support.node_group import Member, NodeGroup
+from tests.support.node.node_group import Member, NodeGroup
 
 HOUR, DAY = 3_600_000, 86_400_000
 

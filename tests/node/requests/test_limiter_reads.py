@@ -10,10 +10,10 @@ from kvorum.errors import InvalidArgument, NotLeader
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorumpb.v1.command_pb2 import RateLimitResult
 from kvorumpb.v1.kv_pb2 import Call
-from tests.support.calls import ask_one, error_of
-from tests.support.driven_node import DrivenNode
-from tests.support.node_group import Member, NodeGroup
-from tests.support.raft_messages import heartbeat
+from tests.support.node.calls import ask_one, error_of
+from tests.support.node.driven_node import DrivenNode
+from tests.support.node.node_group import Member, NodeGroup
+from tests.support.raft.raft_messages import heartbeat
 
 LIMIT = {
     "key": b"rate_limit:api:ann",

@@ -26,10 +26,10 @@ from kvorumpb.v1.kv_pb2 import (
     Reply,
     TxnRequest,
 )
-from tests.support.backends import long_reads_of
-from tests.support.calls import ask, ask_one, create_replies, error_of, get, put
-from tests.support.driven_node import DrivenNode
+from tests.support.client.backends import long_reads_of
 from tests.support.eventually import eventually
+from tests.support.node.calls import ask, ask_one, create_replies, error_of, get, put
+from tests.support.node.driven_node import DrivenNode
 from tools.support import commands
 
 

@@ -10,8 +10,8 @@ from kvorum_node.machine import listing, overdue
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorumpb.v1.command_pb2 import GrantLeaseOperation, Operation
 from kvorumpb.v1.kv_pb2 import LEASE, STALE, Call
-from tests.support.calls import ask_one
-from tests.support.driven_node import DrivenNode
+from tests.support.node.calls import ask_one
+from tests.support.node.driven_node import DrivenNode
 from tools.support.commands import indexed, put
 
 BEFORE_C, WITH_C = {"start": b"a", "end": b"c"}, {"start": b"c", "end": b"d"}

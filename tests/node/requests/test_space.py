@@ -34,10 +34,10 @@ from kvorumpb.v1.kv_pb2 import (
     RegisterClientRequest,
     TxnRequest,
 )
-from tests.support.calls import execute
-from tests.support.driven_node import DrivenNode
 from tests.support.eventually import eventually
-from tests.support.node_group import NodeGroup
+from tests.support.node.calls import execute
+from tests.support.node.driven_node import DrivenNode
+from tests.support.node.node_group import NodeGroup
 from tools.support.commands import add, delete, get, put, transaction
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.

@@ -7,8 +7,8 @@ import pytest
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.types import NodeId
 from kvorum_node.requests.spreading import Client, Spreader
-from tests.support.raft_group import Host
-from tests.support.raft_messages import heartbeat
+from tests.support.raft.raft_group import Host
+from tests.support.raft.raft_messages import heartbeat
 
 
 class Sessions:

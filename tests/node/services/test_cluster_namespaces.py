@@ -9,7 +9,7 @@ from kvorumpb.v1 import cluster_pb2
 from kvorumpb.v1.kv_pb2 import Call, PutRequest
 from kvorumpb.v1.namespace_pb2 import ChangeNamespacesRequest
 from tests.support.eventually import eventually
-from tests.support.node_group import NEWEST, NodeGroup
+from tests.support.node.node_group import NEWEST, NodeGroup
 
 
 async def test_an_administrator_reaches_a_namespace_through_a_node_without_a_replica() -> None:

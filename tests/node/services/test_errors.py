@@ -14,7 +14,7 @@ from kvorum.local_cluster.processes import free_ports
 from kvorum_node.services.errors import abort, fit
 from kvorumpb.v1 import cluster_pb2, kv_pb2
 from kvorumpb.v1.command_pb2 import IndexEntry
-from tests.support.served import config_at, failure, serving
+from tests.support.node.served import config_at, failure, serving
 from tools.support.wire_client import details
 
 # grpc.aio has one poller per process, which does not work with a second event loop.

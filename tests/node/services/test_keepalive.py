@@ -19,7 +19,7 @@ from kvorum.local_cluster.processes import free_ports
 from kvorum_node.config import NodeConfig
 from kvorum_node.process import ports, server
 from tests.support.eventually import eventually
-from tests.support.served import until_serving
+from tests.support.node.served import until_serving
 from tools.support.wire_client import WireClient
 
 # grpc.aio has one poller per process, which does not work with a second event loop.

@@ -14,7 +14,7 @@ from kvorum.local_cluster.processes import free_ports
 from kvorum_node.services.observer import Observer
 from kvorum_node.stats import Rpc, Stats
 from tests.support.eventually import eventually
-from tests.support.served import failure
+from tests.support.node.served import failure
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 

@@ -23,8 +23,8 @@ from kvorum.security.connection import Security
 from kvorum_node.config import NodeConfig
 from kvorumpb.v1.cluster_pb2 import GetStatusResponse, SaveSnapshotResponse
 from kvorumpb.v1.namespace_pb2 import CreateNamespace
-from tests.support.secured import Certificates, create_certificates, create_users
-from tests.support.served import failure, serving
+from tests.support.node.secured import Certificates, create_certificates, create_users
+from tests.support.node.served import failure, serving
 from tools.support.port_forwards import unreachable
 from tools.support.wire_client import WireClient
 

@@ -35,10 +35,10 @@ from kvorumpb.v1.kv_pb2 import (
     TxnRequest,
 )
 from kvorumpb.v1.namespace_pb2 import ChangeNamespacesRequest, GetNamespacesRequest, GroupReport
-from tests.support.calls import create_replies, error_of
 from tests.support.eventually import eventually
-from tests.support.node_group import NEWEST, Member, NodeGroup
-from tests.support.wire_calls import Session, Watches, in_namespace, isolate, refusal, unary
+from tests.support.node.calls import create_replies, error_of
+from tests.support.node.node_group import NEWEST, Member, NodeGroup
+from tests.support.node.wire_calls import Session, Watches, in_namespace, isolate, refusal, unary
 from tools.support.wire_client import WireClient
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")

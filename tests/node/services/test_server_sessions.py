@@ -20,7 +20,7 @@ from kvorum_node.services.session import ServerSession
 from kvorumpb.v1 import kv_pb2
 from kvorumpb.v1.command_pb2 import Transaction
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.served import config_at, failure, put_call, serving
+from tests.support.node.served import config_at, failure, put_call, serving
 from tools.support import commands
 from tools.support.wire_client import WireClient, details, replies_of
 

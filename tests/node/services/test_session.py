@@ -38,8 +38,8 @@ from kvorumpb.v1.kv_pb2 import (
     SessionResponse,
     TxnRequest,
 )
-from tests.support.driven_node import DrivenNode
 from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.node.driven_node import DrivenNode
 from tools.support import commands
 from tools.support.wire_client import in_parts
 

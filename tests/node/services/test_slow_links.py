@@ -26,8 +26,8 @@ from kvorumpb.v1.cluster_pb2 import SaveSnapshotResponse
 from kvorumpb.v1.kv_pb2 import PutRequest
 from kvorumpb.v1.namespace_pb2 import CreateNamespace
 from tests.support.eventually import eventually
-from tests.support.raft_messages import append, entries, position
-from tests.support.served import config_at, serving
+from tests.support.node.served import config_at, serving
+from tests.support.raft.raft_messages import append, entries, position
 
 # grpc.aio has one poller per process, which does not work with a second event loop.
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]

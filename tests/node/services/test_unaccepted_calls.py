@@ -9,7 +9,7 @@ import pytest
 
 from kvorum.local_cluster.processes import free_ports
 from kvorumpb.v1.kv_pb2 import GetRequest
-from tests.support.served import config_at, serving, until_serving
+from tests.support.node.served import config_at, serving, until_serving
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 

@@ -21,11 +21,11 @@ from kvorumpb.v1 import kv_pb2
 from kvorumpb.v1.command_pb2 import KeyRange
 from kvorumpb.v1.kv_pb2 import Call, PutRequest
 from kvorumpb.v1.watch_pb2 import BeginWatch, EndWatch, WatchRequest, WatchResponse
-from tests.support.calls import execute
 from tests.support.eventually import DEADLINE_SECONDS, eventually
-from tests.support.node_group import TIMING, NodeGroup
-from tests.support.served import config_at, serving, until_serving
-from tests.support.watch_client import Client, Heard, shown
+from tests.support.node.calls import execute
+from tests.support.node.node_group import TIMING, NodeGroup
+from tests.support.node.served import config_at, serving, until_serving
+from tests.support.node.watch_client import Client, Heard, shown
 from tools.support.wire_client import WireClient, details
 
 # grpc.aio has one poller per process, which does not work with a second event loop.

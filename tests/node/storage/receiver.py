@@ -21,7 +21,7 @@ from kvorum_node.storage.engine import Batch, Engine
 from kvorum_node.storage.memory import MemoryEngine
 from kvorum_node.storage.raft_log import RaftLogStore
 from kvorum_node.storage.rocks import RocksEngine, Role
-from tests.support.snapshots import snapshot_of
+from tests.support.node.snapshots import snapshot_of
 from tools.support.commands import random_entries
 
 GROUP = GroupId(1)

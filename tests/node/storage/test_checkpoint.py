@@ -21,7 +21,7 @@ from kvorum_node.storage.checkpoint import (
 from kvorum_node.storage.engine import Batch, Engine, Family
 from kvorum_node.storage.memory import MemoryEngine
 from kvorum_node.storage.rocks import RocksEngine, Role
-from tests.support.snapshot_files import stream_of
+from tests.support.node.snapshot_files import stream_of
 
 LARGE = os.urandom(limits.MAX_SNAPSHOT_CHUNK_BYTES + 1)
 

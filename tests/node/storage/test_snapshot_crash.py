@@ -33,7 +33,7 @@ from tests.node.storage.receiver import (
     machine_at,
     open_receiver,
 )
-from tests.support.snapshots import hash_of, snapshot_of, stage
+from tests.support.node.snapshots import hash_of, snapshot_of, stage
 
 ROOT = Path(__file__).parents[3]
 

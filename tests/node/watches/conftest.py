@@ -10,7 +10,7 @@ from kvorum_node.storage.engine import Engine
 from kvorum_node.storage.memory import MemoryEngine
 from kvorum_node.storage.rocks import RocksEngine, Role
 from kvorum_node.watches import WatchHub
-from tests.support.watched_machine import GROUP, Vouching, hub_of
+from tests.support.node.watched_machine import GROUP, Vouching, hub_of
 
 
 @pytest.fixture(params=["memory", pytest.param("rocks", marks=pytest.mark.slow)])

@@ -12,8 +12,8 @@ from kvorum_node.watches.cache import Cache
 from kvorum_node.watches.watch import State
 from kvorumpb.v1.command_pb2 import Operation, PutOperation
 from tests.support.eventually import eventually
-from tests.support.watch_client import Client
-from tests.support.watched_machine import write
+from tests.support.node.watch_client import Client
+from tests.support.node.watched_machine import write
 from tools.support.commands import indexed, put
 
 # Slow clients, many watches, large changes.

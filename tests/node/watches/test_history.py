@@ -9,9 +9,9 @@ from kvorum_node.storage.layout import MIN_APART_BYTES
 from kvorum_node.storage.memory import MemoryEngine
 from kvorum_node.watches import WatchHub
 from kvorumpb.v1.watch_pb2 import Change
-from tests.support.snapshots import snapshot_of, stage
-from tests.support.watch_client import Client, shown
-from tests.support.watched_machine import GROUP, Vouching, compact, write
+from tests.support.node.snapshots import snapshot_of, stage
+from tests.support.node.watch_client import Client, shown
+from tests.support.node.watched_machine import GROUP, Vouching, compact, write
 from tools.support.commands import put, run_one
 
 # History.

@@ -19,8 +19,8 @@ from kvorumpb.v1.command_pb2 import (
     Operation,
     Sweep,
 )
-from tests.support.watch_client import Client, shown
-from tests.support.watched_machine import command, put_for, write
+from tests.support.node.watch_client import Client, shown
+from tests.support.node.watched_machine import command, put_for, write
 from tools.support.commands import delete, put
 
 pytestmark = pytest.mark.slow

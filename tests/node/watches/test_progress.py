@@ -6,8 +6,8 @@ from kvorum import limits
 from kvorum_node.machine import Machine
 from kvorum_node.watches import WatchHub
 from kvorumpb.v1.watch_pb2 import RequestProgress, WatchRequest
-from tests.support.watch_client import Client
-from tests.support.watched_machine import Vouching, compact
+from tests.support.node.watch_client import Client
+from tests.support.node.watched_machine import Vouching, compact
 from tools.support.commands import put, run, run_one, transaction
 
 NEVER_MS = limits.MAX_PROGRESS_INTERVAL_MS

@@ -17,8 +17,8 @@ from kvorumpb.v1.command_pb2 import (
     TouchOperation,
 )
 from tests.support.eventually import eventually
-from tests.support.watch_client import Client, shown
-from tests.support.watched_machine import Vouching, command, hub_of, put_for, write
+from tests.support.node.watch_client import Client, shown
+from tests.support.node.watched_machine import Vouching, command, hub_of, put_for, write
 from tools.support.commands import delete, put, transaction
 
 # Changes.

@@ -17,7 +17,7 @@ from tools.sim.plan import Plan
 
 if TYPE_CHECKING:
     from kvorum_node.node import Node
-    from tools.sim.host import Host
+    from tools.sim.world.host import Host
 
 WITH_SMALL_DISKS: Final = 0.5
 """The share of the runs with namespaces in which the disks have a size."""

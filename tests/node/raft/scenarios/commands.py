@@ -50,7 +50,7 @@ from tests.node.raft.scenarios import wording
 from tests.node.raft.scenarios.arguments import Arguments
 from tests.node.raft.scenarios.golden import ScriptError
 from tests.node.raft.scenarios.story import Story
-from tests.support.raft_group import Host
+from tests.support.raft.raft_group import Host
 
 
 def new_script() -> Callable[[str], list[str]]:

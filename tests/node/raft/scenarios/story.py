@@ -22,7 +22,7 @@ from kvorum_node.raft.types import (
 from tests.node.raft.scenarios import wording
 from tests.node.raft.scenarios.arguments import Arguments
 from tests.node.raft.scenarios.golden import ScriptError
-from tests.support.raft_group import Group, Host
+from tests.support.raft.raft_group import Group, Host
 
 MAX_ROUNDS = 200
 

@@ -1,0 +1,48 @@
+"""Each script of deploy/local runs the command with its name, and is valid shell code."""
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.command_line import kvorum
+
+pytestmark = pytest.mark.slow
+
+ROOT = Path(__file__).parents[3]
+LOCAL = ROOT / "deploy/local"
+SCRIPTS = sorted(LOCAL.glob("*.sh"))
+
+COMMANDS = {
+    *("up", "status", "kill", "partition", "heal", "add", "remove", "restart"),
+    *("rolling-restart", "down"),
+}
+
+
+def test_there_is_a_script_for_each_command() -> None:
+    assert {script.stem for script in SCRIPTS} == COMMANDS
+
+
+@pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
+def test_a_script_runs_the_command_with_its_name(script: Path, tmp_path: Path) -> None:
+    stub = tmp_path / "a kvorum"
+    stub.write_text('#!/bin/sh\nprintf "%s\\n" "$@"\nexit 7\n')
+    stub.chmod(0o755)
+    ran = subprocess.run(
+        [script, "n1", "two words"],
+        capture_output=True,
+        text=True,
+        check=False,
+        env={**os.environ, "KVORUM": str(stub)},
+        cwd=tmp_path,
+    )
+    assert ran.stdout.splitlines() == ["cluster", script.stem, "n1", "two words"]
+    assert (ran.returncode, ran.stderr) == (7, "")
+
+
+@pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
+def test_a_script_documents_its_usage(script: Path) -> None:
+    assert f"`{script.name}" in script.read_text().splitlines()[1]
+    helped = kvorum("cluster", script.stem, "--help")
+    assert f"Usage: kvorum cluster {script.stem} " in helped.out

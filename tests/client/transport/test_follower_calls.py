@@ -1,0 +1,174 @@
+"""The client sends calls to the follower that a busy leader names, and returns to the leader."""
+
+import asyncio
+from types import SimpleNamespace
+
+import pytest
+
+from kvorum import KV, Closed, OutcomeUnknown
+from kvorum._transport.cluster import advice, follower_calls
+from kvorum.errors import ClientForgotten, PermissionDenied
+from kvorumpb.v1.kv_pb2 import Leadership, SessionResponse
+from tests.support.client.backends import backend_of
+from tests.support.client.fake_server import FakeNode, Nodes, not_leader, silent
+from tests.support.eventually import DEADLINE_SECONDS, eventually
+
+
+async def advise(kv: KV, leader: FakeNode, follower: FakeNode) -> None:
+    """Let the leader name the follower, and wait until the client has heard it."""
+    await kv.get("k")
+    leadership = Leadership(
+        term=1, leader=leader.name, address=leader.address, read_from=follower.address
+    )
+    leader.say(SessionResponse(leadership=leadership))
+    await kv.get("k", consistency="stale")
+
+
+async def spread(kv: KV, leader: FakeNode, follower: FakeNode) -> None:
+    """Read until the follower has answered."""
+    await advise(kv, leader, follower)
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        while not follower.calls:
+            await kv.get("k")
+    leader.calls.clear()
+    follower.calls.clear()
+
+
+@pytest.fixture(autouse=True)
+def lasting_advice(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(advice, "ADVICE_SECONDS", 3600)
+    monkeypatch.setattr(advice, "FIRST_AVOID_SECONDS", advice.AVOID_SECONDS)
+
+
+def test_a_follower_is_avoided_longer_after_each_failure(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(advice, "FIRST_AVOID_SECONDS", 1)
+    monkeypatch.setattr(advice, "time", SimpleNamespace(monotonic=lambda: now))
+    given, failures = advice.Advice(), []
+    for now in (*range(30), *range(100, 103)):
+        given.advise("n2")
+        if given.address():
+            given.avoid("n2")
+            failures.append(now)
+    assert failures == [0, 1, 3, 7, 15, 25, 100, 101]
+
+
+async def test_an_older_follower_gets_linearizable_reads_until_the_advice_expires(
+    nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n1, n2, _ = nodes
+    await spread(kv, n1, n2)
+    await kv.put("k", 1)
+    await kv.get("k")
+    await kv.list("k")
+    await kv.get("k", consistency="lease")
+    assert [call.WhichOneof("request") for call in n1.calls] == ["put", "get"]
+    assert [call.WhichOneof("request") for call in n2.calls] == ["get", "list"]
+
+    monkeypatch.setattr(advice, "ADVICE_SECONDS", 0)
+    monkeypatch.setattr(follower_calls, "IDLE_SECONDS", 0)
+    await advise(kv, n1, n2)
+    await kv.get("last")
+    assert n1.calls[-1].get.key == b"last"
+    await eventually(lambda: not n2.open_streams)
+
+
+@pytest.mark.parametrize("problem", ["refuses", "is silent", "stops"])
+async def test_the_leader_answers_for_a_follower_that_fails(
+    nodes: Nodes, kv: KV, problem: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n1, n2, _ = nodes
+    if problem == "is silent":
+        monkeypatch.setattr(follower_calls, "PATIENCE_SECONDS", 0.1)
+    await spread(kv, n1, n2)
+    n2.script = not_leader(n1) if problem == "refuses" else silent
+    reading = asyncio.create_task(kv.get("lost"))
+    await eventually(lambda: n2.calls)
+    if problem == "stops":
+        await n2.stop()
+    assert await reading is not None
+    assert n1.calls[-1].get.key == b"lost"
+
+    await advise(kv, n1, n2)
+    assert backend_of(kv).advice.address() == ""
+
+
+async def test_only_writes_with_large_requests_or_results_stay_with_the_leader(
+    nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n1, n2, _ = nodes
+    monkeypatch.setattr(follower_calls, "PATIENCE_SECONDS", 3600)
+    n2.offer_forwarding()
+    await kv.put("registered", 1)
+    await spread(kv, n1, n2)
+    await kv.put("k", 1)
+    await kv.add("k")
+    await kv.get("k", consistency="lease")
+    assert (len(n1.calls), len(n2.calls)) == (0, 3)
+    await kv.put("k", "x" * 100_000)
+    await kv.atomic().get("a").put("k", 1).commit()
+    assert (len(n1.calls), len(n2.calls)) == (2, 3)
+
+
+@pytest.mark.parametrize("problem", ["loses the leader", "is silent", "stops"])
+async def test_a_forwarded_write_keeps_its_number_and_its_doubt(
+    nodes: Nodes, kv: KV, problem: str
+) -> None:
+    n1, n2, _ = nodes
+    n2.offer_forwarding()
+    await kv.put("registered", 1)
+    await spread(kv, n1, n2)
+    n1.script = lambda _: (PermissionDenied if problem == "stops" else ClientForgotten)("forgotten")
+    n2.script = (lambda _: OutcomeUnknown("lost")) if problem == "loses the leader" else silent
+    writing = asyncio.create_task(kv.put("k", 1))
+    await eventually(lambda: n2.calls)
+    if problem == "stops":
+        await n2.stop()
+    with pytest.raises(OutcomeUnknown, match="forgotten"):
+        await writing
+    assert [call.put for call in n1.calls] == [call.put for call in n2.calls]
+
+
+async def test_no_read_waits_for_an_unreachable_follower(nodes: Nodes, kv: KV) -> None:
+    n1, n2, _ = nodes
+    await advise(kv, n1, n2)
+    n2.greeting = False
+    for _ in range(3):
+        await kv.get("k")
+    assert not n2.calls
+
+
+async def test_reads_on_a_follower_survive_a_fork_and_end_with_the_store(
+    nodes: Nodes, kv: KV
+) -> None:
+    n1, n2, _ = nodes
+    await spread(kv, n1, n2)
+    n2.script = silent
+    reading = asyncio.create_task(kv.get("k"))
+    await eventually(lambda: n2.calls)
+    await backend_of(kv).disconnect()
+    await eventually(lambda: not n2.open_streams)
+    backend_of(kv).reconnect()
+    assert await reading is not None
+
+    n1.script = silent
+    reading = asyncio.create_task(kv.get("k"))
+    await eventually(lambda: n2.open_streams)
+    await kv.close()
+    with pytest.raises(Closed):
+        await reading
+
+
+async def test_a_follower_renews_the_advice(
+    nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n1, n2, _ = nodes
+    now = 0
+    monkeypatch.setattr(advice, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(follower_calls, "PATIENCE_SECONDS", 3600)
+    await spread(kv, n1, n2)
+    now += advice.ADVICE_SECONDS - 1
+    n2.say(SessionResponse(leadership=Leadership(address=n1.address, read_from=n2.address)))
+    await kv.get("k")
+    now += 2
+    await kv.get("k")
+    assert (len(n1.calls), len(n2.calls)) == (0, 2)

@@ -1,0 +1,294 @@
+"""Tests upgrades from older releases: under load, with snapshots, and with a rollback."""
+
+import asyncio
+import os
+import sys
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from subprocess import PIPE
+from unittest import mock
+
+import grpc.aio
+import pytest
+
+import kvorum
+from kvorum import KV
+from kvorum.admin import ClusterAdmin
+from kvorum.errors import FeatureUnavailable, InvalidArgument
+from kvorum.local_cluster.cluster import LocalCluster, NodeFailed
+from kvorum.local_cluster.rolling_restart import wait_until_ready
+from kvorum.patterns import RateLimiter
+from kvorum_node.machine import levels
+from kvorumpb.v1.kv_pb2 import PutRequest
+from tests.support.cluster.fleet import running_fleet
+from tests.support.cluster.workload import Workload, assert_found, let_lead
+from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.node.state_files import databases_in
+from tests.support.releases import (
+    BEFORE_BATCHED_FORWARDING,
+    BEFORE_BOOTSTRAP_NODES,
+    BEFORE_EVICTION,
+    BEFORE_FEATURE_LEVELS,
+    PREVIOUS,
+    python_of,
+)
+from tools.chaos.nodes import until
+from tools.support.wire_client import WireClient
+
+NAMES = ("n1", "n2", "n3")
+OLD_CLIENT = Path(__file__).with_name("old_client_program.py")
+
+pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
+
+
+async def start_old(cluster: LocalCluster, commit: str, directory: Path, *flags: str) -> str:
+    """Start all nodes with the version of this commit, and return its interpreter."""
+    python = python_of(commit, directory)
+    with mock.patch.object(sys, "executable", python):
+        await cluster.up(base_port=0, flags=flags)
+    return python
+
+
+async def leader_first(cluster: LocalCluster) -> list[str]:
+    leader = await cluster.leader()
+    return sorted(NAMES, key=lambda name: name != leader)
+
+
+class Versions:
+    """Runs each node of a cluster with the old or the new version."""
+
+    def __init__(self, cluster: LocalCluster, admin: ClusterAdmin, old_python: str) -> None:
+        self._cluster, self._admin, self._old_python = cluster, admin, old_python
+
+    async def run_old(self, name: str) -> None:
+        with mock.patch.object(sys, "executable", self._old_python):
+            await self._cluster.restart(name)
+
+    async def run_new(self, name: str, *, max_level: int = 0) -> None:
+        with mock.patch.dict(os.environ, KVORUM_MAX_FEATURE_LEVEL=str(max_level)):
+            await self._cluster.restart(name)
+
+    async def leave_behind(self, name: str, *, leader: str) -> None:
+        """Kill a node, and write until the leader has deleted the entries that it lacks."""
+        await let_lead(self._cluster, leader)
+        self._cluster.kill(name)
+        address = self._cluster.node(leader).address
+        behind = (await self._admin.status(address)).last_index
+        async with kvorum.open(self._cluster.target, type="bytes", timeout=DEADLINE_SECONDS) as kv:
+            while (status := await self._admin.status(address)).first_index <= behind + 1:
+                await kv.put(f"key:{status.last_index}", os.urandom(10_000))
+
+    async def agree(self) -> None:
+        async def have_one_hash() -> bool:
+            hashes = [await self._admin.content_hash(node.address) for node in self._cluster.nodes]
+            return len({(one.applied_index, one.hash) for one in hashes}) == 1
+
+        await until("all nodes have the same state", have_one_hash)
+
+    async def has_files_level(self) -> bool:
+        return (
+            await self._admin.status(await self._admin.find_leader())
+        ).feature_level >= levels.FILES
+
+
+@pytest.mark.timeout(300)
+async def test_snapshots_work_at_every_step_of_an_upgrade(
+    empty_cluster: LocalCluster, tmp_path: Path
+) -> None:
+    cluster = empty_cluster
+    old_python = await start_old(cluster, BEFORE_FEATURE_LEVELS, tmp_path, "--log-max-bytes=65536")
+    async with ClusterAdmin([node.address for node in cluster.nodes]) as admin:
+        versions = Versions(cluster, admin, old_python)
+
+        await versions.leave_behind("n3", leader="n1")  # from old to new
+        await versions.run_new("n3", max_level=levels.ACCESS)
+        await versions.agree()
+
+        await versions.leave_behind("n2", leader="n3")  # from new to old
+        await versions.run_old("n2")
+        await versions.agree()
+
+        await versions.run_new("n1")
+        await versions.leave_behind("n2", leader="n3")  # from new to new, while n3 holds the level
+        await versions.run_new("n2")
+        await versions.agree()
+        for name in NAMES:
+            await versions.run_old(name)
+        await versions.agree()
+
+        for name in NAMES:
+            await versions.run_new(name)
+        await until("the feature level is raised", versions.has_files_level)
+        await versions.leave_behind("n3", leader="n1")
+        await versions.run_new("n3")
+        await versions.agree()
+        assert any(name.startswith("states/") for name in databases_in(cluster.node("n3").data_dir))
+        with pytest.raises(NodeFailed, match="has format 2"):
+            await versions.run_old("n3")
+
+
+@asynccontextmanager
+async def under_load(kv: KV, cluster: LocalCluster, old_python: str) -> AsyncIterator[None]:
+    """Use the namespace of `kv` with the old and the new library. No call may fail."""
+    target = cluster.target + ("" if kv.namespace_name == "default" else f"/{kv.namespace_name}")
+    process = await asyncio.create_subprocess_exec(
+        old_python, "-P", OLD_CLIENT, target, stdin=PIPE, stdout=PIPE
+    )
+    try:
+        assert process.stdout is not None
+        assert await process.stdout.readline() == b"started\n"
+        async with Workload(kv, writers=3) as workload:
+            yield
+            await workload.progress()
+        said, _ = await process.communicate(b"end")
+        print(said.decode())
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    assert (process.returncode, workload.failures) == (0, [])
+    await assert_found(workload)
+
+
+async def update(cluster: LocalCluster, name: str, *, leader: str) -> None:
+    """Restart a node with the new version. Then make `leader` the leader of `default`."""
+    await cluster.restart(name)
+    await wait_until_ready(cluster)
+    await let_lead(cluster, leader)
+
+
+@pytest.mark.timeout(300)
+async def test_no_call_fails_during_an_upgrade_and_the_first_moves(
+    empty_cluster: LocalCluster, tmp_path: Path
+) -> None:
+    cluster = empty_cluster
+    old_python = await start_old(cluster, BEFORE_FEATURE_LEVELS, tmp_path)
+    async with (
+        kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv,
+        under_load(kv, cluster, old_python),
+    ):
+        first, second, last = await leader_first(cluster)
+        with pytest.raises(FeatureUnavailable, match="update"):
+            await kv.namespaces.create("shop")
+        with pytest.raises(InvalidArgument, match="a field that this version does not know"):
+            await kv.put("leased", 1, lease=1)
+        await update(cluster, first, leader=second)
+        await update(cluster, second, leader=first)
+        with pytest.raises(FeatureUnavailable, match=f"feature level 5.*: {last} needs an update"):
+            await kv.namespaces.create("shop")
+        with pytest.raises(FeatureUnavailable, match=f"feature level 6.*: {last} needs an update"):
+            await kv.leases.grant(10)
+        await update(cluster, last, leader=first)
+        await kv.namespaces.create("shop", replicas=1)
+
+        async def has_grown() -> bool:
+            [group] = (await kv.namespaces.get("shop")).groups
+            return [replica.state for replica in group.replicas] == ["active"] * 3
+
+        async with Workload(kv.namespace("shop"), writers=8) as in_shop:
+            await kv.namespaces.set("shop", replicas=3)
+            await until("shop has three replicas", has_grown)
+        assert in_shop.failures == []
+        await assert_found(in_shop)
+
+
+@pytest.mark.timeout(300)
+async def test_no_call_fails_during_an_upgrade_with_namespaces(
+    empty_cluster: LocalCluster, tmp_path: Path
+) -> None:
+    cluster = empty_cluster
+    old_python = await start_old(cluster, BEFORE_EVICTION, tmp_path)
+    async with kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv:
+        await kv.namespaces.create("shop")
+        await kv.namespaces.create("parts", partitions=3)
+        create_cache = partial(kv.namespaces.create, "cache", quota=1 << 30, evict=True)
+        async with (
+            under_load(kv, cluster, old_python),
+            under_load(kv.namespace("shop"), cluster, old_python),
+            under_load(kv.namespace("parts"), cluster, old_python),
+        ):
+            first, second, last = await leader_first(cluster)
+            await update(cluster, first, leader=second)
+            with pytest.raises(FeatureUnavailable, match=r"evicts.*is older: update the nodes"):
+                await create_cache()
+            await update(cluster, second, leader=first)
+            with pytest.raises(FeatureUnavailable, match=f"level 7.*: {last} needs an update"):
+                await create_cache()
+            await update(cluster, last, leader=first)
+            assert (await create_cache()).evict
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("commit", [BEFORE_BOOTSTRAP_NODES, PREVIOUS])
+async def test_calls_and_rate_limits_outlast_an_upgrade(
+    empty_cluster: LocalCluster, tmp_path: Path, commit: str
+) -> None:
+    cluster = empty_cluster
+    old_python = await start_old(cluster, commit, tmp_path)
+    async with kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv:
+        await kv.namespaces.create("cache", quota=1 << 30, evict=True)
+        daily = RateLimiter(kv, "api", limit=3, window=86400)
+        async with (
+            under_load(kv, cluster, old_python),
+            under_load(kv.namespace("cache"), cluster, old_python),
+        ):
+            first, second, last = await leader_first(cluster)
+            for name, leader in ((first, second), (second, first), (last, first)):
+                assert await daily.check("ann")
+                # An old follower would stop if a new leader used level 8 for this check.
+                await (
+                    kv.atomic()
+                    .check(name, unchanged_since=await kv.revision())
+                    .put(name, 1)
+                    .commit()
+                )
+                await update(cluster, name, leader=leader)
+        assert await RateLimiter(kv, "api", limit=3, window=0.001).check("ann")
+        assert not await daily.check("ann")
+
+
+@pytest.mark.timeout(300)
+async def test_old_and_new_nodes_forward_to_each_other(
+    empty_cluster: LocalCluster, tmp_path: Path
+) -> None:
+    cluster = empty_cluster
+    old_python = await start_old(cluster, BEFORE_BATCHED_FORWARDING, tmp_path)
+    async with (
+        kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv,
+        under_load(kv, cluster, old_python),
+        running_fleet([node.address for node in cluster.nodes], workers=6) as fleet,
+    ):
+        first, second, last = await leader_first(cluster)
+        for name, leader in ((first, second), (second, first), (last, first)):
+            await update(cluster, name, leader=leader)
+            for node in cluster.nodes:
+                async with WireClient(node.address) as client:
+                    await until(f"{node.name} accepts a write", partial(accepts_write, client))
+            await fleet.progress()
+
+
+async def accepts_write(client: WireClient) -> bool:
+    """False while the node does not know the new leader yet."""
+    with suppress(grpc.aio.AioRpcError):
+        return bool(await client.kv(PutRequest(key=b"forwarded")))
+    return False
+
+
+async def test_a_directory_with_checked_writes_moves_between_the_versions(tmp_path: Path) -> None:
+    """The new version replays the log of the old one, which can open the closed directory again."""
+    program = """
+import os, sys, kvorum
+with kvorum.open_sync(sys.argv[1]) as kv:
+    kv.atomic().check("runs", unchanged_since=kv.revision()).add("runs").commit()
+    print(kv.get("runs").value, flush=True)
+    if kv.get("runs").value == 1:
+        os._exit(0)
+"""
+    old_python = python_of(PREVIOUS, tmp_path)
+    for runs, python in enumerate((old_python, sys.executable, old_python), start=1):
+        process = await asyncio.create_subprocess_exec(
+            python, "-c", program, tmp_path / "store", stdout=PIPE
+        )
+        assert int((await process.communicate())[0]) == runs

@@ -1,0 +1,430 @@
+"""Feature flags: the local copy is up to date, and checks need no round trip."""
+
+import asyncio
+import math
+import warnings
+from collections.abc import Callable
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from kvorum import (
+    KV,
+    Closed,
+    Compacted,
+    DeadlineExceeded,
+    DecodeError,
+    InvalidArgument,
+    UnknownFlag,
+    limits,
+)
+from kvorum.patterns.flags import FeatureFlags, local_copy
+from kvorum.patterns.flags.local_copy import LocalCopy
+from kvorum.patterns.flags.rules import Context, Flag, Reason
+from kvorum.transaction import Transaction
+from kvorum.watching import Watch
+from tests.support.client.round_trips import RoundTrips
+from tests.support.eventually import eventually
+
+ID = UUID("0d4f8a1c-97a1-4c5b-8a63-0f4a1c2b3d4e")
+
+
+async def test_an_edit_is_repeated_with_a_concurrent_change(kv: KV) -> None:
+    flags = FeatureFlags(kv)
+
+    def add(user: int) -> Callable[[Flag], Flag]:
+        return lambda old: old.replace(users=[*old.users, user])
+
+    with pytest.raises(UnknownFlag):
+        await flags.edit("beta", add(0))
+    edited = await asyncio.gather(*(flags.edit("beta", add(n), create=True) for n in range(4)))
+    stored = await flags.get("beta")
+    assert stored == Flag("beta", users=frozenset("0123"), salt="beta")
+    assert max(flag.revision for flag in edited) == stored.revision
+    for wrong in (lambda _: None, lambda old: old.replace(name="b")):
+        with pytest.raises(InvalidArgument):
+            await flags.edit("beta", wrong)
+
+
+async def test_a_switch_creates_a_flag_and_keeps_its_other_fields(memory: KV) -> None:
+    async with FeatureFlags(memory) as flags:
+        await asyncio.gather(flags.turn_on("new"), flags.turn_on("new"), flags.turn_off("off"))
+        assert (flags.is_enabled("new"), flags.is_enabled("off")) == (True, False)
+        await flags.set("beta", users=["alice"], description="kept")
+        await flags.turn_off("beta")
+        assert not flags.is_enabled("beta", {"user_id": "alice"})
+        await flags.turn_on("beta")
+        assert flags.is_enabled("beta")
+        assert await flags.get("beta") == Flag(
+            "beta", percentage=100, users=frozenset(["alice"]), salt="beta", description="kept"
+        )
+
+
+async def test_a_write_succeeds_although_the_copy_is_behind(
+    memory: KV, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with FeatureFlags(memory) as flags:
+        monkeypatch.setattr(flags._copy, "_apply", lambda _: flags._copy.state())
+        assert await flags.turn_on("a", timeout=0.2) > flags.revision
+    assert "the local copy is behind" in caplog.text
+
+
+async def test_enabled_alone_causes_a_warning(memory: KV) -> None:
+    async with FeatureFlags(memory) as flags:
+        with pytest.warns(UserWarning, match=r"off for all users.*turn_on\('a'\)"):
+            await flags.set("a", enabled=True)
+        assert not flags.is_enabled("a")
+        with warnings.catch_warnings(action="error"):
+            await flags.set("a")
+            await flags.set("a", enabled=False)
+            await flags.set("a", enabled=True, percentage=0)
+            await flags.set("a", enabled=True, users=iter(["alice"]))
+            await flags.set("a", enabled=True, where={"plan": ["pro"]})
+
+
+async def test_existing_flags_are_loaded_in_several_pages(
+    kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admin = FeatureFlags(kv)
+    for number in range(7):
+        await admin.set(f"f{number}", percentage=100 * (number % 2))
+    monkeypatch.setattr(limits, "DEFAULT_PAGE_RECORDS", 3)
+    async with FeatureFlags(kv) as flags:
+        assert [flags.is_enabled(f"f{number}") for number in range(7)] == [False, True] * 3 + [
+            False
+        ]
+        assert flags.revision >= 7
+    assert [flag.name for flag in await admin.list()] == [f"f{number}" for number in range(7)]
+
+
+async def test_a_change_between_loading_and_watching_is_not_lost(
+    kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    admin = FeatureFlags(kv)
+    await admin.set("checkout")
+    begin = LocalCopy._begin
+
+    async def late(self: LocalCopy, since: int) -> Any:
+        await admin.set("checkout", percentage=100)
+        return await begin(self, since)
+
+    monkeypatch.setattr(LocalCopy, "_begin", late)
+    async with FeatureFlags(kv) as flags:
+        await eventually(lambda: flags.is_enabled("checkout"))
+
+
+async def test_evaluating_a_flag_needs_no_round_trip(kv: KV, round_trips: RoundTrips) -> None:
+    async with FeatureFlags(kv) as flags:
+        assert round_trips.requests == ["list"]
+        round_trips.reset()
+        revision = await flags.set("checkout", percentage=50, variants={"a": 1, "b": 2})
+        assert round_trips.requests == ["put"]
+        await flags.wait_for(revision)
+        round_trips.reset()
+        for number in range(100):
+            flags.is_enabled("checkout", Context(f"user-{number}"))
+            flags.value("checkout", {"user_id": f"user-{number}"}, 0)
+            flags.explain("checkout", {"user_id": f"user-{number}"})
+        assert (flags.revision, flags.is_stale) == (revision, False)
+        assert round_trips.count == 0
+        await flags.update("checkout", percentage=60)
+        assert round_trips.requests == ["get", "txn"]
+        round_trips.reset()
+        await flags.get("checkout")
+        await flags.list()
+        await flags.set("checkout", revision=await flags.set("checkout"))
+        await flags.delete("checkout")
+        assert round_trips.requests == ["get", "list", "put", "txn", "txn"]
+
+
+async def test_transactions_are_never_seen_in_part(kv: KV) -> None:
+    admin = FeatureFlags(kv)
+    await admin.set("one")
+    [record] = await kv.list("flag:", type="bytes")
+    on = record.value.replace(b'"percentage": 0', b'"percentage": 100')
+    await kv.put("flag:other", record.value, type="bytes")
+    async with FeatureFlags(kv) as flags:
+        seen: set[tuple[bool, bool]] = set()
+        for number in range(20):
+            value = on if number % 2 else record.value
+            both = kv.atomic().put("flag:one", value, type="bytes")
+            result = await both.put("flag:other", value, type="bytes").commit()
+            while flags.revision < result.revision:
+                seen.add((flags.is_enabled("one"), flags.is_enabled("other")))
+                await asyncio.sleep(0)
+        assert seen <= {(True, True), (False, False)}
+
+
+# Values and reasons.
+
+
+async def test_a_value_has_the_type_of_the_default(kv: KV) -> None:
+    async with FeatureFlags(kv) as flags:
+        await flags.set("limit", percentage=100, variants={"many": 100})
+        await flags.set("colour", percentage=100, variants={"red": "#f00"})
+        await flags.set("plan", percentage=100, variants={"new": {"price": 5}})
+        await flags.set("off", variants={"a": 1})
+        await flags.wait_for(await flags.set("plain", percentage=100))
+        assert flags.value("limit", None, 10) == 100
+        assert flags.value("limit", None, 1.5) == 100
+        assert flags.value("colour", None, "#000") == "#f00"
+        assert flags.value("plan", None, {}) == {"price": 5}
+        assert flags.value("plan", None, None) == {"price": 5}
+        assert flags.value("plain", None, False) is True
+        for name, default in (
+            ("off", 7),
+            ("limit", "x"),
+            ("limit", True),
+            ("plain", 1),
+            ("none", 5),
+        ):
+            assert flags.value(name, None, default) == default
+            assert type(flags.value(name, None, default)) is type(default)
+        mismatch = flags.explain("limit", None, "x")
+        assert isinstance(mismatch.error, DecodeError)
+        assert (mismatch.reason, mismatch.variant) == (Reason.ERROR, None)
+        assert flags.explain("off", None, 7).error is None
+
+
+async def test_an_explanation_contains_reason_revision_and_age(kv: KV) -> None:
+    async with FeatureFlags(kv) as flags:
+        revision = await flags.set("checkout", percentage=50, variants={"a": 1, "b": 2})
+        await flags.wait_for(revision)
+        explained = flags.explain("checkout", {"user_id": "alice"}, 0)
+        assert (explained.flag, explained.enabled, explained.variant) == ("checkout", True, "a")
+        assert (explained.value, explained.bucket) == (1, 20_410)
+        assert explained.reason is explained.decided_by is Reason.SPLIT
+        assert (explained.revision, explained.stale, explained.error) == (revision, False, None)
+        assert 0 <= explained.staleness < 15
+        unknown = flags.explain("nothing", None, "default")
+        assert (unknown.value, unknown.reason) == ("default", Reason.ERROR)
+        assert isinstance(unknown.error, UnknownFlag)
+
+
+async def test_an_id_of_a_user_may_be_a_number(kv: KV) -> None:
+    async with FeatureFlags(kv) as flags:
+        await flags.set("all", percentage=100)
+        await flags.wait_for(await flags.set("some", users=[42, ID]))
+        for user, is_listed in ((42, True), ("42", True), (ID, True), (str(ID), True), (0, False)):
+            assert flags.is_enabled("all", {"user_id": user}, default=False)
+            assert flags.value("all", Context(user), default=False)
+            assert flags.is_enabled("some", {"user_id": user}, default=False) is is_listed
+            assert flags.explain("all", {"user_id": user}).bucket is not None
+
+
+async def test_an_invalid_context_is_logged_once(kv: KV, caplog: pytest.LogCaptureFixture) -> None:
+    async with FeatureFlags(kv) as flags:
+        await flags.wait_for(await flags.set("checkout", percentage=100))
+        wrong: Any = {"user_id": 5.5}
+        with pytest.raises(InvalidArgument):
+            flags.is_enabled("checkout", wrong)
+        assert flags.is_enabled("checkout", wrong, default=False) is False
+        assert flags.explain("checkout", wrong).reason is Reason.ERROR
+        # The default hides the error from the program, so it is logged: once, and without the
+        # value.
+        [record] = [one for one in caplog.records if one.name == "kvorum.patterns.flags"]
+        assert "not float" in record.getMessage()
+        assert "5.5" not in record.getMessage()
+
+
+async def test_an_invalid_record_is_an_error_and_does_not_affect_other_flags(kv: KV) -> None:
+    admin = FeatureFlags(kv)
+    await admin.set("good", percentage=100)
+    await kv.put("flag:bad", "nonsense")
+    async with FeatureFlags(kv) as flags:
+        await kv.put("flag:worse", {"percentage": 200})
+        await flags.wait_for(await flags.set("better", percentage=100))
+        assert flags.is_enabled("good")
+        assert flags.is_enabled("better")
+        for name in ("bad", "worse"):
+            with pytest.raises(DecodeError) as raised:
+                flags.is_enabled(name)
+            assert raised.value.key == f"flag:{name}"
+            assert flags.is_enabled(name, default=True)
+        assert [flag.name for flag in await flags.list()] == ["better", "good"]
+        with pytest.raises(DecodeError):
+            await flags.get("bad")
+        await flags.wait_for(await flags.set("bad", percentage=100))
+        assert flags.is_enabled("bad")
+
+
+async def test_sets_of_flags_are_separate(kv: KV) -> None:
+    async with FeatureFlags(kv) as flags, FeatureFlags(kv, "kill") as others:
+        await others.wait_for(await others.set("checkout", percentage=100))
+        assert others.is_enabled("checkout")
+        assert not flags.is_enabled("checkout", default=False)
+
+
+# Concurrent changes.
+
+
+async def test_an_update_keeps_other_fields(kv: KV) -> None:
+    flags = FeatureFlags(kv)
+    await flags.set("checkout", percentage=10, users=["alice"], salt="s", description="d")
+    revision = await flags.update("checkout", percentage=20, enabled=False)
+    read = await flags.get("checkout")
+    assert read is not None
+    assert read.users == {"alice"}
+    assert (read.percentage, read.enabled) == (20, False)
+    assert (read.salt, read.description) == ("s", "d")
+    assert read.revision == revision
+    with pytest.raises(UnknownFlag):
+        await flags.update("nothing", percentage=20)
+    with pytest.raises(InvalidArgument):
+        await flags.update("checkout", percentage=101)
+    assert await flags.get("checkout") == read
+
+
+async def test_an_update_that_starts_again_uses_the_same_arguments(
+    kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """If another client has changed the flag, the update runs again, also with arguments that can
+    be iterated over only once."""
+    flags = FeatureFlags(kv)
+    await flags.set("checkout", percentage=10)
+    get = Transaction.get
+
+    async def overtaken(self: Transaction, *given: Any, **options: Any) -> Any:
+        entry = await get(self, *given, **options)
+        monkeypatch.setattr(Transaction, "get", get)
+        await flags.set("checkout", percentage=20)
+        return entry
+
+    monkeypatch.setattr(Transaction, "get", overtaken)
+    await flags.update(
+        "checkout", users=iter(["alice"]), where={"country": iter(["NL"])}, description="d"
+    )
+    read = await flags.get("checkout")
+    assert read is not None
+    assert (read.percentage, list(read.users)) == (20, ["alice"])
+    assert (read.where, read.description) == ({"country": ("NL",)}, "d")
+
+
+@pytest.mark.parametrize(
+    ("name", "fields"),
+    [
+        ("", {}),
+        ("a:b", {}),
+        ("a\0b", {}),
+        ("a", {"percentage": 100.5}),
+        ("a", {"percentage": -1}),
+        ("a", {"percentage": math.nan}),
+        ("a", {"users": "alice"}),
+        ("a", {"variants": {"x": math.nan}}),
+        ("a", {"revision": -1}),
+    ],
+)
+async def test_invalid_flags_are_not_written(
+    kv: KV, round_trips: RoundTrips, name: str, fields: dict[str, Any]
+) -> None:
+    round_trips.reset()
+    with pytest.raises(InvalidArgument):
+        await FeatureFlags(kv).set(name, **fields)
+    assert round_trips.count == 0
+    assert (await kv.list()).entries == ()
+
+
+# Updates of the copy.
+
+
+async def test_flags_must_be_loaded_before_they_are_evaluated(kv: KV) -> None:
+    flags = FeatureFlags(kv)
+    for ask in (lambda: flags.is_enabled("a", default=True), lambda: flags.explain("a")):
+        with pytest.raises(InvalidArgument, match="not loaded"):
+            ask()
+    assert (flags.revision, flags.staleness, flags.is_stale) == (0, math.inf, True)
+    async with flags:
+        with pytest.raises(InvalidArgument, match="already opened"):
+            await flags.__aenter__()
+
+
+@pytest.mark.parametrize("options", [{"name": ""}, {"name": "a:b"}, {"stale_after": 5}])
+async def test_invalid_arguments_of_a_set_of_flags(kv: KV, options: dict[str, Any]) -> None:
+    with pytest.raises(InvalidArgument):
+        FeatureFlags(kv, **options)
+
+
+async def test_waiting_for_a_revision_has_a_timeout(kv: KV) -> None:
+    async with FeatureFlags(kv) as flags:
+        with pytest.raises(DeadlineExceeded):
+            await flags.wait_for(10**9, timeout=0.05)
+        waiting = asyncio.create_task(flags.wait_for(10**9, timeout=60))
+        await asyncio.sleep(0)
+    with pytest.raises(Closed):
+        await waiting
+    with pytest.raises(Closed):
+        await flags.wait_for(10**9)
+
+
+async def test_closing_flags_immediately_closes_the_watch(
+    kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The task that updates the copy is cancelled before it has begun."""
+    closed: list[Watch[Any]] = []
+    close = Watch.close
+
+    async def closing(self: Watch[Any]) -> None:
+        closed.append(self)
+        await close(self)
+
+    monkeypatch.setattr(Watch, "close", closing)
+    async with FeatureFlags(kv) as flags:
+        pass
+    assert closed
+    with pytest.raises(Closed):
+        await flags.wait_for(10**9)
+
+
+async def test_after_closing_the_copy_becomes_stale(
+    kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with FeatureFlags(kv) as flags:
+        await flags.wait_for(await flags.set("checkout", percentage=100))
+        assert flags.explain("checkout").reason is Reason.STATIC
+    later = flags._copy._last_message_at - 15.1
+    monkeypatch.setattr(flags._copy, "_last_message_at", later)
+    assert flags.is_enabled("checkout")
+    explained = flags.explain("checkout")
+    assert (explained.reason, explained.decided_by, explained.stale) == (
+        Reason.STALE,
+        Reason.STATIC,
+        True,
+    )
+    assert explained.staleness > 15
+    assert flags.explain("nothing").reason is Reason.ERROR
+
+
+async def test_flags_are_loaded_again_after_a_compaction(
+    kv: KV, round_trips: RoundTrips, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a watch has ended with COMPACTED, deletes may have been missed."""
+    monkeypatch.setattr(local_copy, "_PAUSE_SECONDS", 0.01)
+    changed = LocalCopy._apply
+
+    def compacted(self: LocalCopy, changes: Any) -> Any:
+        if self is not flags._copy or changes.revision < revision:
+            return changed(self, changes)
+        monkeypatch.setattr(LocalCopy, "_apply", changed)
+        raise Compacted("too old")
+
+    async with FeatureFlags(kv) as flags:
+        await flags.set("gone", percentage=100)
+        await flags.wait_for(await flags.set("checkout"))
+        revision = flags.revision + 1
+        monkeypatch.setattr(LocalCopy, "_apply", compacted)
+        both = kv.atomic().delete("flag:gone").put("other", 1)
+        await both.commit()
+        await flags.wait_for(await flags.set("checkout", percentage=100))
+        assert flags.is_enabled("checkout")
+        assert not flags.is_enabled("gone", default=False)
+        assert round_trips.requests.count("list") == 2
+
+
+@pytest.mark.slow
+async def test_the_revision_of_the_copy_advances_without_changes_of_flags(kv: KV) -> None:
+    async with FeatureFlags(kv) as flags:
+        before = flags.revision
+        await flags.wait_for(await kv.put("something else", 1), timeout=30)
+        assert flags.revision > before
+        assert flags.staleness < 15

@@ -1,0 +1,382 @@
+"""Simulated programs that use locks, elections and job queues. They are paused and killed.
+
+    Program           a process of a user, with the real patterns and its own event loop
+    Connection        the backend of its store, which retries calls over the simulated network
+    judge_programs    checks the committed writes:
+
+        lock, election    no write succeeds after one with a higher fencing token
+        queue             no job takes effect twice
+
+Watches always end with COMPACTED after a while. A program that waits therefore has to read again,
+which may be too early or too late.
+"""
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from contextlib import aclosing, contextmanager, suppress
+from datetime import UTC, datetime
+from functools import partial
+from itertools import count
+from random import Random
+from typing import Any, Final, cast
+from unittest import mock
+
+from kvorum import KV, Atomic, limits
+from kvorum._calls import renewed_lease
+from kvorum._shared.status import from_status
+from kvorum._transport.cluster.window import Window
+from kvorum.errors import (
+    Closed,
+    Compacted,
+    Conflict,
+    DeadlineExceeded,
+    KvorumError,
+    NotLeader,
+    ResultForgotten,
+)
+from kvorum.patterns import Election, Job, Lock, Queue, Term, election
+from kvorum.patterns.near_cache import near_cache, updater
+from kvorum.patterns.queue import consumer, queue, records, search
+from kvorum.patterns.shared import leases, wait_queue
+from kvorum_node.raft.types import NodeId
+from kvorumpb.v1.kv_pb2 import Call, RegisterClientRequest, Reply
+from kvorumpb.v1.watch_pb2 import BeginWatch, Changes
+from tools.model.store import PUT, Model
+from tools.sim.checks.oracle import Oracle, Report, only_reads, same_result
+from tools.sim.world.host import Host
+from tools.sim.world.loop import NodeLoop
+from tools.sim.world.network import Network
+from tools.sim.world.scheduler import MILLISECOND, SECOND, Scheduler
+
+TTL_TICKS: Final = (4, 12)
+PAUSED: Final = 0.1
+"""The probability that a program is paused during a rest."""
+TIMEOUT_TICKS: Final = 30
+"""The timeout of a call."""
+PATIENCE_TICKS: Final = 5
+"""The timeout of one attempt of a call."""
+
+
+def judge_programs(model: Model, report: Report) -> None:
+    """Check all committed writes."""
+    puts = [event for some in model.events.values() for event in some if event.kind == PUT]
+    for kind in ("lock", "election"):
+        key = f"written:{kind}".encode()
+        tokens = [int(put.cell.value) for put in puts if put.key == key and put.cell is not None]
+        if tokens != sorted(tokens):
+            report(f"{kind}: somebody wrote with a token that was out of date: {tokens}")
+    effects = Counter(put.key for put in puts if put.key.startswith(b"effect:"))
+    if repeated := [key for key, times in effects.items() if times > 1]:
+        report(f"queue: jobs took effect more than once: {repeated}")
+
+
+_NEW_YEAR: Final = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+@contextmanager
+def adapted_patterns(random: Random) -> Iterator[None]:
+    """Let the patterns take random names from the seed, and use simulated time and short pauses."""
+
+    def token_hex(size: int) -> str:
+        return random.randbytes(size).hex()
+
+    def steady_ns() -> int:
+        return int(asyncio.get_running_loop().time() * updater.SECOND_NS)
+
+    with (
+        mock.patch.object(near_cache, "steady_ns", steady_ns),
+        mock.patch.object(updater, "steady_ns", steady_ns),
+        mock.patch.object(updater, "_MIN_INTERVAL_SECONDS", 0.01),
+        mock.patch.object(updater, "_RESTART_SECONDS", 0.05),
+        mock.patch.object(limits, "MIN_PROGRESS_INTERVAL_MS", 10),
+        mock.patch.object(wait_queue.secrets, "token_hex", token_hex),
+        mock.patch.object(wait_queue, "_LEAVE_SECONDS", 0.1),
+        mock.patch.object(renewed_lease, "_RETRY_SECONDS", 0.01),
+        mock.patch.object(leases, "this_process", return_value="simulated"),
+        mock.patch.object(election, "_RETRY_SECONDS", 0.01),
+        mock.patch.object(consumer, "_RETRY_SECONDS", 0.01),
+        # The time of a client only affects the order of the jobs.
+        mock.patch.object(queue, "datetime", mock.Mock(now=lambda _: _NEW_YEAR)),
+        mock.patch.object(records, "_last_time", _NEW_YEAR.replace(year=1970)),
+        mock.patch.object(search, "SystemRandom", return_value=random),
+    ):
+        yield
+
+
+class Program:
+    pause_chance = PAUSED
+
+    def __init__(
+        self,
+        number: int,
+        *,
+        scheduler: Scheduler,
+        network: Network,
+        hosts: dict[NodeId, Host],
+        oracle: Oracle,
+        random: Random,
+        tick_us: int,
+        kind: str,
+    ) -> None:
+        self.number = number
+        self.counts: Counter[str] = Counter()
+        self.scheduler = scheduler
+        self.network = network
+        self.hosts = hosts
+        self.oracle = oracle
+        self.random = random
+        self.tick_us = tick_us
+        self._kind = kind
+        self._timers: set[float] = set()
+        self._paused = False
+        self._start()
+        self._plan_restart()
+
+    @property
+    def link(self) -> int:
+        """The end of the program on the network. Clients and watchers have higher numbers."""
+        return -200 - self.number
+
+    def call(self, function: Callable[..., object], *arguments: object) -> None:
+        """Let the program call a function because of an event from outside."""
+        self._loop.call_soon(function, *arguments)
+        self._run()
+
+    def kill(self) -> None:
+        """End the program without releasing locks or jobs."""
+        self._paused = False
+        self._connection.is_open = False
+        self._loop.end()
+
+    # Start, pause and end.
+
+    def _start(self) -> None:
+        self._loop = NodeLoop(self)
+        self._connection = self.connect()
+        seconds = TIMEOUT_TICKS * self.tick_us / SECOND
+        kv = KV(self._connection, target="simulated", timeout=seconds, type="json")
+        self._loop.create_task(self.work(kv))
+        self.scheduler.after(1, self._run)
+
+    def _run(self) -> None:
+        if not self._paused:
+            self._loop.wake_timers()
+            self._loop.run(iterations=1000)
+
+    def _plan_restart(self) -> None:
+        self.scheduler.after(self.random.randint(1, 200) * self.tick_us, self._restart)
+
+    def _restart(self) -> None:
+        if self._connection.is_open:
+            self.counts["killed"] += 1
+            self.kill()
+            self._start()
+            self._plan_restart()
+
+    def _pause(self) -> None:
+        self.counts["paused"] += 1
+        self._paused = True
+        self.scheduler.after(self.random.randint(1, 30) * self.tick_us, self._resume)
+
+    def _resume(self) -> None:
+        self._paused = False
+        self._run()
+
+    # The work of the program.
+
+    def connect(self) -> "Connection":
+        return Connection(self)
+
+    async def work(self, kv: KV) -> None:
+        await {"lock": self._lock, "election": self._lead, "queue": self._do_jobs}[self._kind](kv)
+
+    # `cancel=False`: the program continues after it has lost a lock, so that it writes too late.
+
+    async def _lock(self, kv: KV) -> None:
+        while True:
+            lock = Lock(kv, "a", ttl=self._ttl(), cancel=False)
+            with suppress(KvorumError):
+                async with lock as held:
+                    await self._write(kv, "lock", held.fencing_token, held.check)
+            await self.rest()
+
+    async def _lead(self, kv: KV) -> None:
+        candidate = Election(kv, "a", candidate=f"p{self.number}", ttl=self._ttl())
+        terms = cast("AsyncIterator[Term]", candidate.__aiter__())
+        async with aclosing(cast("Any", terms)):
+            async for term in terms:
+                with suppress(KvorumError):
+                    await self._write(kv, "election", term.fencing_token, term.check)
+
+    async def _write(
+        self, kv: KV, kind: str, token: int, check: Callable[[Atomic], Atomic]
+    ) -> None:
+        for _ in range(3):
+            await self.rest()
+            try:
+                await check(kv.atomic()).put(f"written:{kind}", token).commit()
+                self.counts[f"{kind} writes"] += 1
+            except Conflict:
+                self.counts[f"{kind} writes refused"] += 1
+
+    async def _do_jobs(self, kv: KV) -> None:
+        """Finish jobs, and add a new job after each."""
+        emails = Queue(kv, "q")
+        with suppress(KvorumError):
+            await emails.put(0)
+        jobs = cast("AsyncIterator[Job[int]]", emails.consume(lease=self._ttl()))
+        async with aclosing(cast("Any", jobs)):
+            async for job in jobs:
+                async with job:
+                    await self.rest()
+                    await job.finish(kv.atomic().add(f"effect:{job.id}"))
+                    self.counts["jobs done"] += 1
+                    await emails.put(0)
+
+    async def rest(self) -> None:
+        """Wait for a random time. The program may be paused during this time."""
+        if self.random.random() < self.pause_chance:
+            self._pause()
+        await asyncio.sleep(self.random.expovariate(1.0) * self.tick_us / SECOND)
+
+    def _ttl(self) -> float:
+        return self.random.choice(TTL_TICKS) * self.tick_us / SECOND
+
+    # Called by the event loop.
+
+    def time(self) -> float:
+        return self.scheduler.now_us / SECOND
+
+    def timer_set(self, when: float) -> None:
+        # The loop repeats its next timer in each run. The repetitions would use up all events.
+        if when not in self._timers:
+            self._timers.add(when)
+            self.scheduler.after(int((when - self.time()) * SECOND) + 1, self._on_timer, when)
+
+    def _on_timer(self, when: float) -> None:
+        self._timers.remove(when)
+        self._run()
+
+    def in_thread(self, *_: object) -> None:
+        raise AssertionError("the patterns use no threads")
+
+    def unhandled(self, message: str, error: BaseException | None) -> None:
+        if self._connection.is_open:
+            self.oracle.report(f"program: {message}: {error!r}")
+
+
+class Connection:
+    """The backend of the store of a program."""
+
+    def __init__(self, program: Program) -> None:
+        self.is_open = True
+        self._program = program
+        self._window = Window(program.random.getrandbits(64) | 1)
+        self._is_registered = False
+        self._ids = count(1)
+        self._target: NodeId | None = None
+
+    async def call(self, call: Call, *, timeout_seconds: float) -> Reply:
+        oracle, transaction = self._program.oracle, call.txn.transaction
+        floor, is_write = oracle.floor(), not only_reads(transaction)
+        try:
+            async with asyncio.timeout(timeout_seconds):
+                if not self._is_registered:
+                    client = RegisterClientRequest(client_id=self._window.client_id)
+                    await self._carry(Call(register_client=client), is_write=True)
+                    self._is_registered = True
+                if not is_write:
+                    return await self._carry(call, is_write=False)
+                origin = call.txn.origin
+                origin.client_id, origin.sequence = self._window.client_id, self._window.take()
+                try:
+                    reply = await self._carry(call, is_write=True)
+                finally:
+                    self._window.settle(origin.sequence)
+        except TimeoutError:
+            raise DeadlineExceeded("no answer in time", maybe_applied=is_write) from None
+        identity = (origin.client_id, origin.sequence)
+        result = reply.txn.result
+        oracle.written(identity, transaction, floor, lambda ran: same_result(result, ran))
+        return reply
+
+    def watch(self, begin: BeginWatch, *, timeout_seconds: float) -> "Feed":
+        del timeout_seconds
+        return Feed(self._program, begin.after_revision)
+
+    async def close(self) -> None:
+        self.is_open = False
+
+    async def _carry(self, call: Call, *, is_write: bool) -> Reply:
+        """Retry the call until it is answered."""
+        while True:
+            reply = await self._ask(call)
+            if reply is None:
+                self._target = None
+                continue
+            if not reply.HasField("error"):
+                return reply
+            error = from_status(reply.error, write=is_write)
+            is_final = not (error.retryable or error.maybe_applied)
+            if is_final or isinstance(error, ResultForgotten):
+                raise error
+            leader = error.metadata.get("leader", "") if isinstance(error, NotLeader) else ""
+            self._target = NodeId(int(leader[1:])) if leader else None
+            await self._program.rest()
+
+    async def _ask(self, call: Call) -> Reply | None:
+        """Send the call once. None if there is no answer."""
+        if not self.is_open:
+            raise Closed("the program was killed")
+        program, target = self._program, self._target
+        if target not in program.hosts:
+            target = program.random.choice(sorted(program.hosts))
+        answer: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
+        sent = Call()
+        sent.CopyFrom(call)
+        sent.id = next(self._ids)
+        sent.timeout_ms = PATIENCE_TICKS * program.tick_us // MILLISECOND
+        if sent.txn.HasField("origin"):
+            sent.txn.origin.acknowledged = self._window.acknowledged
+
+        def hear(reply: Reply) -> None:
+            if not answer.done():
+                answer.set_result(reply)
+
+        def emit(replies: Iterable[Reply]) -> None:
+            for reply in replies:
+                link = (target, program.link)
+                program.network.send(
+                    link, reply, lambda received: program.call(hear, received), once=True
+                )
+
+        host = program.hosts[target]
+        link = (program.link, target)
+        ask = partial(host.asked, program.oracle.group, emit=emit)
+        program.network.send(link, [sent], ask, once=True)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(PATIENCE_TICKS * program.tick_us / SECOND):
+                return await answer
+        return None
+
+
+class Feed:
+    """A watch that ends before it has reported a change."""
+
+    def __init__(self, program: Program, revision: int) -> None:
+        self._program = program
+        self._revision = revision
+
+    async def begin(self) -> int:
+        return self._revision
+
+    async def next(self) -> Changes:
+        await self._program.rest()
+        raise Compacted("the store forgets everything")
+
+    async def request_progress(self, revision: int | None) -> int:
+        raise NotImplementedError
+
+    async def close(self) -> None:
+        pass
