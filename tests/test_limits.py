@@ -357,6 +357,7 @@ HERE: Final[dict[str, Callable[..., object]]] = {
 }
 
 _WORK: Final = "tests.node.machine.test_bounded_work"
+_EMBEDDED, _TRANSPORT = "tests.client.embedded", "tests.client.transport"
 _LEASES: Final = "tests.node.machine.test_key_leases"
 _CLIENTS: Final = "tests.node.machine.test_clients.TestForgotten"
 
@@ -375,7 +376,7 @@ ELSEWHERE: Final = {
     ),
     "MAX_ETCD_SILENT_SECONDS": "tests.etcd.server.test_json_api.test_silent_connections_are_closed",
     "MAX_ETCD_TOKENS": "tests.etcd.server.test_users.test_connections_for_tokens_are_limited",
-    "MAX_GUEST_COPIES_BYTES": "tests.client.embedded.test_guest_copies.test_the_memory_of_copies_is_limited",
+    "MAX_GUEST_COPIES_BYTES": f"{_EMBEDDED}.test_guest_copies.test_the_memory_of_copies_is_limited",
     "MAX_LEASES": f"{_LEASES}.test_the_number_of_leases_is_limited",
     "MAX_LEASE_KEYS": f"{_LEASES}.test_a_full_lease_expires_at_one_revision",
     "MAX_EXPIRING_LEASE_KEYS": f"{_LEASES}.test_an_entry_ends_a_limited_number_of_leases",
@@ -424,10 +425,10 @@ ELSEWHERE: Final = {
     ),
     "MAX_BATCH_BYTES": "tests.node.group.test_group.test_entries_stop_growing_at_their_limit",
     "MAX_BATCH_CHANGES": "tests.node.test_pacing.test_the_changes_in_an_entry_are_limited",
-    "MAX_BATCH_CALLS": "tests.client.embedded.test_embedded.test_the_calls_in_a_batch_are_limited",
-    "MAX_MESSAGE_CALLS": "tests.client.transport.test_coalescing.test_the_calls_in_a_message_are_limited",
-    "MAX_PART_BYTES": "tests.client.transport.test_parts.test_a_large_call_travels_in_parts",
-    "MAX_LARGE_CALLS": "tests.client.transport.test_parts.test_concurrent_large_calls_are_limited",
+    "MAX_BATCH_CALLS": f"{_EMBEDDED}.test_embedded.test_the_calls_in_a_batch_are_limited",
+    "MAX_MESSAGE_CALLS": f"{_TRANSPORT}.test_coalescing.test_the_calls_in_a_message_are_limited",
+    "MAX_PART_BYTES": f"{_TRANSPORT}.test_parts.test_a_large_call_travels_in_parts",
+    "MAX_LARGE_CALLS": f"{_TRANSPORT}.test_parts.test_concurrent_large_calls_are_limited",
     "MAX_SNAPSHOT_CHUNK_BYTES": (
         "tests.node.machine.test_snapshot.test_the_stream_is_the_same_in_chunks_of_any_size"
     ),
