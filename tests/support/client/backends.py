@@ -73,8 +73,14 @@ def hold_batches(monkeypatch: pytest.MonkeyPatch, seconds: float = 3600) -> None
 
 
 def advise(kv: KV | SyncKV, address: str) -> None:
-    """Let the store act as if a busy leader had named the node at this address."""
-    backend_of(kv).advice.advise(address)
+    """Let the store act as if a busy leader had named the node at this address.
+
+    On a busy machine, the nodes give and renew their own advice, which must not take precedence.
+    """
+    advice = backend_of(kv).advice
+    if address and advice.address() != address:
+        advice._advised = ("", 0)
+    advice.advise(address)
 
 
 def follower_in_use(kv: KV | SyncKV) -> str:
