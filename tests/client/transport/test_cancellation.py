@@ -1,6 +1,8 @@
 """Cancelled callers and closed stores leave nothing behind. No caller gets a wrong answer."""
 
 import asyncio
+import gc
+import weakref
 
 import pytest
 
@@ -29,6 +31,20 @@ async def test_while_waiting_for_a_leader(nodes: Nodes, kv: KV) -> None:
     await eventually(lambda: sum(len(node.calls) for node in nodes) > 1)
     await cancel(task)
     assert is_idle(kv)
+
+
+async def test_a_failed_call_is_freed_without_a_garbage_collection(nodes: Nodes, kv: KV) -> None:
+    """During an overload, thousands of calls fail in each second."""
+    nodes[0].script = silent
+    gc.disable()
+    try:
+        with pytest.raises(kvorum.KvorumError) as caught:
+            await kv.put("a", 1, timeout=0.05)
+        error = weakref.ref(caught.value)
+        del caught
+        await eventually(lambda: error() is None)
+    finally:
+        gc.enable()
 
 
 async def test_before_the_call_was_sent(nodes: Nodes, kv: KV) -> None:

@@ -167,6 +167,7 @@ class ClusterBackend(RootBackend):
             pending.move(None)
             if pending.is_write:
                 self._writes.end(pending)
+            del pending  # Its error would be in a cycle with this frame, and keep the value alive.
 
     def call_here(self, call: Call, timeout_seconds: float, wait: Wait | None) -> Reply | Declined:
         if wait is None or self._deadlines.calls:  # Concurrent calls share messages in the loop.
