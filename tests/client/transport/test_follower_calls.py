@@ -92,6 +92,22 @@ async def test_the_leader_answers_for_a_follower_that_fails(
     assert backend_of(kv).advice.address() == ""
 
 
+async def test_a_pause_of_the_client_is_no_failure_of_the_follower(
+    nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n1, n2, _ = nodes
+    monkeypatch.setattr(follower_calls, "PATIENCE_SECONDS", 20)
+    await spread(kv, n1, n2)
+    n2.script = silent
+    reading = asyncio.create_task(kv.get("k", timeout=120))
+    await eventually(lambda: n2.calls)
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(loop, "time", lambda real=loop.time: real() + 25)
+    n2.answer(n2.calls[0])
+    assert await reading is not None
+    assert not n1.calls
+
+
 async def test_only_writes_with_large_requests_or_results_stay_with_the_leader(
     nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:

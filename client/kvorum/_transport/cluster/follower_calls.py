@@ -139,17 +139,22 @@ class FollowerCalls:
         finally:
             self._fail(session, "the stream has ended")
 
-    def _check(self) -> None:
-        """End a stream that is silent or unused. Otherwise, check it again later."""
+    def _check(self, earlier_silence: float = 0.0) -> None:
+        """End a stream that is silent or unused. Otherwise, check it again later.
+
+        Two checks must see the silence. After a pause of this process, such as a long garbage
+        collection, the first one runs before the answers have been read.
+        """
         session = self.session
         if session is None:
             return
-        if session.silent_for() > PATIENCE_SECONDS:
+        silence = session.silent_for()
+        if silence > PATIENCE_SECONDS and earlier_silence > PATIENCE_SECONDS / 2:
             self._fail(session, "it does not answer")
         elif session.is_unused_for(IDLE_SECONDS):
             self._end()
         else:
-            self._timer = self._loop.call_later(PATIENCE_SECONDS / 2, self._check)
+            self._timer = self._loop.call_later(PATIENCE_SECONDS / 2, self._check, silence)
 
     def _fail(self, session: Session, why: str) -> None:
         if session is self.session:
