@@ -29,7 +29,10 @@ WINDOW_SECONDS: Final = 0.5
 BUSY_LOAD: Final = 0.7
 CALM_LOAD: Final = 0.5
 """Above BUSY_LOAD, the leader sends sessions to followers. Below CALM_LOAD, it takes them back."""
-FEW_SESSIONS: Final = 8
+FEW_SESSIONS: Final = 24
+"""Up to this number of sessions, none gets advice. Each of two followers needs more than eight
+clients to form batches (kvorum/_shared/batching.py), and a blocking client can have two sessions.
+"""
 FEW_CALLS: Final = 8
 """A message with more calls gets no advice."""
 

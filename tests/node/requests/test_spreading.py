@@ -45,7 +45,7 @@ def host() -> Host:
 
 
 @pytest.mark.parametrize(
-    ("count", "leader", "followers"), [(8, 1.0, 0.1), (100, 0.6, 0.1), (100, 1.0, 0.95)]
+    ("count", "leader", "followers"), [(24, 1.0, 0.1), (100, 0.6, 0.1), (100, 1.0, 0.95)]
 )
 def test_sessions_stay_if_followers_would_not_help(
     host: Host, count: int, leader: float, followers: float
