@@ -41,6 +41,9 @@ class ProcessIdentity:
     pid: int
     created: float
     """The start time, in seconds since the Unix epoch."""
+    since_boot: str = ""
+    """The boot, and the start time since then, which a step of the system clock does not change.
+    Empty if the system does not identify its boots, and in files from before 0.6.0."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -133,7 +136,7 @@ def _parse_process(process: object) -> ProcessIdentity | None:
     match process:
         case None:
             return None
-        case {"pid": int(pid), "created": float(created)}:
-            return ProcessIdentity(pid, created)
+        case {"pid": int(pid), "created": float(created), **more}:
+            return ProcessIdentity(pid, created, str(more.get("since_boot", "")))
         case _:
             raise ValueError(f"process {process!r}")

@@ -20,6 +20,7 @@ from typing import Final
 
 import psutil
 
+from kvorum._platform import system
 from kvorum._shared.network.port_claim import try_to_bind
 from kvorum.local_cluster.cluster_file import ProcessIdentity
 
@@ -68,7 +69,7 @@ def start(command: Sequence[str], log_file: Path) -> ProcessIdentity:
             start_new_session=True,
         )
     _children.append(child)
-    return ProcessIdentity(child.pid, psutil.Process(child.pid).create_time())
+    return _identify(child.pid)
 
 
 def state(identity: ProcessIdentity | None) -> ProcessState:
@@ -170,13 +171,22 @@ def free_ports(count: int, *, besides: Collection[int] = ()) -> list[int]:
     return list(itertools.islice(free, count))
 
 
+def _identify(pid: int) -> ProcessIdentity:
+    # Some versions of psutil add the boot time that they have read last, so it is read first.
+    boot, booted = system.boot_id(), psutil.boot_time()
+    created = psutil.Process(pid).create_time()
+    return ProcessIdentity(pid, created, boot and f"{boot} {created - booted:.2f}")
+
+
 def _find(identity: ProcessIdentity | None) -> psutil.Process | None:
     _children[:] = [child for child in _children if child.poll() is None]
     if identity is None:
         return None
     try:
         process = psutil.Process(identity.pid)
-        difference = abs(process.create_time() - identity.created)
+        found = _identify(identity.pid)
     except psutil.NoSuchProcess:
         return None
-    return process if difference <= CREATED_TOLERANCE_SECONDS else None
+    if identity.since_boot and identity.since_boot == found.since_boot:
+        return process
+    return process if abs(found.created - identity.created) <= CREATED_TOLERANCE_SECONDS else None

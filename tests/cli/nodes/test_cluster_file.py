@@ -17,7 +17,7 @@ from kvorum.local_cluster.cluster_file import (
 
 CLUSTER = ClusterFile(
     nodes=(
-        NodeRecord("n1", "127.0.0.1:7101", "127.0.0.1:7181", ProcessIdentity(123, 1700000000.25)),
+        NodeRecord("n1", "127.0.0.1:7101", "127.0.0.1:7181", ProcessIdentity(123, 17.25, "b 1.25")),
         NodeRecord(
             "n2", "127.0.0.1:7102", "127.0.0.1:7182", introduction=("--join", "127.0.0.1:7101")
         ),

@@ -90,10 +90,21 @@ print("ready", flush=True)
 
 def test_another_process_with_the_same_pid_is_not_touched(start: Start) -> None:
     identity = start(SLEEP)
-    earlier = replace(identity, created=identity.created - 60)
+    earlier = replace(identity, created=identity.created - 60, since_boot="another boot")
     assert processes.state(earlier) is ProcessState.DEAD
     assert not processes.send(earlier, signal.SIGKILL)
     assert processes.state(identity) is ProcessState.RUNNING
+
+
+def test_a_process_is_found_after_a_step_of_the_system_clock(
+    start: Start, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    identity = start(SLEEP)
+    assert processes.state(replace(identity, since_boot="")) is ProcessState.RUNNING
+    booted, created = psutil.boot_time(), psutil.Process.create_time
+    monkeypatch.setattr(psutil, "boot_time", lambda: booted + 3600)
+    monkeypatch.setattr(psutil.Process, "create_time", lambda process: created(process) + 3600)
+    assert processes.send(identity, signal.SIGKILL)
 
 
 def test_a_process_that_never_was_is_dead() -> None:
