@@ -453,6 +453,7 @@ ELSEWHERE: Final = {
         ("MAX_USERS", "MAX_ROLES", "MAX_ROLE_PERMISSIONS", "MAX_USER_TOKENS", "MAX_ACCESS_BYTES"),
         "tests.node.access.test_changes.test_the_limits",
     ),
+    "MAX_FIRST_REVISION": "tests.node.test_config.test_bootstrap_settings_that_cannot_work",
     "MAX_NODE_REPLICAS": (
         "tests.node.catalogue.test_placement.test_replicas_beyond_the_limit_of_the_nodes_are_refused"
     ),

@@ -66,6 +66,10 @@ MAX_LONG_LISTS: Final = 4
 """How many lists that count by index a node runs at a time. Further ones are refused. It also runs
 this number of other reads that take long, and further ones wait."""
 
+MAX_FIRST_REVISION: Final = 10**15
+"""The highest revision that an operator can choose for a restore. It is below the time in
+microseconds, at which a later restore continues by default."""
+
 # The values of `add`.
 MIN_INTEGER: Final = -(2**63)
 MAX_INTEGER: Final = 2**63 - 1

@@ -137,6 +137,16 @@ class NodeConfig(BaseModel):
 
     Only the first of these nodes reads the file, and only when it creates the cluster."""
 
+    bootstrap_first_revision: Annotated[int, Metavar("n")] = Field(
+        default=0, ge=0, le=limits.MAX_FIRST_REVISION
+    )
+    """With --bootstrap-snapshot: continue at this revision. 0 is the time in microseconds.
+
+    It must exceed all revisions of the old cluster and of earlier restores."""
+
+    bootstrap_reset_clock: Switch = False
+    """With --bootstrap-snapshot: move a wrong log time to the real time."""
+
     cluster_name: str = Field(default="kvorum", min_length=1)
     """Distinguishes clusters that begin with the same members.
 
@@ -404,6 +414,12 @@ class NodeConfig(BaseModel):
             )
         if not self.bootstrap_nodes and (self.bootstrap_access_control or self.bootstrap_snapshot):
             raise ValueError("bootstrap_access_control and bootstrap_snapshot need bootstrap_nodes")
+        if not self.bootstrap_snapshot and (
+            self.bootstrap_first_revision or self.bootstrap_reset_clock
+        ):
+            raise ValueError(
+                "bootstrap_first_revision and bootstrap_reset_clock need bootstrap_snapshot"
+            )
         if self.bootstrap_access_control and not self.is_tls_required:
             raise ValueError(
                 "bootstrap_access_control needs TLS, because clients only send tokens over TLS: set"

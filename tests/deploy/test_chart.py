@@ -61,6 +61,13 @@ def test_the_documented_values_are_valid() -> None:
     assert json.loads(dashboard)["panels"]
 
 
+def test_the_options_of_a_restore_reach_the_nodes() -> None:
+    restore = {"file": "a", "claim": "b", "firstRevision": 10**12, "resetClock": True}
+    variables = node_pod(render_chart({"restore": restore}))["containers"][0]["env"]
+    assert {"name": "KVORUM_BOOTSTRAP_FIRST_REVISION", "value": str(10**12)} in variables
+    assert {"name": "KVORUM_BOOTSTRAP_RESET_CLOCK", "value": "true"} in variables
+
+
 def test_the_chart_agrees_with_the_overlay_prod() -> None:
     like_prod = {"oneNodePerMachine": True, "resources": {"cpu": 1, "memory": "4Gi"}}
     chart = render_chart(like_prod | CERT_MANAGER | {"monitoring": {"enabled": True}})

@@ -276,6 +276,8 @@ def test_invalid_addresses(address: str) -> None:
         ({"bootstrap_nodes": ["h1:1", "h1:1"]}, "two nodes have the same address"),
         ({"bootstrap_nodes": ["3"]}, "'3' is not an address"),
         ({"bootstrap_nodes": (), "bootstrap_snapshot": "f"}, "need bootstrap_nodes"),
+        ({"bootstrap_reset_clock": True}, "need bootstrap_snapshot"),
+        ({"bootstrap_first_revision": 10**15 + 1}, "less than or equal to"),
         ({"bootstrap_nodes": (), "bootstrap_access_control": True}, "need bootstrap_nodes"),
         ({"bootstrap_access_control": True}, "bootstrap_access_control needs TLS"),
     ],

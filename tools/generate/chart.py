@@ -16,6 +16,7 @@ from typing import Any, Final, TypeAlias
 
 import yaml
 
+from kvorum import limits
 from kvorum_node.config import NodeConfig
 
 Schema: TypeAlias = dict[str, Any]
@@ -99,6 +100,7 @@ SPECIAL: Final[dict[str, Schema]] = {
     "backup.storage.size": VOLUME_SIZE,
     "backup.s3Path": S3_PATH,
     "restore.s3Path": S3_PATH,
+    "restore.firstRevision": NATURAL | {"maximum": limits.MAX_FIRST_REVISION},
     "s3.options": table(SETTING) | {"propertyNames": matching("[a-z0-9_]+")},
     "affinity": fields(nodeAffinity=OBJECT, podAffinity=OBJECT, podAntiAffinity=OBJECT),
     "podSecurityContext": OBJECT,

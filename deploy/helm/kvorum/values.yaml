@@ -121,6 +121,10 @@ restore:
   claim: ""
   # Instead of the claim: the BUCKET/DIRECTORY that has the file.
   s3Path: ""
+  # Continue at this revision instead of the time in microseconds: see docs/etcd.md.
+  firstRevision: 0
+  # Move a wrong log time to the real time: see docs/operations/clocks.md.
+  resetClock: false
 
 s3:
   # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and other secret variables of rclone.

@@ -211,6 +211,8 @@ def _write(config: NodeConfig, on_progress: Callable[[int], None]) -> new_cluste
                 node=_FIRST_MEMBER,
                 address=config.address,
                 access_control=access_control,
+                first_revision=config.bootstrap_first_revision,
+                reset_clock=config.bootstrap_reset_clock,
                 written=on_progress,
                 checked=on_progress,
             )

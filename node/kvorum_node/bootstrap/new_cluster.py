@@ -24,7 +24,8 @@ check, but never other data.
 
 The log index continues, because the stored results of clients depend on it: a write that a client
 retries is still applied once. Log time continues as well. The first leader moves it forward to its
-wall clock, so records that have expired since the snapshot are absent.
+wall clock, so records that have expired since the snapshot are absent. On request, a wrong log time
+is corrected before that (clock_reset.py).
 """
 
 from dataclasses import dataclass, field, replace
@@ -32,6 +33,7 @@ from pathlib import Path
 
 from kvorum._shared.snapshot_file import FILES, Section, SnapshotFile, format_of
 from kvorum.errors import InvalidArgument
+from kvorum_node.bootstrap import clock_reset
 from kvorum_node.group.snapshots.adoption import begin_log, enable_access_control, store_catalogue
 from kvorum_node.group.snapshots.check import (
     Report,
@@ -109,6 +111,8 @@ def restore(
     written: Report,
     checked: Report,
     access_control: bool = False,
+    first_revision: int = 0,
+    reset_clock: bool = False,
 ) -> Founded:
     """Create a new cluster with the state in the file. Its only member has this directory.
 
@@ -118,10 +122,13 @@ def restore(
         checked: called with the number of bytes that were read again and compared. In format 2,
             this is an estimate.
         access_control: enable access control, even if it is disabled in the file.
+        first_revision: the revision at which all groups continue. 0 selects it by the time.
+        reset_clock: move the log time of all groups to the real time.
 
     Raises:
         SnapshotFileDamaged: the file is incomplete or damaged.
-        InvalidArgument: the file has only a namespace other than `default`.
+        InvalidArgument: the file has only a namespace other than `default`, or `first_revision` is
+            too low.
         DataDirectoryInUse, StorageError: as `begin`.
     """
     if file.sections[0].group != DEFAULT_GROUP:
@@ -135,16 +142,24 @@ def restore(
     def write_files(writer: CheckpointWriter) -> None:
         _write_files(file, writer, written, checked)
 
+    def adopt(engine: Engine) -> Machine:
+        skip_used_revisions(_adopt(engine, file, written, checked), first=first_revision)
+        if reset_clock:
+            for _ in clock_reset.reset_clock(engine, file.header):
+                written(file.bytes_read)  # The caller may cancel the restore here.
+        engine.sync()
+        return Machine(engine, DEFAULT_GROUP)
+
     has_files = format_of(file.header) == FILES
     with Storage.create(path, identity, write_files if has_files else None) as storage:
         sections = file.read_sections()
-        machine = _adopt(storage.state, file, written, checked)
+        machine = adopt(storage.state)
         last = _begin_group(storage, next(sections), node, address)
         for section in sections:
             database = DatabaseId(GroupId(section.group), 0)
             if format_of(section.header) == FILES:
                 _write_files(file, storage.databases.receive(database, 0), written, checked)
-            _adopt(storage.databases.open(database), file, written, checked)
+            adopt(storage.databases.open(database))
             _begin_group(storage, section, node, "")
         old = Catalogue.FromString(machine.catalogue)
         if old.version:
@@ -168,8 +183,6 @@ def _adopt(engine: Engine, file: SnapshotFile, written: Report, checked: Report)
         _write_rows(engine, machine, file, written)
         for done in check_written_rows(file, machine):
             checked(done)
-    skip_used_revisions(machine)
-    engine.sync()
     return machine
 
 

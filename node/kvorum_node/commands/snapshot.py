@@ -125,6 +125,23 @@ def restore(
         typer.Option("--embedded", help="Create an embedded store instead of a cluster."),
     ] = False,
     name: NameOption = "n1",
+    first_revision: Annotated[
+        int | None,
+        typer.Option(
+            min=1,
+            max=limits.MAX_FIRST_REVISION,
+            metavar="revision",
+            help="Continue at this revision instead of the time in microseconds. It must exceed all"
+            " revisions of the old cluster and of earlier restores.",
+        ),
+    ] = None,
+    reset_clock: Annotated[
+        bool,
+        typer.Option(
+            "--reset-clock",
+            help="Move a wrong log time to the real time. TTLs keep their remaining time.",
+        ),
+    ] = False,
     as_json: JsonOption = False,
 ) -> None:
     """Create a new cluster from a snapshot file, with this node as its only member.
@@ -156,6 +173,8 @@ def restore(
             address=address,
             written=lambda done: progress.update(written, completed=done),
             checked=check,
+            first_revision=first_revision or 0,
+            reset_clock=reset_clock,
         )
         facts = snapshot_view.describe(opened.sections, opened.format, opened.bytes_read)
     if not as_json:

@@ -128,6 +128,10 @@ class LogClock:
         """Like `now_ms` on the leader, but change nothing. Any thread may call this."""
         return self._slewed_ns(self._reached_ns(self._steady_ns())) // _NS
 
+    def ahead_ms(self) -> int:
+        """How far log time is ahead of the wall clock. Negative if it is behind."""
+        return self.peek_ms() - self._wall_ms()
+
     def observe(self, log_time_ms: int) -> None:
         """Take note of the time of an entry: log time is never earlier. 0 is ignored."""
         if not self._known and log_time_ms <= self._logged_ms:

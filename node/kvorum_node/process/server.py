@@ -53,6 +53,7 @@ from kvorum_node.load import measure_load
 from kvorum_node.node import Node
 from kvorum_node.observability import descriptors
 from kvorum_node.observability.admin_port import AdminPort
+from kvorum_node.observability.clocks import monitor_clocks
 from kvorum_node.observability.links import LinkMonitor
 from kvorum_node.observability.probes import Probes
 from kvorum_node.observability.security_status import SecurityStatus
@@ -327,6 +328,7 @@ async def _wait_for_stop(
         warn_daily(node, security),
         _warn_without_leader(node),
         measure_load(node.reports.announce_load),
+        monitor_clocks(node),
         LinkMonitor(node, probes.behind_seconds).run(),
     )
     termination.start_time_limit()

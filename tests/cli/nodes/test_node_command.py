@@ -90,7 +90,7 @@ def test_there_is_a_flag_for_every_setting(started: list[NodeConfig]) -> None:
         "log_format": "json",
     }
     # Test both settings that exclude each other.
-    without_cluster = {"join", "bootstrap_nodes", "bootstrap_access_control", "bootstrap_snapshot"}
+    without_cluster = {"join", *(name for name in NodeConfig.model_fields if "bootstrap" in name)}
     assert {*values, *without_cluster} == set(NodeConfig.model_fields)
     flags = [
         part

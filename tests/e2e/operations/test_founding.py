@@ -286,7 +286,12 @@ async def test_a_restore_is_complete_or_begins_again(
     saved, cut, backup = tmp_path / "saved", tmp_path / "cut", tmp_path / "backup"
     await save_backup(*make(1), saved)
     first, second = nodes = make(
-        2, bootstrap_snapshot=backup, bootstrap_access_control=True, **certificates.settings()
+        2,
+        bootstrap_snapshot=backup,
+        bootstrap_first_revision=5000,
+        bootstrap_reset_clock=True,
+        bootstrap_access_control=True,
+        **certificates.settings(),
     )
     first.start()
     second.start(before=WITHOUT_MOVES)
@@ -318,3 +323,4 @@ async def test_a_restore_is_complete_or_begins_again(
     await assert_access_control(nodes, certificates)
     async with kvorum.open(second.address, tls=tls_of(second), namespace="shop") as kv:
         assert await kv.add("saved") == 43
+        assert await kv.revision() == 5001

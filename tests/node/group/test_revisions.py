@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvorum.errors import InvalidArgument
 from kvorum_node.group.snapshots import revisions
 from kvorum_node.group.snapshots.revisions import SKIPPED_REVISIONS, skip_used_revisions
 from kvorum_node.machine import Machine
@@ -30,3 +31,15 @@ def test_the_clock_decides_unless_it_is_wrong(
     skip_used_revisions(machine, steps=steps)
     assert machine.revision == machine.oldest_revision == expected
     assert ("the clock is wrong" in caplog.text) == (expected != clock)
+
+
+def test_a_chosen_revision_never_lowers_the_revision(caplog):
+    machine = Machine(MemoryEngine(), DEFAULT_GROUP)
+    skip_used_revisions(machine, first=500)
+    assert machine.revision == machine.oldest_revision == 500
+    with pytest.raises(InvalidArgument, match="already has the revision 500"):
+        skip_used_revisions(machine, first=500)
+    machine.skip_revisions(NOW)
+    skip_used_revisions(machine, first=600)
+    assert machine.revision > NOW + 500
+    assert "does not apply" in caplog.text

@@ -20,6 +20,7 @@ from kvorum.patterns.queue.layout import JobPlace
 from kvorum.patterns.queue.schedules import Cron, Every
 from kvorum_node.group.log_clock import LogClock
 from tests.support.client.jobs import finish, take
+from tests.support.client.log_clock import StopClock
 
 BERLIN = ZoneInfo("Europe/Berlin")
 YEARLY = {"cron": "30 9 1 7 *", "timezone": "Europe/Berlin"}
@@ -163,16 +164,16 @@ async def test_a_machine_without_time_zones_leaves_the_job_to_others(
     assert (job.value, job.attempt) == ("report", 1)
 
 
-async def test_a_failed_run_does_not_delay_the_next_one(memory: KV) -> None:
+async def test_a_failed_run_does_not_delay_the_next_one(memory: KV, stop_clock: StopClock) -> None:
     queue = Queue(memory, "q")
     minutes = ((datetime.now(UTC).minute + later) % 60 for later in (20, 25, 30))
     await queue.schedule("k", "report", cron=f"{','.join(map(str, minutes))} * * * *")
     first = await due(memory)
-    await skip_delay(memory)
+    stop_clock(first + timedelta(minutes=1))
     async with await take(queue, backoff=3600):
         raise ValueError("no")
     assert await due(memory) == first + timedelta(minutes=5)
-    await skip_delay(memory)
+    stop_clock(first + timedelta(minutes=6))
     async with await take(queue) as job:
         pass
     assert (job.attempt, job.errors) == (2, ("ValueError: no",))

@@ -224,6 +224,8 @@ class TakenJob:
         if self.job.schedule is None:
             return None
         planned = keys.parse_time(max(self._place.time, self.job.due))
+        if planned > after and planned > self.job.schedule.next_run(after + _LATE):
+            planned = after  # A restore has set the store's clock back by more than one run.
         return self.job.schedule.next_run(max(after, planned))
 
     def _write_done(self, atomic: AtomicT, *, has_failed: bool = False) -> None:

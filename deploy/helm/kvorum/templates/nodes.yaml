@@ -112,6 +112,12 @@ spec:
         - {name: KVORUM_BOOTSTRAP_ACCESS_CONTROL, value: "true"}
         {{- if .Values.restore.file }}
         - {name: KVORUM_BOOTSTRAP_SNAPSHOT, value: /restore/snapshot}
+        {{- with .Values.restore.firstRevision }}
+        - {name: KVORUM_BOOTSTRAP_FIRST_REVISION, value: {{ int64 . | quote }}}
+        {{- end }}
+        {{- if .Values.restore.resetClock }}
+        - {name: KVORUM_BOOTSTRAP_RESET_CLOCK, value: "true"}
+        {{- end }}
         {{- end }}
         {{- include "kvorum.access" . | nindent 8 }}
         {{- include "kvorum.settings" . | nindent 8 }}

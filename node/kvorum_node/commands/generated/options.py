@@ -25,6 +25,16 @@ OPTIONS: Final[tuple[tuple[str, str | None, str], ...]] = (
         "With --bootstrap-nodes: begin with access control enabled.",
     ),
     ("bootstrap_snapshot", "file", "With --bootstrap-nodes: begin with the data of this backup."),
+    (
+        "bootstrap_first_revision",
+        "n",
+        "With --bootstrap-snapshot: continue at this revision. 0 is the time in microseconds.",
+    ),
+    (
+        "bootstrap_reset_clock",
+        "on/off",
+        "With --bootstrap-snapshot: move a wrong log time to the real time.",
+    ),
     ("cluster_name", None, "Distinguishes clusters that begin with the same members."),
     ("host", "name", "The machine on which the node runs. Default: its host name."),
     ("zone", "name", "The zone of the node, such as a rack or a data center."),

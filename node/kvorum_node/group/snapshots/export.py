@@ -196,6 +196,7 @@ class Backups:
             revision=machine.revision,
             log_time_ms=machine.log_time_ms,
             taken_at_ms=self._wall_ms(),
+            now_ms=group.clock.peek_ms(),
             estimated_bytes=estimated_bytes,
             namespaces=[
                 NamespaceInfo(

@@ -11,6 +11,8 @@ import logging
 from time import time_ns
 from typing import Final
 
+from kvorum import limits
+from kvorum.errors import InvalidArgument
 from kvorum_node.machine import Machine
 
 SKIPPED_REVISIONS: Final = 10**12
@@ -22,12 +24,25 @@ _CREDIBLE_MICROSECONDS: Final = range(1_700 * 10**12, 8_000 * 10**12)
 logger = logging.getLogger("kvorum.node")
 
 
-def skip_used_revisions(machine: Machine, *, steps: int = 1) -> None:
+def skip_used_revisions(machine: Machine, *, steps: int = 1, first: int = 0) -> None:
     """Continue after all revisions that other copies may have used, without the earlier history.
 
     Args:
         steps: if the clock is wrong, the new revision is at least this many SKIPPED_REVISIONS.
+        first: the operator's choice instead of the time; 0 if there is none. It does not apply to
+            a group that has continued at the time before, so that the other groups can use it.
+
+    Raises:
+        InvalidArgument: the state has already used the revision `first`.
     """
+    if first > machine.revision:
+        machine.skip_revisions(first - machine.revision)
+        return
+    if first:
+        reason = f"a namespace of the backup already has the revision {machine.revision}"
+        if machine.revision <= limits.MAX_FIRST_REVISION:
+            raise InvalidArgument(f"the first revision {first} is too low: {reason}")
+        logger.warning("%s, so the first revision %d does not apply to it", reason, first)
     revision = time_ns() // 1000
     if revision not in _CREDIBLE_MICROSECONDS or revision <= machine.revision:
         revision = max(machine.revision + SKIPPED_REVISIONS, steps * SKIPPED_REVISIONS)

@@ -541,6 +541,7 @@ class BackupHeader(_message.Message):
     ESTIMATED_BYTES_FIELD_NUMBER: _builtins.int
     FORMAT_FIELD_NUMBER: _builtins.int
     NAMESPACES_FIELD_NUMBER: _builtins.int
+    NOW_MS_FIELD_NUMBER: _builtins.int
     cluster_id: _builtins.str
     node: _builtins.str
     """The name of the node, such as "n2", and the version of its software."""
@@ -558,6 +559,8 @@ class BackupHeader(_message.Message):
     """The format of the content; 0 means 1.
     1: the rows of the state. 2: the files of a RocksDB checkpoint.
     """
+    now_ms: _builtins.int
+    """The log time at `taken_at_ms`, whereas `log_time_ms` is that of the last entry. 0 before 0.6.0."""
     @_builtins.property
     def namespaces(self) -> _containers.RepeatedCompositeFieldContainer[_namespace_pb2.NamespaceInfo]:
         """Only for "default": the other namespaces at this index, with their settings and group IDs."""
@@ -576,10 +579,11 @@ class BackupHeader(_message.Message):
         estimated_bytes: _builtins.int = ...,
         format: _builtins.int = ...,
         namespaces: _abc.Iterable[_namespace_pb2.NamespaceInfo] | None = ...,
+        now_ms: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "estimated_bytes", b"estimated_bytes", "format", b"format", "index", b"index", "log_time_ms", b"log_time_ms", "namespaces", b"namespaces", "node", b"node", "revision", b"revision", "taken_at_ms", b"taken_at_ms", "term", b"term", "version", b"version"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cluster_id", b"cluster_id", "estimated_bytes", b"estimated_bytes", "format", b"format", "index", b"index", "log_time_ms", b"log_time_ms", "namespaces", b"namespaces", "node", b"node", "now_ms", b"now_ms", "revision", b"revision", "taken_at_ms", b"taken_at_ms", "term", b"term", "version", b"version"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
