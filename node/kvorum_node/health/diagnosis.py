@@ -29,9 +29,12 @@ HANG_SECONDS: Final = 5
 _RECOVERY_SECONDS: Final = 10
 """A slow disk has recovered when it has not been clearly slower for this time. Each relapse doubles
 the time, because it delays writes until the leadership is transferred again."""
+_MIN_RELAPSE_RECOVERY_SECONDS: Final = 80
+"""Longer than WINDOW_SECONDS, so that a node does not get its groups back between two stalls."""
 _MAX_RECOVERY_SECONDS: Final = 640
 _RELAPSE_SECONDS: Final = 3600
-"""A disk has a relapse if it becomes slow within this time after its recovery."""
+"""A disk has a relapse if it becomes slow within this time after its recovery. A second long
+stall also counts as one, even if the first has not made the disk slow."""
 
 
 @dataclass(slots=True)
@@ -74,11 +77,15 @@ class Diagnosis:
         was_slow = self._now < self._slow_until
         self._now += 1
         self._record(check)
-        if self._is_certainly_slower(peers):
+        has_relapsed = self._stalls_more(self._probe_stalls.repeated, self._log_stalls.repeated, peers)
+        if has_relapsed or self._is_certainly_slower(peers):
             if self._now - self._slow_until > _RELAPSE_SECONDS:
                 self._recovery_seconds = _RECOVERY_SECONDS
             elif not was_slow:
                 self._recovery_seconds = min(2 * self._recovery_seconds, _MAX_RECOVERY_SECONDS)
+                has_relapsed = True
+            if has_relapsed:
+                self._recovery_seconds = max(self._recovery_seconds, _MIN_RELAPSE_RECOVERY_SECONDS)
             self._slow_until = self._now + self._recovery_seconds
         elif was_slow and _has_slower_syncs(self._last_probes.at_most or 0.0, peers):
             # The upper bound says that the disk may still be slow. This is not certain, so the disk
@@ -101,14 +108,16 @@ class Diagnosis:
             self._hangs &= any(one.at_most >= HANG_SECONDS for one in probes + check.log_syncs[-1:])
 
     def _is_certainly_slower(self, peers: Sequence[DiskReport]) -> bool:
-        written_bytes = sum(self._written_bytes)
-        equally_busy = [peer for peer in peers if 2 * peer.written_bytes >= written_bytes]
         return (
             _has_slower_syncs(self._last_probes.at_least, peers)
             or (self._waited_seconds >= HANG_SECONDS and _has_slower_syncs(HANG_SECONDS, peers))
-            or _has_longer_stalls(self._probe_stalls.at_least, peers)
-            or _has_longer_stalls(self._log_stalls.at_least, equally_busy)
+            or self._stalls_more(self._probe_stalls.at_least, self._log_stalls.at_least, peers)
         )
+
+    def _stalls_more(self, probe_stall: float, log_stall: float, peers: Sequence[DiskReport]) -> bool:
+        written_bytes = sum(self._written_bytes)
+        equally_busy = [peer for peer in peers if 2 * peer.written_bytes >= written_bytes]
+        return _has_longer_stalls(probe_stall, peers) or _has_longer_stalls(log_stall, equally_busy)
 
 
 def is_slower(disk: DiskReport, other: DiskReport) -> bool:

@@ -8,6 +8,7 @@ become slow together, the peers have reported that before a node finds its own d
 
 from collections import deque
 from collections.abc import Iterable
+from itertools import dropwhile
 from typing import Final
 
 from kvorum_node.group.sync_timer import Measurement
@@ -22,6 +23,7 @@ _LAST_SYNCS: Final = 5
 _PERIOD_SECONDS: Final = 4
 _STALLED_SECONDS: Final = 0.15 * _PERIOD_SECONDS
 _STALLED_PERIODS: Final = 4
+_LONG_STALL_SECONDS: Final = 1.0
 
 
 def is_clearly_slower(seconds: float, other_seconds: float) -> bool:
@@ -69,6 +71,14 @@ class Stalls:
         if len(stalls) < _STALLED_PERIODS:
             return 0.0
         return min(stalls[-1], sorted(stalls)[-_STALLED_PERIODS])
+
+    @property
+    def repeated(self) -> float:
+        """The long stall that the last period and an earlier episode have reached; otherwise 0."""
+        stalls = [one.at_least for one in reversed(self._stalls)]
+        earlier = dropwhile(lambda seconds: seconds >= _LONG_STALL_SECONDS, stalls)
+        seconds = min([*stalls[:1], max(earlier, default=0.0)])
+        return seconds if seconds >= _LONG_STALL_SECONDS else 0.0
 
     @property
     def at_most(self) -> float | None:

@@ -76,6 +76,7 @@ THROTTLED = log(0.2, 0.2)
         pytest.param(THROTTLED, probes("."), False, id="a peer without the load"),
         pytest.param(log(0.1, *[0.003] * 100), HEALTHY, False, id="a small share"),
         pytest.param(log(0.9) * 8 + HEALTHY * 70, HEALTHY, False, id="single episodes"),
+        pytest.param(STUTTER[:2] * 4 + HEALTHY * 70, HEALTHY, False, id="one episode of stalls"),
         pytest.param(
             [replace(HEALTHY[0], log_syncs=[MEASURED["?"]] * 3)], HEALTHY, False, id="a CPU limit"
         ),
@@ -90,6 +91,15 @@ def test_repeated_stalls_make_a_disk_slow_if_a_peer_has_none(
         assert found.endswith("S" * 180) if is_slow else "S" not in found
 
 
+@pytest.mark.parametrize("every", [12, 20, 30, 50])
+@pytest.mark.parametrize("seconds", [2, 6])
+def test_a_disk_stays_slow_from_its_second_long_stall(seconds: int, every: int) -> None:
+    stall = probes("-" * (seconds - 1)) + log(seconds) + HEALTHY * (every - seconds)
+    for before in range(30, 34):
+        own = HEALTHY * before + stall * 8
+        assert "." not in verdicts(own, HEALTHY * len(own))[before + every + seconds + 3 :]
+
+
 def test_stalls_are_not_compared_with_a_peer_that_is_old_or_has_just_started() -> None:
     disk, started = Diagnosis(), Diagnosis()
     for check in HEALTHY * 19:
@@ -102,8 +112,8 @@ def test_stalls_are_not_compared_with_a_peer_that_is_old_or_has_just_started() -
 
 
 @pytest.mark.parametrize("episode", ["xxxxx", "-----"])
-def test_each_relapse_within_an_hour_doubles_the_time_until_the_recovery(episode: str) -> None:
+def test_each_relapse_within_an_hour_prolongs_the_time_until_the_recovery(episode: str) -> None:
     own = (episode + "." * 700) * 8 + "." * 3600 + episode + "." * 30
     found = verdicts(probes(own), probes("." * len(own)))
     seconds = [round(len(slow), -1) for slow in found.split(".") if slow]
-    assert seconds == [10, 20, 40, 80, 160, 320, 640, 640, 10]
+    assert seconds == [10, 80, 160, 320, 640, 640, 640, 640, 10]
