@@ -80,7 +80,7 @@ if TYPE_CHECKING:
     from kvorum.entry import Entry, IndexEntry, Page
     from kvorum.kv import KV
     from kvorum.leases import KeyLease, LeaseInfo, Leases, SyncKeyLease, SyncLeases
-    from kvorum.model import RateLimit, RateLimitResult, RateLimitState, Sum, Touches
+    from kvorum.model import RateLimit, RateLimitResult, RateLimitState, Size, Sum, Touches, Usage
     from kvorum.namespaces import NamespaceInfo, Namespaces, SyncNamespaces
     from kvorum.opening import open, open_sync  # noqa: A004 - the name follows the built-in open
     from kvorum.security import TLS
@@ -158,6 +158,7 @@ __all__ = [
     "ResultForgotten",
     "ResultTooLarge",
     "ShuttingDown",
+    "Size",
     "StateCorrupt",
     "StorageError",
     "Sum",
@@ -176,6 +177,7 @@ __all__ = [
     "Unavailable",
     "UniqueViolation",
     "UnknownFlag",
+    "Usage",
     "Watch",
     "__version__",
     "errors",
@@ -191,7 +193,7 @@ _LAZY_NAMES = {
     "entry": ("Entry", "IndexEntry", "Page"),
     "kv": ("KV",),
     "leases": ("KeyLease", "LeaseInfo", "Leases", "SyncKeyLease", "SyncLeases"),
-    "model": ("RateLimit", "RateLimitResult", "RateLimitState", "Sum", "Touches"),
+    "model": ("RateLimit", "RateLimitResult", "RateLimitState", "Size", "Sum", "Touches", "Usage"),
     "namespaces": ("NamespaceInfo", "Namespaces", "SyncNamespaces"),
     "opening": ("open", "open_sync"),
     "security": ("TLS",),

@@ -25,6 +25,7 @@ from kvorum._calls.optimistic import RetryLoop
 from kvorum._calls.read_lease import ReadLeaseCommits
 from kvorum._calls.reading import Reader
 from kvorum._calls.transaction import Attempts
+from kvorum._calls.usage import read_usage
 from kvorum._shared.namespaces import DEFAULT, tag_of_partition
 from kvorum._shared.operations import NO_KEYS
 from kvorum._transport.backend import RootBackend
@@ -35,12 +36,13 @@ from kvorum.codecs import (
     Typed,
     ValueType,
     decode_entry,
+    encode_bound,
     encode_key,
     encode_value,
 )
 from kvorum.durations import Duration, ttl_to_milliseconds
 from kvorum.entry import Entry, IndexEntry
-from kvorum.model import LeaseOrId, RateLimit, RateLimitResult, Sum
+from kvorum.model import LeaseOrId, RateLimit, RateLimitResult, Sum, Usage
 from kvorumpb.v1 import command_pb2 as pb
 from kvorumpb.v1.kv_pb2 import Call
 
@@ -442,6 +444,22 @@ class KV(Reader):
         operation.compact.revision = check_revision(revision)
         operation.compact.keep_changes = check_bool("keep_changes", keep_changes)
         return (await self._operate(operation, timeout)).compact.compacted
+
+    async def usage(
+        self, prefix: Key = "", *, top: int = 10, timeout: float | None = None
+    ) -> Usage:
+        """Estimate the space of live data and history, with the `top` largest prefixes and keys.
+
+        The store reads all keys with the prefix and their history, in many small calls. `timeout`
+        applies to each of them. Writes continue in between, so the result is not from one moment.
+
+        Raises:
+            InvalidArgument: the node has an older version, which does not support this call.
+        """
+        start, top, seconds = encode_bound(prefix), check_count("top", top), self._seconds(timeout)
+        stores = await self.partitions(timeout=timeout)
+        partitions = [partial(store._send, seconds=seconds) for store in stores]  # noqa: SLF001 - of this class
+        return await read_usage(partitions, start, top)
 
     async def rate_limit(self, *rules: RateLimit, timeout: float | None = None) -> RateLimitResult:
         """Take from all rate limits if each of them has room, and otherwise from none.

@@ -184,3 +184,43 @@ class Touches:
 
     revision: int
     """The revision of the store at the read."""
+
+
+@dataclass(slots=True)
+class Size:
+    """The space that a key or a prefix uses in one replica, before compression."""
+
+    name: str
+    """The key or the prefix."""
+
+    live_bytes: int = 0
+    """The current records with their index entries, and the states of rate limits."""
+
+    history_bytes: int = 0
+    """The changes in the history, with the records that they have replaced or deleted."""
+
+    live_keys: int = 0
+    """The number of records and rate limits. Expired ones count until the store deletes them."""
+
+    old_versions: int = 0
+    """The number of records in the history."""
+
+    @property
+    def total_bytes(self) -> int:
+        """The live data and the history together."""
+        return self.live_bytes + self.history_bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Usage:
+    """The result of `KV.usage`."""
+
+    total: Size
+    """All keys with the requested prefix."""
+
+    prefixes: tuple[Size, ...]
+    """The largest prefixes that end with `:` or `/`, up to eight levels deep, the largest first. A
+    prefix is left out if it contains only one key, or only one longer prefix."""
+
+    keys: tuple[Size, ...]
+    """The largest keys, including deleted ones, the largest first."""

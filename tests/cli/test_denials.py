@@ -57,9 +57,11 @@ async def test_the_permissions_of_a_prefix_are_enough_to_undo_its_deletion(tmp_p
         await kv.delete("a:x")
         for command in (
             ["deletions", "a:"],
+            ["usage", "a:"],
             ["export", "a:", "--revision", str(before), "--output", file],
             ["import", file, "--keep-existing"],
         ):
             ran = await asyncio.to_thread(run_as, "writer", node, *command)
             assert ran.returncode == 0, ran.stderr
         assert await kv.exists("a:x")
+        assert "grant --read" in (await asyncio.to_thread(run_as, "writer", node, "usage")).stderr

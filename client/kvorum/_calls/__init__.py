@@ -7,6 +7,7 @@
     operations.py     the operations of a transaction, and their results
     reading.py        the methods of `KV` that read
     history.py        the earlier entries of a key
+    usage.py          the keys and prefixes that use the most space
     atomic.py         `Atomic`
     transaction.py    `Transaction` and `Attempts`
     optimistic.py     their state: what was read, and when the body runs again after a conflict

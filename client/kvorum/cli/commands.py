@@ -23,6 +23,7 @@ _PANELS: Final = {
         "add": "data.writing:add",
         "watch": "data.watch:watch",
         "status": "data.status:status",
+        "usage": "data.usage:usage",
         "set": "data.writing:put",
         "ttl": "data.expiry:ttl",
         "touch": "data.expiry:touch",

@@ -77,7 +77,9 @@ class Diagnosis:
         was_slow = self._now < self._slow_until
         self._now += 1
         self._record(check)
-        has_relapsed = self._stalls_more(self._probe_stalls.repeated, self._log_stalls.repeated, peers)
+        has_relapsed = self._stalls_more(
+            self._probe_stalls.repeated, self._log_stalls.repeated, peers
+        )
         if has_relapsed or self._is_certainly_slower(peers):
             if self._now - self._slow_until > _RELAPSE_SECONDS:
                 self._recovery_seconds = _RECOVERY_SECONDS
@@ -114,7 +116,9 @@ class Diagnosis:
             or self._stalls_more(self._probe_stalls.at_least, self._log_stalls.at_least, peers)
         )
 
-    def _stalls_more(self, probe_stall: float, log_stall: float, peers: Sequence[DiskReport]) -> bool:
+    def _stalls_more(
+        self, probe_stall: float, log_stall: float, peers: Sequence[DiskReport]
+    ) -> bool:
         written_bytes = sum(self._written_bytes)
         equally_busy = [peer for peer in peers if 2 * peer.written_bytes >= written_bytes]
         return _has_longer_stalls(probe_stall, peers) or _has_longer_stalls(log_stall, equally_busy)

@@ -19,6 +19,7 @@ The modules for reads and snapshots:
 
     listing.py        pages of records, with cursor.py for the page tokens
     counting.py       counts the records of a range
+    sizes.py          the space that each key uses
     overdue.py        finds the reads that must wait until an expiry is in the log
     touches.py        the keys whose expiry time has changed recently
     readers.py        keeps the state of a read-only transaction while it pauses

@@ -35,6 +35,7 @@ from kvorum_node.machine.horizon import NEVER_MS
 from kvorum_node.machine.listing import Listing
 from kvorum_node.machine.overdue import MAX_LEASE_OVERDUE_MS, NeedsLogTime, Overdue
 from kvorum_node.machine.readers import Readers, old_rows
+from kvorum_node.machine.sizes import list_sizes
 from kvorum_node.machine.snapshot import SnapshotReader, Staging
 from kvorum_node.machine.steps import Steps, advance, complete, never
 from kvorum_node.machine.tables import Tables
@@ -383,6 +384,10 @@ class Machine:
             touches = self._touches.after(request.touched_after, request.prefix, self.applied)
             response.touches.CopyFrom(touches)
         return listing
+
+    def list_sizes(self, request: ListRequest, response: ListResponse) -> None:
+        """Answer a request with `sizes`, in one step. Raises InvalidCursor."""
+        list_sizes(self._tables, request, response)
 
     # Time. These methods are cheap if no record expires.
 

@@ -139,7 +139,7 @@ class DirectReads:
         request = call.list
         if request.count or request.HasField("touched_after") or request.page_size > SLICE_RECORDS:
             return DECLINED
-        if not self._admit(call, "list"):
+        if request.sizes or not self._admit(call, "list"):
             return DECLINED
         machine, reply = self._machine, Reply()
         page, mine = reply.list, object()

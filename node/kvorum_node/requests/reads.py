@@ -175,6 +175,9 @@ class Reads:
                 self._get(request, reply.get, at_ms)
             elif isinstance(request, TxnRequest):
                 return self._first_slice(self._transact(call, message, at_ms), read, message)
+            elif request.sizes:
+                reply.list.SetInParent()
+                self._group.machine.list_sizes(request, reply.list)
             else:
                 return self._first_slice(self._list(call, message, at_ms), read, message)
         except KvorumError as error:

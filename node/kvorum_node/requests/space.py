@@ -237,8 +237,9 @@ class Quota:
             return None
         return QuotaExceeded(
             f"the namespace {self._name} uses {size:,} bytes, and its quota is {limit:,}. Writes"
-            " are refused until it is 10 % below the quota. Delete records and run `kvorum"
-            " compact`, or raise the quota with `kvorum namespace set`",
+            " are refused until it is 10 % below the quota."
+            f" `kvorum usage --namespace {self._name}` shows which keys use the space. Delete"
+            " records and run `kvorum compact`, or raise the quota with `kvorum namespace set`",
             namespace=self._name,
             limit="quota",
         )
@@ -261,7 +262,8 @@ def quota_exceeded(alarm: Alarm) -> QuotaExceeded:
     """The error for writes that are refused because of the alarm."""
     return QuotaExceeded(
         f"{alarm.message}. Writes are refused until there is enough space. Reads, deletes and"
-        " `kvorum compact` still work",
+        " `kvorum compact` still work. `kvorum usage` shows which keys use the space of a"
+        " namespace",
         node=alarm.node,
         limit="quota_bytes" if alarm.kind == Alarm.QUOTA else "min_free_bytes",
     )

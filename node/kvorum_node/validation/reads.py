@@ -12,7 +12,7 @@ from kvorum_node.validation.parts import (
     validate_key,
     validate_range,
 )
-from kvorumpb.v1.kv_pb2 import Consistency, GetRequest, IndexSelection, ListRequest
+from kvorumpb.v1.kv_pb2 import Consistency, GetRequest, IndexSelection, KeySize, ListRequest
 
 _CONSISTENCIES: Final = frozenset(Consistency.values())
 
@@ -47,6 +47,8 @@ def validate_list(request: ListRequest) -> None:
         not request.HasField("prefix") or request.revision or request.page_token or request.count
     ):
         raise InvalidArgument("touched_after needs a prefix, and no revision, page_token or count")
+    if request.sizes:
+        _validate_sizes(request)
     if request.HasField("after"):
         if request.page_token:
             raise InvalidArgument("give `after` or a page_token, but not both")
@@ -94,6 +96,14 @@ def _validate_reading(request: GetRequest | ListRequest) -> None:
         )
     if request.max_staleness_ms and request.consistency != Consistency.STALE:
         raise InvalidArgument("max_staleness_ms is only allowed with the consistency STALE")
+
+
+def _validate_sizes(request: ListRequest) -> None:
+    if request.sizes not in KeySize.Kind.values():
+        raise InvalidArgument(f"sizes is {request.sizes}, which this node does not know")
+    optional = {"namespace", "page_token", "consistency", "max_staleness_ms"}
+    if {field.name for field, _ in request.ListFields()} - optional != {"sizes", "prefix"}:
+        raise InvalidArgument(f"sizes needs a prefix, and allows {', '.join(sorted(optional))}")
 
 
 def _validate_index_selection(selected: IndexSelection) -> None:

@@ -58,6 +58,7 @@ async def test_writes_stop_at_the_quota_and_go_on_when_there_is_room(
 
         assert (await kv.get("k0", type="bytes")) is not None
         assert len((await kv.list("k", limit=5, type="bytes")).entries) == 5
+        assert (await kv.usage()).total.live_keys == count
         await asyncio.gather(*(kv.delete(f"k{number}") for number in range(count)))
         revision = (await admin.status(await admin.find_leader())).revision
         assert await admin.compact(revision) == revision

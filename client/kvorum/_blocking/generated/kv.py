@@ -17,7 +17,7 @@ from kvorum.codecs import Key, Typed, ValueType
 from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry
 from kvorum.kv import KV
-from kvorum.model import LeaseOrId, RateLimit, RateLimitResult, Sum
+from kvorum.model import LeaseOrId, RateLimit, RateLimitResult, Sum, Usage
 
 T = TypeVar("T")
 
@@ -306,6 +306,17 @@ class BlockingKV(BlockingReader):
         return self._run_here(
             self._inner.compact(revision, keep_changes=keep_changes, timeout=timeout)
         )
+
+    def usage(self, prefix: Key = "", *, top: int = 10, timeout: float | None = None) -> Usage:
+        """Estimate the space of live data and history, with the `top` largest prefixes and keys.
+
+        The store reads all keys with the prefix and their history, in many small calls. `timeout`
+        applies to each of them. Writes continue in between, so the result is not from one moment.
+
+        Raises:
+            InvalidArgument: the node has an older version, which does not support this call.
+        """
+        return self._run_here(self._inner.usage(prefix, top=top, timeout=timeout))
 
     def rate_limit(self, *rules: RateLimit, timeout: float | None = None) -> RateLimitResult:
         """Take from all rate limits if each of them has room, and otherwise from none.

@@ -7,6 +7,7 @@
     expiry.py        `kvorum ttl | touch | persist`
     watch.py         `kvorum watch`
     status.py        `kvorum status`
+    usage.py         `kvorum usage`
     transfer.py      `kvorum import | export`
     shell.py         `kvorum shell`
     web_console.py   `kvorum console`

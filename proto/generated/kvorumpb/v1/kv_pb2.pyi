@@ -362,6 +362,7 @@ class ListRequest(_message.Message):
     MAX_STALENESS_MS_FIELD_NUMBER: _builtins.int
     TOUCHED_AFTER_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
+    SIZES_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.bytes
     """Keys that begin with these bytes."""
@@ -399,6 +400,11 @@ class ListRequest(_message.Message):
     -1 first, and then the `position` of the previous response. Older versions refuse this
     field with INVALID_ARGUMENT.
     """
+    sizes: Global___KeySize.Kind.ValueType
+    """Return `sizes` of this kind instead of records. It needs a prefix, which may be empty. Only
+    namespace, page_token and the consistency also apply. Versions up to 0.5.0 refuse this field
+    with INVALID_ARGUMENT.
+    """
     @_builtins.property
     def range(self) -> _command_pb2.KeyRange:
         """Keys from start (included) to end (excluded). To read only the revision, set both to the
@@ -431,10 +437,11 @@ class ListRequest(_message.Message):
         max_staleness_ms: _builtins.int = ...,
         touched_after: _builtins.int | None = ...,
         after: Global___ListPosition | None = ...,
+        sizes: Global___KeySize.Kind.ValueType = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_touched_after", b"_touched_after", "after", b"after", "index", b"index", "prefix", b"prefix", "range", b"range", "selection", b"selection", "touched_after", b"touched_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_touched_after", b"_touched_after", "after", b"after", "consistency", b"consistency", "count", b"count", "index", b"index", "keys_only", b"keys_only", "max_staleness_ms", b"max_staleness_ms", "namespace", b"namespace", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "range", b"range", "reverse", b"reverse", "revision", b"revision", "selection", b"selection", "snapshot", b"snapshot", "touched_after", b"touched_after"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_touched_after", b"_touched_after", "after", b"after", "consistency", b"consistency", "count", b"count", "index", b"index", "keys_only", b"keys_only", "max_staleness_ms", b"max_staleness_ms", "namespace", b"namespace", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "range", b"range", "reverse", b"reverse", "revision", b"revision", "selection", b"selection", "sizes", b"sizes", "snapshot", b"snapshot", "touched_after", b"touched_after"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__touched_after: _TypeAlias = _typing.Literal["touched_after"]  # noqa: Y015
     _WhichOneofArgType__touched_after: _TypeAlias = _typing.Literal["_touched_after", b"_touched_after"]  # noqa: Y015
@@ -446,6 +453,53 @@ class ListRequest(_message.Message):
     def WhichOneof(self, oneof_group: _WhichOneofArgType_selection) -> _WhichOneofReturnType_selection | None: ...
 
 Global___ListRequest: _TypeAlias = ListRequest  # noqa: Y015
+
+@_typing.final
+class KeySize(_message.Message):
+    """The estimated space of a record, a rate limit or a change in the history, before compression."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    class _Kind:
+        ValueType = _typing.NewType("ValueType", _builtins.int)
+        V: _TypeAlias = ValueType  # noqa: Y015
+
+    class _KindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[KeySize._Kind.ValueType], _builtins.type):
+        DESCRIPTOR: _descriptor.EnumDescriptor
+        KIND_UNSPECIFIED: KeySize._Kind.ValueType  # 0
+        RECORDS: KeySize._Kind.ValueType  # 1
+        RATE_LIMITS: KeySize._Kind.ValueType  # 2
+        HISTORY: KeySize._Kind.ValueType  # 3
+        """One size for each change of a key, including the record that it has replaced or deleted."""
+
+    class Kind(_Kind, metaclass=_KindEnumTypeWrapper): ...
+    KIND_UNSPECIFIED: KeySize.Kind.ValueType  # 0
+    RECORDS: KeySize.Kind.ValueType  # 1
+    RATE_LIMITS: KeySize.Kind.ValueType  # 2
+    HISTORY: KeySize.Kind.ValueType  # 3
+    """One size for each change of a key, including the record that it has replaced or deleted."""
+
+    KEY_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    IS_CREATION_FIELD_NUMBER: _builtins.int
+    key: _builtins.bytes
+    size_bytes: _builtins.int
+    is_creation: _builtins.bool
+    """With HISTORY: the change has created the key, so it keeps no earlier record."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.bytes = ...,
+        size_bytes: _builtins.int = ...,
+        is_creation: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_creation", b"is_creation", "key", b"key", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeySize: _TypeAlias = KeySize  # noqa: Y015
 
 @_typing.final
 class ListPosition(_message.Message):
@@ -485,6 +539,7 @@ class ListResponse(_message.Message):
     INDEX_VALUES_FIELD_NUMBER: _builtins.int
     TOUCHES_FIELD_NUMBER: _builtins.int
     NEWEST_REVISION_FIELD_NUMBER: _builtins.int
+    SIZES_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Empty if this is the last page."""
     revision: _builtins.int
@@ -512,6 +567,12 @@ class ListResponse(_message.Message):
     def touches(self) -> Global___Touches:
         """Only for a request with `touched_after`."""
 
+    @_builtins.property
+    def sizes(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeySize]:
+        """Only for a request with `sizes`, in the order of the keys. Such a response has no other field
+        than next_page_token.
+        """
+
     def __init__(
         self,
         *,
@@ -524,10 +585,11 @@ class ListResponse(_message.Message):
         index_values: _abc.Iterable[_builtins.bytes] | None = ...,
         touches: Global___Touches | None = ...,
         newest_revision: _builtins.int | None = ...,
+        sizes: _abc.Iterable[Global___KeySize] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_newest_revision", b"_newest_revision", "count", b"count", "newest_revision", b"newest_revision", "touches", b"touches"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_newest_revision", b"_newest_revision", "count", b"count", "index_values", b"index_values", "log_time_ms", b"log_time_ms", "newest_revision", b"newest_revision", "next_page_token", b"next_page_token", "now_ms", b"now_ms", "records", b"records", "revision", b"revision", "touches", b"touches"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_newest_revision", b"_newest_revision", "count", b"count", "index_values", b"index_values", "log_time_ms", b"log_time_ms", "newest_revision", b"newest_revision", "next_page_token", b"next_page_token", "now_ms", b"now_ms", "records", b"records", "revision", b"revision", "sizes", b"sizes", "touches", b"touches"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__count: _TypeAlias = _typing.Literal["count"]  # noqa: Y015
     _WhichOneofArgType__count: _TypeAlias = _typing.Literal["_count", b"_count"]  # noqa: Y015
