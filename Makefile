@@ -185,30 +185,37 @@ model: $(call with,test)  ## Compare the state machine with a model in EXAMPLES=
 
 # `make --silent bench JSON=1` prints one JSON object for each benchmark.
 BENCH_OPTIONS := $(if $(JSON),--json)
+BENCH := $(BIN)/python -m tools.bench
+GO_PROGRAMS := $(BIN)/etcd-server $(BIN)/bench-load
+GO_OPTIONS := --etcd $(BIN)/etcd-server --go $(BIN)/bench-load
+HAS_GO := $(shell command -v go)
 
 bench: $(call with,test)  ## Measure calls, overload and TLS with three local nodes
-	$(BIN)/python -m tools.bench.throughput $(BENCH_OPTIONS)
-	$(BIN)/python -m tools.bench.overload $(BENCH_OPTIONS)
-	$(BIN)/python -m tools.bench.security $(BENCH_OPTIONS)
+	$(BENCH) throughput $(BENCH_OPTIONS)
+	$(BENCH) backlog $(BENCH_OPTIONS)
+	$(BENCH) security $(BENCH_OPTIONS)
 
-bench-peers: $(call with,peers)  ## Compare with diskcache, and with etcd, Redis and RQ if Go and redis-server are installed
-	$(BIN)/python -m tools.bench.peers $(BENCH_OPTIONS)
+bench-peers: $(call with,peers) $(if $(HAS_GO),$(GO_PROGRAMS))  ## Compare with diskcache, and with etcd, Redis and RQ if Go and redis-server are installed
+	$(BENCH) pages $(BENCH_OPTIONS)
+	$(BENCH) jobs $(BENCH_OPTIONS)
+	$(BENCH) blocking $(addprefix --etcd ,$(if $(HAS_GO),$(BIN)/etcd-server,$(shell command -v etcd))) $(BENCH_OPTIONS)
+	$(BENCH) concurrent $(if $(HAS_GO),$(GO_OPTIONS)) $(BENCH_OPTIONS)
 
 bench-datacenter: $(BIN)/etcd-server  ## Compare with etcd on a slow network and slow disks; needs root, Go and cc [ROUNDS=3 ONLY='alone bulk']
-	$(BIN)/python -m tools.bench.datacenter --etcd $< $(ROUNDS:%=--rounds %) $(ONLY:%=--only %) $(BENCH_OPTIONS)
+	$(BENCH) datacenter --etcd $< $(ROUNDS:%=--rounds %) $(ONLY:%=--only %) $(BENCH_OPTIONS)
 
-$(BIN)/fleetload: tools/bench/fleet/fleetload.go tools/bench/measure.go | $(VENV)/.installed-dev
-	$(BIN)/python -m tools.bench.fleet.build $@
+$(BIN)/bench-load: tools/bench/load.go | $(VENV)/.installed-dev
+	$(BIN)/python -m tools.bench.build $@
 
-bench-fleet: $(BIN)/etcd-server $(BIN)/fleetload  ## Compare with etcd for 128 web workers; needs root, cgroup v1 and Go [ROUNDS=3 OPTIONS=--help]
-	$(BIN)/python -m tools.bench.fleet.compare --etcd $< --go $(BIN)/fleetload $(ROUNDS:%=--rounds %) $(OPTIONS) $(BENCH_OPTIONS)
+bench-fleet: $(GO_PROGRAMS)  ## Compare with etcd for 128 web workers; needs root, cgroup v1 and Go [ROUNDS=3 OPTIONS=--help]
+	$(BENCH) fleet $(GO_OPTIONS) $(ROUNDS:%=--rounds %) $(OPTIONS) $(BENCH_OPTIONS)
 
-bench-overload: $(BIN)/etcd-server $(BIN)/fleetload  ## Offer up to ten times the capacity, also to etcd; needs root, cgroup v1 and Go [OPTIONS=--help]
-	$(BIN)/python -m tools.bench.fleet.overload --etcd $< --go $(BIN)/fleetload $(OPTIONS) $(BENCH_OPTIONS)
+bench-overload: $(GO_PROGRAMS)  ## Offer up to ten times the capacity, also to etcd; needs root, cgroup v1 and Go [OPTIONS=--help]
+	$(BENCH) overload $(GO_OPTIONS) $(OPTIONS) $(BENCH_OPTIONS)
 
 bench-expiry: $(call with,test)  ## Measure a mass expiry, and then sessions that expire all the time [MINUTES=15]
-	$(BIN)/python -m tools.bench.expiry.mass $(BENCH_OPTIONS)
-	$(BIN)/python -m tools.bench.expiry.steady $(MINUTES:%=--minutes %) $(BENCH_OPTIONS)
+	$(BENCH) mass-expiry $(BENCH_OPTIONS)
+	$(BENCH) steady-expiry $(MINUTES:%=--minutes %) $(BENCH_OPTIONS)
 
 ##@ Generated files
 

@@ -1,29 +1,28 @@
 """Each benchmark runs, and prints the results that the manual explains.
 
-`snapshot` has no test, because it takes long. `peers` and `fleet` run without their programs in Go,
-whose build takes minutes.
+`snapshot` and `density` have no test, because they take long. No test uses load.go, whose build
+takes minutes.
 """
 
 import asyncio
 import json
 import shutil
 import sys
-from dataclasses import replace
+from importlib.util import find_spec
 from subprocess import PIPE
 
 import pytest
 
 from tests.support.deploy.manifests import program
-from tools.bench import datacenter, everyday, jobs, websites
-from tools.bench.fleet import cpu_limits
+from tools.bench import cpu_limits
+from tools.bench.scenarios import datacenter
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
 CALLS = {"per_second", "p50_ms", "p99_ms", "errors"}
 BENCHMARKS = {
     "throughput --seconds 0.2": CALLS | {"call", "in_flight", "cpu_us"},
-    "overload --calls 40 --clients 2 --seconds 0.5": CALLS
-    | {"in_flight", "clients", "largest_node_mib", "elections"},
+    "backlog --calls 40 --clients 2 --seconds 0.5": CALLS | {"largest_node_mib", "elections"},
     "growth --records 12000 --seconds 0.2 --pause 0": {
         "records",
         "loaded_per_second",
@@ -38,20 +37,21 @@ BENCHMARKS = {
         "new_member_mib",
         "restart_seconds",
     },
-    "security --seconds 0.1 --rounds 1": {"call", "in_flight", "ratio", "errors"},
-    "namespaces.scale --nodes 3 --in-flight 8 --blocking 2 --seconds 0.2 --rounds 1": {
+    "security --seconds 0.1 --rounds 1": CALLS | {"case", "store"},
+    "concurrent --seconds 0.1 --rounds 1": CALLS | {"case", "store"},
+    "scale --nodes 3 --in-flight 8 --blocking 2 --seconds 0.2 --rounds 1": {
         "large_per_cpu_second",
         "ratio",
     },
-    "expiry.steady --minutes 0.01 --interval 0.3 --ttl 0.1": {"expiry_lag_seconds", "disk_mib"},
-    "expiry.mass --records 200 --ttl 0.5": {"phase", "seconds", "call", "p99_ms"},
+    "steady-expiry --minutes 0.01 --interval 0.3 --ttl 0.1": {"expiry_lag_seconds", "disk_mib"},
+    "mass-expiry --records 200 --ttl 0.5": {"phase", "seconds", "call", "p99_ms"},
     "stalls --scale 0.005": {"case", "longest_ms", "total_ms", "errors"},
 }
 
 
 async def results_of(name: str, *options: str) -> list[dict]:
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", f"tools.bench.{name}", *options, "--json", stdout=PIPE
+        sys.executable, "-m", "tools.bench", name, *options, "--json", stdout=PIPE
     )
     output, _ = await process.communicate()
     assert process.returncode == 0
@@ -68,32 +68,21 @@ async def test_a_benchmark_prints_its_results(command: str) -> None:
 
 
 @pytest.mark.timeout(300)
-async def test_everyday_calls_are_compared() -> None:
-    compared = [
-        (replace(ours, processes=(2,)), replace(peer, processes=(2,)))
-        if len(ours.processes) > 1
-        else (ours, peer)
-        for ours, peer in everyday.pairs(start_etcd=None)
-    ]
-    rows = await everyday.bench(compared, rounds=1, seconds=0.05, size=256)
-    measured = [(row["peer"], row["call"]) for row in rows if float(row["ratio"]) > 0]
-    assert measured[:2] == [("diskcache", "get"), ("diskcache", "put")]
-    assert len(measured) == (6 if shutil.which("redis-server") else 2)
-
-
-async def test_pages_are_compared() -> None:
-    compared = [(websites.DIRECTORY, websites.DISKCACHE)]
-    rows = await websites.bench(compared, rounds=1, seconds=0.05, entries=5, visitors=4)
-    assert [row["page"] for row in rows if float(row["ratio"]) > 0] == ["read", "write"]
-
-
-@pytest.mark.timeout(300)
-async def test_queues_are_compared() -> None:
-    if not jobs.has_rq():
+@pytest.mark.parametrize(
+    ("command", "peer", "cases"),
+    [
+        ("blocking --records=5", "diskcache", ["put", "get"]),
+        ("pages --entries=5 --visitors=4", "diskcache", ["page that reads", "page that writes"]),
+        ("jobs", "RQ SimpleWorker", ["jobs"]),
+    ],
+)
+async def test_peers_are_compared(command: str, peer: str, cases: list[str]) -> None:
+    if command == "jobs" and not (find_spec("rq") and shutil.which("redis-server")):
         pytest.skip("RQ or Redis is not installed")
-    rows = await jobs.bench(rounds=1, seconds=0.05, ours=jobs.OURS[1:2])
-    assert [row["queue"] for row in rows] == ["RQ Worker", "RQ SimpleWorker", "cluster, 16"]
-    assert all(float(row["per_second"]) > 0 < float(row["start_p50_ms"]) for row in rows)
+    rows = await results_of(*command.split(), "--rounds=1", "--seconds=0.05")
+    assert all(row["per_second"] > 0 for row in rows)
+    for store in ("directory", "cluster"):
+        assert [r["case"] for r in rows if r["store"] == store and f"to_{peer}" in r] == cases
 
 
 @pytest.mark.timeout(300)
@@ -105,7 +94,7 @@ async def test_both_stores_get_the_delays_of_a_data_center() -> None:
         *("--round-trip-ms=20", "--fsync-ms=30", "--only=alone", "--only=expiry", "--only=bulk"),
     )
     put, get, *others = rows
-    assert (put["call"], get["call"], len(others)) == ("put alone", "get alone", 6)
+    assert (put["case"], get["case"], len(others)) == ("put alone", "get alone", 6)
     # A call needs one round trip to the leader and one to a follower.
     assert min(get["kvorum_ms"], get["etcd_ms"]) >= 2 * 20
     assert min(put["kvorum_ms"], put["etcd_ms"]) >= 2 * 20 + 30
@@ -116,18 +105,18 @@ async def test_a_fleet_calls_nodes_that_have_a_cpu_limit() -> None:
     if reason := cpu_limits.missing():
         pytest.skip(reason)
     rows = await results_of(
-        *("fleet.compare", "--rounds=1", "--seconds=0.2", "--workers=4"),
+        *("fleet", "--rounds=1", "--seconds=0.2", "--workers=4"),
         *("--hot-share=0.2", "--partitions=2", "--secured"),
     )
-    assert [(row["call"], row["errors"]) for row in rows] == [("put", 0), ("request", 0)]
-    assert all(len(row["cpu_percent"].split()) == 3 for row in rows)
+    assert [(row["case"], row["errors"]) for row in rows] == [("put", 0), ("request", 0)]
+    assert all(row["cpu_1_percent"] >= row["cpu_3_percent"] for row in rows)
 
 
 async def test_spikes_are_offered_by_both_kinds_of_stores() -> None:
     if reason := cpu_limits.missing():
         pytest.skip(reason)
     rows = await results_of(
-        *("fleet.overload", "--factor=3", "--workers=2", "--threads=4", "--cpu=0.5"),
+        *("overload", "--factor=3", "--workers=2", "--threads=4", "--cpu=0.5"),
         *("--timeout=0.2", "--spike=0.4", "--recovery=0"),
     )
     assert [(row["client"], row["factor"]) for row in rows] == [("asyncio", 3), ("blocking", 3)]

@@ -1,4 +1,4 @@
-"""The Django site that `tools.bench.websites` measures. gunicorn imports this module.
+"""The Django site that the scenario `pages` measures. gunicorn imports this module.
 
 The variable SITE_SETTINGS has the settings for the cache and the sessions, as JSON.
 """

@@ -1,4 +1,4 @@
-"""The job of tools/bench/jobs.py.
+"""The job of tools/bench/scenarios/jobs.py.
 
 RQ imports this module again for each job, so it must not import kvorum.
 """

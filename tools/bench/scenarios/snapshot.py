@@ -4,14 +4,12 @@ Three nodes with fsync get a large state. Then a fourth node is added, and the s
 file, verified and restored. The benchmark prints how long each step took, the latencies of small
 writes before and during the steps, and the number of elections. With `--records`, the state is
 loaded with `batch_put`. Saving and restoring should then each take at most a tenth of that time.
-
-    python -m tools.bench.snapshot [--megabytes 2048] [--size 16384] [--json]
-    python -m tools.bench.snapshot --records 1000000 --size 100 [--max-format 1]
 """
 
 import asyncio
 import os
 import time
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Annotated
 
@@ -22,15 +20,8 @@ from kvorum import KV
 from kvorum.limits import MIB
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import batch_put
-from tools.bench.common import (
-    AsJson,
-    Row,
-    largest_node_mib,
-    local_cluster,
-    newest_term,
-    percentile,
-    run,
-)
+from tools.bench import options, stores
+from tools.bench.figures import Row, percentile
 from tools.support import shell
 
 FILLERS = 16
@@ -90,15 +81,15 @@ async def measure_moves(cluster: LocalCluster, plan: Plan) -> Row:
         async with asyncio.TaskGroup() as tasks:
             running = tasks.create_task(writes.run())
             await asyncio.sleep(BEFORE_SECONDS)
-            term, calm = await newest_term(cluster), writes.take()
+            term, calm = await stores.newest_term(cluster), writes.take()
             began = time.perf_counter()
             await cluster.add(lambda *_: None)
             member_seconds, busy = time.perf_counter() - began, writes.take()
-            elections = await newest_term(cluster) - term
+            elections = await stores.newest_term(cluster) - term
             file = cluster.directory / "bench.snap"
             options = ("--target", cluster.target, "--max-format", str(plan.max_format))
             saved, saving = await timed("snapshot", "save", str(file), *options), writes.take()
-            elections_while_saving = await newest_term(cluster) - term - elections
+            elections_while_saving = await stores.newest_term(cluster) - term - elections
             running.cancel()
     verified = await timed("snapshot", "verify", str(file))
     place = ("--data-dir", str(cluster.directory / "restored"), "--advertise", "127.0.0.1:1")
@@ -107,7 +98,7 @@ async def measure_moves(cluster: LocalCluster, plan: Plan) -> Row:
         "write_seconds": filled_seconds,
         "new_member_seconds": member_seconds,
         "elections_with_new_member": elections,
-        "largest_node_mib": largest_node_mib(cluster),
+        "largest_node_mib": stores.largest_node_mib(cluster),
         "file_mib": file.stat().st_size / MIB,
         "save_seconds": saved,
         "verify_seconds": verified,
@@ -130,22 +121,12 @@ async def timed(*arguments: str) -> float:
     return time.perf_counter() - began
 
 
-async def bench(plan: Plan) -> list[Row]:
-    async with local_cluster() as cluster:
-        return [await measure_moves(cluster, plan)]
-
-
-def main(
+async def scenario(
     megabytes: Annotated[int, typer.Option(help="Of state.")] = 2048,
-    size: Annotated[int, typer.Option(help="Of a value, in bytes.")] = 16384,
+    size: options.Size = 16384,
     records: Annotated[int, typer.Option(help="Replaces --megabytes; loads in batches.")] = 0,
     max_format: Annotated[int, typer.Option(help="Of the file.")] = 2,
-    as_json: AsJson = False,
-) -> None:
-    """Measure a snapshot for a new member, and one that is saved to a file and restored."""
+) -> AsyncIterator[Row]:
     plan = Plan(records or megabytes * MIB // size, size, bool(records), max_format)
-    run(f"{plan.records:,} values of {size} bytes", bench(plan), as_json=as_json)
-
-
-if __name__ == "__main__":
-    typer.run(main)
+    async with stores.local_cluster() as cluster:
+        yield await measure_moves(cluster, plan)

@@ -1,6 +1,6 @@
-"""Builds fleetload.go with a client that is generated from the protocol.
+"""Builds load.go with a client that is generated from the protocol.
 
-python -m tools.bench.fleet.build FILE
+python -m tools.bench.build FILE
 """
 
 import shutil
@@ -10,10 +10,9 @@ import tempfile
 from pathlib import Path
 from typing import Final
 
-from tools.bench.common import MEASURE_SOURCE
 from tools.support import go
 
-PROTO: Final = Path(__file__).parents[3] / "proto"
+PROTO: Final = Path(__file__).parents[2] / "proto"
 PLUGINS: Final = {
     "go": "google.golang.org/protobuf/cmd/protoc-gen-go@v1.36.12",
     "go-grpc": "google.golang.org/grpc/cmd/protoc-gen-go-grpc@v1.6.2",
@@ -29,8 +28,7 @@ def build(directory: Path) -> Path:
         plugin = go.build(directory / name, package)
         protoc += [f"--plugin=protoc-gen-{name}={plugin}", f"--{name}_out={module}"]
     subprocess.run([*protoc, *PROTO.glob("kvorumpb/v1/*.proto")], check=True)
-    source = Path(__file__).with_name("fleetload.go")
-    return go.build(module, go.ETCD_CLIENT, source, MEASURE_SOURCE)
+    return go.build(module, go.ETCD_CLIENT, Path(__file__).with_name("load.go"))
 
 
 if __name__ == "__main__":

@@ -2,7 +2,7 @@
 
 The timeout of a call counts from when the call was due. A call that the client cannot send in the
 first quarter of this time fails without being sent. A client that is behind its schedule would
-otherwise send only calls that have no time left. fleetload.go follows the same rules.
+otherwise send only calls that have no time left. load.go follows the same rules.
 """
 
 import asyncio

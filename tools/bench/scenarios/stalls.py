@@ -1,7 +1,5 @@
 """How long the most expensive requests block the event loop of a node.
 
-    python -m tools.bench.stalls [--memory] [--scale 1.0] [CASE ...]
-
 Each case runs on a new node in this process, without a network and without the client library. The
 result is the most CPU time that one iteration of the event loop has used, and the CPU time of the
 whole case. Other programs on the machine hardly change these times.
@@ -11,7 +9,7 @@ import asyncio
 import gc
 import tempfile
 import time
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from itertools import islice
 from pathlib import Path
 from typing import Annotated
@@ -34,7 +32,7 @@ from kvorumpb.v1.command_pb2 import (
 )
 from kvorumpb.v1.kv_pb2 import Call, IndexSelection, ListRequest, Reply, TxnRequest
 from kvorumpb.v1.watch_pb2 import BeginWatch, WatchRequest
-from tools.bench.common import AsJson, Row, run
+from tools.bench.figures import Row
 from tools.support.commands import get, indexed, put, transaction
 
 _HOUR_MS = 3_600_000
@@ -296,29 +294,16 @@ async def _measure(case: Case, directory: Path | None, scale: float) -> Row:
     }
 
 
-async def _measure_all(names: Sequence[str], *, memory: bool, scale: float) -> list[Row]:
-    by_name, rows = {case.__name__: case for case in CASES}, []
-    # No call may reach its deadline on a busy machine.
-    with mock.patch.object(limits, "MAX_CALL_TIMEOUT_MS", _HOUR_MS):
-        for name in names or by_name:
-            with tempfile.TemporaryDirectory() as directory:
-                rows.append(
-                    await _measure(by_name[name], None if memory else Path(directory), scale)
-                )
-                gc.collect()  # Otherwise, the next case would pay for it.
-    return rows
-
-
-def main(
+async def scenario(
     cases: Annotated[list[str] | None, typer.Argument(help="Default: all.")] = None,
     *,
     memory: Annotated[bool, typer.Option(help="Use no RocksDB.")] = False,
     scale: Annotated[float, typer.Option(help="A factor for all sizes.")] = 1.0,
-    as_json: AsJson = False,
-) -> None:
-    """Measure the longest iteration of the event loop."""
-    run("Stalls", _measure_all(cases or (), memory=memory, scale=scale), as_json=as_json)
-
-
-if __name__ == "__main__":
-    typer.run(main)
+) -> AsyncIterator[Row]:
+    by_name = {case.__name__: case for case in CASES}
+    # No call may reach its deadline on a busy machine.
+    with mock.patch.object(limits, "MAX_CALL_TIMEOUT_MS", _HOUR_MS):
+        for name in cases or by_name:
+            with tempfile.TemporaryDirectory() as directory:
+                yield await _measure(by_name[name], None if memory else Path(directory), scale)
+                gc.collect()  # Otherwise, the next case would pay for it.

@@ -5,11 +5,9 @@ fsync takes 3 ms longer. A client is a process that makes one blocking call at a
 random keys, and reads use one key that never expires.
 
 A result is the mean time of a call, because a median would hide the few calls that wait. The table
-has the medians of the rounds. A ratio is etcd's time divided by kvorum's time in the same round.
+has the medians of the rounds. A ratio is etcd's time divided by kvorum's time.
 
 This needs root and a C compiler. Everything runs in a network namespace.
-
-    python -m tools.bench.datacenter [--etcd PROGRAM] [--rounds 3] [--only sick --only bulk]
 """
 
 import asyncio
@@ -18,39 +16,34 @@ import os
 import random
 import subprocess
 import sys
-import tempfile
 import time
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ProcessPoolExecutor
-from contextlib import ExitStack
+from contextlib import AsyncExitStack, ExitStack
 from enum import StrEnum, auto
 from functools import partial
-from itertools import product
-from operator import truediv
 from pathlib import Path
 from signal import SIGKILL, SIGSTOP, SIGTERM
-from statistics import fmean, median
+from statistics import fmean
 from threading import Barrier
 from typing import Annotated, Final
 
 import typer
 
-from tools.bench.common import AsJson, Row, run
-from tools.bench.datacenter_stores import (
-    ADDRESSES,
-    LOAD_RECORDS,
-    TTL_SECONDS,
-    VALUE,
-    Etcd,
-    Kvorum,
-    Store,
-)
-from tools.bench.everyday import PATIENCE_SECONDS
+import kvorum
+from kvorum.admin import ClusterAdmin
+from tools.bench import clients, options, stores
+from tools.bench.clients import LOAD_RECORDS, TTL_SECONDS, VALUE
+from tools.bench.figures import Results, Row, medians
+from tools.bench.stores import PATIENCE_SECONDS
 from tools.chaos import netns
 from tools.support import slow_disk
-from tools.support.slow_network import TUN, slow_network
+from tools.support.slow_network import DISTANT_HOST, LISTEN_HOST, TUN, slow_network
 
+PORTS: Final = (7101, 7102, 7103, 7111, 7112, 7113)
+"""All ports are free in the network namespace. Only etcd needs the last three."""
+ADDRESSES: Final = [f"{DISTANT_HOST}:{port}" for port in PORTS[:3]]
 READ_KEY: Final = "read"
 MAX_CLIENTS: Final = 5
 WARM_UP_SECONDS: Final = 0.4
@@ -70,12 +63,26 @@ class Situation(StrEnum):
     SICK = auto()  # It is last, because a store may avoid the node for some time afterwards.
 
 
+def kvorum_command(number: int) -> list[str]:
+    members = (f"n{other}={address}" for other, address in enumerate(ADDRESSES, 1))
+    return [
+        *(sys.executable, "-m", "kvorum", "node", f"n{number + 1}", f"--data-dir={number}"),
+        *(f"--listen={LISTEN_HOST}:{PORTS[number]}", f"--advertise={ADDRESSES[number]}"),
+        f"--cluster={','.join(members)}",
+    ]
+
+
 def time_calls(
-    store: Store, leader: str, together: Barrier, name: str, *, skipped: float, seconds: float
+    etcd: Path | None, leader: str, together: Barrier, name: str, *, skipped: float, seconds: float
 ) -> list[float]:
     """Be one client. Returns the milliseconds of the calls after the `skipped` seconds."""
     with ExitStack() as stack:
-        calls, clock = store.connect(stack, leader), time.perf_counter
+        if etcd:
+            calls = clients.of_etcd(stack, leader, *ADDRESSES)
+        else:
+            opening = kvorum.open_sync(f"kvorum://{','.join(ADDRESSES)}", timeout=PATIENCE_SECONDS)
+            calls = clients.of_kvorum(stack.enter_context(opening))
+        clock = time.perf_counter
         calls["put"](READ_KEY)
         warm_at = clock() + WARM_UP_SECONDS
         while clock() < warm_at:
@@ -90,39 +97,41 @@ def time_calls(
 
 
 class Cluster:
-    """Three new nodes and the processes of their clients. All end with the stack."""
+    """Three new nodes of `etcd`, or else of kvorum, and their clients. All end with the stack."""
 
-    def __init__(self, stack: ExitStack, store: Store, fsync_ms: float) -> None:
-        self._stack, self._store = stack, store
-        directory = tempfile.TemporaryDirectory(prefix="kvorum-bench-")
-        self._directory = Path(stack.enter_context(directory))
+    def __init__(self, stack: AsyncExitStack, etcd: Path | None, fsync_ms: float) -> None:
+        self._stack, self._etcd, self._directory = stack, etcd, stores.new_directory(stack)
         context = multiprocessing.get_context("spawn")
         self._pool = stack.enter_context(ProcessPoolExecutor(MAX_CLIENTS, context))
         self._shared = stack.enter_context(context.Manager())
-        self.disks = {
-            name: slow_disk.SlowDisk(self._directory / f"{name}.delay") for name in ADDRESSES
-        }
-        self.nodes: dict[str, subprocess.Popen[bytes]] = {}
-        for name, disk in self.disks.items():
+        self.disks = [slow_disk.SlowDisk(self._directory / f"{n}.delay") for n in range(3)]
+        self.nodes: dict[int, subprocess.Popen[bytes]] = {}
+        for number, disk in enumerate(self.disks):
             disk.set_delay(fsync_ms / 1000)
-            self.start(name)
+            self.start(number)
 
-    def start(self, name: str) -> None:
-        command = [*self.disks[name].prefix, *self._store.command(name)]
-        with (self._directory / f"{name}.log").open("wb") as log:
-            node = subprocess.Popen(command, cwd=self._directory, stdout=log, stderr=log)
-        self.nodes[name] = self._stack.enter_context(node)
-        self._stack.callback(node.kill)
+    def start(self, number: int) -> None:
+        command = [*self.disks[number].prefix]
+        if self._etcd:
+            command += stores.etcd_command(self._etcd, number, PORTS, LISTEN_HOST, DISTANT_HOST)
+        else:
+            command += kvorum_command(number)
+        with (self._directory / f"{number}.log").open("wb") as log:
+            node = stores.launch(self._stack, command, cwd=self._directory, stdout=log, stderr=log)
+        self.nodes[number] = node
 
-    async def leader(self) -> str:
-        """Return the name of the leader. Ends the benchmark if a node is missing."""
+    async def leader(self) -> int:
+        """Return the number of the leader. Ends the benchmark if a node is missing."""
         try:
-            address = await self._store.find_leader()
+            if self._etcd:
+                return ADDRESSES.index(await stores.etcd_leader(ADDRESSES))
+            async with ClusterAdmin(ADDRESSES) as admin:
+                return ADDRESSES.index(await admin.find_leader(timeout=PATIENCE_SECONDS))
         finally:
-            for name, node in self.nodes.items():
+            for number, node in self.nodes.items():
                 if node.poll() is not None:
-                    sys.exit(f"{name} has ended:\n{(self._directory / f'{name}.log').read_text()}")
-        return next(name for name in ADDRESSES if ADDRESSES[name] == address)
+                    log = self._directory / f"{number}.log"
+                    sys.exit(f"a node has ended:\n{log.read_text()}")
 
     async def measure(
         self,
@@ -133,14 +142,14 @@ class Cluster:
     ) -> dict[str, list[float]]:
         """Run one client for each call. Returns the milliseconds by the name of the call."""
         leader, together = ADDRESSES[await self.leader()], self._shared.Barrier(len(calls) + 1)
-        work = partial(time_calls, self._store, leader, together, skipped=skipped, seconds=seconds)
-        clients = [asyncio.wrap_future(self._pool.submit(work, call)) for call in calls]
+        work = partial(time_calls, self._etcd, leader, together, skipped=skipped, seconds=seconds)
+        running = [asyncio.wrap_future(self._pool.submit(work, call)) for call in calls]
         await asyncio.to_thread(together.wait, PATIENCE_SECONDS)
         if fault is not None:
             await asyncio.sleep(seconds / 4)
             fault()
         took = defaultdict[str, list[float]](list)
-        for call, client in zip(calls, clients, strict=True):
+        for call, client in zip(calls, running, strict=True):
             took[call] += await client
         return took
 
@@ -166,13 +175,13 @@ async def results(
             yield "cache hit while other keys expire", fmean(took["cache hit"])
         case Situation.FAILOVER:
             for signal in (SIGTERM, SIGKILL, SIGSTOP):
-                name = await cluster.leader()
-                node = cluster.nodes[name]
+                number = await cluster.leader()
+                node = cluster.nodes[number]
                 took = await measure("put", fault=partial(node.send_signal, signal))
                 yield f"longest put if the leader gets {signal.name}", max(took["put"])
                 node.kill()
                 node.wait()
-                cluster.start(name)
+                cluster.start(number)
                 await asyncio.sleep(REJOIN_SECONDS)
         case Situation.BULK:
             took = await measure("load")
@@ -189,56 +198,33 @@ async def results(
                 yield f"{call} if the leader's fsync takes {SICK_FSYNC_MS} ms", fmean(took[call])
 
 
-def compare(call: str, rounds: Mapping[str, Sequence[float]]) -> Row:
-    """`rounds` has the milliseconds of each store."""
-    row = {f"{store}_ms": median(times) for store, times in rounds.items()}
-    if Etcd.name in rounds:
-        row["ratio"] = median(map(truediv, rounds[Etcd.name], rounds[Kvorum.name]))
-    return {"call": call, **row}
-
-
-async def bench(
-    stores: Sequence[Store],
-    situations: Sequence[Situation],
-    rounds: int,
-    seconds: float,
-    fsync_ms: float,
-) -> list[Row]:
-    measured = defaultdict[str, dict[str, list[float]]](lambda: defaultdict(list))
-    for number, store in product(range(rounds), stores):
-        print(f"round {number + 1} of {rounds}: {store.name}", file=sys.stderr)
-        with ExitStack() as stack:
-            cluster = Cluster(stack, store, fsync_ms)
-            for situation in situations:
-                async for call, milliseconds in results(cluster, situation, seconds):
-                    measured[call][store.name].append(milliseconds)
-    return [compare(call, times) for call, times in measured.items()]
-
-
 def missing() -> str:
     """The reason why this machine cannot run the benchmark. "" if it can."""
     return netns.missing() or slow_disk.missing() or ("" if TUN.exists() else f"there is no {TUN}")
 
 
-def main(
+async def scenario(
     *,
-    etcd: Annotated[Path | None, typer.Option(help="Its server program.", exists=True)] = None,
+    etcd: options.Etcd = None,
     only: Annotated[list[Situation] | None, typer.Option(help="Can be repeated.")] = None,
-    rounds: Annotated[int, typer.Option(help="How often each store is measured.", min=1)] = 3,
-    seconds: Annotated[float, typer.Option(help="Of each measurement.")] = 3.0,
+    rounds: options.Rounds = 3,
+    seconds: options.Seconds = 3.0,
     round_trip_ms: Annotated[float, typer.Option(help="Of all connections.", min=0)] = 1.0,
     fsync_ms: Annotated[float, typer.Option(help="Is added to each fsync.", min=0)] = 3.0,
-    as_json: AsJson = False,
-) -> None:
-    """Measure blocking calls with other clients and degraded nodes. Without --etcd, only kvorum."""
+) -> AsyncIterator[Row]:
+    async def one_round(stack: AsyncExitStack, store: str) -> Results:
+        cluster = Cluster(stack, etcd if store == "etcd" else None, fsync_ms)
+        for situation in (one for one in Situation if not only or one in only):
+            async for case, milliseconds in results(cluster, situation, seconds):
+                yield case, {"ms": milliseconds}
+
     if netns.INSIDE not in os.environ:
-        sys.exit(missing() or netns.run_inside("tools.bench.datacenter", sys.argv[1:], count=0))
-    stores = [Kvorum()] if etcd is None else [Kvorum(), Etcd(etcd.absolute())]
-    situations = [one for one in Situation if not only or one in only]
-    title = f"Round trip {round_trip_ms:g} ms, fsync {fsync_ms:g} ms, median of rounds: {rounds}"
+        sys.exit(missing() or netns.run_inside("tools.bench", sys.argv[1:], count=0))
+    names = stores.available(("kvorum", "etcd"), {"etcd": ["--etcd"]}, etcd=etcd)
     with slow_network(round_trip_ms / 1000):
-        run(title, bench(stores, situations, rounds, seconds, fsync_ms), as_json=as_json)
-
-
-if __name__ == "__main__":
-    typer.run(main)
+        cases = await medians(one_round, names, rounds)
+    for case, measured in cases.items():
+        row = {f"{store}_ms": values["ms"] for store, values in measured.items()}
+        if etcd:
+            row["ratio"] = row["etcd_ms"] / row["kvorum_ms"]
+        yield {"case": case, **row}

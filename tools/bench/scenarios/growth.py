@@ -1,14 +1,12 @@
 """How the number of records affects loading, puts, memory, restarts, snapshots and new members.
 
 One cluster grows from 10,000 records to `--records`, by a factor of ten at a time.
-
-    python -m tools.bench.growth [--records 1000000] [--size 100] [--seconds 5] [--pause 30]
 """
 
 import asyncio
 import shutil
 import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Annotated
 
 import typer
@@ -19,7 +17,8 @@ from kvorum.cli.nodes.snapshot_download import save
 from kvorum.limits import MIB
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import batch_put
-from tools.bench.common import AsJson, Row, largest_node_mib, local_cluster, measure, run
+from tools.bench import options, stores
+from tools.bench.figures import Row, measure
 
 FIRST_RECORDS = 10_000
 
@@ -51,7 +50,7 @@ async def grow(
         "put_p99_ms_after_load": puts[0].p99_ms,
         "put_p50_ms_later": puts[1].p50_ms,
         "put_p99_ms_later": puts[1].p99_ms,
-        "largest_node_mib": largest_node_mib(cluster),
+        "largest_node_mib": stores.largest_node_mib(cluster),
         **await take_snapshot(cluster),
         **await add_member(cluster),
         "restart_seconds": await restart(cluster),
@@ -90,22 +89,12 @@ async def restart(cluster: LocalCluster) -> float:
     return time.perf_counter() - began
 
 
-async def bench(records: int, size: int, seconds: float, pause: float) -> list[Row]:
-    async with local_cluster() as cluster:
-        return [await grow(cluster, numbers, size, seconds, pause) for numbers in steps(records)]
-
-
-def main(
+async def scenario(
     records: Annotated[int, typer.Option(help="At the end.")] = 1_000_000,
-    size: Annotated[int, typer.Option(help="Of a value, in bytes.")] = 100,
-    seconds: Annotated[float, typer.Option(help="Of each measurement of single puts.")] = 5.0,
+    size: options.Size = 100,
+    seconds: options.Seconds = 5.0,
     pause: Annotated[float, typer.Option(help="Seconds before single puts are repeated.")] = 30.0,
-    as_json: AsJson = False,
-) -> None:
-    """Measure a growing cluster."""
-    title = f"Growth to {records:,} records of {size} bytes"
-    run(title, bench(records, size, seconds, pause), as_json=as_json)
-
-
-if __name__ == "__main__":
-    typer.run(main)
+) -> AsyncIterator[Row]:
+    async with stores.local_cluster() as cluster:
+        for numbers in steps(records):
+            yield await grow(cluster, numbers, size, seconds, pause)

@@ -4,15 +4,13 @@ A node uses one core, so the busiest node limits a cluster whose nodes have thei
 figure can also be measured on a machine with fewer cores than nodes. Both clusters get the same
 client processes, and all groups have three replicas. The CPU time of a node includes everything
 that it does during the measurement, also for groups without calls.
-
-    python -m tools.bench.namespaces.scale [--nodes 9] [--partitions 12] [--seconds 3] [--json]
 """
 
 import asyncio
 import multiprocessing
 import random
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from ctypes import c_bool, c_int64
 from dataclasses import dataclass
 from typing import Annotated, Any
@@ -24,15 +22,8 @@ import kvorum
 from kvorum import patterns
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import sync as sync_patterns
-from tools.bench.common import (
-    AsJson,
-    Row,
-    cpu_seconds_of,
-    create_namespace,
-    local_cluster,
-    processes_of,
-    run,
-)
+from tools.bench import options, stores
+from tools.bench.figures import Row, printed
 from tools.bench.load import random_key
 
 NAMESPACE = "scale"
@@ -64,7 +55,7 @@ class Result:
 
     @property
     def per_cpu_second(self) -> float:
-        return self.calls / max(*self.cpu_seconds, 0.01)  # the resolution of the CPU time
+        return printed(self.calls / max(*self.cpu_seconds, 0.01))  # the resolution of the CPU time
 
 
 def call_of(load: Load, kv: Any, limiter: Any) -> Any:
@@ -105,7 +96,7 @@ def client(target: str, load: Load, calls: c_int64, stop: c_bool) -> None:
 def measure(target: str, nodes: Sequence[psutil.Process], load: Load, seconds: float) -> Result:
     """Measure while all clients run, so that opening and closing their sessions does not count."""
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(["tools.bench.common"])  # so that clients start fast
+    context.set_forkserver_preload(["tools.bench.stores"])  # so that clients start fast
     stop = context.RawValue(c_bool)
     counts = [context.RawValue(c_int64) for _ in range(load.processes)]
     clients = [
@@ -120,7 +111,7 @@ def measure(target: str, nodes: Sequence[psutil.Process], load: Load, seconds: f
 
     def read_meters() -> list[float]:
         calls = sum(calls.value for calls in counts)
-        return [calls, time.monotonic(), *(cpu_seconds_of([node]) for node in nodes)]
+        return [calls, time.monotonic(), *(stores.cpu_seconds_of([node]) for node in nodes)]
 
     before = read_meters()
     time.sleep(seconds)
@@ -135,21 +126,34 @@ def measure(target: str, nodes: Sequence[psutil.Process], load: Load, seconds: f
 
 async def measure_cluster(cluster: LocalCluster, load: Load, seconds: float) -> Result:
     target = f"{cluster.target}/{NAMESPACE}"
-    return await asyncio.to_thread(measure, target, processes_of(cluster), load, seconds)
+    return await asyncio.to_thread(measure, target, stores.processes_of(cluster), load, seconds)
 
 
 def ratio(base: Result, scaled: Result) -> float:
     return scaled.per_cpu_second / (base.per_cpu_second or 1)
 
 
-async def bench(
-    nodes: int, partitions: int, loads: Sequence[Load], seconds: float, rounds: int
-) -> list[Row]:
+async def scenario(
+    *,
+    nodes: Annotated[int, typer.Option(min=3, help="Of the larger cluster.")] = 9,
+    partitions: Annotated[int, typer.Option(min=1, help="In the larger cluster.")] = 12,
+    processes: Annotated[int, typer.Option(min=1, help="Client processes with asyncio.")] = 2,
+    in_flight: Annotated[
+        list[int] | None,
+        typer.Option(min=2, help="Calls of each such process; 2048 and 256 by default."),
+    ] = None,
+    blocking: Annotated[int, typer.Option(min=0, help="Blocking client processes.")] = 8,
+    seconds: options.Seconds = 3.0,
+    rounds: options.Rounds = 7,
+) -> AsyncIterator[Row]:
     """The clusters take turns, because the speed of a shared machine changes within seconds."""
-    rows = []
-    async with local_cluster(3) as small, local_cluster(nodes) as large:
-        await create_namespace(small, NAMESPACE, 0)
-        await create_namespace(large, NAMESPACE, partitions)
+    clients = [(processes, calls) for calls in in_flight or (2048, 256)]
+    if blocking:
+        clients.append((blocking, 1))
+    loads = [Load(call, *shape) for shape in clients for call in ("put", "limit")]
+    async with stores.local_cluster(3) as small, stores.local_cluster(nodes) as large:
+        await stores.create_namespace(small, NAMESPACE, 0)
+        await stores.create_namespace(large, NAMESPACE, partitions)
         for load in loads:
             pairs = [
                 (
@@ -158,8 +162,7 @@ async def bench(
                 )
                 for _ in range(rounds)
             ]
-            rows.append(row_of(load, pairs))
-    return rows
+            yield row_of(load, pairs)
 
 
 def total(results: Sequence[Result]) -> Result:
@@ -183,29 +186,3 @@ def row_of(load: Load, pairs: Sequence[tuple[Result, Result]]) -> Row:
         "ratio": ratio(base, scaled),
         "range": f"{min(ratios):.2f} to {max(ratios):.2f}",
     }
-
-
-def main(  # noqa: PLR0917 - the options of the command
-    nodes: Annotated[int, typer.Option(min=3, help="Of the larger cluster.")] = 9,
-    partitions: Annotated[int, typer.Option(min=1, help="In the larger cluster.")] = 12,
-    processes: Annotated[int, typer.Option(min=1, help="Client processes with asyncio.")] = 2,
-    in_flight: Annotated[
-        list[int] | None,
-        typer.Option(min=2, help="Calls of each such process; 2048 and 256 by default."),
-    ] = None,
-    blocking: Annotated[int, typer.Option(min=0, help="Blocking client processes.")] = 8,
-    seconds: Annotated[float, typer.Option(min=0.1, help="For each measurement.")] = 3.0,
-    rounds: Annotated[int, typer.Option(min=1, help="Of each cluster and load.")] = 7,
-    as_json: AsJson = False,
-) -> None:
-    """Compare the calls per CPU second of the busiest node in two clusters."""
-    clients = [(processes, calls) for calls in in_flight or (2048, 256)]
-    if blocking:
-        clients.append((blocking, 1))
-    loads = [Load(call, *shape) for shape in clients for call in ("put", "limit")]
-    title = "Calls per CPU second of the busiest node"
-    run(title, bench(nodes, partitions, loads, seconds, rounds), as_json=as_json)
-
-
-if __name__ == "__main__":
-    typer.run(main)

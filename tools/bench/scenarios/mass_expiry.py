@@ -3,14 +3,12 @@
 One client makes a put, a get and a list in turn, one call at a time. The phase `before` lasts from
 the end of the load until the expiry. The phase `cleanup` lasts until all expired records are
 deleted, which is checked once a second.
-
-    python -m tools.bench.expiry.mass [--records 100000] [--ttl 20] [--json]
 """
 
 import asyncio
 import sys
 import time
-from collections.abc import Coroutine
+from collections.abc import AsyncIterator, Coroutine
 from typing import Annotated, Final
 
 import typer
@@ -19,7 +17,8 @@ import kvorum
 from kvorum import KV
 from kvorum.local_cluster.cluster import LocalNode
 from kvorum.patterns import Put, batch_put
-from tools.bench.common import AsJson, Row, local_cluster, metrics_of, percentile, run
+from tools.bench import stores
+from tools.bench.figures import Row, percentile
 
 VALUE: Final = "x" * 100
 
@@ -59,11 +58,14 @@ async def until_deleted(node: LocalNode, records: int) -> None:
     deleted = 0.0
     while deleted < records:
         await asyncio.sleep(1)
-        deleted = (await metrics_of(node))["kvorum_server_records_expired_total"]
+        deleted = (await stores.metrics_of(node))["kvorum_server_records_expired_total"]
 
 
-async def bench(records: int, ttl: float) -> list[Row]:
-    async with local_cluster() as cluster, kvorum.open(cluster.target, timeout=60) as kv:
+async def scenario(
+    records: Annotated[int, typer.Option(help="How many expire.", min=1)] = 100_000,
+    ttl: Annotated[float, typer.Option(help="Seconds from the start of the load.")] = 20.0,
+) -> AsyncIterator[Row]:
+    async with stores.local_cluster() as cluster, kvorum.open(cluster.target, timeout=60) as kv:
         leader = await cluster.leader()  # Reading its metrics would delay the calls.
         follower = next(node for node in cluster.nodes if node.name != leader)
         expiry = time.monotonic() + ttl
@@ -75,20 +77,6 @@ async def bench(records: int, ttl: float) -> list[Row]:
         await batch_put(kv, pages)
         if left() < 0:
             print("the records have expired during the load: raise --ttl", file=sys.stderr)
-        return [
-            *await measure_phase(kv, "before", asyncio.sleep(left())),
-            *await measure_phase(kv, "cleanup", until_deleted(follower, records)),
-        ]
-
-
-def main(
-    records: Annotated[int, typer.Option(help="How many expire.", min=1)] = 100_000,
-    ttl: Annotated[float, typer.Option(help="Seconds from the start of the load.")] = 20.0,
-    as_json: AsJson = False,
-) -> None:
-    """Measure single calls during a mass expiry, and the duration of the cleanup."""
-    run(f"{records:,} records expire at once", bench(records, ttl), as_json=as_json)
-
-
-if __name__ == "__main__":
-    typer.run(main)
+        before = await measure_phase(kv, "before", asyncio.sleep(left()))
+        for row in before + await measure_phase(kv, "cleanup", until_deleted(follower, records)):
+            yield row

@@ -6,12 +6,11 @@ TTL plus the history. Disk space rises and falls with the log and with the compa
 
 Each row covers one interval, and is also printed at once to stderr. Lag, memory and disk space are
 the highest values among the nodes at the end of the interval.
-
-    python -m tools.bench.expiry.steady [--minutes 15] [--ttl 60] [--history 60] [--json]
 """
 
 import sys
 import time
+from collections.abc import AsyncIterator
 from typing import Annotated, Final
 
 import typer
@@ -19,7 +18,8 @@ import typer
 import kvorum
 from kvorum.limits import MIB
 from kvorum.patterns import SessionStore
-from tools.bench.common import AsJson, Row, local_cluster, measure, metrics_of, run
+from tools.bench import stores
+from tools.bench.figures import Row, measure
 
 IN_FLIGHT: Final = 128
 GAUGES: Final = {
@@ -32,34 +32,21 @@ GAUGES: Final = {
 """The metric and the unit of each column."""
 
 
-async def bench(seconds: float, interval: float, ttl: float, history: int) -> list[Row]:
-    rows: list[Row] = []
-    async with local_cluster() as cluster, kvorum.open(cluster.target, timeout=30) as kv:
+async def scenario(
+    minutes: Annotated[float, typer.Option(help="Of the whole run.", min=0.01)] = 15.0,
+    interval: Annotated[float, typer.Option(help="Seconds for each row.")] = 30.0,
+    ttl: Annotated[float, typer.Option(help="Of a session, in seconds.")] = 60.0,
+    history: Annotated[int, typer.Option(help="In seconds.", min=1)] = 60,
+) -> AsyncIterator[Row]:
+    async with stores.local_cluster() as cluster, kvorum.open(cluster.target, timeout=30) as kv:
         await kv.namespaces.set("default", history=history)
         sessions, began = SessionStore(kv, ttl=ttl), time.monotonic()
-        while time.monotonic() < began + seconds:
+        while time.monotonic() < began + minutes * 60:
             figure = await measure(lambda user: sessions.create(str(user)), IN_FLIGHT, interval)
-            nodes = [await metrics_of(node) for node in cluster.nodes]
+            nodes = [await stores.metrics_of(node) for node in cluster.nodes]
             row = {"minute": (time.monotonic() - began) / 60, "per_second": figure.per_second}
             for column, (metric, unit) in GAUGES.items():
                 row[column] = max(metrics[metric] for metrics in nodes) / unit
             row["errors"] = figure.errors
             print(*(f"{name}={round(value, 1)}" for name, value in row.items()), file=sys.stderr)
-            rows.append(row)
-    return rows
-
-
-def main(
-    minutes: Annotated[float, typer.Option(help="Of the whole run.", min=0.01)] = 15.0,
-    interval: Annotated[float, typer.Option(help="Seconds for each row.")] = 30.0,
-    ttl: Annotated[float, typer.Option(help="Of a session, in seconds.")] = 60.0,
-    history: Annotated[int, typer.Option(help="In seconds.", min=1)] = 60,
-    as_json: AsJson = False,
-) -> None:
-    """Measure a cluster in which sessions expire all the time."""
-    title = f"New sessions with a TTL of {ttl:g} s, and {history} s of history"
-    run(title, bench(minutes * 60, interval, ttl, history), as_json=as_json)
-
-
-if __name__ == "__main__":
-    typer.run(main)
+            yield row

@@ -23,48 +23,32 @@ The rates are per second, and leave out the first timeout of the spike, in which
     served_percent      Of the capacity. Longer queues make larger batches, so it can exceed 100.
     recovered_percent   Of the calls that were due five seconds or more after the spike.
     node_mib            The most resident memory that a node has had since its start.
-
-    python -m tools.bench.fleet.overload [--go PROGRAM] [--etcd PROGRAM] [--client grpc --factor 3]
 """
 
 import asyncio
-import json
 import logging
 import random
-import re
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack, ExitStack, contextmanager
+from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from enum import StrEnum, auto
 from functools import partial
 from pathlib import Path
-from subprocess import check_output
 from threading import Barrier
 from typing import Annotated, Any, Final
 
-import psutil
 import typer
 
 import kvorum
 from kvorum.limits import MIB
-from tools.bench.common import (
-    AsJson,
-    Figure,
-    Row,
-    cpu_seconds_of,
-    local_cluster,
-    measure,
-    percentile,
-    processes_of,
-    run,
-)
-from tools.bench.fleet import cpu_limits
-from tools.bench.fleet.library import KEYS, TEXT, TTL_SECONDS
-from tools.bench.fleet.open_loop import Call, OpenLoop, Phase
-from tools.bench.peers import etcd_nodes, leader_of
-from tools.support.plain_http import ask
+from tools.bench import cpu_limits, options, stores
+from tools.bench.figures import Figure, Row, measure, percentile
+from tools.bench.load import GO_NEEDS, go_load
+from tools.bench.open_loop import Call, OpenLoop, Phase
+from tools.bench.stores import Nodes
+from tools.bench.web_workers import KEYS, TEXT, TTL_SECONDS
 
 SERVICE_CONFIG: Final = Path(__file__).parents[3] / "examples/go/service_config.json"
 MEMORY_BYTES: Final = 1024 * MIB
@@ -86,48 +70,32 @@ class Client(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Setup:
-    """The options of `main`. Times are in seconds."""
+    """The options."""
 
-    go: Path | None
-    etcd: Path | None
-    service_config: Path
-    cpu: float
-    workers: int
-    threads: int
-    timeout: float
-    spike: float
-    recovery: float
+    go: options.Go = None
+    etcd: options.Etcd = None
+    cpu: options.Cpu = 0.1
+    client: Annotated[list[Client] | None, typer.Option(help="Can be repeated.")] = None
+    factor: Annotated[list[float] | None, typer.Option(help="Can be repeated.", min=0.01)] = None
+    config: Annotated[Path, typer.Option(help="gRPC's service config.")] = SERVICE_CONFIG
+    workers: Annotated[int, typer.Option(help="That measure the capacity.", min=1)] = 256
+    threads: Annotated[int, typer.Option(help="Of the blocking clients.", min=1)] = 4096
+    timeout: Annotated[float, typer.Option(help="Of a call, in seconds.", min=0.01)] = 2.0
+    spike: Annotated[float, typer.Option(help="Its duration in seconds.")] = 8.0
+    recovery: Annotated[float, typer.Option(help="Seconds until calls must succeed.", min=0)] = 5.0
 
-    def obstacle(self, client: Client) -> str:
-        """The reason why this kind of client cannot be measured. "" if it can."""
-        if client in (Client.GRPC, Client.ETCD) and not self.go:
-            return f"the client {client} needs --go"
-        return "the client etcd needs --etcd" if client is Client.ETCD and not self.etcd else ""
+    async def __aiter__(self) -> AsyncIterator[Row]:
+        if reason := cpu_limits.missing():
+            sys.exit(reason)
+        if self.spike <= self.timeout:
+            sys.exit("--spike must be longer than --timeout")
+        logging.getLogger("kvorum").setLevel(logging.ERROR)
+        for name in stores.available(self.client or Client, GO_NEEDS, go=self.go, etcd=self.etcd):
+            async for row in results(self, Client(name), self.factor or FACTORS):
+                yield row
 
 
-@dataclass(frozen=True, slots=True)
-class Nodes:
-    addresses: Sequence[str]
-    processes: Sequence[psutil.Process]
-    metrics_addresses: Sequence[str]
-    election_metric: str
-    """A metric that grows with each election."""
-
-    @contextmanager
-    def limited(self, cores: float) -> Iterator[None]:
-        with ExitStack() as stack:
-            for process in self.processes:
-                stack.enter_context(cpu_limits.limited(process.pid, cores))
-            yield
-
-    async def elections(self) -> int:
-        pages = "".join([(await ask(one, "/metrics")).body for one in self.metrics_addresses])
-        values = re.findall(rf"^{self.election_metric}\b.* (\S+)$", pages, re.MULTILINE)
-        return round(max(map(float, values)))
-
-    def peak_mib(self) -> int:
-        pages = "".join(Path(f"/proc/{one.pid}/status").read_text() for one in self.processes)
-        return max(map(int, re.findall(r"VmHWM:\s*(\d+) kB", pages))) // 1024
+scenario = Setup
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,34 +106,23 @@ class Load:
 
 async def start_nodes(stack: AsyncExitStack, setup: Setup, client: Client) -> Nodes:
     if client is Client.ETCD:
-        nodes = await stack.enter_async_context(etcd_nodes(str(setup.etcd)))
-        await leader_of(addresses := list(nodes))
-        metric = "etcd_server_leader_changes_seen_total"
-        return Nodes(addresses, list(nodes.values()), addresses, metric)
+        return await stores.start_etcd(stack, setup.etcd)
     flags = [f"--memory-bytes={MEMORY_BYTES}"]
-    cluster = await stack.enter_async_context(local_cluster(flags=flags))
-    addresses = [node.address for node in cluster.nodes]
-    admins = [node.admin for node in cluster.nodes]
-    return Nodes(addresses, processes_of(cluster), admins, "kvorum_raft_term")
+    return Nodes.of(await stack.enter_async_context(stores.local_cluster(flags=flags)))
 
 
-def targets(nodes: Nodes, count: int) -> Iterator[str]:
-    for _ in range(count):
-        yield "kvorum://" + ",".join(random.sample(nodes.addresses, len(nodes.addresses)))
-
-
-def put_to_any(stores: Sequence[kvorum.KV | kvorum.SyncKV], timeout: float) -> Any:
+def put_to_any(opened: Sequence[kvorum.KV | kvorum.SyncKV], timeout: float) -> Any:
     key = f"bench:{random.randrange(KEYS):08}"
-    kv = random.choice(stores)
+    kv = random.choice(opened)
     return kv.put(key, TEXT.encode(), type="bytes", ttl=TTL_SECONDS, timeout=timeout)
 
 
 async def asyncio_load(stack: AsyncExitStack, setup: Setup, nodes: Nodes) -> Load:
-    openings = map(kvorum.open, targets(nodes, ASYNCIO_STORES))
-    stores = [await stack.enter_async_context(opening) for opening in openings]
-    for kv in stores:
+    openings = map(kvorum.open, nodes.targets(ASYNCIO_STORES))
+    opened = [await stack.enter_async_context(opening) for opening in openings]
+    for kv in opened:
         await put_to_any([kv], PATIENCE_SECONDS)
-    put = partial(put_to_any, stores)
+    put = partial(put_to_any, opened)
     return Load(
         lambda: measure(lambda _: put(PATIENCE_SECONDS), setup.workers, setup.spike),
         lambda phases: OpenLoop(phases, setup.timeout).in_tasks(put),
@@ -173,13 +130,13 @@ async def asyncio_load(stack: AsyncExitStack, setup: Setup, nodes: Nodes) -> Loa
 
 
 def blocking_load(stack: AsyncExitStack, setup: Setup, nodes: Nodes) -> Load:
-    stores = [stack.enter_context(kvorum.open_sync(one)) for one in targets(nodes, BLOCKING_STORES)]
+    opened = [stack.enter_context(kvorum.open_sync(one)) for one in nodes.targets(BLOCKING_STORES)]
     threads = stack.enter_context(ThreadPoolExecutor(setup.threads))
     # The pool would otherwise start its threads during the spike, which delays the calls.
     all_started = Barrier(setup.threads)
     list(threads.map(lambda _: all_started.wait(), range(setup.threads)))
-    list(threads.map(lambda kv: put_to_any([kv], PATIENCE_SECONDS), stores))
-    put = partial(put_to_any, stores)
+    list(threads.map(lambda kv: put_to_any([kv], PATIENCE_SECONDS), opened))
+    put = partial(put_to_any, opened)
 
     def put_in_thread(_: int) -> Awaitable[object]:
         return asyncio.wrap_future(threads.submit(put, PATIENCE_SECONDS))
@@ -190,10 +147,9 @@ def blocking_load(stack: AsyncExitStack, setup: Setup, nodes: Nodes) -> Load:
     )
 
 
-def go_load(setup: Setup, nodes: Nodes, client: Client) -> Load:
+def load_in_go(setup: Setup, nodes: Nodes, client: Client) -> Load:
     async def load(mode: str, *arguments: object) -> Any:
-        words = (setup.go, client, ",".join(nodes.addresses), mode, setup.service_config)
-        return json.loads(await asyncio.to_thread(check_output, [*map(str, words + arguments)]))
+        return await go_load(setup.go, client, nodes.addresses, mode, setup.config, *arguments)
 
     async def closed_loop() -> Figure:
         return Figure(**await load("closed", setup.workers, setup.spike))
@@ -235,7 +191,7 @@ async def results(setup: Setup, client: Client, factors: Sequence[float]) -> Asy
         elif client is Client.BLOCKING:
             load = await asyncio.to_thread(blocking_load, stack, setup, nodes)
         else:
-            load = go_load(setup, nodes, client)
+            load = load_in_go(setup, nodes, client)
         with nodes.limited(setup.cpu):
             capacity = (await load.closed_loop()).per_second
         for factor in factors:
@@ -260,43 +216,7 @@ async def until_idle(nodes: Nodes) -> None:
     """Wait until the nodes use less than a fifth of a core, but at most for PATIENCE_SECONDS."""
     pause = 0.25
     for _ in range(round(PATIENCE_SECONDS / pause)):
-        before = cpu_seconds_of(nodes.processes)
+        before = stores.cpu_seconds_of(nodes.processes)
         await asyncio.sleep(pause)
-        if cpu_seconds_of(nodes.processes) - before < pause / 5:
+        if stores.cpu_seconds_of(nodes.processes) - before < pause / 5:
             return
-
-
-async def bench(setup: Setup, clients: Sequence[Client], factors: Sequence[float]) -> list[Row]:
-    return [row for client in clients async for row in results(setup, client, factors)]
-
-
-def main(
-    *,
-    go: Annotated[Path | None, typer.Option(help="The result of build.py.", exists=True)] = None,
-    etcd: Annotated[Path | None, typer.Option(help="Its server program.", exists=True)] = None,
-    client: Annotated[list[Client] | None, typer.Option(help="Can be repeated.")] = None,
-    factor: Annotated[list[float] | None, typer.Option(help="Can be repeated.", min=0.01)] = None,
-    config: Annotated[Path, typer.Option(help="gRPC's service config.")] = SERVICE_CONFIG,
-    cpu: Annotated[float, typer.Option(help="The limit of a node, in cores.", min=0.01)] = 0.1,
-    workers: Annotated[int, typer.Option(help="That measure the capacity.", min=1)] = 256,
-    threads: Annotated[int, typer.Option(help="Of the blocking clients.", min=1)] = 4096,
-    timeout: Annotated[float, typer.Option(help="Of a call, in seconds.", min=0.01)] = 2.0,
-    spike: Annotated[float, typer.Option(help="Its duration in seconds.")] = 8.0,
-    recovery: Annotated[float, typer.Option(help="Seconds until calls must succeed.", min=0)] = 5.0,
-    as_json: AsJson = False,
-) -> None:
-    """Measure spikes of load. The default is each kind of client that the options allow."""
-    programs = (go and go.absolute(), etcd and etcd.absolute())
-    setup = Setup(*programs, config, cpu, workers, threads, timeout, spike, recovery)
-    clients = client or [one for one in Client if not setup.obstacle(one)]
-    for reason in filter(None, (cpu_limits.missing(), *map(setup.obstacle, clients))):
-        sys.exit(reason)
-    if spike <= timeout:
-        sys.exit("--spike must be longer than --timeout")
-    logging.getLogger("kvorum").setLevel(logging.ERROR)
-    title = f"Spikes of {spike:g} s, timeout {timeout:g} s, 3 nodes with {cpu:g} cores each"
-    run(title, bench(setup, clients, factor or FACTORS), as_json=as_json)
-
-
-if __name__ == "__main__":
-    typer.run(main)

@@ -7,7 +7,7 @@ from typing import Final
 
 from kvorum import KV
 from kvorum.patterns import Cache, Counter, RateLimiter, SessionStore
-from tools.bench.common import Figure, measure
+from tools.bench.figures import Figure, measure
 
 KEYS: Final = 100_000
 USERS: Final = 1_000
