@@ -26,12 +26,13 @@ The rates are per second, and leave out the first timeout of the spike, in which
 """
 
 import asyncio
+import gc
 import logging
 import random
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, contextmanager
 from dataclasses import dataclass
 from enum import StrEnum, auto
 from functools import partial
@@ -199,7 +200,7 @@ async def results(setup: Setup, client: Client, factors: Sequence[float]) -> Asy
             spike = Phase(factor * capacity, setup.spike)
             normal = Phase(NORMAL_FACTOR * capacity, setup.recovery + setup.timeout)
             elections = await nodes.elections()
-            with nodes.limited(setup.cpu):
+            with nodes.limited(setup.cpu), without_garbage_collection():
                 calls = await load.open_loop([spike, normal])
             await until_idle(nodes)
             yield {
@@ -210,6 +211,16 @@ async def results(setup: Setup, client: Client, factors: Sequence[float]) -> Asy
                 "node_mib": nodes.peak_mib(),
                 "elections": await nodes.elections() - elections,
             }
+
+
+@contextmanager
+def without_garbage_collection() -> Iterator[None]:
+    """This process has the calls of all clients. A collection would stop them all for a second."""
+    gc.disable()
+    try:
+        yield
+    finally:
+        gc.enable()
 
 
 async def until_idle(nodes: Nodes) -> None:
