@@ -27,12 +27,9 @@ from tests.support.deploy.manifests import documented, program
 from tests.support.deploy.sandbox import ROOT
 from tests.support.page_commands import commands_below
 from tests.support.polling import wait_for
-from tests.support.releases import has_commit
+from tests.support.releases import BEFORE_BATCHED_FORWARDING, PREVIOUS, has_commit
 
 pytestmark = pytest.mark.timeout(3600)
-
-FIRST_CHART = "4190609"
-"""The release 0.4.0."""
 
 DIAGNOSIS = """
 kubectl get pods,persistentvolumeclaims --all-namespaces --output wide
@@ -355,14 +352,16 @@ def test_a_subchart_is_installed_and_restored_after_the_loss_of_all_volumes(
 
 
 @pytest.mark.slow
-@pytest.mark.skipif(not has_commit(FIRST_CHART), reason="git does not have the first chart")
-def test_an_installation_of_the_first_chart_is_upgraded(plane: ControlPlane) -> None:
-    run("git", "-C", ROOT, "archive", f"--output={plane.directory}/first.tar", FIRST_CHART, CHART)
-    release = Release(plane, "kvorum-first")
+@pytest.mark.parametrize("commit", [BEFORE_BATCHED_FORWARDING, PREVIOUS])
+def test_an_installation_of_an_earlier_chart_is_upgraded(plane: ControlPlane, commit: str) -> None:
+    if not has_commit(commit):
+        pytest.skip(f"git does not have the commit {commit}")
+    run("git", "-C", ROOT, "archive", f"--output={plane.directory}/{commit}.tar", commit, CHART)
+    release = Release(plane, f"kvorum-{commit}")
     values = f"--values values.yaml --set image.tag={kvorum.__version__}"
     plane.must(f"""
-        tar --extract --file first.tar --one-top-level
-        helm install {release.name} first/{CHART} {values} {WAIT}
+        tar --extract --file {commit}.tar --one-top-level
+        helm install {release.name} {commit}/{CHART} {values} {WAIT}
     """)
     release.execute("kvorum put greeting 1 --namespace shop")
 

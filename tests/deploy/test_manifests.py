@@ -26,6 +26,7 @@ from tests.support.deploy.manifests import (
 )
 from tests.support.deploy.pods import node_settings, quantity, read_variables, started
 from tests.support.releases import (
+    BEFORE_BATCHED_FORWARDING,
     BEFORE_BOOTSTRAP_NODES,
     BEFORE_EVICTION,
     BEFORE_FEATURE_LEVELS,
@@ -96,7 +97,14 @@ def test_the_settings_fit_the_pod(objects: list[Object]) -> None:
 
 
 @pytest.mark.parametrize(
-    "commit", [BEFORE_FEATURE_LEVELS, BEFORE_EVICTION, BEFORE_BOOTSTRAP_NODES, PREVIOUS]
+    "commit",
+    [
+        BEFORE_FEATURE_LEVELS,
+        BEFORE_EVICTION,
+        BEFORE_BOOTSTRAP_NODES,
+        BEFORE_BATCHED_FORWARDING,
+        PREVIOUS,
+    ],
 )
 def test_an_older_image_accepts_the_settings_of_the_pod(commit: str, tmp_path: Path) -> None:
     """The manifests may be applied before the image changes, or stay during a rollback."""

@@ -25,7 +25,7 @@ BEFORE_BATCHED_FORWARDING = "4190609"
 BEFORE_CATALOGS = "b856256"
 """The release 0.5.0, whose writes do not check the catalog of a collection."""
 
-PREVIOUS = BEFORE_BATCHED_FORWARDING
+PREVIOUS = BEFORE_CATALOGS
 """The previous release."""
 
 

@@ -221,7 +221,7 @@ async def test_no_call_fails_during_an_upgrade_with_namespaces(
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("commit", [BEFORE_BOOTSTRAP_NODES, PREVIOUS])
+@pytest.mark.parametrize("commit", [BEFORE_BOOTSTRAP_NODES, BEFORE_BATCHED_FORWARDING, PREVIOUS])
 async def test_calls_and_rate_limits_outlast_an_upgrade(
     empty_cluster: LocalCluster, tmp_path: Path, commit: str
 ) -> None:
@@ -250,11 +250,12 @@ async def test_calls_and_rate_limits_outlast_an_upgrade(
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.parametrize("commit", [BEFORE_BATCHED_FORWARDING, PREVIOUS])
 async def test_old_and_new_nodes_forward_to_each_other(
-    empty_cluster: LocalCluster, tmp_path: Path
+    empty_cluster: LocalCluster, tmp_path: Path, commit: str
 ) -> None:
     cluster = empty_cluster
-    old_python = await start_old(cluster, BEFORE_BATCHED_FORWARDING, tmp_path)
+    old_python = await start_old(cluster, commit, tmp_path)
     async with (
         kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv,
         under_load(kv, cluster, old_python),
@@ -286,7 +287,7 @@ with kvorum.open_sync(sys.argv[1]) as kv:
     if kv.get("runs").value == 1:
         os._exit(0)
 """
-    old_python = python_of(PREVIOUS, tmp_path)
+    old_python = python_of(BEFORE_BATCHED_FORWARDING, tmp_path)
     for runs, python in enumerate((old_python, sys.executable, old_python), start=1):
         process = await asyncio.create_subprocess_exec(
             python, "-c", program, tmp_path / "store", stdout=PIPE
