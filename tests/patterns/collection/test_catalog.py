@@ -377,7 +377,32 @@ async def test_an_update_keeps_the_fields_that_its_model_does_not_know(memory: K
     assert [entry.value.name for entry in await old.list()] == ["Ann"]
 
 
+async def test_an_update_keeps_the_digits_of_unknown_fields(memory: KV) -> None:
+    stored = '{"sums":[0.1234567890123456789,{"é":3.10},"1.0",null],"city":"Rome"}'
+    await memory.put("user:1", stored, type="text")
+    await users(memory, type=Address).update("1", {"city": "Oslo"})
+    assert (await memory.get("user:1", type="text")).value == stored.replace("Rome", "Oslo")
+
+
+async def test_only_calls_with_values_need_a_valid_type(memory: KV) -> None:
+    await users(memory, EMAIL).create("ann", ANN)
+    wrong = users(memory, EMAIL, type=dict)
+    assert await wrong.count() == await wrong.count("email") == len(wrong.index_entries(ANN)) == 1
+    with pytest.raises(InvalidArgument, match="type must be"):
+        await wrong.get("ann")
+    assert await wrong.delete("ann")
+
+
 # Lists
+
+
+async def test_an_index_can_mix_times_and_text(memory: KV) -> None:
+    events = users(memory, {"at": Index("at"), "pair": Index(("city", "at"))}, "msgpack")
+    for key, city, at in (("1", "Bern", NINE), ("2", "Oslo", "2030"), ("3", "Rome", NINE)):
+        await events.create(key, {"city": city, "at": at})
+    assert await ids(events, "at", "2030") == await ids(events, "at", start="2030") == ["2"]
+    assert await ids(events, "at", "2031") == []
+    assert await ids(events, "pair", ("Oslo", "2030")) == ["2"]
 
 
 async def test_a_time_is_not_compared_with_text(memory: KV) -> None:

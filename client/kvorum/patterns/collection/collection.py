@@ -14,7 +14,7 @@ from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, overload
 
 from kvorum.atomic import Atomic
-from kvorum.codecs import Typed, codec_of, encode_value
+from kvorum.codecs import JSON, Codec, Typed, codec_of, encode_value
 from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry, Page
 from kvorum.errors import Conflict, InvalidArgument, UniqueViolation
@@ -120,7 +120,7 @@ class Collection(Generic[T]):
         self._kv = check_one_partition(kv, name, "the collection")
         self._schema = Schema(name, indexes or {})
         self._records = Records(self._kv, self._schema, type)
-        self._codec = self._kv.value_type if type is None else codec_of(type)
+        self._type = type
         self._catalog = Catalog(self._kv, self._schema, type)
 
     def key(self, id: str) -> str:
@@ -135,7 +135,7 @@ class Collection(Generic[T]):
         try:
             encoded = self._value(self._schema.prefix, value)
         except InvalidArgument:  # The program stores the value with another type.
-            encoded = Value(self._schema.prefix, b"", self._codec, value)
+            encoded = Value(self._schema.prefix, b"", JSON, value)
             return self._schema.entries_of(self._catalog.places(encoded, Version()))
         places = self._catalog.places(encoded, self._catalog.version or Version())
         return self._schema.entries_of(places)
@@ -225,7 +225,7 @@ class Collection(Generic[T]):
                 return max(round(deadline - now(), 3), 0.001)
 
             while (old := await self._kv.get(key, type="bytes", timeout=left())) is not None:
-                new = updated(old, change, self._codec)
+                new = updated(old, change, self._codec())
                 try:
                     return await self._write(
                         new, old.revision, None, left(), old, keep_ttl=True, metadata=old.metadata
@@ -252,7 +252,7 @@ class Collection(Generic[T]):
     async def get(self, id: str, *, timeout: float | None = None) -> Entry[T] | None:
         """Read a record. Return None if the id does not exist."""
         key = self._schema.key_of_any(id)
-        entry: Entry[T] | None = await self._kv.get(key, type=self._codec, timeout=timeout)
+        entry: Entry[T] | None = await self._kv.get(key, type=self._codec(), timeout=timeout)
         return None if entry is None else self._schema.entry(entry)
 
     async def get_by(
@@ -387,7 +387,7 @@ class Collection(Generic[T]):
         """
         if progress is not None:
             check_function("progress", progress)
-        run = Reindexing(self._kv, self._schema, self._catalog, self._codec, timeout)
+        run = Reindexing(self._kv, self._schema, self._catalog, self._codec(), timeout)
         return await run.run(progress, restart=restart)
 
     async def drop_index(self, index: str, *, timeout: float | None = None) -> bool:
@@ -404,14 +404,18 @@ class Collection(Generic[T]):
         This reads all values. Records of a complete index can only differ if they were written
         without a check of the catalog, as by `KV.put`. `reindex` with `restart` repairs them.
         """
-        async for found in differences(self._kv, self._schema, self._codec):
+        async for found in differences(self._kv, self._schema, self._codec()):
             yield found
 
     def __repr__(self) -> str:
         return f"<Collection {self._schema.name!r}, indexes: {', '.join(self._schema.indexes)}>"
 
+    def _codec(self) -> Codec[Any]:
+        """Calls that need no values, such as `delete`, also work with an invalid `type`."""
+        return self._kv.value_type if self._type is None else codec_of(self._type)
+
     def _value(self, key: str, value: T) -> Value:
-        return Value(key, encode_value(value, self._codec, key), self._codec, value)
+        return Value(key, encode_value(value, self._codec(), key), self._codec(), value)
 
     async def _write(
         self,
@@ -455,14 +459,18 @@ class Collection(Generic[T]):
         self, index: str, selection: dict[str, Any], timeout: float | None, **options: Any
     ) -> Page[Any]:
         bounds = [] if options.get("cursor") else bounds_with_times(selection)
-        read = partial(self._kv.list, type=self._codec, timeout=timeout, **selection, **options)
+        codec = JSON if options.get("keys_only") else self._codec()
+        read = partial(self._kv.list, type=codec, timeout=timeout, **selection, **options)
         first = partial(
             self._kv.list, index=selection["index"], limit=1, keys_only=True, timeout=timeout
         )
         reads = (read, first) if bounds else (read,)
         page, *samples = await self._catalog.search(index, reads, timeout)
         for sample in chain(*samples):
-            check_times(index, bounds, sample.index_value or "")
+            try:
+                check_times(index, bounds, sample)
+            except InvalidArgument:  # The index may have both kinds, and its text is at the end.
+                check_times(index, bounds, sample, *page, *await first(reverse=True))
         return page
 
     def _page(self, page: Page[T]) -> Page[T]:

@@ -262,10 +262,17 @@ def bounds_with_times(selection: Mapping[str, Any]) -> list[str]:
     return [bound for bound in bounds if any(map(_is_about_time, _parts(bound)))]
 
 
-def check_times(index: str, bounds: Iterable[str], sample: str) -> None:
-    """Refuse to compare a time with text. All times sort before all text, whatever it says."""
+def check_times(index: str, bounds: Iterable[str], sample: Entry[Any], *others: Entry[Any]) -> None:
+    """Refuse to compare a time with text. All times sort before all text, whatever it says.
+
+    A part of a bound is accepted if one of the `others` has the same kind in its position.
+    """
+    first, *rest = (_parts(entry.index_value or "") for entry in (sample, *others))
+    kinds = {(at, part[0]) for parts in rest for at, part in enumerate(parts)}
     for bound in bounds:
-        for given, stored in zip(_parts(bound), _parts(sample), strict=False):
+        for at, (given, stored) in enumerate(zip(_parts(bound), first, strict=False)):
+            if (at, given[0]) in kinds:
+                continue
             if {given[0], stored[0]} == {"d", "s"} and all(map(_is_about_time, (given, stored))):
                 has, wanted = ("times", "a datetime") if stored[0] == "d" else ("text", "text")
                 raise InvalidArgument(f"the index {index!r} has {has}: search it with {wanted}")

@@ -5,10 +5,11 @@ copied from the stored JSON.
 """
 
 import dataclasses
+import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from inspect import isawaitable
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 from kvorum.codecs import JSON, Codec, decode_value, encode_value
 from kvorum.entry import Entry
@@ -16,6 +17,22 @@ from kvorum.errors import DecodeError, InvalidArgument
 from kvorum.patterns.collection.definitions import Value
 
 T = TypeVar("T")
+
+
+def _write(value: Any) -> bytes:
+    if isinstance(value, dict):
+        return b"{%b}" % b",".join(_write(name) + b":" + _write(value[name]) for name in value)
+    if isinstance(value, list):
+        return b"[%b]" % b",".join(map(_write, value))
+    return value if isinstance(value, bytes) else JSON.encode(value)
+
+
+def _read(data: bytes) -> Any:
+    return json.loads(data.decode(), parse_float=str.encode, parse_constant=str.encode)
+
+
+_EXACT: Final[Codec[Any]] = Codec("json", _write, _read, (ValueError, RecursionError))
+"""JSON whose decimal numbers remain bytes, because a float would round them."""
 
 
 def updated(
@@ -31,9 +48,9 @@ def updated(
     data = encode_value(after, codec, key)
     if known != old.value:
         with suppress(DecodeError):  # of a codec that does not write JSON
-            stored, seen, new = (decode_value(one, JSON, key) for one in (old.value, known, data))
+            stored, seen, new = (decode_value(one, _EXACT, key) for one in (old.value, known, data))
             merged = _with_unknown(stored, seen, new, is_edited=not isinstance(change, Mapping))
-            whole = encode_value(merged, JSON, key)
+            whole = encode_value(merged, _EXACT, key)
             # A model can also read a field under an earlier name, which would undo the change.
             if merged != new and encode_value(decode_value(whole, codec, key), codec, key) == data:
                 data = whole
