@@ -11,6 +11,7 @@ from itertools import islice, product
 from typing import Final, TypeAlias
 
 from kvorum._calls.history import Send
+from kvorum._transport.resolver import is_unknown_field
 from kvorum.codecs import decode_key
 from kvorum.errors import InvalidArgument
 from kvorum.model import Size, Usage
@@ -56,7 +57,7 @@ async def _rows(send: Send, request: ListRequest) -> AsyncIterator[KeySize]:
         try:
             page = (await send(Call(list=request))).list
         except InvalidArgument as error:
-            if "this version does not know" not in error.message:
+            if not is_unknown_field(error):
                 raise
             raise InvalidArgument(
                 "kvorum 0.5.0 and earlier cannot report the sizes of keys: upgrade all nodes, or"
