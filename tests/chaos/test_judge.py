@@ -199,6 +199,10 @@ WRONG: dict[str, tuple[dict[str, Any], str]] = {
         {"ledger": {**GOOD.ledger, f"{LEDGER}3": "z"}},
         "1 writes took effect although the client was told that they had not",
     ),
+    "another value of a write with an unknown outcome": (
+        {"ledger": {**GOOD.ledger, f"{LEDGER}2": "q"}},
+        f"1 keys hold what nobody wrote: {LEDGER}2",
+    ),
     "a key of nobody": (
         {"ledger": {**GOOD.ledger, f"{LEDGER}9": "q"}},
         f"1 keys hold what nobody wrote: {LEDGER}9",

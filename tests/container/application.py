@@ -9,6 +9,7 @@ import yaml
 from tests.container.images import IMAGE
 from tests.kubernetes.control_plane import ControlPlane
 from tests.support.polling import wait_for
+from tools.support.ledger import Ledger
 
 LEDGER: Final = Path(__file__).with_name("ledger.py")
 
@@ -47,7 +48,10 @@ class Application:
     def assert_stored(self, entries: int, variables: str = "") -> None:
         """Read the first entries in the pod. The variables can select another cluster."""
         command = f"kubectl exec -n shop ledger --stdin -- env {variables} python - {entries}"
-        self._plane.must(command, LEDGER.read_text())
+        printed = self._plane.must(command, LEDGER.read_text())
+        ledger = Ledger({f"entry:{number:08}": str(number) for number in range(1, entries + 1)})
+        lost = ledger.lost(dict(re.findall(r"^(entry:\d+) (.*)$", printed, re.M)))
+        assert not lost, f"missing entries: {sorted(lost)}"
 
     def accepts(self, token: str) -> bool:
         """Whether the cluster lets the pod read with another token."""

@@ -1,7 +1,7 @@
 """An application that runs in a pod, and finds the cluster by its environment.
 
 ledger.py           writes numbered entries until a call fails, and prints each acknowledged one
-ledger.py NUMBER    checks that all entries up to this number are stored
+ledger.py NUMBER    prints the stored entries, and checks that the session of this number expires
 """
 
 import itertools
@@ -26,9 +26,8 @@ def write(kv: kvorum.SyncKV) -> None:
 
 
 def check(kv: kvorum.SyncKV, acknowledged: int) -> None:
-    stored = {entry.value for entry in kv.scan("entry:")}
-    missing = set(range(1, acknowledged + 1)) - stored
-    assert not missing, f"missing entries: {sorted(missing)}"
+    for entry in kv.scan("entry:"):
+        print(entry.key, entry.value)
     deadline = time.monotonic() + 60
     while kv.get(f"session:{acknowledged}") is not None:
         assert time.monotonic() < deadline, "keys do not expire"

@@ -24,6 +24,7 @@ from tools.linearizability.kvorum_model import (
     revisions_out_of_order,
 )
 from tools.linearizability.search import MAX_STEPS, Outcome, Verdict, check
+from tools.support.ledger import Ledger
 
 SHOWN: Final = 5
 """The maximum number of examples in a finding."""
@@ -166,20 +167,11 @@ def _look_into_ledger(evidence: Evidence, findings: list[str]) -> tuple[int, int
             if isinstance(step, Put) and step.key.startswith(LEDGER):
                 by_outcome[record.outcome][step.key] = step.value
     acknowledged = by_outcome[CallOutcome.RETURNED]
-    lost = sorted(k for k, value in acknowledged.items() if evidence.ledger.get(k) != value)
-    refused = sorted(evidence.ledger.keys() & by_outcome[CallOutcome.FAILED].keys())
-    asked_for = set().union(*by_outcome.values())
-    foreign = sorted(evidence.ledger.keys() - asked_for)
-    for what, keys in (
-        ("acknowledged writes are lost", lost),
-        ("writes took effect although the client was told that they had not", refused),
-        ("keys hold what nobody wrote", foreign),
-    ):
-        if keys:
-            findings.append(f"{len(keys)} {what}: {', '.join(keys[:SHOWN])}")
+    ledger = Ledger(acknowledged, by_outcome[CallOutcome.UNKNOWN], by_outcome[CallOutcome.FAILED])
+    findings += ledger.findings(evidence.ledger)
     if not acknowledged:
         findings.append("no write to the ledger was acknowledged: the run shows nothing")
-    return len(acknowledged), len(lost)
+    return len(acknowledged), len(ledger.lost(evidence.ledger))
 
 
 def _look_into_counters(evidence: Evidence, findings: list[str]) -> Counters:

@@ -13,13 +13,12 @@ import struct
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
 from pathlib import Path
-from types import TracebackType
 from typing import Final, Self
 
 from kvorum.local_cluster.processes import free_ports
 from tools.chaos.network import Place, Qualities, Quality
+from tools.support.port_forwards import CHUNK_BYTES, Link, Streams, port_of
 
-CHUNK_BYTES: Final = 64 * 1024
 LOST_SECONDS: Final = 0.2
 """The minimum time after which TCP sends lost data again."""
 MAX_HELD_CHUNKS: Final = 256
@@ -30,6 +29,9 @@ NETLINK_SOCK_DIAG: Final = 4
 SOCK_DIAG_BY_FAMILY: Final = 20
 NLM_F_REQUEST: Final = 1
 """Constants of linux/netlink.h and linux/sock_diag.h."""
+
+Held = asyncio.Queue[tuple[float, bytes]]
+"""The chunks of one direction, with the times at which they are due."""
 
 
 class Proxies:
@@ -48,24 +50,15 @@ class Proxies:
         self._pid_of = pid_of
         self._qualities: Qualities = {}
         self._changed = asyncio.Event()
-        self._servers = AsyncExitStack()
-        self._connections: set[asyncio.Task[None]] = set()
+        self._links = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
         for place in self.places.values():
-            await self._listen(place)
+            await self._links.enter_async_context(_NodeLink(self, place))
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
-        await self._servers.aclose()
-        for connection in tuple(self._connections):
-            connection.cancel()
-        await asyncio.gather(*self._connections, return_exceptions=True)
+    async def __aexit__(self, *_: object) -> None:
+        await self._links.aclose()
 
     async def set(self, qualities: Qualities) -> None:
         self._qualities = dict(qualities)
@@ -80,90 +73,7 @@ class Proxies:
         while self.quality(sender, recipient).blocked:
             await self._changed.wait()
 
-    async def _listen(self, place: Place) -> None:
-        async def on_connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            connection = asyncio.current_task()
-            assert connection is not None
-            self._connections.add(connection)
-            try:
-                await self._pass_on(place, reader, writer)
-            except asyncio.CancelledError:
-                return  # the network is closed
-            finally:
-                self._connections.discard(connection)
-                writer.close()
-
-        port = int(place.address.rpartition(":")[2])
-        server = await asyncio.start_server(on_connect, "127.0.0.1", port)
-        self._servers.callback(server.close)
-
-    async def _pass_on(
-        self, place: Place, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
-    ) -> None:
-        local, remote = writer.get_extra_info("sockname")[1], writer.get_extra_info("peername")[1]
-        port = int(place.listen.rpartition(":")[2])
-        try:
-            there, back = await asyncio.open_connection("127.0.0.1", port)
-        except OSError:
-            return  # the node does not listen
-        # This is slow, and peers connect to a node that does not listen many times a second.
-        sender = self._owner(remote, local)
-        try:
-            async with asyncio.TaskGroup() as directions:
-                directions.create_task(self._pump(sender, place.name, reader, back))
-                directions.create_task(self._pump(place.name, sender, there, writer))
-        except* OSError:
-            pass  # one of the two sides has disconnected
-        finally:
-            back.close()
-
-    async def _pump(
-        self,
-        sender: str,
-        recipient: str,
-        source: asyncio.StreamReader,
-        destination: asyncio.StreamWriter,
-    ) -> None:
-        held: asyncio.Queue[tuple[float, bytes]] = asyncio.Queue(MAX_HELD_CHUNKS)
-        async with asyncio.TaskGroup() as ends:
-            ends.create_task(self._take(sender, recipient, source, held))
-            ends.create_task(self._deliver(sender, recipient, held, destination))
-
-    async def _take(
-        self,
-        sender: str,
-        recipient: str,
-        source: asyncio.StreamReader,
-        held: "asyncio.Queue[tuple[float, bytes]]",
-    ) -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            chunk = await source.read(CHUNK_BYTES)
-            quality = self.quality(sender, recipient)
-            lost = LOST_SECONDS if random.random() < quality.loss else 0.0
-            await held.put((loop.time() + quality.delay_ms / 1000 + lost, chunk))
-            if not chunk:
-                return
-
-    async def _deliver(
-        self,
-        sender: str,
-        recipient: str,
-        held: "asyncio.Queue[tuple[float, bytes]]",
-        destination: asyncio.StreamWriter,
-    ) -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            due, chunk = await held.get()
-            await asyncio.sleep(due - loop.time())
-            await self.passable(sender, recipient)
-            if not chunk:
-                destination.close()
-                return
-            destination.write(chunk)
-            await destination.drain()
-
-    def _owner(self, port: int, peer_port: int) -> str:
+    def owner(self, port: int, peer_port: int) -> str:
         """The node that has opened the connection, or CLIENT."""
         inode = socket_inode(port, peer_port)
         for name in self.places:
@@ -171,6 +81,47 @@ class Proxies:
             if pid is not None and inode is not None and has_socket(pid, inode):
                 return name
         return CLIENT
+
+
+class _NodeLink(Link):
+    """The connections to one node."""
+
+    def __init__(self, network: Proxies, place: Place) -> None:
+        super().__init__(port_of(place.address), port_of(place.listen))
+        self._network, self._name = network, place.name
+
+    def carry(self, client: Streams, server: Streams, tasks: asyncio.TaskGroup) -> None:
+        # This is slow, so it is left out for the many connections to a node that does not listen.
+        sender = self._network.owner(client[1].get_extra_info("peername")[1], self.port)
+        for pair, reader, writer in (
+            ((sender, self._name), client[0], server[1]),
+            ((self._name, sender), server[0], client[1]),
+        ):
+            held = Held(MAX_HELD_CHUNKS)
+            tasks.create_task(self._take(pair, reader, held))
+            tasks.create_task(self._give(pair, held, writer))
+
+    async def _take(self, pair: tuple[str, str], reader: asyncio.StreamReader, held: Held) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            chunk = await reader.read(CHUNK_BYTES)
+            quality = self._network.quality(*pair)
+            lost = LOST_SECONDS if random.random() < quality.loss else 0.0
+            await held.put((loop.time() + quality.delay_ms / 1000 + lost, chunk))
+            if not chunk:
+                return
+
+    async def _give(self, pair: tuple[str, str], held: Held, writer: asyncio.StreamWriter) -> None:
+        loop = asyncio.get_running_loop()
+        while True:
+            due, chunk = await held.get()
+            await asyncio.sleep(due - loop.time())
+            await self._network.passable(*pair)
+            if not chunk:
+                writer.close()
+                return
+            writer.write(chunk)
+            await writer.drain()
 
 
 def socket_inode(port: int, peer_port: int) -> str | None:

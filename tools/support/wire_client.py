@@ -1,7 +1,6 @@
 """Makes plain gRPC calls to one node, without retries or a client ID."""
 
 from collections.abc import AsyncIterator
-from types import TracebackType
 from typing import Any, Self
 
 import grpc.aio
@@ -32,12 +31,7 @@ class WireClient:
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await self.close()
 
     async def kv(self, request: Message, *, seconds: float = 10.0) -> Any:

@@ -16,9 +16,9 @@ from kvorum.patterns import NearCache
 from kvorumpb.v1.kv_pb2 import Leadership, SessionResponse
 from tests.support.client.fake_server import FakeNode, first, not_leader, silent, target_of
 from tests.support.client.fake_watches import WatchingNode
-from tests.support.cluster.links import Link
 from tests.support.eventually import DEADLINE_SECONDS, eventually, eventually_fails
 from tests.support.node.node_group import NEWEST, NodeGroup
+from tools.support.port_forwards import Link
 
 pytestmark = pytest.mark.slow
 

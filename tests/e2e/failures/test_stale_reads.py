@@ -6,7 +6,6 @@ import signal
 import sys
 from collections.abc import Awaitable, Sequence
 from pathlib import Path
-from types import TracebackType
 from typing import Any, Self
 
 import grpc.aio
@@ -23,8 +22,8 @@ from kvorum.local_cluster.cluster_file import ProcessIdentity
 from kvorum.local_cluster.processes import free_ports
 from kvorumpb.v1 import kv_pb2
 from kvorumpb.v1.cluster_pb2 import LEADER
-from tests.support.cluster.links import Link
 from tests.support.cluster.workload import until
+from tools.support.port_forwards import Link
 from tools.support.wire_client import WireClient, rest_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
@@ -214,12 +213,7 @@ class NodesBehindLinks:
             self._running[name] = processes.start(command, self._directory / f"{name}.log")
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         for name in self.names:
             self.signal(name, signal.SIGKILL)
             await self.links[name].__aexit__(None, None, None)

@@ -21,11 +21,11 @@ from kvorum_node.bootstrap import new_cluster
 from kvorum_node.raft.types import NodeId
 from kvorum_node.storage.data_directory import stored_identity
 from tests.support import command_line
-from tests.support.cluster.links import Link
 from tests.support.cluster.workload import until
 from tests.support.node.nameless import Nameless
 from tests.support.node.secured import Certificates
 from tests.support.releases import BEFORE_BOOTSTRAP_NODES, python_of
+from tools.support.port_forwards import Link
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 

@@ -3,7 +3,7 @@
 import asyncio
 import json
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count, product, starmap
 from pathlib import Path
 from typing import Any
@@ -22,6 +22,7 @@ from tests.support.node.calls import error_of
 from tests.support.node.secured import create_certificates, create_users, secured_node
 from tests.support.node.served import config_at, serving, until_serving
 from tests.support.node.wire_calls import Session
+from tools.support.port_forwards import Link, Streams
 from tools.support.wire_client import WireClient
 
 CLIENT = "ipv4:127.0.0.7"
@@ -32,18 +33,12 @@ NODE = "ipv4:127.0.0.1"
 async def from_another_address(port: int) -> AsyncIterator[str]:
     """Yield an address whose connections reach the port from CLIENT."""
 
-    async def copy(source: asyncio.StreamReader, target: asyncio.StreamWriter) -> None:
-        with suppress(OSError):
-            while data := await source.read(65_536):
-                target.write(data)
-        target.close()
+    class Detour(Link):
+        async def connect(self) -> Streams:
+            return await asyncio.open_connection("127.0.0.1", port, local_addr=("127.0.0.7", 0))
 
-    async def relay(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        inner = await asyncio.open_connection("127.0.0.1", port, local_addr=("127.0.0.7", 0))
-        await asyncio.gather(copy(reader, inner[1]), copy(inner[0], writer))
-
-    async with await asyncio.start_server(relay, "127.0.0.1", 0) as server:
-        yield f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+    async with Detour(0, port) as link:
+        yield link.address
 
 
 async def put(address: str, security: Security, metadata: Any = ()) -> None:

@@ -56,7 +56,7 @@ async def test_no_write_fails_while_a_group_grows_shrinks_and_returns_to_a_node(
             await eventually(lambda: holders(nodes, shop) in ([2], [3]))
             await set_draining(nodes, 2, 3)
             await eventually(lambda: holders(nodes, shop) == [1])
-        assert writes.unknown == []
+        assert writes.unknown == {}
         assert nodes[1].node.replicas[shop].group.raft.node == member_id(nodes[1].id, 3)
 
 
@@ -133,7 +133,7 @@ async def test_a_stopping_node_hands_over_all_groups_and_gets_them_back(
             await stopping.stop()
             await stopping.start(None)
             await eventually(lambda: led_by(stopping) == own)
-        assert writes.unknown == []
+        assert writes.unknown == {}
 
 
 @pytest.mark.slow

@@ -74,7 +74,7 @@ async def test_a_node_leaves_after_its_replicas_and_the_removal_can_be_cancelled
             assert isinstance(await nodes[only].failure(), RemovedFromCluster)
             await nodes[only].stop()
             await eventually(lambda: holders(nodes, shop) == sorted({1, 2, 3} - {only}))
-        assert writes.unknown == []
+        assert writes.unknown == {}
         await eventually(lambda: not draining(nodes))
 
 

@@ -19,9 +19,9 @@ from kvorum_node.peers import transport
 from kvorum_node.process.server import serve
 from kvorum_node.raft.types import NodeId
 from kvorumpb.v1.kv_pb2 import PutRequest
-from tests.support.cluster.links import Link
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.served import config_at, failure, serving, until_serving
+from tools.support.port_forwards import Link
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 

@@ -27,11 +27,11 @@ from kvorum_node.services.authentication import FORWARDED
 from kvorum_node.services.errors import abort
 from kvorumpb.v1 import cluster_pb2, kv_pb2, raft_pb2
 from tests.support.client.backends import hold_batches
-from tests.support.cluster.links import Link
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.calls import error_of
 from tests.support.node.served import config_at, failure, serving, until_serving
 from tests.support.node.wire_calls import Session
+from tools.support.port_forwards import Link
 from tools.support.wire_client import WireClient, details
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")

@@ -20,6 +20,7 @@ from kvorum_node.config import NodeConfig
 from kvorum_node.process import ports, server
 from tests.support.eventually import eventually
 from tests.support.node.served import until_serving
+from tools.support.port_forwards import Link, Streams, port_of
 from tools.support.wire_client import WireClient
 
 # grpc.aio has one poller per process, which does not work with a second event loop.
@@ -34,23 +35,20 @@ ENOUGH_PINGS = 5
 """The server of gRPC tolerates two early pings, and closes the connection at the third."""
 
 
-class Wiretap:
+class Wiretap(Link):
     """A proxy that counts ping and goaway frames."""
 
     def __init__(self, port: int) -> None:
-        self.port = port
+        super().__init__(0, port)
         self.pings: Counter[str] = Counter()
         self.farewells: list[bytes] = []
         self.is_frozen = False
         """If true, nothing is passed on, although the kernel still acknowledges all packets."""
         self.closed_by: list[str] = []
 
-    async def connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        there, back = await asyncio.open_connection("127.0.0.1", self.port)
-        await asyncio.gather(
-            self._pass_on("client", reader, back, PREFACE_BYTES),
-            self._pass_on("server", there, writer, 0),
-        )
+    def carry(self, client: Streams, server: Streams, tasks: asyncio.TaskGroup) -> None:
+        tasks.create_task(self._pass_on("client", client[0], server[1], PREFACE_BYTES))
+        tasks.create_task(self._pass_on("server", server[0], client[1], 0))
 
     async def _pass_on(
         self, whose: str, reader: asyncio.StreamReader, writer: asyncio.StreamWriter, skipped: int
@@ -72,16 +70,6 @@ class Wiretap:
         writer.close()
 
 
-@asynccontextmanager
-async def tapped(port: int) -> AsyncIterator[tuple[Wiretap, str]]:
-    tap = Wiretap(port)
-    listener = await asyncio.start_server(tap.connect, "127.0.0.1", 0)
-    try:
-        yield tap, f"127.0.0.1:{listener.sockets[0].getsockname()[1]}"
-    finally:
-        listener.close()
-
-
 def hastened(options: Sequence[tuple[str, int]]) -> list[tuple[str, int]]:
     hasty = ("keepalive_time_ms", "without_data_ms")
     return [(key, value // SPEED if key.endswith(hasty) else value) for key, value in options]
@@ -96,8 +84,8 @@ async def idle_stream(directory: Path) -> AsyncIterator[Wiretap]:
     client = WireClient(address)
     try:
         await until_serving(client)
-        async with tapped(int(address.rpartition(":")[2])) as (tap, through):
-            channel = channels.connect(through)
+        async with Wiretap(port_of(address)) as tap:
+            channel = channels.connect(tap.address)
             stream: Any = channel.stream_stream("/kvorumpb.v1.KV/Session")()
             await stream.wait_for_connection()
             yield tap

@@ -6,7 +6,7 @@ The test uses the real timeouts, so all kinds of transfers run at the same time.
 import asyncio
 import os
 from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import asynccontextmanager, closing, suppress
+from contextlib import closing, suppress
 from pathlib import Path
 
 import grpc.aio
@@ -28,6 +28,7 @@ from kvorumpb.v1.namespace_pb2 import CreateNamespace
 from tests.support.eventually import eventually
 from tests.support.node.served import config_at, serving
 from tests.support.raft.raft_messages import append, entries, position
+from tools.support.port_forwards import Link
 
 # grpc.aio has one poller per process, which does not work with a second event loop.
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
@@ -40,28 +41,18 @@ TIMEOUT_SECONDS = 80
 N1, N2 = NodeId(1), NodeId(2)
 
 
-@asynccontextmanager
-async def slow_link(port: int) -> AsyncIterator[str]:
-    """Provide an address whose connections have large buffers, and BYTES_PER_SECOND each."""
+class SlowLink(Link):
+    """Its connections have large buffers, and BYTES_PER_SECOND each."""
 
-    async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    buffer_bytes = 1 << 23
+
+    async def copy(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(ConnectionError):
             # A real link would also discard its buffers when the sender gives up.
             while (data := await reader.read(8192)) and not reader._eof:
                 writer.write(data)
                 await writer.drain()
                 await asyncio.sleep(len(data) / BYTES_PER_SECOND)
-
-    async def connect(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        there, back = await asyncio.open_connection("127.0.0.1", port, limit=1 << 23)
-        await asyncio.gather(copy(reader, back), copy(there, writer))
-
-    async with asyncio.TaskGroup() as tasks:
-        listener = await asyncio.start_server(
-            lambda *ends: tasks.create_task(connect(*ends)), "127.0.0.1", 0, limit=1 << 23
-        )
-        with closing(listener):
-            yield f"127.0.0.1:{listener.sockets[0].getsockname()[1]}"
 
 
 async def put(address: str) -> None:
@@ -98,12 +89,12 @@ async def send_to_peer(*, as_snapshot: bool) -> None:
     methods = {"Stream": handler, "InstallSnapshot": handler}
     service = grpc.method_handlers_generic_handler("kvorumpb.v1.Raft", methods)
     peer = grpc.aio.server(handlers=[service], options=SERVER_OPTIONS)
-    async with slow_link(peer.add_insecure_port("127.0.0.1:0")) as address:
+    async with SlowLink(0, peer.add_insecure_port("127.0.0.1:0")) as link:
         await peer.start()
         lanes = Transport(
             Identity("test", N1, "d1"), KnownPeers(), unreachable=lost.append, must_stop=print
         )
-        lanes.set_members({N2: address})
+        lanes.set_members({N2: link.address})
         lanes.start()
         try:
             await eventually(lambda: len(received) == 2)  # the greetings of both lanes
@@ -125,17 +116,17 @@ async def send_to_peer(*, as_snapshot: bool) -> None:
 async def test_long_transfers_succeed(tmp_path: Path) -> None:
     [port] = free_ports(1)
     async with (
-        slow_link(port) as address,
-        serving(config_at(tmp_path, port, cluster={"n1": address})) as (direct, _),
+        SlowLink(0, port) as link,
+        serving(config_at(tmp_path, port, cluster={"n1": link.address})) as (direct, _),
     ):
         await direct.kv(PutRequest(key=b"large", value=LARGE_VALUE))
         async with ClusterAdmin() as admin:
             saving = admin.snapshot(f"127.0.0.1:{port}", namespace="default")
             backup = [part async for part in saving]
         transfers = {
-            "put": put(address),
-            "get": get(address),
-            "restore": restore(address, backup),
+            "put": put(link.address),
+            "get": get(link.address),
+            "restore": restore(link.address, backup),
             "entry": send_to_peer(as_snapshot=False),
             "snapshot": send_to_peer(as_snapshot=True),
         }

@@ -5,8 +5,7 @@ import random
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
-from types import TracebackType
-from typing import Any, Self
+from typing import Self
 
 from kvorum import KV
 from kvorum.admin import ClusterAdmin
@@ -15,6 +14,7 @@ from kvorum.local_cluster.cluster import LocalCluster, LocalNode
 from kvorum.local_cluster.processes import ProcessState
 from kvorumpb.v1 import cluster_pb2
 from tests.support.eventually import DEADLINE_SECONDS
+from tools.support.ledger import Ledger
 
 PAUSE_SECONDS = 0.05
 BURST_SECONDS = 0.2
@@ -55,7 +55,7 @@ class Pace:
             await pause()
 
 
-class Workload:
+class Workload(Ledger):
     """Writes while the block runs.
 
     Every write uses a new key. A failed write is counted and not retried. With `bursts`, the writes
@@ -71,9 +71,8 @@ class Workload:
         first: int = 1,
         bursts: bool = False,
     ) -> None:
+        super().__init__()
         self.kv = kv
-        self.acknowledged: dict[str, Any] = {}
-        """The values of all keys whose `put` has returned."""
         self.failures: list[tuple[str, KvorumError]] = []
         self.longest_stall_seconds = 0.0
         self.pause_seconds = PAUSE_SECONDS
@@ -92,12 +91,7 @@ class Workload:
         await self.progress()
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         self.stop()
         await asyncio.gather(*self._tasks)
         # Print the result (`pytest -s`) instead of checking it, because the machine may be busy.
@@ -113,6 +107,8 @@ class Workload:
     def merge(self, other: Self) -> None:
         """Add the results of another workload."""
         self.acknowledged |= other.acknowledged
+        self.unknown |= other.unknown
+        self.refused |= other.refused
         self.failures += other.failures
 
     @property
@@ -134,6 +130,7 @@ class Workload:
                 await self.kv.put(key, value)
             except KvorumError as error:
                 self.failures.append((key, error))
+                (self.unknown if error.maybe_applied else self.refused)[key] = value
             else:
                 now = loop.time()
                 stall = now - self._last_answer
@@ -232,8 +229,5 @@ async def assert_kept(addresses: Sequence[str], workload: Workload) -> None:
 async def assert_found(workload: Workload) -> int:
     """Check that the store has all acknowledged writes. Returns the number of its keys."""
     found = {entry.key: entry.value async for entry in workload.kv.scan("work:")}
-    missing = {key for key, value in workload.acknowledged.items() if found.get(key) != value}
-    assert not missing, f"{len(missing)} acknowledged writes are gone: {sorted(missing)[:5]}"
-    strangers = found.keys() - workload.acknowledged.keys()
-    assert strangers <= {key for key, _ in workload.failures}
+    workload.assert_matches(found)
     return len(found)

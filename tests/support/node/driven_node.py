@@ -13,7 +13,6 @@ The time advances only with `tick`.
 import asyncio
 from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
-from types import TracebackType
 from typing import Any, Self, TypeVar
 
 from kvorum_node.group.driver import LOG_MAX_ENTRIES, Driver
@@ -131,12 +130,7 @@ class DrivenNode(GroupListener):
         await eventually(lambda: not self.driver._tick_due)
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         self.driver.stop()
         await self.ended()
         self.driver.close()

@@ -3,8 +3,6 @@
 import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass, field
-from functools import partial
 from itertools import count
 from typing import TypeVar
 
@@ -25,6 +23,7 @@ from kvorumpb.v1.namespace_pb2 import (
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.node_group import Member, NodeGroup
 from tools.support.commands import add
+from tools.support.ledger import Ledger
 
 T = TypeVar("T")
 
@@ -90,12 +89,8 @@ async def join(nodes: NodeGroup, number: int) -> Member:
     return member
 
 
-@dataclass
-class Writes:
+class Writes(Ledger):
     """Each write adds 1 to its own key, and is repeated whenever it is refused."""
-
-    acknowledged: list[bytes] = field(default_factory=list[bytes])
-    unknown: list[bytes] = field(default_factory=list[bytes])
 
     async def more(self) -> None:
         """Wait for further writes."""
@@ -110,16 +105,16 @@ async def writing(nodes: NodeGroup, group: int) -> AsyncGenerator[Writes]:
 
     async def write() -> None:
         while not ended.is_set():
-            key, call = b"write %d" % next(numbers), Call()
+            key, call = f"write {next(numbers)}", Call()
             call.txn.namespace = f"@{group}"
-            call.txn.transaction.operations.append(add(key))
+            call.txn.transaction.operations.append(add(key.encode()))
             try:
                 await nodes.call(call)
-                writes.acknowledged.append(key)
+                writes.acknowledged[key] = b"1"
             except KvorumError as error:
                 if not error.maybe_applied:
                     raise
-                writes.unknown.append(key)
+                writes.unknown[key] = b"1"
             await asyncio.sleep(0.01)
 
     async with asyncio.TaskGroup() as tasks:
@@ -132,15 +127,14 @@ async def writing(nodes: NodeGroup, group: int) -> AsyncGenerator[Writes]:
     await eventually(lambda: holders(nodes, group))
     for member in running(nodes):
         if (replica := member.node.replicas.get(GroupId(group))) is not None:
-            get = replica.group.machine.get
-            await eventually(partial(_has_all, replica.group.machine, writes.acknowledged[-2:]))
-            values = [get(key) for key in writes.acknowledged]
-            values += filter(None, map(get, writes.unknown))
-            assert {record and record.value for record in values} == {b"1"}
+            await _check(replica.group.machine, writes)
 
 
-def _has_all(machine: Machine, keys: list[bytes]) -> bool:
-    return all(map(machine.get, keys))
+async def _check(machine: Machine, writes: Writes) -> None:
+    last = [key.encode() for key in writes.acknowledged][-2:]
+    await eventually(lambda: all(map(machine.get, last)))
+    records = {key: machine.get(key.encode()) for key in writes.acknowledged | writes.unknown}
+    writes.assert_matches({key: record.value for key, record in records.items() if record})
 
 
 async def set_draining(nodes: NodeGroup, *numbers: int) -> None:

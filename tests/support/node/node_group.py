@@ -17,7 +17,6 @@ from contextlib import ExitStack, suppress
 from copy import deepcopy
 from dataclasses import replace
 from pathlib import Path
-from types import TracebackType
 from typing import Self
 from unittest import mock
 
@@ -45,11 +44,11 @@ from kvorum_node.storage.data_directory import Identity, Storage
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, Operation, Transaction
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from kvorumpb.v1.namespace_pb2 import NamespaceInfo, NamespaceSettings
-from tests.support.cluster.links import Link
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.calls import create_replies, error_of
 from tests.support.node.snapshots import hash_of
 from tools.support.commands import put
+from tools.support.port_forwards import Link
 
 LOG_MAX_BYTES = 1 << 20
 TIMING = Timing(tick_seconds=0.05, election_timeout_seconds=1.5)
@@ -243,12 +242,7 @@ class NodeGroup:
         await asyncio.gather(*(member.start(addresses) for member in self.members.values()))
         return self
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> None:
+    async def __aexit__(self, *_: object) -> None:
         await asyncio.gather(*(member.close() for member in self.members.values()))
         for member in self.members.values():
             await member.link.__aexit__(None, None, None)
