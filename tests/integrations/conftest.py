@@ -6,6 +6,8 @@ import pytest
 
 import kvorum
 from kvorum import KV
+from kvorum.integrations import cache_store
+from kvorum.integrations.shared_store import close_shared_stores
 from tests.support.client.round_trips import RoundTrips, counting
 
 
@@ -20,3 +22,10 @@ def round_trips(kv: KV) -> Iterator[RoundTrips]:
     """The number of round trips of `kv`."""
     with counting(kv) as trips:
         yield trips
+
+
+@pytest.fixture(autouse=True)
+def closed_afterwards() -> Iterator[None]:
+    yield
+    close_shared_stores()
+    cache_store._outages.clear()

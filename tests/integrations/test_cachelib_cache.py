@@ -3,7 +3,6 @@
 The tests of cachelib and Flask-Caching run in `tests/integrations/upstream`.
 """
 
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from typing import Any
@@ -13,19 +12,12 @@ from cachelib.serializers import BaseSerializer, JSONSerializer
 from flask import Flask
 from flask_caching import Cache
 
-from kvorum.integrations import STORE_IS_AWAY, cache_store
+from kvorum.integrations import STORE_IS_AWAY
 from kvorum.integrations.cachelib import KvorumCache
-from kvorum.integrations.shared_store import close_shared_stores, shared_store
+from kvorum.integrations.shared_store import shared_store
 
 AWAY = "kvorum://127.0.0.1:1"
 """A target without a server."""
-
-
-@pytest.fixture(autouse=True)
-def closed_afterwards() -> Iterator[None]:
-    yield
-    close_shared_stores()
-    cache_store._outages.clear()
 
 
 @pytest.fixture

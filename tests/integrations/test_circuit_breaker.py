@@ -1,7 +1,7 @@
 """In a long outage, only the first call of an integration waits for its timeout."""
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
 from unittest.mock import AsyncMock, patch
@@ -13,7 +13,7 @@ from kvorum import KV, DeadlineExceeded, PermissionDenied, QuotaExceeded
 from kvorum.integrations import STORE_IS_AWAY, cachelib, django
 from kvorum.integrations.circuit_breaker import Read, guard
 from kvorum.integrations.limits import AsyncKvorumStorage, KvorumStorage
-from kvorum.integrations.shared_store import close_shared_stores, shared_store
+from kvorum.integrations.shared_store import shared_store
 from kvorum.integrations.starlette import RateLimitMiddleware, SessionMiddleware
 from kvorum.patterns import RateLimiter, SessionStore
 from kvorum.toolkit import ProcessStamp
@@ -22,12 +22,6 @@ from tests.integrations.silence import silent
 from tests.support.eventually import DEADLINE_SECONDS
 
 TIMEOUT = DeadlineExceeded("no answer", maybe_applied=False)
-
-
-@pytest.fixture(autouse=True)
-def closed_afterwards() -> Iterator[None]:
-    yield
-    close_shared_stores()
 
 
 async def check_outage(store: Any, works: Callable[[], Awaitable[bool]]) -> None:

@@ -5,7 +5,7 @@ Django's own tests for cache backends run in `tests/integrations/upstream`.
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import date
 from typing import Any
@@ -17,7 +17,7 @@ from django.contrib.sessions.backends.cache import SessionStore
 from kvorum import KV, InvalidArgument, NoNodeReachable, Overloaded, QuotaExceeded, limits
 from kvorum.integrations import STORE_IS_AWAY, cache_store
 from kvorum.integrations.django import KvorumCache
-from kvorum.integrations.shared_store import close_shared_stores, shared_store
+from kvorum.integrations.shared_store import shared_store
 from tests.integrations import django_site
 
 Call = Callable[..., Awaitable[Any]]
@@ -30,13 +30,6 @@ AWAY = "kvorum://127.0.0.1:1"
 
 def cache_at(target: str = "memory:", timeout: int | None = 300, **options: Any) -> KvorumCache:
     return KvorumCache(target, {"TIMEOUT": timeout, "OPTIONS": {"call_timeout": 30, **options}})
-
-
-@pytest.fixture(autouse=True)
-def closed_afterwards() -> Iterator[None]:
-    yield
-    close_shared_stores()
-    cache_store._outages.clear()
 
 
 @pytest.fixture

@@ -1,6 +1,5 @@
 """The methods of the Django cache that users of django-redis know."""
 
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -10,9 +9,8 @@ import pytest
 from django.test import override_settings
 
 from kvorum import KV, DeadlineExceeded, InvalidArgument, LockLost, LockTimeout
-from kvorum.integrations import cache_store
 from kvorum.integrations.django import KvorumCache, get_store
-from kvorum.integrations.shared_store import close_shared_stores, shared_store
+from kvorum.integrations.shared_store import shared_store
 from kvorum.patterns.near_cache.copies import Copies
 from kvorum.patterns.sync import Lock
 from tests.integrations import django_site
@@ -23,13 +21,6 @@ django_site.configure()
 
 def cache_with(params: dict[str, Any] | None = None, **options: Any) -> KvorumCache:
     return KvorumCache("memory:", {**(params or {}), "OPTIONS": {"call_timeout": 30, **options}})
-
-
-@pytest.fixture(autouse=True)
-def closed_afterwards() -> Iterator[None]:
-    yield
-    close_shared_stores()
-    cache_store._outages.clear()
 
 
 def test_ttl() -> None:

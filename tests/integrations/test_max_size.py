@@ -24,12 +24,6 @@ def cache_with(target="memory:", **options):
     return KvorumCache(target, {"OPTIONS": {"call_timeout": 30, **options}})
 
 
-@pytest.fixture(autouse=True)
-def closed_afterwards():
-    yield
-    close_shared_stores()
-
-
 def test_the_cache_creates_resizes_and_replaces_its_namespace(tmp_path):
     plain, limited = cache_with(tmp_path), cache_with(tmp_path, max_size="64MiB")
     plain.set("a", "kept")

@@ -1,7 +1,7 @@
 """One store for each target: for all threads, and again after a fork."""
 
 import asyncio
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -14,12 +14,6 @@ from kvorum.local_cluster.processes import free_ports
 from kvorum.toolkit.stores import thread_of
 from tests.support.node.served import config_at, serving
 from tests.support.programs import run_program
-
-
-@pytest.fixture(autouse=True)
-def closed_afterwards() -> Iterator[None]:
-    yield
-    close_shared_stores()
 
 
 @pytest.fixture

@@ -1,14 +1,14 @@
 """50 clients count while leaders are killed. The total is exact, unlike with the usual code."""
 
 import asyncio
-from contextlib import AsyncExitStack
 
 import pytest
 
-import kvorum
 from kvorum import KV
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import Counter, ShardedCounter
+from tests.support.client.targets import open_stores
+from tests.support.eventually import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
@@ -44,19 +44,16 @@ class Counting:
 
 async def progress(clients: list[Counting], share: float) -> None:
     """Return when this share of all increments was acknowledged."""
-    async with asyncio.timeout(60):
-        while sum(len(one.sums) for one in clients) < CLIENTS * INCREMENTS * share:  # noqa: ASYNC110 - of many tasks
-            await asyncio.sleep(0.01)
+    await eventually(
+        lambda: sum(len(one.sums) for one in clients) >= CLIENTS * INCREMENTS * share,
+        pause_seconds=0.01,
+    )
 
 
 async def test_the_total_is_exact_after_leaders_were_killed(
     three_nodes: LocalCluster,
 ) -> None:
-    async with AsyncExitStack() as stack:
-        stores = [
-            await stack.enter_async_context(kvorum.open(three_nodes.target, timeout=60))
-            for _ in range(CLIENTS)
-        ]
+    async with open_stores(three_nodes.target, CLIENTS) as stores:
         all_killed = asyncio.Event()
         clients = [Counting(kv, all_killed) for kv in stores]
         async with asyncio.TaskGroup() as tasks:  # an error of any call fails the test
@@ -78,10 +75,7 @@ async def test_the_total_is_exact_after_leaders_were_killed(
 
 
 async def test_the_usual_code_loses_increments(three_nodes: LocalCluster) -> None:
-    async with AsyncExitStack() as stack:
-        stores = [
-            await stack.enter_async_context(kvorum.open(three_nodes.target)) for _ in range(5)
-        ]
+    async with open_stores(three_nodes.target, 5) as stores:
         have_read = asyncio.Barrier(len(stores))
 
         async def add_one(kv: KV) -> None:

@@ -2,14 +2,14 @@
 them."""
 
 import asyncio
-from contextlib import AsyncExitStack
 
 import pytest
 
-import kvorum
 from kvorum import KV
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import RateLimiter
+from tests.support.client.targets import open_stores
+from tests.support.eventually import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
@@ -19,11 +19,7 @@ LIMIT = 100
 
 
 async def test_exactly_the_limit_is_allowed_during_a_failover(three_nodes: LocalCluster) -> None:
-    async with AsyncExitStack() as stack:
-        stores = [
-            await stack.enter_async_context(kvorum.open(three_nodes.target, timeout=60))
-            for _ in range(CLIENTS)
-        ]
+    async with open_stores(three_nodes.target, CLIENTS) as stores:
         for algorithm in ("sliding_log", "gcra"):
             limiters = [
                 RateLimiter(kv, algorithm, limit=LIMIT, window=24 * 3600, algorithm=algorithm)
@@ -40,9 +36,7 @@ async def test_exactly_the_limit_is_allowed_during_a_failover(three_nodes: Local
             async with asyncio.TaskGroup() as tasks:
                 for limiter in limiters:
                     tasks.create_task(check(limiter))
-                async with asyncio.timeout(60):
-                    while len(passed) < LIMIT // 4:  # noqa: ASYNC110 - of many tasks
-                        await asyncio.sleep(0)
+                await eventually(lambda so_far=passed: len(so_far) >= LIMIT // 4, pause_seconds=0)
                 three_nodes.kill(leader)
                 assert len(passed) < CHECKS, "the kill came too late to show anything"
                 await three_nodes.restart(leader)
@@ -51,10 +45,7 @@ async def test_exactly_the_limit_is_allowed_during_a_failover(three_nodes: Local
 
 async def test_the_usual_code_allows_more_than_the_limit(three_nodes: LocalCluster) -> None:
     clients, limit = 5, 1
-    async with AsyncExitStack() as stack:
-        stores = [
-            await stack.enter_async_context(kvorum.open(three_nodes.target)) for _ in range(clients)
-        ]
+    async with open_stores(three_nodes.target, clients) as stores:
         have_read = asyncio.Barrier(clients)
 
         async def check(kv: KV) -> bool:

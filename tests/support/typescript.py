@@ -15,16 +15,25 @@ from itertools import count
 from pathlib import Path
 from typing import Any
 
+import kvorum
+from kvorum import KV
 from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.node.secured import SecuredNode
 from tests.support.sources import ROOT
 
 README = (ROOT / "examples/typescript/README.md").read_text("utf-8")
+
+USERS = """(await Collection.open(kv, '{user}', {
+    email: {fields: ['email'], unique: true, values: (user) => [user.email]},
+    place: {fields: ['email', 'floor'], unique: false, values: (u) => [[u.email, u.floor]]},
+}))"""
 
 
 def build(directory: Path) -> None:
     """Run the commands of the README. They also compile the files in tests/examples/typescript."""
     assert shutil.which("npm"), "these tests need Node.js 20.15 or newer, and npm"
-    shutil.copytree(ROOT / "tests/examples/typescript", directory / "src/tests")
+    python = shutil.ignore_patterns("*.py", "__pycache__")
+    shutil.copytree(ROOT / "tests/examples/typescript", directory / "src/tests", ignore=python)
     [script] = re.findall(r"^    KVORUM=.*\n((?:    .*\n)+)", README, re.M)
     variables = os.environ | {"KVORUM": str(ROOT)}
     subprocess.run(["bash", "-ec", script], cwd=directory, env=variables, timeout=600, check=True)
@@ -95,3 +104,31 @@ async def connected(directory: Path, **options: Any) -> AsyncIterator[TypeScript
         if process.returncode is None:
             process.kill()
         await process.wait()
+
+
+def bookings(value: str) -> str:
+    index = f"{{fields: null, unique: true, values: (one) => [{value}]}}"
+    return f"(await Collection.open(kv, 'booking', {{at: {index}}}))"
+
+
+@asynccontextmanager
+async def both(
+    example: Path, node: SecuredNode, **settings: Any
+) -> AsyncIterator[tuple[KV, TypeScript]]:
+    """Both clients, in a new namespace with these settings."""
+    tls, token = node.certificates.tls(), node.tokens["administrator"]
+    async with kvorum.open(node.address, tls=tls, token=token, timeout=DEADLINE_SECONDS) as kv:
+        await kv.namespaces.create("shop", **settings)
+        async with connected(
+            example, addresses=[node.address], tls={"ca": tls.ca}, token=token, namespace="shop"
+        ) as ts:
+            yield kv.namespace("shop"), ts
+
+
+def collection(name: str, **values: str) -> str:
+    """Each index is unique, and is on the field with its name. `values` may use `one`."""
+    indexes = (
+        f"{field}: {{fields: ['{field}'], unique: true, values: (one) => [{value}]}}"
+        for field, value in values.items()
+    )
+    return f"(await Collection.open(kv, '{name}', {{{', '.join(indexes)}}}))"

@@ -11,25 +11,20 @@ import pytest
 import kvorum
 from kvorum import Compacted, NamespaceNotFound
 from kvorum.admin import ClusterAdmin
-from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns import NearCache
 from kvorumpb.v1.kv_pb2 import Leadership, SessionResponse
 from tests.support.client.fake_server import FakeNode, first, not_leader, silent, target_of
 from tests.support.client.fake_watches import WatchingNode
 from tests.support.eventually import DEADLINE_SECONDS, eventually, eventually_fails
 from tests.support.node.node_group import NEWEST, NodeGroup
-from tools.support.port_forwards import Link
+from tools.support.port_forwards import Link, port_of
 
 pytestmark = pytest.mark.slow
 
 
-def port_of(node: FakeNode) -> int:
-    return int(node.address.rpartition(":")[2])
-
-
 @pytest.fixture
 async def name() -> AsyncIterator[Link]:
-    async with Link(free_ports(1)[0], 0) as link:
+    async with Link(0, 0) as link:
         yield link
 
 
@@ -37,34 +32,35 @@ async def name() -> AsyncIterator[Link]:
 async def test_calls_leave_a_follower_at_the_address_of_the_leader(
     name: Link, knows_leader: bool
 ) -> None:
-    address = f"127.0.0.1:{name.port}"
     async with FakeNode("n1") as n1, FakeNode("n2") as wrong, FakeNode("n3") as n3:
         for node in (n1, wrong, n3) if knows_leader else (n1, n3):
-            node.follow(n1, term=1, address=address)
-        n3.script = not_leader(n1, address=address)
+            node.follow(n1, term=1, address=name.address)
+        n3.script = not_leader(n1, address=name.address)
         wrong.script = n3.script if knows_leader else not_leader()
-        name.target_port = port_of(wrong)
+        name.target_port = port_of(wrong.address)
         async with kvorum.open(target_of(n3), timeout=DEADLINE_SECONDS) as kv:
             reading = asyncio.ensure_future(kv.get("k"))
             await eventually(lambda: wrong.calls)
-            name.target_port = port_of(n1)
+            name.target_port = port_of(n1.address)
             assert await reading is not None
 
 
 async def test_calls_and_watches_leave_a_node_of_another_cluster(name: Link) -> None:
-    address = f"127.0.0.1:{name.port}"
     async with WatchingNode("n1") as ours, WatchingNode("n1") as theirs:
         ours.cluster_id, theirs.cluster_id = "a", "b"
-        ours.lead(term=1, address=address)
+        ours.lead(term=1, address=name.address)
         theirs.lead(term=1)
-        name.target_port = port_of(ours)
-        async with kvorum.open(f"kvorum://{address}", timeout=DEADLINE_SECONDS) as kv, kv.watch():
-            name.target_port = port_of(theirs)
+        name.target_port = port_of(ours.address)
+        async with (
+            kvorum.open(f"kvorum://{name.address}", timeout=DEADLINE_SECONDS) as kv,
+            kv.watch(),
+        ):
+            name.target_port = port_of(theirs.address)
             await name.cut()
             name.heal()
             writing = asyncio.ensure_future(kv.put("k", 1))
             await eventually(lambda: theirs.sessions_opened and theirs.begins)
-            name.target_port, begun = port_of(ours), len(ours.begins)
+            name.target_port, begun = port_of(ours.address), len(ours.begins)
             await writing
             await eventually(lambda: len(ours.begins) > begun)
         assert not theirs.calls

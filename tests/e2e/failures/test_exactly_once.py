@@ -1,13 +1,12 @@
 """Tests that every increment of a counter is applied exactly once while leaders are killed."""
 
 import asyncio
-from contextlib import AsyncExitStack
 
 import pytest
 
-import kvorum
 from kvorum import KV
 from kvorum.local_cluster.cluster import LocalCluster
+from tests.support.client.targets import open_stores
 from tests.support.cluster.workload import agreed_content, pause
 from tests.support.eventually import DEADLINE_SECONDS
 
@@ -58,11 +57,7 @@ async def progress(counting: list[Counting]) -> None:
 async def test_totals_are_exact_however_often_leaders_are_killed(
     three_nodes: LocalCluster,
 ) -> None:
-    async with AsyncExitStack() as stack:
-        stores = [
-            await stack.enter_async_context(kvorum.open(three_nodes.target, timeout=60))
-            for _ in range(CLIENTS)
-        ]
+    async with open_stores(three_nodes.target, CLIENTS) as stores:
         counting = [Counting(kv, f"c{number}") for number, kv in enumerate(stores)]
         async with asyncio.TaskGroup() as tasks:  # the test fails if a call fails
             for one in counting:

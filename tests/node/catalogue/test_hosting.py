@@ -14,11 +14,10 @@ from kvorum_node.storage.raft_log import stored_members
 from kvorumpb.v1.kv_pb2 import Call, GetRequest, PutRequest
 from kvorumpb.v1.namespace_pb2 import (
     CatalogueGroup,
-    ChangeNamespacesRequest,
     CreateNamespace,
-    DropNamespace,
 )
 from tests.support.eventually import eventually
+from tests.support.node.moves import drop
 from tests.support.node.node_group import NEWEST, NodeGroup
 from tests.support.node.state_files import databases_in
 
@@ -31,10 +30,6 @@ async def get(nodes: NodeGroup, namespace: str) -> tuple[bytes, int]:
     """The value of the key, and the revision of the namespace."""
     reply = await nodes.call(Call(get=GetRequest(namespace=namespace, key=b"key")))
     return reply.get.record.value, reply.get.revision
-
-
-async def drop(nodes: NodeGroup, name: str) -> None:
-    await nodes.call(Call(change_namespaces=ChangeNamespacesRequest(drop=DropNamespace(name=name))))
 
 
 async def test_namespaces_share_the_nodes_and_keep_their_own_data(tmp_path: Path) -> None:

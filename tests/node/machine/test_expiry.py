@@ -16,21 +16,16 @@ from kvorumpb.v1.command_pb2 import (
     Operation,
     PutOperation,
     Sweep,
-    TouchOperation,
     Transaction,
     TransactionResult,
 )
 from kvorumpb.v1.kv_pb2 import ListRequest
 from tests.support.node.watched_machine import on_transitions
-from tools.support.commands import delete, get, put, run_one
+from tools.support.commands import delete, get, put, run_one, touch
 
 
 def put_for(key: bytes, ttl_ms: int, value: bytes = b"value") -> Operation:
     return Operation(put=PutOperation(key=key, value=value, ttl_ms=ttl_ms))
-
-
-def touch(key: bytes, ttl_ms: int) -> Operation:
-    return Operation(touch=TouchOperation(key=key, ttl_ms=ttl_ms))
 
 
 def at(

@@ -230,11 +230,9 @@ async def test_messages_of_a_lane_arrive_in_order() -> None:
         assert [number for number in peer.rounds() if number] == list(range(1, 500))
 
 
-async def test_an_unanswered_connection_attempt_is_retried(
-    monkeypatch: pytest.MonkeyPatch,
-) -> None:
-    """Otherwise, gRPC would resolve an unknown host name only every two minutes."""
-    monkeypatch.setattr(transport, "FAILING_SECONDS", 0.05)
+@asynccontextmanager
+async def silent_peer(monkeypatch: pytest.MonkeyPatch):
+    """Yield a transport whose peer never answers, and the addresses of all its channels."""
     made: list[str] = []
 
     def connect(address: str, *_: object, **__: object) -> grpc.aio.Channel:
@@ -242,52 +240,36 @@ async def test_an_unanswered_connection_attempt_is_retried(
         return channels.connect(address)
 
     monkeypatch.setattr(transport, "connect", connect)
-    [port] = free_ports(1)
-    with socket.create_server(("127.0.0.1", port)):
-        lanes = Transport(
-            Identity("test", N1, "d1"),
-            KnownPeers(),
-            unreachable=lambda _: None,
-            must_stop=lambda _: None,
-        )
-        lanes.set_members({N1: "127.0.0.1:1", N2: f"127.0.0.1:{port}"})
+    lanes = Transport(Identity("test", N1, "d1"), KnownPeers(), unreachable=print, must_stop=print)
+    with socket.create_server(("127.0.0.1", 0)) as peer:
+        lanes.set_members({N1: "127.0.0.1:1", N2: f"127.0.0.1:{peer.getsockname()[1]}"})
         lanes.start()
         try:
-            await eventually(lambda: len(made) >= 3 * 2)
+            yield lanes, made
         finally:
             await lanes.stop()
+
+
+async def test_an_unanswered_connection_attempt_is_retried(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Otherwise, gRPC would resolve an unknown host name only every two minutes."""
+    monkeypatch.setattr(transport, "FAILING_SECONDS", 0.05)
+    async with silent_peer(monkeypatch) as (_, made):
+        await eventually(lambda: len(made) >= 3 * 2)
 
 
 async def test_a_returning_peer_is_connected_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Otherwise, an attempt to connect to a peer that was down could last for 12 s."""
-    made: list[str] = []
-
-    def connect(address: str, *_: object, **__: object) -> grpc.aio.Channel:
-        made.append(address)
-        return channels.connect(address)
-
-    monkeypatch.setattr(transport, "connect", connect)
     monkeypatch.setattr(transport, "FAILING_SECONDS", 2 * DEADLINE_SECONDS)
     monkeypatch.setattr(transport, "_MIN_ATTEMPT_SECONDS", 0.0)
-    [port] = free_ports(1)
-    with socket.create_server(("127.0.0.1", port)):  # it never answers
-        lanes = Transport(
-            Identity("test", N1, "d1"),
-            KnownPeers(),
-            unreachable=lambda _: None,
-            must_stop=lambda _: None,
-        )
-        lanes.set_members({N1: "127.0.0.1:1", N2: f"127.0.0.1:{port}"})
-        lanes.start()
-        try:
-            await eventually(lambda: len(made) == 2)
-            await asyncio.sleep(0)
-            lanes.connect_to(N2, f"127.0.0.1:{port}")
-            await eventually(lambda: len(made) == 4)
-        finally:
-            await lanes.stop()
+    async with silent_peer(monkeypatch) as (lanes, made):
+        await eventually(lambda: len(made) == 2)
+        await asyncio.sleep(0)
+        lanes.connect_to(N2, made[0])
+        await eventually(lambda: len(made) == 4)
 
 
 async def test_messages_that_cannot_be_sent_are_reported_and_dropped() -> None:

@@ -31,7 +31,6 @@ from kvorumpb.v1.kv_pb2 import (
     CallPart,
     GetRequest,
     Leadership,
-    PutRequest,
     Reply,
     ReplyPart,
     SessionRequest,
@@ -39,19 +38,12 @@ from kvorumpb.v1.kv_pb2 import (
     TxnRequest,
 )
 from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.node.calls import get, put
 from tests.support.node.driven_node import DrivenNode
 from tools.support import commands
 from tools.support.wire_client import in_parts
 
 LARGE = 3 * MIB
-
-
-def put(call: int, key: bytes, value: bytes = b"v") -> Call:
-    return Call(id=call, put=PutRequest(key=key, value=value))
-
-
-def get(call: int, key: bytes) -> Call:
-    return Call(id=call, get=GetRequest(key=key))
 
 
 class Stream:
@@ -129,13 +121,6 @@ class Stream:
             if any(reply.id == call for reply in response.replies):
                 return position
         return max(position for position, one in enumerate(self.responses) if one.part.id == call)
-
-
-@pytest.fixture
-async def n1() -> AsyncIterator[DrivenNode]:
-    async with DrivenNode(voters=1) as node:
-        await eventually(lambda: node.group.machine.applied == 1)
-        yield node
 
 
 @pytest.fixture

@@ -6,7 +6,6 @@ same test.
 """
 
 import asyncio
-from contextlib import AsyncExitStack
 from functools import partial
 
 import pytest
@@ -15,7 +14,8 @@ import kvorum
 from kvorum import KV
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import Cache
-from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.client.targets import open_stores
+from tests.support.eventually import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
 
@@ -91,19 +91,13 @@ class Users:
         """Return when this number of further versions is confirmed, and all readers have read half
         of them."""
         goal = self.writes + PROGRESS
-        async with asyncio.timeout(DEADLINE_SECONDS):
-            while self.writes < goal:  # noqa: ASYNC110 - of many tasks
-                await asyncio.sleep(0.01)
+        await eventually(lambda: self.writes >= goal, pause_seconds=0.01)
 
 
 async def test_no_reader_gets_an_invalidated_value_while_leaders_are_killed(
     three_nodes: LocalCluster,
 ) -> None:
-    async with AsyncExitStack() as stack:
-        stores = [
-            await stack.enter_async_context(kvorum.open(three_nodes.target, timeout=60))
-            for _ in range(STORES)
-        ]
+    async with open_stores(three_nodes.target, STORES) as stores:
         users = Users(stores)
         async with asyncio.TaskGroup() as tasks:  # an error of any call fails the test
             for key in range(KEYS):
@@ -192,11 +186,7 @@ async def test_concurrent_misses_of_several_processes_compute_once_while_the_lea
         await killed.wait()
         return "home"
 
-    async with AsyncExitStack() as stack:
-        stores = [
-            await stack.enter_async_context(kvorum.open(three_nodes.target, timeout=60))
-            for _ in range(STORES + 1)
-        ]
+    async with open_stores(three_nodes.target, STORES + 1) as stores:
         caches = [Cache(kv, "pages", ttl=300, lease=60) for kv in stores]
         calls = [
             asyncio.create_task(caches[n % len(caches)].get_or_compute("home", compute))

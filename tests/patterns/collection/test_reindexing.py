@@ -13,7 +13,7 @@ from kvorum import KV, Conflict, DeadlineExceeded, DecodeError, IndexEntry, Inde
 from kvorum.patterns import Collection, Difference, Index, Reindexed, Unique, UniqueConflict
 from kvorum.patterns.collection import reindexing as module
 from tests.support.client.round_trips import RoundTrips
-from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.eventually import eventually
 
 OLD = {"email": Unique("email")}
 NEW = {"email": Unique("email"), "name": Unique("name"), "city": Index("city")}
@@ -361,9 +361,7 @@ async def test_writers_can_continue_during_a_run(kv: KV) -> None:
     try:
         await users.reindex()
         before = written
-        async with asyncio.timeout(DEADLINE_SECONDS):
-            while written < before + 8:  # noqa: ASYNC110 - of several tasks
-                await asyncio.sleep(0.001)
+        await eventually(lambda: written >= before + 8)
     finally:
         done = True
         await asyncio.gather(*writers)

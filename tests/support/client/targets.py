@@ -5,6 +5,7 @@ each test. The cluster is `three_nodes` (clusters.py).
 """
 
 from collections.abc import AsyncIterator, Iterator
+from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
@@ -55,3 +56,11 @@ async def kv(target: str) -> AsyncIterator[KV]:
 def sync_kv(target: str) -> Iterator[SyncKV]:
     with kvorum.open_sync(target, timeout=30) as kv:
         yield kv
+
+
+@asynccontextmanager
+async def open_stores(target: str, count: int) -> AsyncIterator[list[KV]]:
+    """Stores with separate connections, whose calls wait for a failover."""
+    async with AsyncExitStack() as stack:
+        enter = stack.enter_async_context
+        yield [await enter(kvorum.open(target, timeout=60)) for _ in range(count)]

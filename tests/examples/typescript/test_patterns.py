@@ -1,20 +1,13 @@
-"""examples/typescript and Python's patterns work on the same data. The build downloads from npm."""
+"""examples/typescript and Python's patterns work on the same data."""
 
 import asyncio
-import os
 import re
-import socket
-import subprocess
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
-from datetime import datetime, timedelta
+from datetime import timedelta
 from functools import partial
 from pathlib import Path
 from typing import Any
 
-import grpc.aio
 import pytest
-from pydantic import BaseModel, Field
 
 import kvorum
 from kvorum import KV, UniqueViolation
@@ -37,39 +30,17 @@ from kvorum.patterns import (
 from kvorum.security.certificates import CertificateDirectory, Kind
 from kvorum.security.connection import Security
 from tests.support.eventually import DEADLINE_SECONDS
-from tests.support.node.secured import Certificates, SecuredNode, create_users, secured_node
-from tests.support.sources import ROOT
-from tests.support.typescript import README, Thrown, TypeScript, build, connected, install
-from tools.support.wire_client import WireClient
+from tests.support.node.secured import Certificates, SecuredNode, create_users
+from tests.support.typescript import (
+    USERS,
+    Thrown,
+    TypeScript,
+    bookings,
+    both,
+    connected,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
-
-
-@pytest.fixture(scope="module")
-def example(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    directory = tmp_path_factory.mktemp("typescript")
-    build(directory)
-    return directory
-
-
-@pytest.fixture
-async def node(tmp_path: Path) -> AsyncIterator[SecuredNode]:
-    async with secured_node(tmp_path) as node:
-        yield node
-
-
-@asynccontextmanager
-async def both(
-    example: Path, node: SecuredNode, **settings: Any
-) -> AsyncIterator[tuple[KV, TypeScript]]:
-    """Both clients, in a new namespace with these settings."""
-    tls, token = node.certificates.tls(), node.tokens["administrator"]
-    async with kvorum.open(node.address, tls=tls, token=token, timeout=DEADLINE_SECONDS) as kv:
-        await kv.namespaces.create("shop", **settings)
-        async with connected(
-            example, addresses=[node.address], tls={"ca": tls.ca}, token=token, namespace="shop"
-        ) as ts:
-            yield kv.namespace("shop"), ts
 
 
 # Each scenario gets a new `text`. The names have hash tags, so that they work with partitions.
@@ -77,15 +48,6 @@ async def both(
 TEXT = "東京:100%😀"
 CACHE = "new Cache(kv, '{pages}', {ttlMs: 900_000})"
 SESSIONS = "new SessionStore(kv, {ttlMs: 900_000, lifetimeMs: 1_800_000}, '{session}')"
-USERS = """(await Collection.open(kv, '{user}', {
-    email: {fields: ['email'], unique: true, values: (user) => [user.email]},
-    place: {fields: ['email', 'floor'], unique: false, values: (u) => [[u.email, u.floor]]},
-}))"""
-
-
-def bookings(value: str) -> str:
-    index = f"{{fields: null, unique: true, values: (one) => [{value}]}}"
-    return f"(await Collection.open(kv, 'booking', {{at: {index}}}))"
 
 
 async def counters(kv: KV, ts: TypeScript, text: str) -> None:
@@ -343,158 +305,6 @@ async def test_a_computation_does_not_undo_a_set_or_a_delete(
         assert (await cache.get("a"), await cache.get("b")) == ("newer", None)
 
 
-async def test_an_update_keeps_a_time_in_its_index(example: Path, node: SecuredNode) -> None:
-    at, precise = "2030-01-02T09:00:00Z", "2030-01-02T09:00:00.000001Z"
-    as_text, as_time = bookings("one.at"), bookings("new Date(one.at)")
-    async with both(example, node) as (kv, ts):
-        index = Unique(lambda one: datetime.fromisoformat(one["at"]))
-        ours = Collection(kv, "booking", indexes={"at": index})
-        await ours.put("ann", {"at": at})
-        await ours.put("eve", {"at": precise})
-        assert await ts(f"{as_time}.put('ann', {{at, paid: true}})", at=at)
-        for code, message in {
-            f"{as_text}.put('ann', {{at}})": "would lose its time",
-            f"{as_time}.put('eve', {{at: precise}})": "microseconds",
-            f"{as_text}.put('ann', {{at: new Date(at)}})": '"at" has the type Date',
-            f"{as_time}.put('bob', {{at}})": "UNIQUE_VIOLATION",
-        }.items():
-            with pytest.raises(Thrown, match=message):
-                await ts(code, at=at, precise=precise)
-
-
-def collection(name: str, **values: str) -> str:
-    """Each index is unique, and is on the field with its name. `values` may use `one`."""
-    indexes = (
-        f"{field}: {{fields: ['{field}'], unique: true, values: (one) => [{value}]}}"
-        for field, value in values.items()
-    )
-    return f"(await Collection.open(kv, '{name}', {{{', '.join(indexes)}}}))"
-
-
-class Ticket(BaseModel):
-    seat: int = 1
-    tags: list[str] = []
-    at: datetime | None = None
-    holder: str = Field("", alias="holderName")
-
-
-async def test_a_running_writer_maintains_the_indexes_that_python_adds(
-    example: Path, node: SecuredNode
-) -> None:
-    indexes = {"at": Unique("at"), "tags": Index("tags"), "place": Index(("holder", "seat"))}
-    at = "2030-01-02T10:00:00.000001+01:00"
-    async with both(example, node) as (kv, ts):
-        ours = Collection(kv, "ticket", indexes=indexes, type=Ticket)
-        await ts(f"void (globalThis.tickets = {collection('ticket')})")
-        await ts("tickets.put('0', {})")
-        writes = (
-            ts("tickets.put(id, {holderName: id, tags: [id, id]})", id=n) for n in "123456789"
-        )
-        await asyncio.gather(ours.reindex(), *writes)
-        await ts("tickets.put('ann', {at, holderName: 'ann', tags: ['a', 'b']})", at=at)
-        assert [difference async for difference in ours.verify()] == []
-        assert [one.key for one in await ours.find("place", ("ann", 1))] == ["ann"]
-        with pytest.raises(UniqueViolation):
-            await ours.put("bob", Ticket.model_validate({"at": at}))
-        for record, message in [
-            ({"at": "2030-01-02T09:00:00.000001Z"}, "UNIQUE_VIOLATION"),
-            ({"at": "2030-02-30T09:00:00Z"}, 'index "at".*expected a time'),
-            ({"tags": [["a"]]}, 'index "tags"'),
-            ({"seat": 1.5}, 'index "place"'),
-        ]:
-            with pytest.raises(Thrown, match=message):
-                await ts("tickets.put('bob', record)", record=record)
-
-        await Collection(kv, "ticket", indexes=indexes | {"n": Index(len)}).reindex()
-        with pytest.raises(Thrown, match=r'needs the index "n".*drop_index'):
-            await ts("tickets.put('bob', {})")
-        await ours.drop_index("n")
-        assert await ts("tickets.put('bob', {}, 0n)")
-
-
-@pytest.mark.parametrize(
-    ("value", "stored", "is_shared"),
-    [
-        ("one.code", "a", True),
-        ("one.code", "2030-01-02T09:00:00Z", True),
-        ("new Date(one.code)", "2030-01-02T09:00:00Z", True),
-        ("one.code.toLowerCase()", "A", False),
-    ],
-)
-async def test_writers_without_an_index_keep_the_one_that_typescript_has_created(
-    example: Path, node: SecuredNode, value: str, stored: str, is_shared: bool
-) -> None:
-    record, owner = {"code": stored}, collection("key", code=value)
-    async with both(example, node) as (kv, ts):
-        await ts(f"{owner}.put('ann', one)", one=record)
-        # The second catalog is that of 0.5.0, which does not say how the field is read.
-        old = {"indexes": {"code": {"unique": True, "fields": ["code"], "complete": True}}}
-        for _ in range(2):
-            with pytest.raises(Thrown, match="UNIQUE_VIOL" if is_shared else "needs the index"):
-                await ts(f"{collection('key')}.put('bob', one)", one=record)
-            with pytest.raises(UniqueViolation if is_shared else kvorum.IndexRequired):
-                await Collection(kv, "key").put("bob", record)
-            with pytest.raises(Thrown, match="UNIQUE_VIOLATION"):
-                await ts(f"{owner}.put('bob', one)", one=record)
-            assert len((await ts(f"{owner}.find('code', {value})", one=record))["entries"]) == 1
-            await kv.put("collection:key", old)
-
-
-async def test_find_selects_what_python_selects(example: Path, node: SecuredNode) -> None:
-    indexes = {"email": Unique("email"), "place": Index(("email", "floor"))}
-    first = datetime.fromisoformat("2030-01-02T09:00:00Z")
-    async with both(example, node) as (kv, ts):
-        ours = Collection(kv, "{user}", indexes=indexes)
-        for floor, email in enumerate(["a", "ab", "b", "c"]):
-            await ours.put(email, {"email": email, "floor": floor})
-        selections: list[Any] = [{}, {"start": "ab"}, {"end": "b"}, {"prefix": "a"}]
-        selections += [{"start": "a", "end": "c", "reverse": True}]
-        for index, given, wanted in [
-            *(("email", one, one) for one in selections),
-            ("place", {"prefix": ["a"]}, {"prefix": ("a",)}),
-        ]:
-            find = partial(ts, index=index, given=given)
-            page = await find(f"{USERS}.find(index, {{...given, limit: 1}})")
-            keys = [one["id"] for one in page["entries"]]
-            assert len(keys) == 1
-            if page["cursor"]:
-                rest = await find(f"{USERS}.find(index, given, cursor)", cursor=page["cursor"])
-                keys += [one["id"] for one in rest["entries"]]
-            assert keys == [one.key for one in await ours.find(index, **wanted)]
-
-        await Collection(kv, "slot", indexes={"at": Unique("at")}, type=Ticket).put(
-            "ann", Ticket.model_validate({"at": first})
-        )
-        slots = collection("slot", at="new Date(one.at)")
-        assert (await ts(f"{slots}.find('at', {{start: new Date(0)}})"))["entries"]
-        with pytest.raises(Thrown, match="search it with a Date"):
-            await ts(f"{slots}.find('at', {{start: '2020-01-01'}})")
-
-        await ts(f"(globalThis.users = {USERS}).find('email', 'a')")
-        await Collection(kv, "{user}").drop_index("email")
-        with pytest.raises(Thrown, match="reindex"):
-            await ts("users.find('email', 'a')")
-
-
-async def test_the_catalog_needs_no_round_trip(example: Path, node: SecuredNode) -> None:
-    """A round trip begins when a call is sent while no other one is in flight."""
-    counting = """(() => {
-        const { connection } = kv, call = connection.call.bind(connection);
-        let inFlight = 0;
-        connection.call = (...given) => {
-            if (!inFlight++) globalThis.trips++;
-            return call(...given).finally(() => inFlight--);
-        };
-    })()"""
-    async with both(example, node) as (kv, ts):
-        await Collection(kv, "key", indexes={"a": Unique("a"), "b": Index("b")}).put("1", {"b": 1})
-        await ts(f"void (globalThis.keys = {collection('key', a='one.a')})")
-        await ts("keys.put('2', {a: 2, b: 2})")
-        await ts(counting)
-        for call in ("keys.put('3', {a: 3, b: 3})", "keys.find('a', 3)"):
-            assert await ts(f"(globalThis.trips = 0, await {call}, trips)") == 1
-
-
 async def test_changed_arguments_apply_to_existing_records(
     example: Path, node: SecuredNode
 ) -> None:
@@ -542,23 +352,6 @@ async def test_a_new_lifetime_ends_a_session_while_nobody_writes(
             await asyncio.sleep(0.05)
         assert (await ts(f"{brief}.ofUser('ann')"))["sessions"] == []
         assert await ts(f"{brief}.refresh(token)", token=token) is None
-
-
-async def test_the_ttls_and_the_list_of_a_collection(example: Path, node: SecuredNode) -> None:
-    theirs = "(await Collection.open(kv, 'note', {}))"
-    async with both(example, node) as (kv, ts):
-        for options in ({"ttlMs": 900_000}, {"keepTtl": True}, {}):
-            await ts(f"{theirs}.put('a:b', 1, undefined, options)", options=options)
-            [entry] = await kv.list("note:")
-            assert (entry.expires_at is not None) == bool(options)
-        await batch_put(kv, {f"note:{name}": 1 for name in (*range(120), "1:draft")})
-        first = await ts(f"{theirs}.list()")
-        last = await ts(f"{theirs}.list(cursor)", cursor=first["cursor"])
-        ours = await Collection(kv, "note", indexes={}).list(limit=200)
-        assert [one["id"] for one in first["entries"] + last["entries"]] == [
-            one.key for one in ours
-        ]
-        assert last["cursor"] == ""
 
 
 async def test_the_sessions_of_a_user(example: Path, node: SecuredNode) -> None:
@@ -697,183 +490,3 @@ async def test_both_read_a_handwritten_flag_alike(example: Path, node: SecuredNo
                     await ours.get("new")
                 with pytest.raises(Thrown, match="not a feature flag"):
                     await ts("readFlag(kv, 'new')")
-
-
-async def test_deleting_a_prefix_keeps_its_neighbors(example: Path, node: SecuredNode) -> None:
-    async with both(example, node) as (kv, ts):
-        await batch_put(kv, dict.fromkeys(["a", "a;", "a:😀", *(f"a:{n}" for n in range(1000))]))
-        assert await ts("kv.deletePrefix('a:')") == 1001
-        assert [entry.key for entry in await kv.list()] == ["a", "a;"]
-
-
-async def test_a_forgotten_client_registers_again(example: Path, node: SecuredNode) -> None:
-    async with both(example, node) as (_, ts), node.store("administrator") as kv:
-        add = "Promise.all([1, 2, 3].map(() => new Counter(kv, 'a').add()))"
-        await ts(add)
-        await kv.namespaces.drop("shop")
-        await kv.namespaces.create("shop")
-        assert sorted(await ts(add)) == ["1", "2", "3"]
-
-
-ADD = "kv.txn({operations: [{add: {key: Buffer.from('a:'), amount: 1n}}]})"
-
-
-@asynccontextmanager
-async def behind_proxy(
-    example: Path,
-    node: SecuredNode,
-    before_answer: Callable[[Any], Awaitable[None]],
-    **options: Any,
-) -> AsyncIterator[TypeScript]:
-    """`before_answer` gets the gRPC context of each transaction that the node has applied."""
-
-    async def forward(method: str, request: bytes, context: Any) -> Any:
-        call: Any = wire.channel.unary_unary(f"/kvorumpb.v1.KV/{method}")
-        answer = await call(request)
-        if method == "Txn":
-            await before_answer(context)
-        return answer
-
-    methods: dict[str, Any] = {
-        method: grpc.unary_unary_rpc_method_handler(partial(forward, method))
-        for method in ("GetNamespaces", "RegisterClient", "Txn")
-    }
-    proxy = grpc.aio.server(
-        handlers=[grpc.method_handlers_generic_handler("kvorumpb.v1.KV", methods)]
-    )
-    address = f"127.0.0.1:{proxy.add_insecure_port('127.0.0.1:0')}"
-    await proxy.start()
-    try:
-        async with (
-            WireClient(node.address, node.security("writer")) as wire,
-            connected(example, addresses=[address], **options) as ts,
-        ):
-            yield ts
-    finally:
-        await proxy.stop(None)
-
-
-async def test_a_write_whose_answer_is_lost_counts_once(example: Path, node: SecuredNode) -> None:
-    """A crash hits this moment only by chance, so a proxy replaces the first answers by errors."""
-    errors = [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.ABORTED]
-
-    async def fail(context: Any) -> None:
-        if errors:
-            context.set_code(errors.pop())
-
-    async with behind_proxy(example, node, fail) as ts:
-        added = await ts(ADD)
-    assert (added["results"][0]["add"]["value"], errors) == ("1", [])
-
-
-async def test_a_connection_that_fails_is_replaced(example: Path, node: SecuredNode) -> None:
-    """Behind a Service, only a new connection leads away from a node that is cut off."""
-    peers: list[str] = []
-
-    async def fail_first_connection(context: Any) -> None:
-        peers.append(context.peer())
-        if peers[-1] == peers[0]:
-            context.set_code(grpc.StatusCode.UNAVAILABLE)
-
-    async with behind_proxy(example, node, fail_first_connection) as ts:
-        added = await asyncio.gather(*(ts(ADD) for _ in range(100)))
-    assert sorted(int(one["results"][0]["add"]["value"]) for one in added) == list(range(1, 101))
-
-
-async def test_a_burst_waits_in_the_client(example: Path, node: SecuredNode) -> None:
-    answering = asyncio.Event()
-
-    async def hold(_: Any) -> None:
-        await answering.wait()
-
-    attempt = f"{ADD}.then(() => 'done', (error) => error.mayBeApplied ? 'sent' : error.reason)"
-    burst = f"Promise.all(Array.from({{length: 100}}, () => {attempt}))"
-    async with behind_proxy(example, node, hold, timeoutMs=5000) as ts:
-        assert await ts(burst) == ["sent"] * 64 + ["RESOURCE_EXHAUSTED"] * 36
-        answering.set()
-        assert await ts(attempt) == "done"
-
-
-async def test_a_token_file_is_read_again(example: Path, node: SecuredNode, tmp_path: Path) -> None:
-    file, tls = tmp_path / "token", {"ca": node.certificates.tls().ca}
-    file.write_text(node.tokens["writer"])
-    async with connected(example, target=node.address, tls=tls, tokenFile=file) as ts:
-        with pytest.raises(Thrown, match="PERMISSION_DENIED"):
-            await ts("kv.putJson('secret', 1)")
-        file.write_text(node.tokens["administrator"])
-        assert await ts("kv.putJson('secret', 1)")
-
-
-async def test_a_proxy_for_the_internet_is_not_used(
-    example: Path, node: SecuredNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    tls, token = {"ca": node.certificates.tls().ca}, node.tokens["administrator"]
-    with socket.socket() as refusing:
-        refusing.bind(("127.0.0.1", 0))
-        monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{refusing.getsockname()[1]}")
-        for name in ("grpc_proxy", "no_grpc_proxy", "no_proxy"):
-            monkeypatch.delenv(name, raising=False)
-        async with connected(example, target=node.address, tls=tls, token=token) as ts:
-            assert await ts("kv.putJson('direct', 1)")
-
-
-async def test_the_package_works_in_an_empty_project(node: SecuredNode, tmp_path: Path) -> None:
-    project, checkout = tmp_path / "project", tmp_path / "checkout"
-    await asyncio.to_thread(install, project, checkout)
-    assert (project / f"kvorum-{kvorum.__version__}.tgz").exists(), "update package.json"
-    [program] = re.findall(r"```ts\n(.*?)```", README, re.S)
-    (project / "main.ts").write_text(program)
-    mistakes = (ROOT / "tests/examples/typescript/compile-errors.ts").read_text()
-    (project / "mistakes.ts").write_text(mistakes.replace("../client.js", "kvorum/client.js"))
-    (project / "token").write_text(node.tokens["administrator"] + "\n")
-    variables = {  # as the Helm chart prints them
-        "KVORUM_TARGET": f"kvorum://localhost:{node.address.rpartition(':')[2]}/shop",
-        "KVORUM_TLS_CA": str(node.certificates.tls().ca),
-        "KVORUM_TOKEN_FILE": str(project / "token"),
-    }
-
-    def run(*command: str | Path) -> str:
-        ended = subprocess.run(
-            command,
-            cwd=project,
-            env=os.environ | variables,
-            capture_output=True,
-            text=True,
-            timeout=300,
-            check=False,
-        )
-        assert ended.returncode == 0, ended.stdout + ended.stderr
-        return ended.stdout
-
-    tsc = checkout / "examples/typescript/node_modules/.bin/tsc"
-    flags = ("--strict", "--module", "nodenext", "--types", "node")
-    await asyncio.to_thread(run, tsc, *flags, "main.ts", "mistakes.ts")
-    async with node.store("administrator") as kv:
-        await kv.namespaces.create("shop")
-        assert await asyncio.to_thread(run, "node", "main.js") == "<h1>hello</h1>\n"
-        assert await Cache(kv.namespace("shop"), "pages", ttl=900).get("home") == "<h1>hello</h1>"
-
-
-def test_the_vectors(example: Path) -> None:
-    command = ["node", "dist/tests/encodings.js", str(ROOT / "docs/patterns/vectors.json")]
-    subprocess.run(command, cwd=example, check=True)
-
-
-async def test_the_program_prints_what_the_readme_says(example: Path, node: SecuredNode) -> None:
-    [(command, printed)] = re.findall(
-        r"^    (node \S+) \S+\s+```text\n(.*?)```", README, re.M | re.S
-    )
-    variables = {
-        "KVORUM_TLS_CA": str(node.certificates.tls().ca),
-        "KVORUM_TLS_SERVER_NAME": "kvorum",
-        "KVORUM_TOKEN": node.tokens["administrator"] + "\n",
-    }
-    output = await asyncio.to_thread(
-        subprocess.check_output,
-        [*command.split(), node.address],
-        cwd=example,
-        env=os.environ | variables,
-        text=True,
-        timeout=DEADLINE_SECONDS,
-    )
-    assert output == printed

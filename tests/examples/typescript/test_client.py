@@ -1,0 +1,238 @@
+"""The calls, the connections and the package of examples/typescript."""
+
+import asyncio
+import os
+import re
+import socket
+import subprocess
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import grpc.aio
+import pytest
+
+import kvorum
+from kvorum.patterns import (
+    Cache,
+    Collection,
+    Index,
+    Unique,
+    batch_put,
+)
+from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.node.secured import SecuredNode
+from tests.support.sources import ROOT
+from tests.support.typescript import (
+    README,
+    Thrown,
+    TypeScript,
+    both,
+    collection,
+    connected,
+    install,
+)
+from tools.support.wire_client import WireClient
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+async def test_deleting_a_prefix_keeps_its_neighbors(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        await batch_put(kv, dict.fromkeys(["a", "a;", "a:😀", *(f"a:{n}" for n in range(1000))]))
+        assert await ts("kv.deletePrefix('a:')") == 1001
+        assert [entry.key for entry in await kv.list()] == ["a", "a;"]
+
+
+async def test_a_forgotten_client_registers_again(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (_, ts), node.store("administrator") as kv:
+        add = "Promise.all([1, 2, 3].map(() => new Counter(kv, 'a').add()))"
+        await ts(add)
+        await kv.namespaces.drop("shop")
+        await kv.namespaces.create("shop")
+        assert sorted(await ts(add)) == ["1", "2", "3"]
+
+
+ADD = "kv.txn({operations: [{add: {key: Buffer.from('a:'), amount: 1n}}]})"
+
+
+@asynccontextmanager
+async def behind_proxy(
+    example: Path,
+    node: SecuredNode,
+    before_answer: Callable[[Any], Awaitable[None]],
+    **options: Any,
+) -> AsyncIterator[TypeScript]:
+    """`before_answer` gets the gRPC context of each transaction that the node has applied."""
+
+    async def forward(method: str, request: bytes, context: Any) -> Any:
+        call: Any = wire.channel.unary_unary(f"/kvorumpb.v1.KV/{method}")
+        answer = await call(request)
+        if method == "Txn":
+            await before_answer(context)
+        return answer
+
+    methods: dict[str, Any] = {
+        method: grpc.unary_unary_rpc_method_handler(partial(forward, method))
+        for method in ("GetNamespaces", "RegisterClient", "Txn")
+    }
+    proxy = grpc.aio.server(
+        handlers=[grpc.method_handlers_generic_handler("kvorumpb.v1.KV", methods)]
+    )
+    address = f"127.0.0.1:{proxy.add_insecure_port('127.0.0.1:0')}"
+    await proxy.start()
+    try:
+        async with (
+            WireClient(node.address, node.security("writer")) as wire,
+            connected(example, addresses=[address], **options) as ts,
+        ):
+            yield ts
+    finally:
+        await proxy.stop(None)
+
+
+async def test_a_write_whose_answer_is_lost_counts_once(example: Path, node: SecuredNode) -> None:
+    """A crash hits this moment only by chance, so a proxy replaces the first answers by errors."""
+    errors = [grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.CANCELLED, grpc.StatusCode.ABORTED]
+
+    async def fail(context: Any) -> None:
+        if errors:
+            context.set_code(errors.pop())
+
+    async with behind_proxy(example, node, fail) as ts:
+        added = await ts(ADD)
+    assert (added["results"][0]["add"]["value"], errors) == ("1", [])
+
+
+async def test_a_connection_that_fails_is_replaced(example: Path, node: SecuredNode) -> None:
+    """Behind a Service, only a new connection leads away from a node that is cut off."""
+    peers: list[str] = []
+
+    async def fail_first_connection(context: Any) -> None:
+        peers.append(context.peer())
+        if peers[-1] == peers[0]:
+            context.set_code(grpc.StatusCode.UNAVAILABLE)
+
+    async with behind_proxy(example, node, fail_first_connection) as ts:
+        added = await asyncio.gather(*(ts(ADD) for _ in range(100)))
+    assert sorted(int(one["results"][0]["add"]["value"]) for one in added) == list(range(1, 101))
+
+
+async def test_a_burst_waits_in_the_client(example: Path, node: SecuredNode) -> None:
+    answering = asyncio.Event()
+
+    async def hold(_: Any) -> None:
+        await answering.wait()
+
+    attempt = f"{ADD}.then(() => 'done', (error) => error.mayBeApplied ? 'sent' : error.reason)"
+    burst = f"Promise.all(Array.from({{length: 100}}, () => {attempt}))"
+    async with behind_proxy(example, node, hold, timeoutMs=5000) as ts:
+        assert await ts(burst) == ["sent"] * 64 + ["RESOURCE_EXHAUSTED"] * 36
+        answering.set()
+        assert await ts(attempt) == "done"
+
+
+async def test_a_token_file_is_read_again(example: Path, node: SecuredNode, tmp_path: Path) -> None:
+    file, tls = tmp_path / "token", {"ca": node.certificates.tls().ca}
+    file.write_text(node.tokens["writer"])
+    async with connected(example, target=node.address, tls=tls, tokenFile=file) as ts:
+        with pytest.raises(Thrown, match="PERMISSION_DENIED"):
+            await ts("kv.putJson('secret', 1)")
+        file.write_text(node.tokens["administrator"])
+        assert await ts("kv.putJson('secret', 1)")
+
+
+async def test_a_proxy_for_the_internet_is_not_used(
+    example: Path, node: SecuredNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tls, token = {"ca": node.certificates.tls().ca}, node.tokens["administrator"]
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        monkeypatch.setenv("https_proxy", f"http://127.0.0.1:{refusing.getsockname()[1]}")
+        for name in ("grpc_proxy", "no_grpc_proxy", "no_proxy"):
+            monkeypatch.delenv(name, raising=False)
+        async with connected(example, target=node.address, tls=tls, token=token) as ts:
+            assert await ts("kv.putJson('direct', 1)")
+
+
+async def test_the_package_works_in_an_empty_project(node: SecuredNode, tmp_path: Path) -> None:
+    project, checkout = tmp_path / "project", tmp_path / "checkout"
+    await asyncio.to_thread(install, project, checkout)
+    assert (project / f"kvorum-{kvorum.__version__}.tgz").exists(), "update package.json"
+    [program] = re.findall(r"```ts\n(.*?)```", README, re.S)
+    (project / "main.ts").write_text(program)
+    mistakes = (ROOT / "tests/examples/typescript/compile-errors.ts").read_text()
+    (project / "mistakes.ts").write_text(mistakes.replace("../client.js", "kvorum/client.js"))
+    (project / "token").write_text(node.tokens["administrator"] + "\n")
+    variables = {  # as the Helm chart prints them
+        "KVORUM_TARGET": f"kvorum://localhost:{node.address.rpartition(':')[2]}/shop",
+        "KVORUM_TLS_CA": str(node.certificates.tls().ca),
+        "KVORUM_TOKEN_FILE": str(project / "token"),
+    }
+
+    def run(*command: str | Path) -> str:
+        ended = subprocess.run(
+            command,
+            cwd=project,
+            env=os.environ | variables,
+            capture_output=True,
+            text=True,
+            timeout=300,
+            check=False,
+        )
+        assert ended.returncode == 0, ended.stdout + ended.stderr
+        return ended.stdout
+
+    tsc = checkout / "examples/typescript/node_modules/.bin/tsc"
+    flags = ("--strict", "--module", "nodenext", "--types", "node")
+    await asyncio.to_thread(run, tsc, *flags, "main.ts", "mistakes.ts")
+    async with node.store("administrator") as kv:
+        await kv.namespaces.create("shop")
+        assert await asyncio.to_thread(run, "node", "main.js") == "<h1>hello</h1>\n"
+        assert await Cache(kv.namespace("shop"), "pages", ttl=900).get("home") == "<h1>hello</h1>"
+
+
+def test_the_vectors(example: Path) -> None:
+    command = ["node", "dist/tests/encodings.js", str(ROOT / "docs/patterns/vectors.json")]
+    subprocess.run(command, cwd=example, check=True)
+
+
+async def test_the_program_prints_what_the_readme_says(example: Path, node: SecuredNode) -> None:
+    [(command, printed)] = re.findall(
+        r"^    (node \S+) \S+\s+```text\n(.*?)```", README, re.M | re.S
+    )
+    variables = {
+        "KVORUM_TLS_CA": str(node.certificates.tls().ca),
+        "KVORUM_TLS_SERVER_NAME": "kvorum",
+        "KVORUM_TOKEN": node.tokens["administrator"] + "\n",
+    }
+    output = await asyncio.to_thread(
+        subprocess.check_output,
+        [*command.split(), node.address],
+        cwd=example,
+        env=os.environ | variables,
+        text=True,
+        timeout=DEADLINE_SECONDS,
+    )
+    assert output == printed
+
+
+async def test_the_catalog_needs_no_round_trip(example: Path, node: SecuredNode) -> None:
+    """A round trip begins when a call is sent while no other one is in flight."""
+    counting = """(() => {
+        const { connection } = kv, call = connection.call.bind(connection);
+        let inFlight = 0;
+        connection.call = (...given) => {
+            if (!inFlight++) globalThis.trips++;
+            return call(...given).finally(() => inFlight--);
+        };
+    })()"""
+    async with both(example, node) as (kv, ts):
+        await Collection(kv, "key", indexes={"a": Unique("a"), "b": Index("b")}).put("1", {"b": 1})
+        await ts(f"void (globalThis.keys = {collection('key', a='one.a')})")
+        await ts("keys.put('2', {a: 2, b: 2})")
+        await ts(counting)
+        for call in ("keys.put('3', {a: 3, b: 3})", "keys.find('a', 3)"):
+            assert await ts(f"(globalThis.trips = 0, await {call}, trips)") == 1

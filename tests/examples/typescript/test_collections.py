@@ -1,0 +1,170 @@
+"""examples/typescript and Python maintain the same indexes of collections."""
+
+import asyncio
+from datetime import datetime
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+from pydantic import BaseModel, Field
+
+import kvorum
+from kvorum import UniqueViolation
+from kvorum.patterns import (
+    Collection,
+    Index,
+    Unique,
+    batch_put,
+)
+from tests.support.node.secured import SecuredNode
+from tests.support.typescript import (
+    USERS,
+    Thrown,
+    bookings,
+    both,
+    collection,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+async def test_an_update_keeps_a_time_in_its_index(example: Path, node: SecuredNode) -> None:
+    at, precise = "2030-01-02T09:00:00Z", "2030-01-02T09:00:00.000001Z"
+    as_text, as_time = bookings("one.at"), bookings("new Date(one.at)")
+    async with both(example, node) as (kv, ts):
+        index = Unique(lambda one: datetime.fromisoformat(one["at"]))
+        ours = Collection(kv, "booking", indexes={"at": index})
+        await ours.put("ann", {"at": at})
+        await ours.put("eve", {"at": precise})
+        assert await ts(f"{as_time}.put('ann', {{at, paid: true}})", at=at)
+        for code, message in {
+            f"{as_text}.put('ann', {{at}})": "would lose its time",
+            f"{as_time}.put('eve', {{at: precise}})": "microseconds",
+            f"{as_text}.put('ann', {{at: new Date(at)}})": '"at" has the type Date',
+            f"{as_time}.put('bob', {{at}})": "UNIQUE_VIOLATION",
+        }.items():
+            with pytest.raises(Thrown, match=message):
+                await ts(code, at=at, precise=precise)
+
+
+class Ticket(BaseModel):
+    seat: int = 1
+    tags: list[str] = []
+    at: datetime | None = None
+    holder: str = Field("", alias="holderName")
+
+
+async def test_a_running_writer_maintains_the_indexes_that_python_adds(
+    example: Path, node: SecuredNode
+) -> None:
+    indexes = {"at": Unique("at"), "tags": Index("tags"), "place": Index(("holder", "seat"))}
+    at = "2030-01-02T10:00:00.000001+01:00"
+    async with both(example, node) as (kv, ts):
+        ours = Collection(kv, "ticket", indexes=indexes, type=Ticket)
+        await ts(f"void (globalThis.tickets = {collection('ticket')})")
+        await ts("tickets.put('0', {})")
+        writes = (
+            ts("tickets.put(id, {holderName: id, tags: [id, id]})", id=n) for n in "123456789"
+        )
+        await asyncio.gather(ours.reindex(), *writes)
+        await ts("tickets.put('ann', {at, holderName: 'ann', tags: ['a', 'b']})", at=at)
+        assert [difference async for difference in ours.verify()] == []
+        assert [one.key for one in await ours.find("place", ("ann", 1))] == ["ann"]
+        with pytest.raises(UniqueViolation):
+            await ours.put("bob", Ticket.model_validate({"at": at}))
+        for record, message in [
+            ({"at": "2030-01-02T09:00:00.000001Z"}, "UNIQUE_VIOLATION"),
+            ({"at": "2030-02-30T09:00:00Z"}, 'index "at".*expected a time'),
+            ({"tags": [["a"]]}, 'index "tags"'),
+            ({"seat": 1.5}, 'index "place"'),
+        ]:
+            with pytest.raises(Thrown, match=message):
+                await ts("tickets.put('bob', record)", record=record)
+
+        await Collection(kv, "ticket", indexes=indexes | {"n": Index(len)}).reindex()
+        with pytest.raises(Thrown, match=r'needs the index "n".*drop_index'):
+            await ts("tickets.put('bob', {})")
+        await ours.drop_index("n")
+        assert await ts("tickets.put('bob', {}, 0n)")
+
+
+@pytest.mark.parametrize(
+    ("value", "stored", "is_shared"),
+    [
+        ("one.code", "a", True),
+        ("one.code", "2030-01-02T09:00:00Z", True),
+        ("new Date(one.code)", "2030-01-02T09:00:00Z", True),
+        ("one.code.toLowerCase()", "A", False),
+    ],
+)
+async def test_writers_without_an_index_keep_the_one_that_typescript_has_created(
+    example: Path, node: SecuredNode, value: str, stored: str, is_shared: bool
+) -> None:
+    record, owner = {"code": stored}, collection("key", code=value)
+    async with both(example, node) as (kv, ts):
+        await ts(f"{owner}.put('ann', one)", one=record)
+        # The second catalog is that of 0.5.0, which does not say how the field is read.
+        old = {"indexes": {"code": {"unique": True, "fields": ["code"], "complete": True}}}
+        for _ in range(2):
+            with pytest.raises(Thrown, match="UNIQUE_VIOL" if is_shared else "needs the index"):
+                await ts(f"{collection('key')}.put('bob', one)", one=record)
+            with pytest.raises(UniqueViolation if is_shared else kvorum.IndexRequired):
+                await Collection(kv, "key").put("bob", record)
+            with pytest.raises(Thrown, match="UNIQUE_VIOLATION"):
+                await ts(f"{owner}.put('bob', one)", one=record)
+            assert len((await ts(f"{owner}.find('code', {value})", one=record))["entries"]) == 1
+            await kv.put("collection:key", old)
+
+
+async def test_find_selects_what_python_selects(example: Path, node: SecuredNode) -> None:
+    indexes = {"email": Unique("email"), "place": Index(("email", "floor"))}
+    first = datetime.fromisoformat("2030-01-02T09:00:00Z")
+    async with both(example, node) as (kv, ts):
+        ours = Collection(kv, "{user}", indexes=indexes)
+        for floor, email in enumerate(["a", "ab", "b", "c"]):
+            await ours.put(email, {"email": email, "floor": floor})
+        selections: list[Any] = [{}, {"start": "ab"}, {"end": "b"}, {"prefix": "a"}]
+        selections += [{"start": "a", "end": "c", "reverse": True}]
+        for index, given, wanted in [
+            *(("email", one, one) for one in selections),
+            ("place", {"prefix": ["a"]}, {"prefix": ("a",)}),
+        ]:
+            find = partial(ts, index=index, given=given)
+            page = await find(f"{USERS}.find(index, {{...given, limit: 1}})")
+            keys = [one["id"] for one in page["entries"]]
+            assert len(keys) == 1
+            if page["cursor"]:
+                rest = await find(f"{USERS}.find(index, given, cursor)", cursor=page["cursor"])
+                keys += [one["id"] for one in rest["entries"]]
+            assert keys == [one.key for one in await ours.find(index, **wanted)]
+
+        await Collection(kv, "slot", indexes={"at": Unique("at")}, type=Ticket).put(
+            "ann", Ticket.model_validate({"at": first})
+        )
+        slots = collection("slot", at="new Date(one.at)")
+        assert (await ts(f"{slots}.find('at', {{start: new Date(0)}})"))["entries"]
+        with pytest.raises(Thrown, match="search it with a Date"):
+            await ts(f"{slots}.find('at', {{start: '2020-01-01'}})")
+
+        await ts(f"(globalThis.users = {USERS}).find('email', 'a')")
+        await Collection(kv, "{user}").drop_index("email")
+        with pytest.raises(Thrown, match="reindex"):
+            await ts("users.find('email', 'a')")
+
+
+async def test_the_ttls_and_the_list_of_a_collection(example: Path, node: SecuredNode) -> None:
+    theirs = "(await Collection.open(kv, 'note', {}))"
+    async with both(example, node) as (kv, ts):
+        for options in ({"ttlMs": 900_000}, {"keepTtl": True}, {}):
+            await ts(f"{theirs}.put('a:b', 1, undefined, options)", options=options)
+            [entry] = await kv.list("note:")
+            assert (entry.expires_at is not None) == bool(options)
+        await batch_put(kv, {f"note:{name}": 1 for name in (*range(120), "1:draft")})
+        first = await ts(f"{theirs}.list()")
+        last = await ts(f"{theirs}.list(cursor)", cursor=first["cursor"])
+        ours = await Collection(kv, "note", indexes={}).list(limit=200)
+        assert [one["id"] for one in first["entries"] + last["entries"]] == [
+            one.key for one in ours
+        ]
+        assert last["cursor"] == ""
