@@ -318,6 +318,9 @@ async def test_changed_arguments_apply_to_existing_records(
         assert (await kv.ttl("cache:c:t:t") or 0) > 86_000
         await kv.delete("cache:c:t:t")  # like its expiry
         assert await ts(f"[await {long}.get('a'), await {long}.get('b')]") == [None, None]
+        await kv.put("cache:c:e:old", 1, ttl=month, metadata=b'{"tags":{"t":0}}')  # as by 0.5.0
+        short = "new Cache(kv, 'c', {ttlMs: 1000})"
+        assert await ts(f"[await {long}.get('old'), await {short}.get('old')]") == [1, None]
 
         for name, amount, outcome in [("a", 0, "4"), ("b", 1, "refused 4"), ("c", 3, "refused 4")]:
             await Counter(kv, name).add(4)

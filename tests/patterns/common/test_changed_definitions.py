@@ -73,11 +73,12 @@ async def test_the_entries_and_invalidations_of_version_0_5(kv: KV, stop_clock: 
     cache = Cache(kv, "c", ttl=30 * DAY)
     for key, ttl in (("short", DAY), ("long", 30 * DAY)):
         await kv.put(f"cache:c:e:{key}", 1, ttl=ttl, metadata=b'{"tags":{"a":0}}')
-    assert await cache.get("short") == 1
+    assert [await cache.get(key) for key in ("short", "long")] == [1, 1]
+    shortened = Cache(kv, "c", ttl=60)
     await cache.set("new", 1, tags=["a"])
     await kv.put("cache:c:t:a", None, ttl=60)
     stop_clock(await log_time(kv) + LATER)
-    assert [await cache.get(key) for key in ("long", "new")] == [None, None]
+    assert [await shortened.get("long"), await cache.get("new")] == [None, None]
 
 
 async def test_long_entries_create_their_tags_without_further_round_trips(

@@ -22,6 +22,8 @@ KEY and TAG are escaped. Rules of this file:
 - For a longer entry or lease, and in an evicting namespace, a missing record proves nothing. The
   records of the tags are then created before a generation is captured, and the entry is invalid as
   soon as one of them is gone. Each such entry renews the TTLs of these records.
+- Versions up to 0.5.0 have stored long entries without these records, with the generation 0. They
+  required the same `max_ttl` in all programs, so such an entry is valid within that of its reader.
 - An entry is not valid for a caller that names a tag which the entry has not captured.
 - The store decides what has expired: a record that is absent.
 - With a near cache, a hit can consist of copies of different revisions. After every other call for
@@ -426,9 +428,10 @@ class Records(Generic[T]):
         """Whether the entry is valid for a caller that names these tags."""
         if entry is None or metadata.is_damaged or not metadata.captured.keys() >= set(tags):
             return False
-        for tag in metadata.captured:
+        for tag, generation in metadata.captured.items():
             if (record := found[self._tag(tag)]) is None:
-                if self._evicts() or _outlives_tags(entry):
+                kept_seconds = MIN_TAG_SECONDS if generation else self._tag_seconds()
+                if self._evicts() or _outlives(entry, kept_seconds):
                     return False
             elif not metadata.is_current(tag, record, entry):
                 return False
@@ -604,10 +607,10 @@ def _absent(generations: Mapping[str, int]) -> list[str]:
     return [tag for tag, generation in generations.items() if not generation]
 
 
-def _outlives_tags(entry: Entry[Any]) -> bool:
-    """Whether an invalidation can expire before the entry."""
+def _outlives(entry: Entry[Any], kept_seconds: float) -> bool:
+    """Whether an invalidation that is kept for this time can expire before the entry."""
     end = entry.expires_at
-    return end is None or (end - entry.updated_at).total_seconds() > MIN_TAG_SECONDS
+    return end is None or (end - entry.updated_at).total_seconds() > kept_seconds
 
 
 def _generation(record: Entry[Any] | None) -> int:

@@ -138,14 +138,15 @@ export class Cache<T> {
     const written = metadata.length ? fromJson<Metadata>(metadata) : {};
     const [tags, at, stale] = [written.tags ?? {}, written.at ?? Infinity, written.stale];
     if (!needed.every((tag) => Object.hasOwn(tags, tag))) return { revision };
-    const isLong = !entry.expireTimeMs || entry.expireTimeMs - entry.updateTimeMs > MIN_TAG_MS;
+    const ttlMs = entry.expireTimeMs ? entry.expireTimeMs - entry.updateTimeMs : Infinity;
     const { succeeded, results } = await this.kv.txn({
       checks: [{ key, revision }, ...(stale ? [{ key: this.key("f", id), exists: true }] : [])],
       operations: Object.keys(tags).map((tag) => ({ get: { key: this.key("t", tag) } })),
     });
     const isCurrent = (captured: number, i: number) => {
       const tag = results[i].get!.record;
-      if (!tag) return !this.kv.evicts && !isLong;
+      // Versions up to 0.5.0 have stored long entries with the generation 0.
+      if (!tag) return !this.kv.evicts && ttlMs <= (captured ? MIN_TAG_MS : this.tagMs);
       return tag.revision === BigInt(captured) && captured < revision && tag.updateTimeMs <= at;
     };
     const isHit = succeeded && Object.values(tags).every(isCurrent);
