@@ -224,9 +224,11 @@ class TakenJob:
         if self.job.schedule is None:
             return None
         planned = keys.parse_time(max(self._place.time, self.job.due))
+        following = self.job.schedule.next_run(max(after, planned))  # A damaged time raises here.
         if planned > after and planned > self.job.schedule.next_run(after + _LATE):
-            planned = after  # A restore has set the store's clock back by more than one run.
-        return self.job.schedule.next_run(max(after, planned))
+            # A restore has set the store's clock back by more than one run.
+            return self.job.schedule.next_run(after)
+        return following
 
     def _write_done(self, atomic: AtomicT, *, has_failed: bool = False) -> None:
         """Delete the job. A scheduled one waits for its next run."""
