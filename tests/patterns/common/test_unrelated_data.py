@@ -207,10 +207,10 @@ async def cost_of(scenario: Callable[[KV], Awaitable[None]], keys: int, writes: 
 
         async def call(call: Call, *, timeout_seconds: float) -> Reply:
             async with one_at_a_time:
-                # A TTL that is renewed within the same millisecond would save a row.
-                group.clock.observe(group.now_ms() + 2)
                 puts = (Call(put=PutRequest(key=b"z:%d" % key)) for key in range(writes))
                 await asyncio.gather(*(carry(put, timeout_seconds=60) for put in puts))
+                # A write in the same millisecond would save the row of the log time or of a TTL.
+                group.clock.observe(group.now_ms() + 2)
                 last_index = log.last_index
                 with counting_rows(kv, cost):
                     reply = await carry(call, timeout_seconds=timeout_seconds)
