@@ -24,6 +24,12 @@ pytestmark = pytest.mark.slow
 
 OPEN = "import kvorum\nkv = kvorum.open_sync(target, timeout=60)\n"
 HOLD = OPEN + "print('open', flush=True)\nsys.stdin.read()\n"
+# An owner aborts the connection of a slow guest, and gRPC prints that. Here, no guest is too slow.
+PATIENT = """
+from kvorum._transport.shared_directory import guest
+from kvorum_node.sharing import owner
+guest._CONNECTING_SECONDS = owner._LEAVING_SECONDS = 30
+"""
 
 
 @contextmanager
@@ -138,7 +144,35 @@ with multiprocessing.get_context("fork").Pool(3, maxtasksperchild=1) as pool:
     sums = sorted(sum(pool.map(work, range(8), chunksize=1), []))
 print(sums == list(range(1, 161)), kv.add("n"))
 """
-    assert run_program(OPEN + program, tmp_path) == ["True 161"]
+    assert run_program(OPEN + PATIENT + program, tmp_path) == ["True 161"]
+
+
+def test_a_guest_that_is_dismissed_while_it_connects_prints_nothing(tmp_path: Path) -> None:
+    """The child reads each greeting only after its parent has begun another fork."""
+    program = """
+import select
+from kvorum_node.sharing.guest import Visit
+
+async def greet_late(visit, greeting=Visit.greeting):
+    answer = await greeting(visit)
+    if next(rounds, None):
+        os.write(asking, b"f")
+        select.select([visit._connection], [], [])
+    return answer
+
+rounds, (asked, asking) = iter(range(1, 21)), os.pipe()
+Visit.greeting = greet_late
+if (child := os.fork()) == 0:
+    try:
+        print(int(kv.add("n")), flush=True)
+    finally:
+        os._exit(0)
+os.close(asking)
+while os.read(asked, 1):
+    os.waitpid(os.fork() or os._exit(0), 0)
+os.waitpid(child, 0)
+"""
+    assert run_program(OPEN + PATIENT + program, tmp_path) == ["1"]
 
 
 def test_a_guest_arrives_while_the_owner_forks(tmp_path: Path) -> None:

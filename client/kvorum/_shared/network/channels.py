@@ -178,6 +178,11 @@ class Channels:
         if is_ready and time.monotonic() >= self._created_at[address] + RENEW_SECONDS:
             self.forget(address)
 
+    async def finish_connecting(self) -> None:
+        """Wait until each channel has connected or failed."""
+        for channel in tuple(self._channels.values()):
+            await is_connected(channel)
+
     async def close(self) -> None:
         """Close all channels. Unfinished calls are cancelled."""
         while self._channels:

@@ -44,6 +44,8 @@ LOOK_SECONDS: Final = 0.01
 """How often a guest looks for the owner while another process opens or closes the store."""
 RETRY_SECONDS: Final = 0.25
 """How often a guest tries to open the store if this fails."""
+_CONNECTING_SECONDS: Final = 0.5
+"""How long a guest that disconnects waits for unfinished connections. The owner may be stopped."""
 _HITS_WITHOUT_PAUSE: Final = 100
 """A task or a greenlet that only reads copies lets the others run after so many reads."""
 
@@ -192,6 +194,12 @@ class GuestBackend(ClusterBackend):
     async def disconnect(self) -> None:
         self._owner.pauses += 1
         async with self._owner.disconnecting:
+            # If a channel is closed while it connects, gRPC keeps the socket open. The owner would
+            # wait for that connection and then abort it, and gRPC would print this as an error.
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_CONNECTING_SECONDS):
+                    await self._connections.calls.finish_connecting()
+                    await self._connections.watches.finish_connecting()
             await super().disconnect()
 
     def reconnect(self) -> None:
