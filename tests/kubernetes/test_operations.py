@@ -289,12 +289,14 @@ def test_a_backup_is_restored_as_documented(
     *preparation, restore = documented("deploy/kubernetes/restore.sh").splitlines()
     restored.plane.must("\n".join(preparation))
     assert "is incomplete" in restored.refusal("restore.sh cut.snapshot")
-    said = restored.plane.must(restore)
+    said = restored.plane.must(f"RESTORE_OPTIONS='--first-revision {10**12}' {restore}")
     assert "kvorum node" not in said
     assert "values above" not in said
     assert "revoked later are valid again" in said
     assert sorted(restored.voters()) == [0, 1, 2]
     assert restored.kubectl("exec kvorum-2 -- kvorum get saved").strip() == "42"
+    written = json.loads(restored.kubectl("exec kvorum-2 -- kvorum put new 1 --json"))
+    assert 10**12 <= written["revision"] < 2 * 10**12
     restored.kubectl("delete statefulset kvorum")
 
 
