@@ -21,7 +21,6 @@ from kvorum.errors import (
 from kvorum.limits import MIB
 from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.dispatch import Dispatcher
-from kvorum_node.services import session as session_module
 from kvorum_node.services.running_calls import RunningCalls
 from kvorum_node.services.session import ServerSession
 from kvorumpb.v1.command_pb2 import Transaction
@@ -307,7 +306,7 @@ async def test_a_closed_stream_does_not_wait_for_missing_parts(
 async def test_a_call_with_missing_parts_times_out(
     stream: Stream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session_module, "PART_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr("kvorum_node.services.assembly.PART_TIMEOUT_SECONDS", 0.05)
     await stream.send(part=in_parts(put(1, b"large", bytes(LARGE)))[0])
     error = await stream.error(1)
     assert type(error) is Unavailable
@@ -466,7 +465,7 @@ async def test_a_large_reply_without_memory_times_out(
 ) -> None:
     await store(stream, large=bytes(LARGE))
     held = stream.admission.replies.reserve(stream.admission.replies.maximum_bytes)
-    monkeypatch.setattr(session_module, "PART_TIMEOUT_SECONDS", 0.05)
+    monkeypatch.setattr("kvorum_node.services.replies.MAX_WAIT_SECONDS", 0.05)
     await stream.send(get(1, b"large"))
     assert type(await stream.error(1)) is Overloaded
     held.release()
@@ -519,7 +518,7 @@ async def test_a_broken_stream_no_longer_waits_for_memory(n1: DrivenNode, stream
 async def test_a_forwarded_read_does_not_wait_for_memory(
     stream: Stream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvorum_node.services.session.PART_TIMEOUT_SECONDS", 3600)
+    monkeypatch.setattr("kvorum_node.services.replies.MAX_WAIT_SECONDS", 3600)
     await store(stream, large=bytes(LARGE))
     with stream.admission.replies.reserve(stream.admission.replies.maximum_bytes):
         await stream.send(Call(id=1, get={"key": b"large"}, source="ipv4:10.0.0.7"))
@@ -546,7 +545,7 @@ async def test_long_reads_do_not_block_other_streams(
     stream: Stream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A transaction may read 20,000 records and return few: its size does not show the effort."""
-    monkeypatch.setattr("kvorum_node.services.session.FILL_SECONDS", 0.0)
+    monkeypatch.setattr("kvorum_node.services.replies.FILL_SECONDS", 0.0)
     await stream.send(*(Call(id=number, get=GetRequest(key=b"k")) for number in range(1, 11)))
     await eventually(lambda: len(stream.replies) == 10)
     assert all(len(response.replies) <= 1 for response in stream.responses)
@@ -583,7 +582,7 @@ async def test_replies_of_long_reads_are_sent_before_further_reads_begin(
     stream: Stream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise, they would collect in memory, even if the client reads none of them."""
-    monkeypatch.setattr(session_module, "FILL_SECONDS", 3600.0)
+    monkeypatch.setattr("kvorum_node.services.replies.FILL_SECONDS", 3600.0)
     monkeypatch.setattr("kvorum_node.pacing.SLICE_SECONDS", 0.0)
     read = TxnRequest(transaction=commands.transaction(commands.get(b"a"), commands.get(b"b")))
     await stream.send(*(Call(id=number, txn=read) for number in range(100)))
@@ -594,7 +593,7 @@ async def test_replies_of_long_reads_are_sent_before_further_reads_begin(
 async def test_replies_that_are_ready_together_share_a_message(
     stream: Stream, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session_module, "FILL_SECONDS", 3600.0)
+    monkeypatch.setattr("kvorum_node.services.replies.FILL_SECONDS", 3600.0)
     await stream.send(Call(id=2, get=GetRequest(key=b"k", consistency=STALE)), Call(id=3))
     await stream.reply(3)
     assert stream.position_of(2) == stream.position_of(3)
