@@ -18,7 +18,8 @@ from kvorum import (
     Transaction,
     limits,
 )
-from kvorum._calls.optimistic import MAX_PAUSE_SECONDS, RetryLoop, _pause_seconds
+from kvorum._calls.deadline import MAX_PAUSE_SECONDS, _pause_seconds
+from kvorum._calls.optimistic import RetryLoop
 from kvorum.codecs import JSON
 from kvorum.transaction import Attempts
 from kvorumpb.v1.kv_pb2 import Call, Reply

@@ -20,22 +20,17 @@ backend sees only single calls, and therefore cannot check this.
 import asyncio
 from collections.abc import Awaitable, Callable
 from enum import Enum, auto
-from random import SystemRandom
-from typing import Final
 
 from kvorum._calls import checks, operations
+from kvorum._calls.deadline import Deadline
 from kvorum._calls.instant import Instant
 from kvorum._calls.ranges import contains
 from kvorum._shared.namespaces import partition_of
 from kvorum._shared.partitions import in_different_partitions, key_of_atomic_range
 from kvorum.codecs import decode_key
-from kvorum.errors import Compacted, Conflict, DeadlineExceeded, InvalidArgument
+from kvorum.errors import Compacted, Conflict, InvalidArgument
 from kvorumpb.v1.command_pb2 import KeyRange, Operation, Record
 from kvorumpb.v1.kv_pb2 import LINEARIZABLE, Call, GetResponse, ListResponse, Reply
-
-FIRST_PAUSE_SECONDS: Final = 0.004
-"""The maximum pause before the second attempt. It doubles for each further attempt."""
-MAX_PAUSE_SECONDS: Final = 0.25
 
 
 class AttemptState(Enum):
@@ -212,8 +207,8 @@ class RetryLoop:
         self._send = send
         self._maximum = _check_attempts(attempts)
         self._timeout_seconds = timeout_seconds
-        self._deadline = 0.0
-        self._count = 0
+        self._deadline: Deadline
+        """It begins with the first attempt."""
 
     @property
     def is_uncommitted(self) -> bool:
@@ -226,25 +221,15 @@ class RetryLoop:
 
         Raises `Conflict` if there can be no further attempt.
         """
-        loop = asyncio.get_running_loop()
         if self._current is None:
-            self._deadline = loop.time() + self._timeout_seconds
+            self._deadline = Deadline(self._timeout_seconds)
             if self._count_partitions is not None:
                 self._partitions = await self._count_partitions(self._timeout_seconds)
         else:
             conflict = await self._end(self._current)
             if conflict is None:
                 return None
-            pause = _pause_seconds(self._count)
-            if self._count == self._maximum or loop.time() + pause >= self._deadline:
-                raise Conflict(
-                    f"{conflict.message} (attempt {self._count} of {self._maximum})",
-                    check=conflict.check,
-                    key=conflict.key,
-                    range=conflict.range,
-                )
-            await asyncio.sleep(pause)
-        self._count += 1
+            await self._deadline.back_off(conflict, attempts=self._maximum)
         self._current = Attempt(self._call, self._partitions)
         return self._current
 
@@ -261,23 +246,11 @@ class RetryLoop:
                 return None
 
     async def _call(self, call: Call) -> Reply:
-        remaining = self._deadline - asyncio.get_running_loop().time()
-        if remaining <= 0:
-            raise DeadlineExceeded(
-                f"the transaction has not ended within {self._timeout_seconds:g} s; "
-                "nothing was written"
-            )
-        return await self._send(call, remaining)
+        return await self._send(call, self._deadline.left())
 
 
 def _response_in(reply: Reply) -> GetResponse | ListResponse:
     return reply.get if reply.HasField("get") else reply.list
-
-
-def _pause_seconds(attempts: int) -> float:
-    """Return a random pause, so that conflicting transactions do not run together again."""
-    longest = min(MAX_PAUSE_SECONDS, FIRST_PAUSE_SECONDS * 2.0 ** min(attempts - 1, 16))
-    return SystemRandom().uniform(0, longest)
 
 
 def _check_attempts(attempts: object) -> int:

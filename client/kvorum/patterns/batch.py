@@ -41,6 +41,7 @@ from kvorum.kv import KV
 from kvorum.patterns.shared.arguments import check_function
 from kvorum.toolkit import (
     NO_REVISION,
+    Deadline,
     check_count,
     check_store,
     partition_count,
@@ -198,16 +199,18 @@ async def batch_get(
     if not wanted:
         return BatchEntries(NO_REVISION, wanted)
 
+    deadline = Deadline.of(kv, timeout)
+
     async def read(some: list[str]) -> int:
         atomic = kv.atomic()
         for key in some:
             atomic.get(key, type=type)
-        answer = await atomic.commit(timeout=timeout)
+        answer = await atomic.commit(timeout=deadline.left())
         wanted.update(zip(some, answer.results, strict=True))
         return answer.revision
 
     revisions = await _in_each_partition(
-        read, list(wanted), str, await partition_count(kv, timeout)
+        read, list(wanted), str, await partition_count(kv, deadline.left())
     )
     return BatchEntries(revisions[0] if len(revisions) == 1 else NO_REVISION, wanted)
 

@@ -37,7 +37,7 @@ from kvorum.errors import (
 )
 from kvorum.keys import build, escape
 from kvorum.kv import KV
-from kvorum.toolkit import check_one_partition, check_store, prepared
+from kvorum.toolkit import Deadline, check_one_partition, check_store, prepared
 
 DEFAULT_CHUNK_BYTES: Final = 1 * limits.MIB
 """The default size of a chunk. It is small enough to hardly delay other calls."""
@@ -47,7 +47,6 @@ MAX_CHUNKS: Final = (limits.MAX_TRANSACTION_OPERATIONS - 8) // 2
 
 WRITE_SECONDS: Final = 3600
 """How long a write can take by default."""
-_ATTEMPTS: Final = limits.DEFAULT_TRANSACTION_ATTEMPTS
 _NOW: Final = 0.001
 """The shortest TTL."""
 
@@ -174,8 +173,9 @@ async def _switch(
 ) -> int:
     """Replace or delete the head. Return the revision, or 0 if there was nothing to delete."""
     name = _head(key)
-    for attempts_left in reversed(range(_ATTEMPTS)):
-        entry = await _check_store(kv, key).get(name, type=_HEAD, timeout=timeout)
+    deadline = Deadline.of(_check_store(kv, key), timeout)
+    while True:
+        entry = await _check_store(kv, key).get(name, type=_HEAD, timeout=deadline.left())
         if entry is None and new is None:
             return 0
         change = kv.atomic().check(name, revision=0 if entry is None else entry.revision)
@@ -192,16 +192,14 @@ async def _switch(
                 # The first chunk is the first one to expire.
                 change.check(_chunk(key, new.generation, 0), exists=True)
         try:
-            return (await change.commit(timeout=timeout)).revision
+            return (await change.commit(timeout=deadline.left())).revision
         except Conflict as conflict:
             if conflict.key != name:
                 raise DeadlineExceeded(
                     f"writing {key!r} took longer than `within`: the data has not changed; use a "
                     "larger `within`"
                 ) from None
-            if not attempts_left:
-                raise
-    raise AssertionError("the last attempt returns or raises")
+            await deadline.back_off(conflict)
 
 
 async def _find(kv: KV, key: str, timeout: float | None) -> tuple[Head, int] | None:

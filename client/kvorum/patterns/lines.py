@@ -20,6 +20,7 @@ from kvorum.patterns.shared.arguments import check_text
 from kvorum.patterns.shared.wait_queue import LEADS, MAX_CALLERS, LockPartition, owner_of
 from kvorum.toolkit import (
     NO_REVISION,  # noqa: F401 - released versions have this name here
+    Deadline,
     check_limit,
     check_store,
     has_hash_tag,
@@ -47,8 +48,9 @@ async def read_line(
 ) -> NamedLine | None:
     """Read the callers of a lock, a semaphore or an election. None if it has no callers."""
     prefix = keys.prefix(_check_kind(kind), keys.escape(name))
-    home = await LockPartition.of(check_store(kv), prefix, name, timeout)
-    page = await home.kv.list(prefix, limit=2 * MAX_CALLERS, type="bytes", timeout=timeout)
+    deadline = Deadline.of(check_store(kv), timeout)
+    home = await LockPartition.of(check_store(kv), prefix, name, deadline.left())
+    page = await home.kv.list(prefix, limit=2 * MAX_CALLERS, type="bytes", timeout=deadline.left())
     return _line(kind, name, page.entries, page)
 
 

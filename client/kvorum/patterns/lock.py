@@ -19,7 +19,7 @@ from kvorum.kv import KV
 from kvorum.patterns.shared.arguments import check_atomic, check_type
 from kvorum.patterns.shared.leases import AtomicT
 from kvorum.patterns.shared.wait_queue import LockPartition, Ticket, owner_of, read_callers
-from kvorum.toolkit import check_store, current_caller, evicts, needs_its_keys
+from kvorum.toolkit import Deadline, check_store, current_caller, evicts, needs_its_keys
 
 LineKind = Literal["lock", "semaphore", "election"]
 
@@ -173,10 +173,11 @@ class Semaphore:
 
     async def line(self, *, timeout: float | None = None) -> Line:
         """Read the current holders and the callers that are waiting."""
-        home = await LockPartition.of(self._kv, self._prefix, self._name, timeout)
+        deadline = Deadline.of(self._kv, timeout)
+        home = await LockPartition.of(self._kv, self._prefix, self._name, deadline.left())
         callers = tuple(
             Caller(owner_of(entry), entry.updated_at, entry.expires_at)
-            for entry in await read_callers(home.kv, self._prefix, timeout)
+            for entry in await read_callers(home.kv, self._prefix, deadline.left())
         )
         return Line(holders=callers[: self._permits], waiting=callers[self._permits :])
 

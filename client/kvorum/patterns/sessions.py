@@ -34,7 +34,6 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from hashlib import sha256
-from time import monotonic
 from typing import Any, Final, NamedTuple, cast
 from zlib import crc32
 
@@ -47,6 +46,7 @@ from kvorum.errors import InvalidArgument, InvalidToken, LimitExceeded
 from kvorum.kv import KV
 from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.toolkit import (
+    Deadline,
     StrongConsistency,
     check_limit,
     check_one_partition,
@@ -139,9 +139,7 @@ class SessionStore:
     by log time. The store contains no tokens, and neither do errors and reprs.
 
     Cost in round trips: `create`, `get` and `destroy` 1; `refresh` 1, or 2 if it writes; `update`,
-    `rotate` and `of_user` 2; `destroy_all` 2 for each 100 sessions. `timeout` applies to each round
-    trip in `refresh`, `rotate`, `destroy_one`, `destroy_all`, `of_user` and `create` with
-    `replaces`, and otherwise to the whole call.
+    `rotate` and `of_user` 2; `destroy_all` 2 for each 100 sessions.
 
     `ttl` is the idle time: how long a session lives without a refresh. `lifetime` is its maximum
     age. Both are in seconds, or timedeltas. Existing sessions keep their idle time, but a shorter
@@ -198,10 +196,11 @@ class SessionStore:
         token = _Token.new(secrets.token_bytes(_ID_BYTES))
         given = {} if data is None else _check_data(data)
         replaced = None if replaces is None else _Token.parse(replaces)
+        deadline = Deadline.of(self._kv, timeout)
         while True:
             atomic, fields = self._kv.atomic(), given
             if replaced is not None:
-                old = await self._read(replaced, timeout)
+                old = await self._read(replaced, deadline.left())
                 if old is not None:
                     # If the data is updated in the meantime, start again, so that the update is
                     # copied too.
@@ -212,9 +211,10 @@ class SessionStore:
                 self._retire(atomic, replaced)
             encoded = _encode(fields)
             self._put_session(atomic, token, user, encoded)
-            result = await atomic.otherwise().commit(timeout=timeout)
+            result = await atomic.otherwise().commit(timeout=deadline.left())
             if result.succeeded:
                 break
+            await deadline.back_off()
         return token.text, Session(
             id=token.id,
             user=user,
@@ -237,25 +237,29 @@ class SessionStore:
         session still ends at its maximum age.
         """
         parsed = _Token.parse(token)
-        found = await self._read(parsed, timeout, self._consistency)
-        if found is not None and found.is_over:
-            await self.destroy(token, timeout=timeout)
-            return None
-        if found is None or not found.is_due:
-            return None if found is None else found.session
-        atomic = self._if_it_exists(parsed, found).touch(self._data(parsed.id), found.idle)
-        if found.new_end is None:
-            atomic.touch(self._life(parsed), found.idle)
-            self._put_refreshed(atomic, parsed, found.idle)
-        else:
-            atomic.check(self._life(parsed), revision=found.life_revision)
-            atomic.put(self._end(parsed.id), True, ttl=found.new_end, type="json")
-            self._put_life(atomic, parsed, {**found.rewritten_life, "ends": True})
-        result = await atomic.otherwise().commit(timeout=timeout)
-        if not result.succeeded:
-            # A concurrent request may have stored the new end first.
-            return None if found.new_end is None else await self.refresh(token, timeout=timeout)
-        return replace(found.session, expires_at=found.expires_at(result.at), refreshed=True)
+        deadline = Deadline.of(self._kv, timeout)
+        while found := await self._read(parsed, deadline.left(), self._consistency):
+            if found.is_over:
+                await self.destroy(token, timeout=deadline.left())
+                break
+            if not found.is_due:
+                return found.session
+            atomic = self._if_it_exists(parsed, found).touch(self._data(parsed.id), found.idle)
+            if found.new_end is None:
+                atomic.touch(self._life(parsed), found.idle)
+                self._put_refreshed(atomic, parsed, found.idle)
+            else:
+                atomic.check(self._life(parsed), revision=found.life_revision)
+                atomic.put(self._end(parsed.id), True, ttl=found.new_end, type="json")
+                self._put_life(atomic, parsed, {**found.rewritten_life, "ends": True})
+            result = await atomic.otherwise().commit(timeout=deadline.left())
+            if result.succeeded:
+                expires_at = found.expires_at(result.at)
+                return replace(found.session, expires_at=expires_at, refreshed=True)
+            if found.new_end is None:
+                break
+            await deadline.back_off()  # A concurrent request may have stored the new end first.
+        return None
 
     async def update(
         self,
@@ -295,20 +299,21 @@ class SessionStore:
                 data.pop(name, None)
             return _encode(data)
 
+        deadline = Deadline.of(self._kv, timeout)
         if known is not None and (
-            found := await self._update_known(parsed, known, changed, timeout)
+            found := await self._update_known(parsed, known, changed, deadline.left())
         ):
             return None if found.is_over else found.session
 
         key = self._data(parsed.id)
-        async with take_turn(self._kv, key, timeout) as seconds:
-            deadline = monotonic() + seconds
-            while (found := await self._read(parsed, _left(deadline))) and not found.is_over:
+        async with take_turn(self._kv, key, deadline.left()):
+            while (found := await self._read(parsed, deadline.left())) and not found.is_over:
                 encoded = changed(found.session.data)
                 atomic = self._if_it_exists(parsed, found).check(key, revision=found.data_revision)
                 atomic.put(key, encoded, ttl=found.idle, type="bytes")
-                if (await atomic.otherwise().commit(timeout=_left(deadline))).succeeded:
+                if (await atomic.otherwise().commit(timeout=deadline.left())).succeeded:
                     return replace(found.session, data=JSON.decode(encoded))
+                await deadline.back_off()
         return None
 
     async def rotate(self, token: str, *, timeout: float | None = None) -> str | None:
@@ -319,18 +324,19 @@ class SessionStore:
         of the user change: an older token, which others may know, does not get the new rights.
         """
         old = _Token.parse(token)
-        found = await self._read(old, timeout)
-        if found is None or found.is_over:
-            return None
-        new = _Token.new(urlsafe_b64decode(old.id))
-        atomic = self._if_it_exists(old, found).delete(self._life(old))
-        atomic.check(self._life(old), revision=found.life_revision)
-        self._put_life(atomic, new, found.rewritten_life)
-        atomic.touch(self._data(new.id), found.idle)
-        self._retire(atomic, old)
-        result = await atomic.otherwise().commit(timeout=timeout)
-        # A concurrent refresh may have stored a new end, which the new life record must keep.
-        return new.text if result.succeeded else await self.rotate(token, timeout=timeout)
+        deadline = Deadline.of(self._kv, timeout)
+        while (found := await self._read(old, deadline.left())) and not found.is_over:
+            new = _Token.new(urlsafe_b64decode(old.id))
+            atomic = self._if_it_exists(old, found).delete(self._life(old))
+            atomic.check(self._life(old), revision=found.life_revision)
+            self._put_life(atomic, new, found.rewritten_life)
+            atomic.touch(self._data(new.id), found.idle)
+            self._retire(atomic, old)
+            if (await atomic.otherwise().commit(timeout=deadline.left())).succeeded:
+                return new.text
+            # A concurrent refresh may have stored a new end, which the new life record must keep.
+            await deadline.back_off()
+        return None
 
     @starts_in_calling_thread
     async def destroy(
@@ -363,11 +369,12 @@ class SessionStore:
 
         Use it for a page on which users see their sessions. They cannot end those of other users.
         """
+        deadline = Deadline.of(self._kv, timeout)
         found = await self._kv.list(
             index=self._index,
             value=self._index_value(user, id),
             keys_only=True,
-            timeout=timeout,
+            timeout=deadline.left(),
         )
         if not found.entries:
             return False
@@ -378,7 +385,7 @@ class SessionStore:
             .check_range(self._lives(id), exists=True)
             .delete_range(self._prefix(id))
             .otherwise()
-            .commit(timeout=timeout)
+            .commit(timeout=deadline.left())
         )
         return destroyed.succeeded
 
@@ -431,20 +438,21 @@ class SessionStore:
                 maximum=MAX_SESSION_PAGE,
                 actual=limit,
             )
+        deadline = Deadline.of(self._kv, timeout)
         page = await self._kv.list(
             index=self._index,
             prefix=self._index_value(user, ""),
             limit=limit,
             cursor=cursor,
             type="bytes",
-            timeout=timeout,
+            timeout=deadline.left(),
         )
         if not (lives := self._lives_in(page)):
             return SessionPage((), page.cursor, page.complete)
         atomic = self._kv.atomic()
         for name in (_id_in(life.key) for life in lives):
             atomic.get(self._data(name), type="bytes").get(self._end(name), type="bytes")
-        read = (await atomic.commit(timeout=timeout)).results
+        read = (await atomic.commit(timeout=deadline.left())).results
         found = (
             _found(life, data, end, page.at, self._lifetime)
             for life, data, end in zip(lives, read[::2], read[1::2], strict=True)
@@ -687,11 +695,6 @@ def _log_invalid(key: str) -> None:
 def _earlier(*times: datetime | None) -> datetime:
     """The earliest of the expiry times. A life record always has one."""
     return min(time for time in times if time is not None)
-
-
-def _left(deadline: float) -> float:
-    """The timeout for the next round trip. After the deadline, that round trip fails."""
-    return max(round(deadline - monotonic(), 2), 0.001)
 
 
 def _id_in(key: str) -> str:

@@ -9,7 +9,8 @@
     blocks.py      `with` blocks of threads, which also end after an exception of a signal handler
 
 `ExitHook` runs a coroutine when the process ends. `RenewedLease` renews something with a TTL.
-`GuardedProcess` runs a program that leaves no processes behind.
+`GuardedProcess` runs a program that leaves no processes behind. `Deadline` gives all round trips of
+a call one timeout, and pauses after conflicts.
 
 The names in `__all__` are public. The modules are not. `kvorum.patterns` gets nothing else from the
 inner packages of the client, so a program can write every one of these patterns itself.
@@ -25,6 +26,7 @@ from kvorum._calls.arguments import (
     check_strong_consistency,
     check_timeout,
 )
+from kvorum._calls.deadline import Deadline
 from kvorum._calls.renewed_lease import RenewedLease
 from kvorum._platform.forks import may_fork_unannounced
 from kvorum._platform.greenlets import Mutex
@@ -71,6 +73,7 @@ __all__ = [
     "NO_REVISION",
     "CallingThread",
     "Consistency",
+    "Deadline",
     "Declined",
     "ExitHook",
     "GetOptions",

@@ -60,7 +60,7 @@ from kvorum.errors import (
 )
 from kvorum.kv import KV
 from kvorum.patterns.near_cache import NearCache, NearCacheOptions
-from kvorum.toolkit import StrongConsistency, enter_event_loop, known_evicts
+from kvorum.toolkit import Deadline, StrongConsistency, enter_event_loop, known_evicts
 
 T = TypeVar("T")
 
@@ -232,12 +232,13 @@ class Records(Generic[T]):
         `tags`, a second round trip is necessary.
         """
         known = dict.fromkeys((*map(self._tag, tags), *self._remembered.get(key, ())))
+        deadline = Deadline.of(self._kv, timeout)
         while True:
             reading = self._kv.atomic().get(self._entry(key), type="bytes")
             reading.get(self._lease(key), type="bytes")
             for other in known:
                 reading.get(other, type="bytes")
-            result = await reading.commit(consistency=self._consistency, timeout=timeout)
+            result = await reading.commit(consistency=self._consistency, timeout=deadline.left())
             stored, lease, *others = result.results
             metadata = _Metadata.of(stored)
             needed = self._needed(key, metadata)
@@ -281,11 +282,12 @@ class Records(Generic[T]):
     ) -> Entry[T] | None:
         """Like `peek`, but read the missing copies."""
         await enter_event_loop()
-        stored = await near.get(self._entry(key), type="bytes", timeout=timeout)
+        deadline = Deadline.of(self._kv, timeout)
+        stored = await near.get(self._entry(key), type="bytes", timeout=deadline.left())
         metadata = _Metadata.of(stored)
         found = {}
         if needed := self._needed(key, metadata):
-            reads = (near.get(other, type="bytes", timeout=timeout) for other in needed)
+            reads = (near.get(other, type="bytes", timeout=deadline.left()) for other in needed)
             found = dict(zip(needed, await asyncio.gather(*reads), strict=True))
         is_valid = self._is_valid(stored, metadata, tags, found)
         is_fresh = is_valid and self._is_fresh(key, metadata, found)
@@ -315,7 +317,7 @@ class Records(Generic[T]):
             result = await self._take(plan, seen, token, ()).commit(timeout=timeout)
         revision, generations = result.revision, _generations(plan.tags, result)
         if self._needs_records(plan) and not all(generations.values()):
-            result = await self._capture(plan, _absent(generations), timeout)
+            result = await self._capture(plan, _absent(generations), Deadline.of(self._kv, timeout))
         return Lease(revision, _generations(plan.tags, result), _time_ms(result))
 
     def _take(self, plan: WritePlan, seen: Lookup[T], token: str, absent: Iterable[str]) -> Atomic:
@@ -387,11 +389,12 @@ class Records(Generic[T]):
         writing = self._kv.atomic()
         generations: dict[str, int] = {}
         at_ms = 0
+        deadline = Deadline.of(self._kv, timeout)
         if plan.tags:
             absent: Collection[str] = ()
             if self._is_long(plan):
                 absent = [tag for tag in plan.tags if tag not in self._recorded_tags]
-            read = await self._capture(plan, absent, timeout)
+            read = await self._capture(plan, absent, deadline)
             generations, at_ms = _generations(plan.tags, read), _time_ms(read)
             for tag, generation in generations.items():
                 if self._evicts():  # Its history may already have lost the revision of the read.
@@ -401,7 +404,7 @@ class Records(Generic[T]):
         self._put_entry(writing, plan, value, generations, at_ms).delete(self._lease(plan.key))
         writing.otherwise().delete(self._entry(plan.key)).delete(self._lease(plan.key))
         try:
-            return (await writing.commit(timeout=timeout)).succeeded
+            return (await writing.commit(timeout=deadline.left())).succeeded
         finally:
             self.forget(plan.key, plan.tags)
 
@@ -457,14 +460,14 @@ class Records(Generic[T]):
         return known_evicts(self._kv) is not False
 
     async def _capture(
-        self, plan: WritePlan, absent: Collection[str], timeout: float | None
+        self, plan: WritePlan, absent: Collection[str], deadline: Deadline
     ) -> AtomicResult:
         """Read the tags, and create the records that the entry needs. `absent` is a first guess."""
         while True:
             reading = self._read_tags(self._kv.atomic(), plan.tags, create=absent)
             if absent:
                 self._read_tags(reading.otherwise(), plan.tags)
-            read = await reading.commit(timeout=timeout)
+            read = await reading.commit(timeout=deadline.left())
             if not self._needs_records(plan):
                 return read
             if not (absent := _absent(_generations(plan.tags, read))):

@@ -23,7 +23,7 @@ from kvorum.patterns.flags.local_copy import LocalCopy, log_invalid
 from kvorum.patterns.flags.records import FlagSet, Records
 from kvorum.patterns.flags.rules import Context, Decision, Flag, Reason, Scalar, UserId
 from kvorum.patterns.shared.arguments import check_function, check_type
-from kvorum.toolkit import check_count, check_one_partition, check_timeout
+from kvorum.toolkit import Deadline, check_count, check_one_partition, check_timeout
 
 T = TypeVar("T")
 
@@ -226,7 +226,7 @@ class FeatureFlags:
                 f"users or where: call turn_on({name!r}), or pass percentage=0 if this is intended",
                 stacklevel=2,
             )
-        return await self._put(flag, revision, timeout)
+        return await self._put(flag, revision, Deadline.of(self._kv, timeout))
 
     async def turn_on(self, name: str, *, timeout: float | None = None) -> int:
         """Turn a flag on for all users, and create it if necessary. Return the revision.
@@ -308,7 +308,8 @@ class FeatureFlags:
         key = self._records.key(name)
         check_function("the change", change)
         new = empty = Flag(name, salt=name)
-        async for attempt in self._kv.transaction(timeout=timeout):
+        deadline = Deadline.of(self._kv, timeout)
+        async for attempt in self._kv.transaction(timeout=deadline.left()):
             async with attempt as txn:
                 entry = await txn.get(key, type="bytes")
                 if entry is None and not create:
@@ -318,7 +319,7 @@ class FeatureFlags:
                 if new.name != name:
                     raise InvalidArgument(f"a change cannot rename {name!r} to {new.name!r}")
                 txn.put(key, new.encode(), type="bytes")
-        revision = await self._copy.wait_for_write(attempt.revision or 0, _seconds(timeout))
+        revision = await self._copy.wait_for_write(attempt.revision or 0, deadline.seconds_left)
         return replace(new, revision=revision)
 
     async def delete(
@@ -328,9 +329,10 @@ class FeatureFlags:
         deleting = self._kv.atomic().delete(self._records.key(name))
         if revision is not None:
             deleting.check(self._records.key(name), revision=revision)
-        result = await deleting.commit(timeout=timeout)
+        deadline = Deadline.of(self._kv, timeout)
+        result = await deleting.commit(timeout=deadline.left())
         if result.results[0]:
-            await self._copy.wait_for_write(result.revision, _seconds(timeout))
+            await self._copy.wait_for_write(result.revision, deadline.seconds_left)
         return bool(result.results[0])
 
     async def get(self, name: str, *, timeout: float | None = None) -> Flag | None:
@@ -349,20 +351,22 @@ class FeatureFlags:
         return (await self._records.read(timeout)).flags
 
     async def _switch(self, name: str, timeout: float | None, **fields: Any) -> int:
+        deadline = Deadline.of(self._kv, timeout)
         while True:
-            old = await self.get(name, timeout=timeout) or Flag(name, salt=name)
+            old = await self.get(name, timeout=deadline.left()) or Flag(name, salt=name)
             with suppress(Conflict):  # another client has written the flag
-                return await self._put(replace(old, **fields), old.revision, timeout)
+                return await self._put(replace(old, **fields), old.revision, deadline)
+            await deadline.back_off()
 
-    async def _put(self, flag: Flag, revision: int | None, timeout: float | None) -> int:
+    async def _put(self, flag: Flag, revision: int | None, deadline: Deadline) -> int:
         written = await self._kv.put(
             self._records.key(flag.name),
             flag.encode(),
             revision=revision,
             type="bytes",
-            timeout=timeout,
+            timeout=deadline.left(),
         )
-        return await self._copy.wait_for_write(written, _seconds(timeout))
+        return await self._copy.wait_for_write(written, deadline.seconds_left)
 
     # Opening and closing.
 

@@ -36,6 +36,7 @@ from kvorum.patterns.near_cache.updater import Updater
 from kvorum.toolkit import (
     DECLINED,
     Consistency,
+    Deadline,
     Declined,
     GetOptions,
     Mutex,
@@ -190,30 +191,30 @@ class NearCache:
         if found is not DECLINED:
             return found
         name, codec = self._name(key), self._codec if type is None else codec_of(type)
-        seconds = self._kv.timeout if timeout is None else check_timeout(timeout)
+        deadline = Deadline.of(self._kv, timeout)
         if max_staleness is not None:
             to_milliseconds("max_staleness", max_staleness)
             if consistency not in (None, "stale"):
                 raise InvalidArgument('max_staleness needs the consistency "stale"')
-        if await self._has_parts(seconds):
+        if await self._has_parts(deadline.left()):
             return await self._part(name).get(
                 key,
                 revision=revision,
                 type=codec,
                 consistency=consistency,
                 max_staleness=max_staleness,
-                timeout=seconds,
+                timeout=deadline.left(),
             )
         updater = self._updater_here()
         self._misses += 1
         if updater is not None and self._allows_copy(revision, consistency, max_staleness):
-            return _decode(await updater.read(name, seconds), codec)
+            return _decode(await updater.read(name, deadline.left()), codec)
         # A stale read of the store could be older than a copy that was returned before.
         if consistency is None or consistency == "stale":
             consistency = self._consistency
         with self._forgetting(key):
             return await self._kv.get(
-                key, revision=revision, type=codec, consistency=consistency, timeout=seconds
+                key, revision=revision, type=codec, consistency=consistency, timeout=deadline.left()
             )
 
     def peek(self, key: Key, *, type: ValueType | None = None) -> Entry[Any] | None:

@@ -26,7 +26,7 @@ from kvorum.patterns.queue.layout import DAMAGE, Area, JobPlace, QueueKeys, dama
 from kvorum.patterns.queue.records import JobRecord, check_key
 from kvorum.patterns.queue.reports import JobInfo, JobPage, JobState
 from kvorum.patterns.shared.arguments import check_text
-from kvorum.toolkit import check_limit, check_store
+from kvorum.toolkit import Deadline, check_limit, check_store
 
 T = TypeVar("T")
 
@@ -126,7 +126,8 @@ class Listing(Generic[T]):
     async def job(self, id: str, timeout: float | None) -> JobInfo[T] | None:
         """Read a job, and then all keys that it can have, if it has not changed meanwhile."""
         queue = self._keys
-        while entry := await self._kv.get(queue.jobs + id, type="bytes", timeout=timeout):
+        deadline = Deadline.of(self._kv, timeout)
+        while entry := await self._kv.get(queue.jobs + id, type="bytes", timeout=deadline.left()):
             place = JobRecord.read(entry).place
             # Workers move a job without writing its record, but keep its time and its priority.
             running = f"running:{place.time}:{place.urgency}:"
@@ -134,7 +135,7 @@ class Listing(Generic[T]):
             reading.get(queue.dead + id, type="bytes").get(f"{queue.holds}{place}", type="bytes")
             for records in (queue.places, queue.holds):
                 reading.list(records + running, limit=limits.MAX_RANGE_RECORDS // 2, type="bytes")
-            result = await reading.otherwise().commit(timeout=timeout)
+            result = await reading.otherwise().commit(timeout=deadline.left())
             if not result.succeeded:
                 continue
             dead, delay, places, holds = result.results

@@ -57,7 +57,7 @@ from kvorum.patterns.queue.worker.runners import Handler, runner_factory
 from kvorum.patterns.queue.worker.worker import Worker
 from kvorum.patterns.shared.arguments import check_text, check_type, check_writes
 from kvorum.patterns.shared.stopping import StopFlag, check_stop, stop_or_signals, unless_stopped
-from kvorum.toolkit import check_one_partition, check_partition_of_writes
+from kvorum.toolkit import Deadline, check_one_partition, check_partition_of_writes
 from kvorum.transaction import Transaction
 
 T = TypeVar("T")
@@ -129,14 +129,15 @@ class Queue(Generic[T]):
         the ID is that of the other job. But a running job that puts its own key passes the key on
         to the new job, unless it is a scheduled job.
         """
+        deadline = Deadline.of(self._kv, timeout)
         while True:
             atomic = self._kv.atomic()
             job = self.put_to(atomic, value, delay=delay, at=at, priority=priority, key=key)
             try:
-                await atomic.commit(timeout=timeout)
+                await atomic.commit(timeout=deadline.left())
             except UniqueViolation as error:
                 job = error.owner.removeprefix(self._keys.jobs)
-                if is_caller(job) and await free_key(self._kv, error.owner, timeout):
+                if is_caller(job) and await free_key(self._kv, error.owner, deadline):
                     continue
             return job
 
@@ -191,20 +192,23 @@ class Queue(Generic[T]):
         check_key(key)
         schedule = schedule_of(every, cron, timezone)
         data = encode_value(value, self._codec, key)
-        return await ScheduledJobs(self._kv, self._keys, timeout).put(key, data, schedule)
+        deadline = Deadline.of(self._kv, timeout)
+        return await ScheduledJobs(self._kv, self._keys, deadline).put(key, data, schedule)
 
     async def unschedule(self, key: str, *, timeout: float | None = None) -> bool:
         """End the schedule with this key, and return whether there was one.
 
         An attempt that is running can still finish. No further attempt begins.
         """
-        scheduled = ScheduledJobs(self._kv, self._keys, timeout)
+        deadline = Deadline.of(self._kv, timeout)
+        scheduled = ScheduledJobs(self._kv, self._keys, deadline)
         while True:
             entry, _ = await scheduled.with_key(check_key(key))
             if entry is None or JobRecord.read(entry).schedule is None:
                 return False
             with suppress(Conflict):
                 return await scheduled.end(entry)
+            await deadline.back_off()
 
     async def schedules(self) -> list[JobInfo[T]]:
         """Return the scheduled jobs, sorted by their keys. It reads all jobs that have a key."""
@@ -339,17 +343,19 @@ class Queue(Generic[T]):
         `Conflict` if the job has another `JobInfo.revision`, for example after a retry.
         """
         job = self._keys.jobs + check_text("the ID of a job", id)
+        deadline = Deadline.of(self._kv, timeout)
         while True:
-            entry = await self._kv.get(job, type="bytes", timeout=timeout)
+            entry = await self._kv.get(job, type="bytes", timeout=deadline.left())
             if entry is None:
                 return False
             require_revision(entry, revision)
             with suppress(Conflict):
                 if JobRecord.read(entry).schedule is not None:
-                    return await ScheduledJobs(self._kv, self._keys, timeout).end(entry)
+                    return await ScheduledJobs(self._kv, self._keys, deadline).end(entry)
                 delete_job(deleting := self._kv.atomic(), self._keys, entry)
-                await deleting.commit(timeout=timeout)
+                await deleting.commit(timeout=deadline.left())
                 return True
+            await deadline.back_off()
 
     async def cancel(
         self, id: str, *, revision: int | None = None, timeout: float | None = None
@@ -360,20 +366,22 @@ class Queue(Generic[T]):
         outcome. Raises `InvalidArgument` for a scheduled job. `revision` works as in `delete`.
         """
         job = self._keys.jobs + check_text("the ID of a job", id)
-        while entry := await self._kv.get(job, type="bytes", timeout=timeout):
+        deadline = Deadline.of(self._kv, timeout)
+        while entry := await self._kv.get(job, type="bytes", timeout=deadline.left()):
             require_revision(entry, revision)
             if (record := JobRecord.read(entry)).schedule is not None:
                 raise InvalidArgument(
                     f"the job {id} has a schedule: use unschedule with its key {record.key!r}"
                 )
             with suppress(Conflict):
-                found = await locate(self._kv, self._keys, entry, timeout)
+                found = await locate(self._kv, self._keys, entry, deadline.left())
                 if found.place is None:
                     break
                 found.check(deleting := self._kv.atomic(), self._keys)
                 delete_job(deleting, self._keys, entry)
-                await deleting.commit(timeout=timeout)
+                await deleting.commit(timeout=deadline.left())
                 return True
+            await deadline.back_off()
         return False
 
     async def dead(self) -> AsyncIterator[DeadJob[T]]:
@@ -395,13 +403,14 @@ class Queue(Generic[T]):
         """
         job, dead = self._keys.jobs + check_text("the ID of a job", id), self._keys.dead + id
         reading = self._kv.atomic().get(job, type="bytes").get(dead, type="bytes")
-        entry, mark = (await reading.commit(timeout=timeout)).results
+        deadline = Deadline.of(self._kv, timeout)
+        entry, mark = (await reading.commit(timeout=deadline.left())).results
         if entry is None or mark is None:
             return False
         require_revision(entry, revision)
         retrying = revive(self._kv.atomic(), self._keys, entry, mark)
         try:
-            return (await retrying.otherwise().commit(timeout=timeout)).succeeded
+            return (await retrying.otherwise().commit(timeout=deadline.left())).succeeded
         except UniqueViolation as error:
             raise key_in_use(
                 self._keys, str(text_in(mark)), error.owner, f"the job {id} stays dead"

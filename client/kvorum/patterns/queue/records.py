@@ -23,6 +23,7 @@ from kvorum.patterns.queue.failures import Failure
 from kvorum.patterns.queue.layout import DAMAGE, JobPlace, QueueKeys, damaged
 from kvorum.patterns.queue.schedules import Cron, Every, Schedule
 from kvorum.patterns.shared.arguments import check_type
+from kvorum.toolkit import Deadline
 from kvorum.transaction import Transaction
 
 _MAX_COPY_BYTES: Final = 3 * limits.KIB
@@ -237,9 +238,9 @@ def hold_ttl(delay: timedelta) -> timedelta:
     return max(math.ceil(delay / _MILLISECOND), 1) * _MILLISECOND
 
 
-async def free_key(kv: KV, record: str, timeout: float | None) -> bool:
+async def free_key(kv: KV, record: str, deadline: Deadline) -> bool:
     """Take the key away from a running job. False if the job needs it for its schedule."""
-    entry = await kv.get(record, type="bytes", timeout=timeout)
+    entry = await kv.get(record, type="bytes", timeout=deadline.left())
     if entry is None:
         return True
     job = JobRecord.read(entry)
@@ -248,7 +249,7 @@ async def free_key(kv: KV, record: str, timeout: float | None) -> bool:
     # A running place has no copy that would have to change too.
     freeing = kv.atomic().check(record, revision=entry.revision)
     freeing.put(record, job.value, metadata=replace(job, key=None).metadata(), type="bytes")
-    await freeing.otherwise().commit(timeout=timeout)
+    await freeing.otherwise().commit(timeout=deadline.left())
     return True
 
 

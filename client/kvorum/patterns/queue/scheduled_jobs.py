@@ -31,15 +31,16 @@ from kvorum.patterns.queue.records import (
     write_job,
 )
 from kvorum.patterns.queue.schedules import Schedule
+from kvorum.toolkit import Deadline
 
 
 class ScheduledJobs:
-    """The scheduled jobs of one queue."""
+    """The scheduled jobs of one queue. An object serves one call."""
 
-    def __init__(self, kv: KV, queue_keys: QueueKeys, timeout: float | None = None) -> None:
+    def __init__(self, kv: KV, queue_keys: QueueKeys, deadline: Deadline) -> None:
         self._kv = kv
         self._keys = queue_keys
-        self._timeout = timeout
+        self._deadline = deadline
 
     async def put(self, key: str, value: bytes, schedule: Schedule) -> str:
         """Add or replace the job with this key, and return its ID."""
@@ -51,7 +52,7 @@ class ScheduledJobs:
                     place = JobPlace("later", urgency(0), keys.time(due), 0, new_id())
                     job = JobRecord(value, place, key, schedule)
                     write_job(adding, self._keys, job, delay=due - now)
-                    await adding.commit(timeout=self._timeout)
+                    await adding.commit(timeout=self._deadline.left())
                     return place.job
                 if JobRecord.read(entry).schedule is None:
                     break
@@ -61,12 +62,13 @@ class ScheduledJobs:
                 if not is_known or (found.replacement and found.place):
                     await self._change(found, value, schedule, found.at)
                 return known.place.job
+            await self._deadline.back_off()
         raise key_in_use(self._keys, key, entry.key, "nothing was scheduled")
 
     async def with_key(self, key: str) -> tuple[Entry[bytes] | None, datetime]:
         """Return the record of the job with this key, and the time of the store."""
         page = await self._kv.list(
-            index=self._keys.index, value=key, limit=1, type="bytes", timeout=self._timeout
+            index=self._keys.index, value=key, limit=1, type="bytes", timeout=self._deadline.left()
         )
         assert page.at is not None  # noqa: S101 - only pages of transactions have no time
         return next(iter(page), None), page.at
@@ -77,7 +79,7 @@ class ScheduledJobs:
         Return False if it was ended before. Raises `Conflict` if the job has changed in the
         meantime.
         """
-        found = await locate(self._kv, self._keys, entry, self._timeout)
+        found = await locate(self._kv, self._keys, entry, self._deadline.left())
         await self._change(found, b"", None, found.at)
         return JobRecord.read(found.replacement or entry).schedule is not None
 
@@ -87,12 +89,14 @@ class ScheduledJobs:
         This does nothing if the job has none, if it is running, or if another process is faster.
         """
         key = self._keys.replacements + job
-        page = await self._kv.list(key, limit=1, type="bytes", timeout=self._timeout)
+        page = await self._kv.list(key, limit=1, type="bytes", timeout=self._deadline.left())
         if not page.entries or page.entries[0].key != key or page.at is None:
             return
-        entry = await self._kv.get(self._keys.jobs + job, type="bytes", timeout=self._timeout)
+        entry = await self._kv.get(
+            self._keys.jobs + job, type="bytes", timeout=self._deadline.left()
+        )
         if entry is None:  # A version without replacements has deleted the job.
-            await self._kv.delete(key, timeout=self._timeout)
+            await self._kv.delete(key, timeout=self._deadline.left())
             return
         try:
             found = await self._locate(entry, page.at)
@@ -111,7 +115,7 @@ class ScheduledJobs:
 
         `locate` knows only the time of the last write. In an idle store, it can be hours old.
         """
-        found = await locate(self._kv, self._keys, entry, self._timeout)
+        found = await locate(self._kv, self._keys, entry, self._deadline.left())
         return replace(found, at=max(found.at, now))
 
     async def _change(
@@ -131,7 +135,7 @@ class ScheduledJobs:
             waiting = replace(job, value=value, place=found.place)
             self._reschedule(changing, found, waiting, schedule, since)
             changing.delete(replacement)
-        await changing.commit(timeout=self._timeout)
+        await changing.commit(timeout=self._deadline.left())
 
     def _reschedule(
         self, atomic: Atomic, found: Located, job: JobRecord, schedule: Schedule, since: datetime

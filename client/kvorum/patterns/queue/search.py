@@ -25,7 +25,7 @@ from kvorum.patterns.queue.layout import JobPlace, QueueKeys, Window
 from kvorum.patterns.queue.scheduled_jobs import ScheduledJobs
 from kvorum.patterns.queue.slots import Slots
 from kvorum.patterns.queue.taken_job import TakenJob
-from kvorum.toolkit import check_open
+from kvorum.toolkit import Deadline, check_open
 from kvorum.watching import Changes, Watch
 
 _FRESH_SECONDS: Final = 1.0
@@ -175,7 +175,8 @@ class Search:
             return
         window = await self._read_in_order()
         for job in window.replaced:
-            await ScheduledJobs(self._kv, self._keys).apply_replacement(job)
+            deadline = Deadline(self._kv.timeout)
+            await ScheduledJobs(self._kv, self._keys, deadline).apply_replacement(job)
         if await self._wait_after_outage(window) or window.replaced:
             window = await self._read_in_order()
         self._free, self._revision = window.first(), window.revision

@@ -35,7 +35,7 @@ from kvorum.patterns.queue.records import JobRecord, hold_ttl, write_job
 from kvorum.patterns.queue.scheduled_jobs import ScheduledJobs
 from kvorum.patterns.shared.leases import AtomicT
 from kvorum.patterns.shared.stopping import StopFlag
-from kvorum.toolkit import check_open
+from kvorum.toolkit import Deadline, check_open
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 
@@ -183,7 +183,7 @@ class TakenJob:
                 place = self._planned[0]  # The TTL has only counted from the commit.
                 ttl = hold_ttl(keys.parse_time(place.time) - self._now())
                 await self.kv.touch(f"{self._keys.holds}{place}", ttl, timeout=_RELEASE_SECONDS)
-            scheduled = ScheduledJobs(self.kv, self._keys, _RELEASE_SECONDS)
+            scheduled = ScheduledJobs(self.kv, self._keys, Deadline(_RELEASE_SECONDS))
             await scheduled.apply_replacement(self._place.job)
 
     async def release(self) -> None:

@@ -31,9 +31,7 @@ class SessionStore:
     by log time. The store contains no tokens, and neither do errors and reprs.
 
     Cost in round trips: `create`, `get` and `destroy` 1; `refresh` 1, or 2 if it writes; `update`,
-    `rotate` and `of_user` 2; `destroy_all` 2 for each 100 sessions. `timeout` applies to each round
-    trip in `refresh`, `rotate`, `destroy_one`, `destroy_all`, `of_user` and `create` with
-    `replaces`, and otherwise to the whole call.
+    `rotate` and `of_user` 2; `destroy_all` 2 for each 100 sessions.
 
     `ttl` is the idle time: how long a session lives without a refresh. `lifetime` is its maximum
     age. Both are in seconds, or timedeltas. Existing sessions keep their idle time, but a shorter
