@@ -132,6 +132,9 @@ def test_deletions_are_those_in_the_history(tmp_path: Path) -> None:
     assert single.endswith("  1  a2")
     assert (several.split()[0], several.endswith('  2  "a 4" to a3')) == (str(revision), True)
     assert store("deletions", "a", "--at-least", "2").out.splitlines() == [several]
+    none = store("deletions", "a", "--at-least", "3")
+    assert (none.status, "backup" in none.err) == (1, False)
+    assert "keys in smaller deletions: 3;" in none.err
 
 
 def test_a_newer_owner_of_a_unique_value_keeps_it(place, tmp_path: Path) -> None:

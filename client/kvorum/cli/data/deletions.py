@@ -40,19 +40,25 @@ def deletions(
     history has no such deletion.
     """
 
-    async def print_all(kv: "KV") -> bool:
-        stores, is_found = await kv.partitions(), False
+    async def print_all(kv: "KV") -> tuple[bool, int]:
+        stores, is_found, left_out = await kv.partitions(), False, 0
         for number, store in enumerate(stores):
             async for deleted in _read(store, prefix):
                 if len(deleted.changes) >= at_least:
                     show = _as_json if as_json else _as_line
                     console.write(show(deleted, number if len(stores) > 1 else None))
                     is_found = True
-        return is_found
+                else:
+                    left_out += len(deleted.changes)
+        return is_found, left_out
 
-    if not with_store(target, namespace, timeout, print_all):
+    is_found, left_out = with_store(target, namespace, timeout, print_all)
+    if left_out:
+        console.hint(f"keys in smaller deletions: {left_out:,}; omit --at-least to see them")
+    elif not is_found:
         console.hint("the history has no such deletion; older ones need a backup")
         entry_view.hint_if_pattern(prefix)
+    if not is_found:
         raise typer.Exit(FAILED)
     if not as_json:
         console.hint(
