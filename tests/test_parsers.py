@@ -18,6 +18,7 @@ from kvorum.cli.data.importing.reader import Options, Reader
 from kvorum.errors import Compacted, FutureRevision, InvalidArgument, InvalidCursor, InvalidTarget
 from kvorum.json_lines import records
 from kvorum_node.machine import Machine, cursor
+from kvorum_node.machine.steps import always
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage.memory import MemoryEngine
 from kvorumpb.v1.kv_pb2 import ListRequest, ListResponse
@@ -112,7 +113,7 @@ def listed(token: str) -> ListResponse:
     response = ListResponse()
     request = ListRequest(prefix=b"k", page_size=1, snapshot=True, page_token=token)
     listing = MACHINE.begin_list(request, response)
-    while not listing.step():
+    while not listing.step(always):
         pass
     return response
 

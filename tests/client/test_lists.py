@@ -15,8 +15,10 @@ import kvorum
 from kvorum import KV, Entry, InvalidArgument, limits
 from kvorum.entry import instant
 from kvorum_node.machine import Listing
+from kvorum_node.machine.steps import after
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.eventually import eventually
+from tests.support.node.node_group import NodeGroup
 
 
 async def test_wrong_lists_by_index(store: KV) -> None:
@@ -52,9 +54,9 @@ async def test_a_count_does_not_hold_up_other_calls(
     monkeypatch.setattr("kvorum_node.storage.rocks.scan.COUNTED_ROWS", 1)
     step, steps, may_end = Listing.step, itertools.count(), threading.Event()
 
-    def slow_step(listing: Listing) -> bool:
+    def slow_step(listing: Listing, _: object) -> bool:
         """After ten steps, the count makes no progress until the other calls are answered."""
-        return (next(steps) < 10 or may_end.wait(0.0005)) and step(listing)
+        return (next(steps) < 10 or may_end.wait(0.0005)) and step(listing, after(100))
 
     monkeypatch.setattr(Listing, "step", slow_step)
     async with kvorum.open(place if place == "memory:" else tmp_path / place) as kv:
@@ -65,6 +67,21 @@ async def test_a_count_does_not_hold_up_other_calls(
         assert not counting.done()
         may_end.set()
         assert (await counting).count in (2000, 2001)
+
+
+@pytest.mark.slow
+async def test_a_count_beyond_the_time_limit_of_a_node_is_not_retried(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with (
+        NodeGroup(1) as group,
+        kvorum.open(f"kvorum://{(await group.leader()).address}") as kv,
+    ):
+        monkeypatch.setattr(limits, "MAX_CALL_TIMEOUT_MS", 500)
+        monkeypatch.setattr(Listing, "step", lambda *_: False)
+        with pytest.raises(kvorum.DeadlineExceeded, match=r"at most 0\.5 s: count or") as raised:
+            await kv.list(count=True)
+        assert raised.value.metadata["limit"] == "MAX_CALL_TIMEOUT_MS"
 
 
 async def test_closing_ends_a_count(monkeypatch: pytest.MonkeyPatch) -> None:

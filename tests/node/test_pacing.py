@@ -14,17 +14,20 @@ from kvorum import limits
 from kvorum.errors import DeadlineExceeded
 from kvorum_node import pacing, validation
 from kvorum_node.embedded import EmbeddedNode
-from kvorum_node.machine import listing
 from kvorum_node.machine.tables import Table
 from kvorum_node.storage import memory
 from kvorum_node.watches import stream
 from kvorum_node.watches.watch import Watch
 from kvorumpb.v1.command_pb2 import (
     Check,
+    Command,
+    CommandBatch,
+    Compaction,
     DeleteRangeOperation,
     KeyRange,
     ListOperation,
     Operation,
+    Sweep,
 )
 from kvorumpb.v1.kv_pb2 import STALE, Call, IndexSelection, ListRequest, Reply, TxnRequest
 from kvorumpb.v1.watch_pb2 import BeginWatch, WatchRequest
@@ -60,9 +63,8 @@ class Store:
     async def in_small_steps(self, work: Awaitable[T]) -> T:
         """Check that the work is much in total, but little in each iteration."""
         self._monkeypatch.setattr(pacing, "SLICE_SECONDS", 0.0)
-        self._monkeypatch.setattr(listing, "SLICE_RECORDS", 3)
         self._monkeypatch.setattr("kvorum_node.storage.engine.COUNTED_ROWS", 3)
-        self._monkeypatch.setattr("kvorum_node.machine.counting.STEP_ROWS", 3)
+        self._monkeypatch.setattr("kvorum_node.machine.past.TURN_EVENTS", 3)
         for owner, names in (
             (Table, ("get", "put", "scan")),
             (memory._Scan, ("__next__",)),
@@ -130,6 +132,9 @@ REQUESTS = {
     "page at a revision": [Call(list=ListRequest(revision=1, reverse=True))],
     "page of an index": [Call(list=ListRequest(index=IndexSelection(index="i")))],
     "count": [Call(list=ListRequest(page_size=1, count=True))],
+    "count by index": [
+        Call(list=ListRequest(index=IndexSelection(index="i"), page_size=1, count=True))
+    ],
     "many pages": [Call(list=ListRequest(page_size=10))] * 20,
     "many stale pages": [Call(list=ListRequest(page_size=10, consistency=STALE))] * 20,
     "many transactions": [txn(*map(get, KEYS[:10]))] * 20,
@@ -141,6 +146,20 @@ REQUESTS = {
 @pytest.mark.parametrize("name", REQUESTS)
 async def test_requests_run_in_small_steps(store: Store, name: str) -> None:
     await store.in_small_steps(store.ask(*REQUESTS[name]))
+
+
+@pytest.mark.parametrize(
+    "command",
+    [Command(sweep=Sweep(limit=MANY)), Command(compaction=Compaction(revision=2, limit=MANY))],
+    ids=["sweep", "trimming"],
+)
+async def test_housekeeping_runs_in_small_steps(store: Store, command: Command) -> None:
+    async def submit() -> None:
+        batch = CommandBatch(commands=[command]).SerializeToString()
+        deadline = asyncio.get_running_loop().time() + 60
+        await store.node.replica.group.submit(batch, 1, deadline=deadline)
+
+    await store.in_small_steps(submit())
 
 
 async def test_calls_of_many_messages_share_a_slice_and_keep_their_order(store: Store) -> None:

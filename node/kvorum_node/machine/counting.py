@@ -22,14 +22,16 @@ from typing import Final, NamedTuple
 
 from kvorum_node.machine import history, records
 from kvorum_node.machine.cursor import ReadPoint
-from kvorum_node.machine.past import PastRange, Span
+from kvorum_node.machine.past import ResumableScan, Span
 from kvorum_node.machine.steps import Steps
 from kvorum_node.machine.tables import Tables
 from kvorum_node.storage import layout
 from kvorum_node.storage.layout import EventKind, ExpiryKind
 
-STEP_ROWS: Final = 250
-"""The events or records that one step reads."""
+STEP_KEYS: Final = 16
+"""The adjacent keys that one step looks at."""
+SPARE_ROWS: Final = 250
+"""A correction may read this many more rows than the range has keys."""
 
 MIN_REMEMBERED_KEYS: Final = 1_000
 """Smaller counts are cheap, and would only displace the large ones."""
@@ -103,12 +105,10 @@ def _stored(current_view: Callable[[], View], span: Span, revision: int) -> Step
         count += some
         yield
     try:
-        if view.revision - revision > count + STEP_ROWS:
+        if view.revision - revision > count + SPARE_ROWS:
             raise _TooManyRows  # noqa: TRY301 - the same as if the events had been read
         for row in _limited(events, count):
-            if row is None:
-                yield
-                continue
+            yield
             kind, _, key = layout.decode_event(row[1])
             if not span.covers(key):
                 continue
@@ -144,15 +144,11 @@ def _expired(
     events, expiry = _events_after(view, at.revision), view.tables.expiry
     due = expiry.scan(expiry.horizon.first_row, layout.expiry_bound(at.log_time_ms + 1))
     for row in _limited(due, stored):
-        if row is None:
-            yield
-            continue
+        yield
         _, expiring, key = layout.split_expiry_key(row[0])
         count += expiring is ExpiryKind.RECORD and span.covers(key)
     for row in _limited(events, stored):
-        if row is None:
-            yield
-            continue
+        yield
         kind, _, key = layout.decode_event(row[1])
         if kind is EventKind.EXPIRE and span.covers(key):
             record = records.parse(key, _before(current_view(), key, row[0]))
@@ -161,16 +157,17 @@ def _expired(
 
 
 def _one_by_one(current_view: Callable[[], View], span: Span, at: ReadPoint) -> Steps[int]:
-    """Look at each key of the range. Each step has its own scan, as past.py requires."""
-    past, last, count = PastRange(span, at.revision), None, 0
+    """Look at each key of the range."""
+    scan, last, count = ResumableScan(span, at.revision), None, 0
     while True:
-        rows = list(islice(past.scan(current_view().tables, last), STEP_ROWS))
+        view = current_view()
+        rows = list(islice(scan.resume(view.tables, view.revision, last), STEP_KEYS))
         for key, data in rows:
             if data and at.log_time_ms:
                 count += not 0 < records.parse(key, data).expire_time_ms <= at.log_time_ms
             elif data:
                 count += 1
-        if len(rows) < STEP_ROWS:
+        if len(rows) < STEP_KEYS:
             return count
         last = rows[-1][0]
         yield
@@ -188,16 +185,9 @@ def _before(view: View, key: bytes, history_key: bytes) -> bytes:
     return view.tables.keys.get(layout.version_key(key, revision)) or b""
 
 
-def _limited(
-    rows: Iterator[tuple[bytes, bytes]], keys: int
-) -> Iterator[tuple[bytes, bytes] | None]:
-    """Yield the rows, and None after each step.
-
-    Raises _TooManyRows if there are more rows than about one for each key of the range.
-    """
+def _limited(rows: Iterator[tuple[bytes, bytes]], keys: int) -> Iterator[tuple[bytes, bytes]]:
+    """Raises _TooManyRows if there are more rows than about one for each key of the range."""
     for count, row in enumerate(rows, start=1):
-        if count > keys + STEP_ROWS:
+        if count > keys + SPARE_ROWS:
             raise _TooManyRows
         yield row
-        if count % STEP_ROWS == 0:
-            yield None

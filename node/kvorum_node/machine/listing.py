@@ -9,14 +9,14 @@ A listing reads one revision: that of the request, that of the first page of a s
 current one. It can therefore be split into steps, with other entries applied in between. This is
 necessary because `count` reads all keys, and because any number of expired records may have to be
 skipped. An index has no history, so the listing uses an iterator on the entries at its start
-instead.
+instead. Each record can cost a read from the disk, so a step can end after each one.
 
 A requested revision is read at the log time of its write. All pages of a snapshot use the log time
 of the first page, so that no record expires between two pages.
 """
 
 from collections.abc import Callable, Container, Iterator
-from typing import Final, Protocol, assert_never
+from typing import Final, Protocol, TypeAlias, assert_never
 
 from kvorum import limits
 from kvorum.errors import InvalidCursor
@@ -24,22 +24,21 @@ from kvorum_node.machine import cursor, history, records
 from kvorum_node.machine.counting import Counts, View
 from kvorum_node.machine.cursor import Cursor, Position, ReadPoint, Selection
 from kvorum_node.machine.overdue import NeedsLogTime, Overdue
-from kvorum_node.machine.past import PastRange, Span
-from kvorum_node.machine.steps import Steps, advance, always
+from kvorum_node.machine.past import ResumableScan, Span
+from kvorum_node.machine.steps import Steps, advance
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage import layout
 from kvorum_node.storage.engine import REPLACE_NODE, damage_error
 from kvorumpb.v1.command_pb2 import Record
 from kvorumpb.v1.kv_pb2 import IndexSelection, ListRequest, ListResponse
 
-SLICE_RECORDS: Final = 250
-SLICE_BYTES: Final = 1024 * 1024
-"""A step ends after this many records or bytes: a few milliseconds."""
-
 _RECORD_FRAME_BYTES: Final = 16
 """The overhead of a record in a page: tags and lengths, including those of its index value."""
 _PAGE_FRAME_BYTES: Final = 32 * limits.KIB
 """The overhead of a page: the cursor, which contains a key and an index value."""
+
+_Rows: TypeAlias = Iterator[tuple[Position, Record] | None]
+"""None stands for a skipped key, after which the caller can pause."""
 
 
 class Listing:
@@ -47,7 +46,7 @@ class Listing:
 
     Example:
 
-        while not listing.step():
+        while not listing.step(begin_slice()):
             await asyncio.sleep(0)
     """
 
@@ -79,10 +78,10 @@ class Listing:
         self._page_is_complete = request.HasField("touched_after")  # It returns no records.
         self._page_bytes = _PAGE_FRAME_BYTES
         self._is_first_page = last is None
-        self._counting: Steps[int] | None = None
+        self._counting: Steps[int] | _Index | None = None
+        self._counted = 0
         if request.count and selection.index:
-            entries = _Index(view, selection, self._read_point, None, may_read)
-            self._counting = _count_entries(entries, current_view)
+            self._counting = _Index(view, selection, self._read_point, None, may_read)
         elif request.count:
             span = Span(selection.start, selection.end)
             self._counting = counts.count(current_view, span, self._read_point)
@@ -98,8 +97,8 @@ class Listing:
         """Whether the request is for the current revision."""
         return not (self._request.revision or self._selection.snapshot)
 
-    def step(self) -> bool:
-        """Do a part of the work. Returns True once the response is complete.
+    def step(self, must_pause: Callable[[], bool]) -> bool:
+        """Work until `must_pause` returns True. Returns True once the response is complete.
 
         Raises Compacted if the revision has been compacted since the last step. If `is_of_newest`,
         the caller can start a new listing. Raises NeedsLogTime at an overdue record.
@@ -107,7 +106,7 @@ class Listing:
         view = self._current_view()
         history.require_readable(self._read_point.revision, view.oldest_revision, view.revision)
         if not self._page_is_complete:
-            self._page_is_complete = self._fill(view, _Budget())
+            self._page_is_complete = self._fill(view, must_pause)
             if not self._page_is_complete:
                 return False
         if self._counting is None:
@@ -115,16 +114,33 @@ class Listing:
         response = self._response
         if self._is_first_page and not response.next_page_token:
             response.count = len(response.records)
-        elif (count := advance(self._counting, always)) is not None:
+        elif (count := self._count(self._counting, view, must_pause)) is not None:
             response.count = count
         return response.HasField("count")
 
-    def _fill(self, view: View, budget: "_Budget") -> bool:
+    def _count(
+        self, counting: "Steps[int] | _Index", view: View, must_pause: Callable[[], bool]
+    ) -> int | None:
+        """The count, or None after a pause."""
+        if not isinstance(counting, _Index):
+            return advance(counting, must_pause)
+        for row in counting.rows(view):  # Only the records tell which entries have expired.
+            self._counted += row is not None
+            if must_pause():
+                return None
+        return self._counted
+
+    def _fill(self, view: View, must_pause: Callable[[], bool]) -> bool:
         """Add records to the page. Returns False if the step ends before the page is complete."""
         request, response = self._request, self._response
         page, values = response.records, response.index_values
         maximum_records = request.page_size or limits.DEFAULT_PAGE_RECORDS
-        for position, record in self._page.rows(view, budget):
+        for row in self._page.rows(view):
+            if row is None:
+                if must_pause():
+                    return False
+                continue
+            position, record = row
             if position.key in self._overdue:
                 raise NeedsLogTime
             if request.keys_only:
@@ -140,70 +156,35 @@ class Listing:
             page.append(added)
             if self._selection.index:
                 values.append(position.value)
-            budget.take(record)
-            if budget.is_spent:
-                break
-        return self._page.is_complete
-
-
-class _Budget:
-    """The records and bytes that a step may still read."""
-
-    def __init__(self) -> None:
-        self._records = SLICE_RECORDS
-        self._bytes = SLICE_BYTES
-
-    def take(self, record: Record | None) -> None:
-        """Subtract a record. None stands for a key that had no record."""
-        self._records -= 1
-        if record is not None:
-            self._bytes -= len(record.value)
-
-    @property
-    def is_spent(self) -> bool:
-        return self._records <= 0 or self._bytes <= 0
+            if must_pause():
+                return False
+        return True
 
 
 class _Walk(Protocol):
     """The records of a selection, read in steps."""
 
-    is_complete: bool
-
-    def rows(self, view: View, budget: _Budget) -> Iterator[tuple[Position, Record]]:
-        """Continue after the last returned record.
-
-        Ends with `is_complete` set at the end of the selection, or without it when the budget is
-        spent. The caller subtracts the returned records from the budget.
-        """
+    def rows(self, view: View) -> _Rows:
+        """Continue after the last returned row."""
 
 
 class _Keys:
     """Reads a range of keys."""
 
     def __init__(self, selection: Selection, read_point: ReadPoint, last: Position | None) -> None:
-        self.is_complete = False
-        self._span, self._reverse = Span(selection.start, selection.end), selection.reverse
-        self._past = PastRange(self._span, read_point.revision, reverse=self._reverse)
+        span = Span(selection.start, selection.end)
+        self._scan = ResumableScan(span, read_point.revision, reverse=selection.reverse)
         self._read_point = read_point
         self._last = None if last is None else last.key
 
-    def rows(self, view: View, budget: _Budget) -> Iterator[tuple[Position, Record]]:
-        last, reverse = self._last, self._reverse
-        if view.revision == self._read_point.revision:
-            span = self._span if last is None else self._span.after(last, reverse=reverse)
-            held = view.tables.data.scan(*span, reverse=reverse)
-        else:
-            held = self._past.scan(view.tables, last)
-        for key, data in held:
+    def rows(self, view: View) -> _Rows:
+        for key, data in self._scan.resume(view.tables, view.revision, self._last):
             self._last = key
             record = records.read(key, data) if data else None
-            if record is not None and not _has_expired(record, self._read_point):
+            if record is None or _has_expired(record, self._read_point):
+                yield None
+            else:
                 yield Position(key), record
-                continue
-            budget.take(record)
-            if budget.is_spent:
-                return
-        self.is_complete = True
 
 
 class _Index:
@@ -217,7 +198,6 @@ class _Index:
         last: Position | None,
         may_read: Callable[[bytes], bool],
     ) -> None:
-        self.is_complete = False
         self._may_read = may_read
         self._name = selection.index
         self._read_point = read_point
@@ -227,7 +207,7 @@ class _Index:
             start, end = (start, position) if selection.reverse else (position + b"\0", end)
         self._entries = view.tables.index.scan(start, end, reverse=selection.reverse)
 
-    def rows(self, view: View, budget: _Budget) -> Iterator[tuple[Position, Record]]:
+    def rows(self, view: View) -> _Rows:
         for stored, _ in self._entries:
             value, key = layout.split_index_key(stored, self._name)
             record = history.record_at(
@@ -240,26 +220,8 @@ class _Index:
                 )
             if self._may_read(key) and not _has_expired(record, self._read_point):
                 yield Position(key, value), record
-                continue
-            budget.take(record)
-            if budget.is_spent:
-                return
-        self.is_complete = True
-
-
-def _count_entries(entries: _Index, current_view: Callable[[], View]) -> Steps[int]:
-    """Count by index. Only the records tell which entries have expired."""
-    count = 0
-    while True:
-        budget = _Budget()
-        for _, record in entries.rows(current_view(), budget):
-            count += 1
-            budget.take(record)
-            if budget.is_spent:
-                break
-        if entries.is_complete:
-            return count
-        yield
+            else:
+                yield None
 
 
 def _begin(

@@ -345,9 +345,7 @@ class Machine:
     def list(self, request: ListRequest) -> ListResponse:
         """A page of records. The request must have passed validate_list. Raises like begin_list."""
         response = ListResponse()
-        listing = self.begin_list(request, response)
-        while not listing.step():
-            pass
+        self.begin_list(request, response).step(never)
         return response
 
     def begin_list(
@@ -385,9 +383,11 @@ class Machine:
             response.touches.CopyFrom(touches)
         return listing
 
-    def list_sizes(self, request: ListRequest, response: ListResponse) -> None:
+    def list_sizes(
+        self, request: ListRequest, response: ListResponse, must_pause: Callable[[], bool] = never
+    ) -> None:
         """Answer a request with `sizes`, in one step. Raises InvalidCursor."""
-        list_sizes(self._tables, request, response)
+        list_sizes(self._tables, request, response, must_pause)
 
     # Time. These methods are cheap if no record expires.
 

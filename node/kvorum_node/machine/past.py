@@ -70,7 +70,7 @@ class PastRange:
     def scan(
         self, tables: Tables, after: bytes | None = None, *, only_by_key: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        """The keys with their stored records. The tables must not change during the scan.
+        """The keys with their stored records.
 
         Some keys that did not exist at the revision are returned with an empty record, so that the
         caller can pause.
@@ -110,6 +110,36 @@ class PastRange:
                 insort(self._changed, key)
             self._next_event = row + b"\0"
         return len(events) < TURN_EVENTS
+
+
+class ResumableScan:
+    """A scan at one revision, which may pause for as long as the revision is readable.
+
+    It keeps its iterators during a pause. New ones would pass the same tombstones again, which can
+    take the whole next slice. Later entries do not change the result: the iterator on DATA does not
+    see them, and their rows in KEYS have the records that this iterator sees.
+    """
+
+    def __init__(self, span: Span, revision: int, *, reverse: bool = False) -> None:
+        self._span = span
+        self._revision = revision
+        self._reverse = reverse
+        self._past = PastRange(span, revision, reverse=reverse)
+        self._tables: Tables | None = None
+        self._rows: Iterator[tuple[bytes, bytes]] = iter(())
+
+    def resume(
+        self, tables: Tables, newest: int, last: bytes | None
+    ) -> Iterator[tuple[bytes, bytes]]:
+        """Like `PastRange.scan`. `last` is the last key that the caller has taken."""
+        if tables is not self._tables:  # A snapshot may have replaced the state.
+            self._tables, reverse = tables, self._reverse
+            if newest == self._revision:
+                span = self._span if last is None else self._span.after(last, reverse=reverse)
+                self._rows = tables.data.scan(*span, reverse=reverse)
+            else:
+                self._rows = self._past.scan(tables, last)
+        return self._rows
 
 
 def _merged(

@@ -1,26 +1,30 @@
 """Pages with the sizes of keys, from which a client finds out what uses the space.
 
-A page is as small as one step of a list, and the node keeps nothing between two pages. A page reads
+A page ends where a list would pause, and the node keeps nothing between two pages. A page reads
 one table. If it merged several, each page would pass the tombstones of an emptied table again.
 """
 
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
 from kvorum.errors import InvalidCursor
-from kvorum.limits import KIB
+from kvorum.limits import KIB, MIB
 from kvorum_node.machine import records
-from kvorum_node.machine.listing import SLICE_BYTES, SLICE_RECORDS
 from kvorum_node.machine.tables import Tables
 from kvorum_node.machine.usage import size_of
 from kvorum_node.storage import layout
 from kvorumpb.v1.kv_pb2 import KeySize, ListRequest, ListResponse
 
+_PAGE_ROWS: Final = 250
+_PAGE_READ_BYTES: Final = MIB
 _PAGE_KEY_BYTES: Final = 32 * KIB
 """Limits the memory of the client, which holds a page of each table of each partition."""
 
 
-def list_sizes(tables: Tables, request: ListRequest, page: ListResponse) -> None:
+def list_sizes(
+    tables: Tables, request: ListRequest, page: ListResponse, must_pause: Callable[[], bool]
+) -> None:
     """Fill the page for a request with `sizes`. Raises InvalidCursor or StorageError."""
     start, end = request.prefix, layout.prefix_end(request.prefix)
     table = tables.limits if request.sizes == KeySize.RATE_LIMITS else tables.data
@@ -35,9 +39,10 @@ def list_sizes(tables: Tables, request: ListRequest, page: ListResponse) -> None
         page.sizes.add(key=key, size_bytes=size, is_creation=not data)
         read_bytes, key_bytes = read_bytes + size, key_bytes + len(key)
         if (
-            len(page.sizes) == SLICE_RECORDS
-            or read_bytes > SLICE_BYTES
+            len(page.sizes) == _PAGE_ROWS
+            or read_bytes > _PAGE_READ_BYTES
             or key_bytes > _PAGE_KEY_BYTES
+            or must_pause()
         ):
             page.next_page_token = (row + b"\0").hex()
             return

@@ -7,6 +7,7 @@ A pause never changes a result.
 """
 
 from collections.abc import Callable, Generator
+from itertools import count
 from typing import TypeAlias, TypeVar, cast
 
 T = TypeVar("T")
@@ -21,6 +22,12 @@ def never() -> bool:
 
 def always() -> bool:
     return True
+
+
+def after(steps: int) -> Callable[[], bool]:
+    """A `must_pause` that counts steps instead of time."""
+    taken = count(1)
+    return lambda: next(taken) >= steps
 
 
 def advance(steps: Steps[T], must_pause: Callable[[], bool]) -> T | None:

@@ -26,7 +26,7 @@ from typing import Final, TypeVar
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum.errors import KvorumError
 from kvorum_node.group.group import Group
-from kvorum_node.machine.listing import SLICE_RECORDS
+from kvorum_node.machine.steps import after
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.translation import validated_read
 from kvorumpb.v1.command_pb2 import Record
@@ -45,6 +45,9 @@ _TORN: Final = (AssertionError, AttributeError, LookupError, RuntimeError, TypeE
 """What a read can raise if another thread changes or closes the state under it."""
 
 _request_of: Final = Call.WhichOneof  # Looking up a method of a message is slow.
+
+MAX_RECORDS: Final = 250
+"""A direct read cannot pause, so the event loop executes larger ones."""
 
 
 class DirectReads:
@@ -137,7 +140,7 @@ class DirectReads:
 
     def _list(self, call: Call) -> Reply | Declined:
         request = call.list
-        if request.count or request.HasField("touched_after") or request.page_size > SLICE_RECORDS:
+        if request.count or request.HasField("touched_after") or request.page_size > MAX_RECORDS:
             return DECLINED
         if request.sizes or not self._admit(call, "list"):
             return DECLINED
@@ -145,7 +148,7 @@ class DirectReads:
         page, mine = reply.list, object()
         try:
             self._listing.add(mine)
-            if self._closed or not machine.begin_list(request, page).step():
+            if self._closed or not machine.begin_list(request, page).step(after(MAX_RECORDS)):
                 return DECLINED
         finally:
             self._listing.discard(mine)
@@ -158,7 +161,7 @@ class DirectReads:
     def _transact(self, call: Call) -> Reply | Declined:
         transaction = call.txn.transaction
         operations = transaction.operations
-        if transaction.checks or len(operations) > SLICE_RECORDS:
+        if transaction.checks or len(operations) > MAX_RECORDS:
             return DECLINED
         if not all(operation.HasField("get") for operation in operations[:]):
             return DECLINED

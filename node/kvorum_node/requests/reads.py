@@ -4,12 +4,15 @@ A read that is not complete after one slice (pacing.py) continues in long_reads.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Iterator
 from dataclasses import replace
 from functools import partial
+from typing import Final
 
 from google.rpc.status_pb2 import Status
 
+from kvorum import limits
 from kvorum._shared.status import to_status
 from kvorum.errors import (
     Compacted,
@@ -44,6 +47,11 @@ from kvorumpb.v1.kv_pb2 import (
     Reply,
     TxnRequest,
 )
+
+_COUNT_SLICES: Final = 0.2
+"""A long count by index gets only this part of each further slice, so it hardly delays others."""
+_FULL_ATTEMPT: Final = 0.8
+"""A read that has run for this share of the longest timeout has failed because of its size."""
 
 
 class _StartAgain(Exception):
@@ -177,7 +185,7 @@ class Reads:
                 return self._first_slice(self._transact(call, message, at_ms), read, message)
             elif request.sizes:
                 reply.list.SetInParent()
-                self._group.machine.list_sizes(request, reply.list)
+                self._group.machine.list_sizes(request, reply.list, begin_slice())
             else:
                 return self._first_slice(self._list(call, message, at_ms), read, message)
         except KvorumError as error:
@@ -217,8 +225,10 @@ class Reads:
             call.list, reply.list, may_read=message.allowed.may_read, now_ms=at_ms
         )
         reply.list.now_ms = max(self._group.now_ms(), machine.log_time_ms, message.arrived_ms)
+        slices = 1.0
         try:
-            while not listing.step():
+            while not listing.step(begin_slice(slices)):
+                slices = _COUNT_SLICES if counts_by_index(call) else 1.0
                 yield
         except Compacted:
             if listing.is_of_newest:
@@ -249,11 +259,11 @@ class Reads:
 
     async def _finish(self, steps: Steps[Reply], read: PendingRead, message: Message) -> None:
         """Complete a long read in slices, so that the node can do other work in between."""
-        reply = None
+        reply, began = None, asyncio.get_running_loop().time()
         try:
             while reply is None:
                 await self._long_reads.next_slice()
-                self._require_wanted(read, message)
+                self._require_wanted(read, message, began)
                 reply = _slice(steps, read)
         except NeedsLogTime:
             self._wait_for_time(read, message)
@@ -269,18 +279,31 @@ class Reads:
         self._stats.seconds.observe(clock() - message.began)
         message.emit([reply])
 
-    def _require_wanted(self, read: PendingRead, message: Message) -> None:
-        """Raise an error if a long read must not continue."""
+    def _require_wanted(self, read: PendingRead, message: Message, began: float = math.inf) -> None:
+        """Raise an error if a long read, which has run since `began`, must not continue."""
         message.require_allowed(read.call)
         if self._long_reads.is_closed:
             raise ShuttingDown("the node stopped before the read was complete")
-        if asyncio.get_running_loop().time() >= _deadline(read, message):
-            raise DeadlineExceeded("the read was not complete in time")
+        if (now := asyncio.get_running_loop().time()) >= _deadline(read, message):
+            raise _timed_out(now - began)
 
 
 def _slice(steps: Steps[Reply], read: PendingRead) -> Reply | None:
-    """Run one slice. That of a count by index is one step, so that it hardly delays others."""
-    return advance(steps, always if counts_by_index(read.call) else begin_slice())
+    """Run one slice. Each step of a list is a whole slice."""
+    return advance(steps, always if read.call.HasField("list") else begin_slice())
+
+
+def _timed_out(ran_seconds: float) -> DeadlineExceeded:
+    """The error names the limit if a retry would get hardly more time. Clients then give up."""
+    most_seconds = limits.MAX_CALL_TIMEOUT_MS / 1000
+    if ran_seconds < _FULL_ATTEMPT * most_seconds:
+        return DeadlineExceeded("the read was not complete in time")
+    return DeadlineExceeded(
+        "the read was not complete in time, and a node works on a call for at most"
+        f" {most_seconds:g} s: count or list a smaller range",
+        limit="MAX_CALL_TIMEOUT_MS",
+        maximum=limits.MAX_CALL_TIMEOUT_MS,
+    )
 
 
 def _deadline(read: PendingRead, message: Message) -> float:

@@ -23,8 +23,8 @@ from kvorum.errors import KvorumError, StorageError
 
 S = TypeVar("S")
 
-COUNTED_ROWS: Final = 1_000
-"""The size of a part of `Engine.count`."""
+COUNTED_ROWS: Final = 200
+"""The size of a part of `Engine.count`. Each row can have its own block on the disk."""
 
 REPLACE_NODE: Final = (
     "replace this node, but keep its data directory, which may have the only copy of some data."

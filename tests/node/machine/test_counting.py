@@ -8,6 +8,7 @@ import pytest
 
 from kvorum.errors import StorageError
 from kvorum_node.machine import Machine, counting
+from kvorum_node.machine.steps import after
 from kvorum_node.storage.engine import Family
 from kvorum_node.storage.rocks import RocksEngine, Role
 from kvorumpb.v1.command_pb2 import GrantLeaseOperation, KeyRange, Operation
@@ -23,7 +24,7 @@ def key_of(number: int) -> bytes:
 def in_steps(machine: Machine, request: ListRequest, between: Callable[[], None]) -> ListResponse:
     response = ListResponse()
     listing = machine.begin_list(request, response)
-    while not listing.step():
+    while not listing.step(after(3)):
         between()
     return response
 
@@ -32,7 +33,8 @@ def in_steps(machine: Machine, request: ListRequest, between: Callable[[], None]
 def test_a_count_is_the_length_of_the_list_while_the_records_change(
     machine: Machine, step_rows: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(counting, "STEP_ROWS", step_rows)
+    monkeypatch.setattr(counting, "STEP_KEYS", step_rows)
+    monkeypatch.setattr(counting, "SPARE_ROWS", step_rows)
     monkeypatch.setattr(counting, "MIN_REMEMBERED_KEYS", 3)
     for module in ("engine", "rocks.scan"):
         monkeypatch.setattr(f"kvorum_node.storage.{module}.COUNTED_ROWS", 7)
@@ -94,7 +96,7 @@ def test_a_small_range_does_not_pay_for_the_changes_and_expired_records_of_other
         engine.scanned = 0
         request = ListRequest(prefix=b"a", page_size=1, count=True, revision=revision)
         assert machine.list(request).count == 2
-        assert engine.scanned < 2 * counting.STEP_ROWS
+        assert engine.scanned < 2 * counting.SPARE_ROWS
 
 
 def test_a_count_fails_if_rocksdb_is_closed_meanwhile(tmp_path: Path) -> None:

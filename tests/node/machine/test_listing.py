@@ -10,7 +10,8 @@ import pytest
 
 from kvorum import limits
 from kvorum.errors import Compacted, InvalidCursor
-from kvorum_node.machine import Machine, listing
+from kvorum_node.machine import Machine
+from kvorum_node.machine.steps import after
 from kvorum_node.raft.types import GroupId
 from kvorumpb.v1.command_pb2 import KeyRange, Operation, Record
 from kvorumpb.v1.kv_pb2 import IndexSelection, ListRequest, ListResponse
@@ -400,12 +401,13 @@ def _steps(
     machine: Machine,
     request: ListRequest,
     meanwhile: Callable[[], object] = lambda: None,
+    rows: int = 10,
 ) -> tuple[ListResponse, int]:
     """The response, and the number of steps. `meanwhile` is called between the steps."""
     response = ListResponse()
     listing = machine.begin_list(request, response)
     steps = 1
-    while not listing.step():
+    while not listing.step(after(rows)):
         meanwhile()
         steps += 1
     return response, steps
@@ -428,10 +430,7 @@ def _every_way(machine: Machine) -> list[ListRequest]:
     return kinds + backwards
 
 
-def test_a_count_takes_several_steps_at_one_revision(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(listing, "SLICE_RECORDS", 10)
+def test_a_count_takes_several_steps_at_one_revision(machine: Machine) -> None:
 
     def write(key: bytes) -> Operation:
         return put(key, ttl_ms=1_000_000, entries=[indexed("i", key[-2:])])
@@ -448,25 +447,15 @@ def test_a_count_takes_several_steps_at_one_revision(
 
     for request in _every_way(machine):
         expected = machine.list(request)
-        response, steps = _steps(machine, request, meanwhile)
+        response, steps = _steps(
+            machine, request, meanwhile, 10 if request.HasField("index") else 1
+        )
         assert response == expected
         assert response.count >= 50
         assert steps > (response.count // 10 if request.HasField("index") else 1)
 
 
-def test_a_slice_ends_after_so_many_bytes(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(listing, "SLICE_BYTES", 4000)
-    _fill(machine, [b"k%d" % number for number in range(9)], bytes(2000))
-    response, steps = _steps(machine, ListRequest())
-    assert (len(response.records), steps) == (9, 5)
-
-
-def test_a_page_continues_in_the_next_step_after_many_expired_records(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(listing, "SLICE_RECORDS", 10)
+def test_a_page_continues_in_the_next_step_after_many_expired_records(machine: Machine) -> None:
     keys = [b"k%03d" % number for number in range(100)]
     entries = [indexed("i", b"same")]
     run(machine, *(transaction(put(key, ttl_ms=5, entries=entries)) for key in keys))
@@ -483,20 +472,17 @@ def test_a_page_continues_in_the_next_step_after_many_expired_records(
         assert 3 <= steps <= 12
 
 
-def test_a_list_ends_when_its_revision_is_compacted(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(listing, "SLICE_RECORDS", 10)
+def test_a_list_ends_when_its_revision_is_compacted(machine: Machine) -> None:
     entries = [indexed("i", b"same")]
     run(machine, *(transaction(put(b"k%03d" % at, entries=entries)) for at in range(50)))
     requests = _every_way(machine)
     lists = [machine.begin_list(request, ListResponse()) for request in requests]
-    assert not any(begun.step() for begun in lists)
+    assert not any(begun.step(after(3)) for begun in lists)
     run_one(machine, put(b"new", entries=entries))
     compact(machine, machine.revision)
     for request, begun in zip(requests, lists, strict=True):
         with pytest.raises(Compacted) as raised:
-            begun.step()
+            begun.step(after(3))
         assert raised.value.oldest_revision == machine.revision
         assert begun.is_of_newest == (not request.revision and not request.snapshot)
 

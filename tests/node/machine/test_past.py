@@ -8,7 +8,8 @@ from typing import NamedTuple
 import pytest
 
 from kvorum.errors import Compacted, FutureRevision
-from kvorum_node.machine import Machine, history, listing, past
+from kvorum_node.machine import Machine, history, past
+from kvorum_node.machine.steps import after
 from kvorum_node.raft.types import GroupId
 from kvorumpb.v1.command_pb2 import KeyRange, Record
 from kvorumpb.v1.kv_pb2 import ListRequest, ListResponse
@@ -211,7 +212,6 @@ def test_past_revisions_never_change(
     if seed % 2 == 0:  # Otherwise, the search by key always ends in its first turn.
         monkeypatch.setattr(past, "TURN_KEYS", 1)
         monkeypatch.setattr(past, "TURN_EVENTS", 5)
-        monkeypatch.setattr(listing, "SLICE_RECORDS", 3)
     source, model = random.Random(seed), Model()
     open_: list[_Snapshot] = []
     compacted = complete = 0
@@ -256,19 +256,46 @@ def test_past_revisions_never_change(
     assert compacted > 0
 
 
+@pytest.mark.parametrize("turn_keys", [1, 1000], ids=["by time", "by key"])
+@pytest.mark.parametrize("later_writes", [0, 10])
 @pytest.mark.parametrize("reverse", [False, True])
-def test_a_page_ignores_writes_between_its_steps(
-    machine: Machine, monkeypatch: pytest.MonkeyPatch, reverse: bool
+def test_a_page_ignores_writes_and_trimming_between_its_steps(
+    machine: Machine,
+    monkeypatch: pytest.MonkeyPatch,
+    reverse: bool,
+    later_writes: int,
+    turn_keys: int,
 ) -> None:
-    monkeypatch.setattr(past, "TURN_KEYS", 1)
-    monkeypatch.setattr(listing, "SLICE_RECORDS", 3)
+    monkeypatch.setattr(past, "TURN_KEYS", turn_keys)
+    monkeypatch.setattr(past, "STEPS", 1)
     source, keys = random.Random(0), [b"%02d" % number for number in range(80)]
-    run_one(machine, *map(put, keys[::2]))
-    request, response = ListRequest(reverse=reverse), ListResponse()
+
+    def write(times: int) -> None:
+        for _ in range(times):
+            run_one(machine, *(source.choice((put, delete))(key) for key in source.sample(keys, 8)))
+
+    write(30)
+    request, response = ListRequest(reverse=reverse, revision=machine.revision), ListResponse()
+    write(later_writes)
     expected, begun = machine.list(request), machine.begin_list(request, response)
-    while not begun.step():
-        run_one(machine, *(source.choice((put, delete))(key) for key in source.sample(keys, 8)))
+    while not begun.step(after(2)):
+        write(1)
+        compact(machine, min(machine.oldest_revision + 3, request.revision))
     assert response == expected
+
+
+def test_a_page_keeps_its_scans_during_a_pause(
+    machine: Machine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A new scan could spend each slice on the same tombstones."""
+    run_one(machine, *(put(b"k%d" % number) for number in range(9)))
+    run_one(machine, put(b"other"))
+    begun = machine.begin_list(ListRequest(prefix=b"k", revision=1), page := ListResponse())
+    assert not begun.step(after(1))
+    run_one(machine, put(b"other"))
+    monkeypatch.delattr("kvorum_node.machine.tables.Table.scan")
+    assert begun.step(after(100))
+    assert len(page.records) == 9
 
 
 def test_the_revision_is_between_the_oldest_and_the_newest(machine: Machine) -> None:

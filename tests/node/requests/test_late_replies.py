@@ -5,7 +5,6 @@ from collections.abc import Iterable
 import pytest
 
 from kvorum_node.group.housekeeping import compact
-from kvorum_node.machine import listing
 from kvorum_node.raft.messages import AppendEntries, Heartbeat
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.message import Answer
@@ -44,7 +43,6 @@ async def test_a_late_reply_has_no_record_that_had_expired_before() -> None:
 async def test_a_list_starts_again_when_its_revision_is_compacted(
     n1: DrivenNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listing, "SLICE_RECORDS", 1)
     monkeypatch.setattr("kvorum_node.pacing.SLICE_SECONDS", 0.0)
     dispatcher = Dispatcher(n1.group)
     await ask(dispatcher, *(put(number, b"k%d" % number) for number in range(10)))

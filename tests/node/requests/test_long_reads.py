@@ -12,7 +12,6 @@ from kvorum.errors import (
     Overloaded,
     ShuttingDown,
 )
-from kvorum_node.machine import listing
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.message import Answer
 from kvorumpb.v1.command_pb2 import (
@@ -48,7 +47,7 @@ async def fill_index(dispatcher: Dispatcher, records: int) -> None:
 @pytest.fixture
 def slow_counts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes each slice of a list end after one record."""
-    monkeypatch.setattr(listing, "SLICE_RECORDS", 1)
+    monkeypatch.setattr("kvorum_node.requests.reads.begin_slice", lambda *_: lambda: True)
 
 
 @pytest.mark.usefixtures("slow_counts")
@@ -89,7 +88,7 @@ async def test_concurrent_long_lists_are_limited(dispatcher: Dispatcher) -> None
 
 @pytest.mark.usefixtures("slow_counts")
 async def test_lists_that_skip_expired_records_wait_for_each_other(
-    n1: DrivenNode, dispatcher: Dispatcher, monkeypatch: pytest.MonkeyPatch
+    n1: DrivenNode, dispatcher: Dispatcher
 ) -> None:
     expiring = [
         commands.transaction(commands.put(b"k%d" % number, ttl_ms=5)) for number in range(50)
@@ -109,7 +108,6 @@ async def test_lists_that_skip_expired_records_wait_for_each_other(
     await ask(dispatcher, put(1, b"z"))
     most = limits.MAX_LONG_LISTS
     lists = [Call(id=number, list=ListRequest()) for number in range(most + 1)]
-    monkeypatch.setattr("kvorum_node.pacing.SLICE_SECONDS", 0.0)
     asking, running = asyncio.create_task(ask(dispatcher, *lists)), []
     while not asking.done():
         running.append(len(long_reads_of(dispatcher)._others))

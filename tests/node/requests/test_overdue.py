@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from kvorum_node import pacing
-from kvorum_node.machine import listing, overdue
+from kvorum_node.machine import overdue
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorumpb.v1.command_pb2 import GrantLeaseOperation, Operation
 from kvorumpb.v1.kv_pb2 import LEASE, STALE, Call
@@ -102,7 +102,6 @@ async def test_no_reply_has_a_revision_with_the_keys_of_a_long_expired_lease(
 async def test_a_long_list_starts_again_at_an_overdue_record(
     node: DrivenNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(listing, "SLICE_RECORDS", 1)
     monkeypatch.setattr(pacing, "SLICE_SECONDS", 0)
     reply = await ask_one(Dispatcher(node.group), Call(id=1, **page(9)))
     assert [record.key for record in reply.list.records] == [b"a", b"b"]

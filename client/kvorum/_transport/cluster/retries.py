@@ -62,6 +62,8 @@ def outcome_of(error: KvorumError) -> Outcome:
             return Outcome.WRONG_NODE
         case KvorumError(retryable=True) | Unauthenticated() | ClientForgotten():
             return Outcome.REFUSED
+        case DeadlineExceeded() if "limit" in error.metadata:
+            return Outcome.FINAL  # The read needs more time than a node gives to any attempt.
         case OutcomeUnknown() | DeadlineExceeded():
             return Outcome.UNKNOWN
         case _:

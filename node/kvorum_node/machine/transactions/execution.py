@@ -30,7 +30,7 @@ from kvorum_node.machine.applied_state import AppliedState
 from kvorum_node.machine.clients import Clients
 from kvorum_node.machine.commands import UnknownInstruction
 from kvorum_node.machine.documents import Documents
-from kvorum_node.machine.steps import Steps, complete
+from kvorum_node.machine.steps import Steps
 from kvorum_node.machine.tables import Tables
 from kvorum_node.machine.transactions import leases
 from kvorum_node.machine.transactions.checks import holds
@@ -136,9 +136,9 @@ class Execution:
                     self._clients.register(command.client_id)
                 return self._empty_result()
             case "sweep":
-                return self._sweep(command.sweep)
+                return (yield from self._sweep(command.sweep))
             case "compaction":
-                return self._compact(command.compaction)
+                return (yield from self._compact(command.compaction))
             case "set_access":
                 result, access = self._empty_result(), command.set_access
                 rules = self._documents.rules
@@ -239,7 +239,7 @@ class Execution:
             yield
         return None
 
-    def _sweep(self, sweep: Sweep) -> TransactionResult:
+    def _sweep(self, sweep: Sweep) -> Steps[TransactionResult]:
         """Delete expired records, the earliest expiry time first."""
         view = self._view
         view.begin(self.revision + 1, self.log_time_ms)
@@ -260,15 +260,16 @@ class Execution:
                     view.limits[key] = None
                 case unexpected:
                     assert_never(unexpected)
+            yield
         expiry.horizon.first_row = first_left
-        self.events = complete(commit(view))
+        self.events = yield from commit(view)
         self.replaced_bytes += view.replaced_bytes
         self.swept += len(self.events)
         if self.events:
             self.revision += 1
         return self._empty_result()
 
-    def _compact(self, compaction: Compaction) -> TransactionResult:
+    def _compact(self, compaction: Compaction) -> Steps[TransactionResult]:
         """Make the history before the revision unreadable, and delete a limited part of it."""
         view, tables = self._view, self._tables
         view.oldest_revision = max(view.oldest_revision, min(compaction.revision, self.revision))
@@ -288,6 +289,7 @@ class Execution:
             if before := tables.keys.get(row):
                 records.delete_value(before, key, tables.values)
             tables.keys.delete(row)
+            yield
         self.trimmed_revision = max(self.trimmed_revision, trimmed)
         return self._empty_result()
 
