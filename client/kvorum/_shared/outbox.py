@@ -6,20 +6,22 @@
 Rules:
 
 - Calls are sent in the order of their submission, in batches (batching.py).
+- A read never waits for the answer to a write, which may need a slow disk. Reads therefore have
+  their own timing and their own limit. A message takes along the waiting calls of both kinds.
 - A call above limits.MAX_BATCH_BYTES is sent in parts (kv.proto: CallPart), one with each message,
   so that small calls do not wait for all of it. It counts as not sent until its last part.
 - A node stops reading a session with too many calls, and cannot know how long the next ones have
-  waited in gRPC's buffers. They wait here instead, where only renewals of leases overtake them.
-- A call whose deadline has passed is not sent. While other calls are in flight, neither is a call
-  that has less time left than an answer usually takes. It would only add to an overload.
+  waited in gRPC's buffers. They wait here instead, where renewals of leases overtake them.
+- A call whose deadline has passed is not sent.
 """
 
 import asyncio
 import math
-from collections import OrderedDict
-from collections.abc import Iterator
-from dataclasses import dataclass
+from collections import ChainMap, OrderedDict
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
 from itertools import count, islice
+from operator import attrgetter
 from typing import Any, Final, Generic, TypeVar
 
 from kvorum import limits
@@ -28,7 +30,8 @@ from kvorum._shared.framing import ReplyAssembly, element_header
 from kvorum._shared.operations import is_renewal
 from kvorumpb.v1.kv_pb2 import Call, CallPart, Reply, SessionRequest, SessionResponse
 
-MAX_CALLS_IN_FLIGHT: Final = limits.MAX_SESSION_CALLS // 2
+MAX_CALLS_IN_FLIGHT: Final = limits.MAX_SESSION_CALLS * 3 // 8
+"""For reads, and again for writes. The last message of each kind can exceed the limit."""
 _CHECK_SECONDS: Final = 0.05
 MIN_HALF_READS: Final = 32
 MIN_HALF_WRITES: Final = 64
@@ -87,13 +90,28 @@ class _InParts(Generic[C]):
     sent_bytes: int = 0
 
 
+@dataclass(slots=True)
+class _Lane(Generic[C]):
+    """Either the reads or the writes of a session."""
+
+    min_half: int
+    unsent: OrderedDict[int, C] = field(default_factory=OrderedDict)
+    in_flight: OrderedDict[int, C] = field(default_factory=OrderedDict)
+
+
 class Outbox(Generic[C]):
     """The unanswered calls of one session. The times are those of the event loop."""
 
-    def __init__(self, batching: Batching) -> None:
-        self.batching: Final = batching
-        self.in_flight: Final = OrderedDict[int, C]()
-        self._unsent = OrderedDict[int, C]()
+    def __init__(self, *, delays_few: bool = True) -> None:
+        """`delays_few` is an argument of `Batching`."""
+        self.batching: Final = Batching(delays_few=delays_few)
+        """Observes all calls, and decides when writes are due."""
+        self._read_batching = Batching(delays_few=delays_few)
+        self._reads: _Lane[C] = _Lane(MIN_HALF_READS)
+        self._writes: _Lane[C] = _Lane(MIN_HALF_WRITES)
+        self.in_flight: Final[Mapping[int, C]] = ChainMap(
+            self._reads.in_flight, self._writes.in_flight
+        )
         self._renewals: dict[int, C] = {}
         self._large: dict[int, C] = {}
         self._large_under_way: set[int] = set()
@@ -104,66 +122,94 @@ class Outbox(Generic[C]):
 
     @property
     def has_unsent(self) -> bool:
-        return bool(self._unsent or self._renewals or self._large)
+        return bool(self._reads.unsent or self._writes.unsent or self._renewals or self._large)
 
     @property
     def is_sending_parts(self) -> bool:
         return self._in_parts is not None
 
+    @property
+    def oldest_sent_at(self) -> float | None:
+        """When the oldest call in flight was sent. None if no call is in flight."""
+        reads, writes = self._reads.in_flight.values(), self._writes.in_flight.values()
+        if reads and writes:
+            return min(next(iter(reads)).sent_at, next(iter(writes)).sent_at)
+        return next(iter(reads or writes)).sent_at if reads or writes else None
+
     def unsent(self) -> tuple[C, ...]:
         """Return the calls that the node cannot have executed."""
-        return (*self._large.values(), *self._renewals.values(), *self._unsent.values())
+        homes = self._large, self._renewals, self._writes.unsent, self._reads.unsent
+        return tuple(pending for home in homes for pending in home.values())
 
     def submit(self, pending: C) -> bool:
         """Add a call. Returns whether `due` may have become earlier."""
-        if len(self.in_flight) >= MAX_CALLS_IN_FLIGHT and is_renewal(pending.call):
+        lane = self._writes if pending.is_write else self._reads
+        if len(lane.in_flight) >= MAX_CALLS_IN_FLIGHT and is_renewal(pending.call):
             pending.move(self._renewals, next(self._ids))
             return True
-        pending.move(self._unsent, next(self._ids))
-        return len(self._unsent) == 1 or len(self._unsent) % MIN_HALF_READS == 0
+        pending.move(lane.unsent, next(self._ids))
+        return len(lane.unsent) == 1 or len(lane.unsent) % MIN_HALF_READS == 0
 
     def due(self, now: float) -> float:
         """Return when to ask for the next message, unless a call or a response arrives before.
 
         A call that ends without an answer also makes room for others, so this may be too early.
         """
-        if self._unsent and len(self.in_flight) < MAX_CALLS_IN_FLIGHT:
-            return self.batching.due(len(self._unsent), len(self.in_flight), self._min_half())
-        return now + _CHECK_SECONDS if self.has_unsent else math.inf
+        reads, writes, due = self._reads, self._writes, math.inf
+        if reads.unsent and len(reads.in_flight) < MAX_CALLS_IN_FLIGHT:
+            due = self._read_batching.due(len(reads.unsent), len(reads.in_flight), reads.min_half)
+        if writes.unsent and len(writes.in_flight) < MAX_CALLS_IN_FLIGHT:
+            running = len(reads.in_flight) + len(writes.in_flight)
+            due = min(due, self.batching.due(len(writes.unsent), running, writes.min_half))
+        return now + _CHECK_SECONDS if due == math.inf and self.has_unsent else due
 
     def next_message(self, now: float) -> bytes:
         """Return the next SessionRequest in serialized form. Empty if there is nothing to send."""
         message = b""
         if self._renewals:
-            message = self._take(self._renewals, limits.MAX_MESSAGE_CALLS, now)
+            message = self._take(list(self._renewals.values()), now)
         # The result is empty if all calls of a message have ended or are large. Others may follow.
         while not message and self.due(now) <= now:
-            size = batch_size(len(self._unsent) + len(self.in_flight), self._min_half())
-            message = self._take(self._unsent, size, now)
-        part = self._next_part(now)
+            message = self._take(self._next_batch(), now)
+        part = self._next_part(now) if self._large or self._in_parts else None
         # The concatenation of two serialized messages is a message with the fields of both.
         return message if part is None else message + SessionRequest(part=part).SerializeToString()
 
     def receive(self, response: SessionResponse, now: float) -> Iterator[tuple[C, Reply]]:
         """Yield the calls that the response answers, with their replies."""
-        newest = -math.inf
+        newest = newest_read = -math.inf
+        reads, writes = self._reads.in_flight, self._writes.in_flight
         for reply in self._arriving.replies_of(response):
-            if pending := self.in_flight.get(reply.id) or self._large.get(reply.id):
+            call = reply.id
+            if pending := reads.get(call):
+                newest_read = max(newest_read, pending.sent_at)
+            elif pending := writes.get(call) or self._large.get(call):
                 newest = max(newest, pending.sent_at)
-                pending.move(None)
-                yield pending, reply
-        if newest > 0:
+            else:
+                continue
+            pending.move(None)
+            yield pending, reply
+        if newest_read > 0:
+            self._read_batching.note_answers(newest_read, now)
+        if (newest := max(newest, newest_read)) > 0:
             self.batching.note_answers(newest, now)
 
-    def _min_half(self) -> int:
-        return MIN_HALF_WRITES if next(iter(self._unsent.values())).is_write else MIN_HALF_READS
+    def _next_batch(self) -> list[C]:
+        """Return the oldest calls of each lane that has room, in the order of their submission."""
+        calls: list[C] = []
+        for lane in (self._reads, self._writes):
+            if lane.unsent and len(lane.in_flight) < MAX_CALLS_IN_FLIGHT:
+                size = batch_size(len(lane.unsent) + len(lane.in_flight), lane.min_half)
+                oldest = list(islice(lane.unsent.values(), size))
+                calls = sorted(calls + oldest, key=attrgetter("id")) if calls else oldest
+        return calls
 
-    def _take(self, calls: dict[int, C], most: int, now: float) -> bytes:
-        """Serialize the oldest calls, which are then in flight."""
+    def _take(self, calls: list[C], now: float) -> bytes:
+        """Serialize as many calls as fit into a message. They are then in flight."""
         fields: list[bytes] = []
-        size, answered_at = 0, now + (self.batching.usual_seconds if self.in_flight else 0)
-        for pending in tuple(islice(calls.values(), most)):
-            if pending.future.done() or pending.deadline <= answered_at:
+        size, reads_before = 0, len(self._reads.in_flight)
+        for pending in calls[: limits.MAX_MESSAGE_CALLS]:
+            if pending.future.done() or pending.deadline <= now:
                 pending.move(None)
                 continue
             pending.prepare(now)
@@ -178,15 +224,17 @@ class Outbox(Generic[C]):
             fields += (element_header(len(data)), data)
         if fields:
             self.batching.note_batch(now)
+        if len(self._reads.in_flight) > reads_before:
+            self._read_batching.note_batch(now)
         return b"".join(fields)
 
     def _note_sent(self, pending: C, now: float) -> None:
-        pending.move(self.in_flight, pending.id)
+        pending.move((self._writes if pending.is_write else self._reads).in_flight, pending.id)
         pending.sent, pending.sent_at = True, now
 
     def _next_part(self, now: float) -> CallPart | None:
         if self._in_parts is None and self._large:
-            self._large_under_way &= self.in_flight.keys()
+            self._large_under_way = {one for one in self._large_under_way if one in self.in_flight}
             if len(self._large_under_way) < limits.MAX_LARGE_CALLS:
                 pending = next(iter(self._large.values()))
                 pending.prepare(now)

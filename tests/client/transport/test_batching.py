@@ -6,8 +6,8 @@ import math
 import pytest
 
 from kvorum._shared.batching import FEW_CALLS, MAX_WAIT_SECONDS, MIN_WAIT_SECONDS, Batching
-from kvorum._shared.outbox import Outbox, OutgoingCall
-from tests.support.node.calls import get
+from kvorum._shared.outbox import MAX_CALLS_IN_FLIGHT, Outbox, OutgoingCall
+from kvorumpb.v1.kv_pb2 import Call, Reply, SessionRequest, SessionResponse
 
 
 def after_answers(*seconds: float, delays_few: bool = True) -> Batching:
@@ -51,15 +51,42 @@ def test_a_few_calls_on_a_node_never_wait() -> None:
     assert batching.due(1, FEW_CALLS, min_half=32) == MIN_WAIT_SECONDS
 
 
-async def test_a_call_is_not_sent_if_its_answer_would_be_late_under_load() -> None:
-    outbox = Outbox(after_answers(*[2] * 4))
+def send(outbox: Outbox, kinds: str, now: float, seconds_left: float = 60) -> list[int]:
+    """Submit reads (r) and writes (w). Returns the IDs of the calls that are sent at once."""
+    for kind in kinds:
+        deadline = now + seconds_left
+        outbox.submit(OutgoingCall(Call(), deadline, asyncio.Future(), is_write=kind == "w"))
+    messages = b"".join(iter(lambda: outbox.next_message(now), b""))
+    return [call.id for call in SessionRequest.FromString(messages).calls]
 
-    def is_sent(now: float, seconds_left: float) -> bool:
-        call = OutgoingCall(get(0, b"k"), now + seconds_left, asyncio.Future(), is_write=False)
-        outbox.submit(call)
-        return bool(outbox.next_message(now))
 
-    assert not is_sent(now=10, seconds_left=0)
-    assert is_sent(now=20, seconds_left=1)  # Otherwise, an idle store would never learn more.
-    assert not is_sent(now=30, seconds_left=1)
-    assert is_sent(now=40, seconds_left=3)
+def after_slow_answers(kinds: str) -> Outbox:
+    """Each answer has taken 2 s."""
+    outbox = Outbox()
+    for now in (10, 20, 30, 40):
+        replies = [Reply(id=call) for call in send(outbox, kinds, now)]
+        assert list(outbox.receive(SessionResponse(replies=replies), now + 2))
+    return outbox
+
+
+async def test_a_call_is_sent_until_its_deadline_however_slow_earlier_ones_were() -> None:
+    outbox = after_slow_answers("rw")
+    assert send(outbox, "rw", now=50)
+    assert len(send(outbox, "rw", now=51, seconds_left=0.1)) == 2
+    assert not send(outbox, "rw", now=52, seconds_left=0)
+
+
+@pytest.mark.parametrize("writes", [1, 20, 2 * MAX_CALLS_IN_FLIGHT])
+async def test_a_read_waits_only_for_the_answers_to_reads(writes: int) -> None:
+    outbox = after_slow_answers("w")
+    assert len(send(outbox, "w" * writes, now=50)) == min(writes, MAX_CALLS_IN_FLIGHT)
+    assert len(send(outbox, "r", now=50)) == 1
+    assert not send(outbox, "r", now=50)
+    assert outbox.due(50) == 50 + MIN_WAIT_SECONDS
+
+
+async def test_reads_and_writes_share_a_message_in_their_order() -> None:
+    outbox = Outbox()
+    assert send(outbox, "w", now=1) == [1]
+    assert not send(outbox, "w", now=1)
+    assert send(outbox, "rwr", now=1) == [2, 3, 4, 5]

@@ -12,7 +12,6 @@ from typing import Final, Generic, Protocol
 import grpc.aio
 
 from kvorum import limits
-from kvorum._shared.batching import Batching
 from kvorum._shared.namespaces import DEFAULT_GROUP, METADATA, stream_metadata
 from kvorum._shared.network.cluster_view import Route
 from kvorum._shared.network.relaying import addressed_to
@@ -69,7 +68,7 @@ class SessionStream(Generic[C]):
         self.address: Final = route.address
         self.member: Final = route.member
         """The member to which the node at `address` relays the stream. Empty: it answers itself."""
-        self.calls: Final = Outbox[C](Batching(delays_few=delays_few))
+        self.calls: Final = Outbox[C](delays_few=delays_few)
         self.is_open = False
         """True after the first message of the node. Calls are not sent before."""
         self.leadership = Leadership()
@@ -114,8 +113,8 @@ class SessionStream(Generic[C]):
         """
         if self._owed_since is not None:
             since = self._owed_since
-        elif self.calls.in_flight:
-            since = next(iter(self.calls.in_flight.values())).sent_at
+        elif (sent_at := self.calls.oldest_sent_at) is not None:
+            since = sent_at
         elif self.calls.is_sending_parts:
             since = self._written_at
         else:
