@@ -54,8 +54,7 @@ class OutgoingCall:
         self.id = 0
         self.home: dict[int, Any] | None = None
         self.sent = False
-        """True after the call was sent to a node, until a node answers that it has not executed
-        it."""
+        """True while a node may execute the present attempt."""
         self.sent_at = 0.0
 
     def move(self, home: dict[int, Any] | None, new_id: int = 0) -> None:
@@ -70,6 +69,10 @@ class OutgoingCall:
     def prepare(self, now: float) -> None:
         """Set the fields of the call that differ between attempts."""
         self.call.id, self.call.timeout_ms = self.id, timeout_ms(self.deadline - now)
+
+    def mark_sent(self, now: float) -> None:
+        """Begin an attempt. From now on, a node may have received the call."""
+        self.sent, self.sent_at = True, now
 
 
 def timeout_ms(seconds: float) -> int:
@@ -220,17 +223,14 @@ class Outbox(Generic[C]):
             size += len(data)
             if size > limits.MAX_BATCH_BYTES:
                 break
-            self._note_sent(pending, now)
+            pending.move((self._writes if pending.is_write else self._reads).in_flight, pending.id)
+            pending.mark_sent(now)
             fields += (element_header(len(data)), data)
         if fields:
             self.batching.note_batch(now)
         if len(self._reads.in_flight) > reads_before:
             self._read_batching.note_batch(now)
         return b"".join(fields)
-
-    def _note_sent(self, pending: C, now: float) -> None:
-        pending.move((self._writes if pending.is_write else self._reads).in_flight, pending.id)
-        pending.sent, pending.sent_at = True, now
 
     def _next_part(self, now: float) -> CallPart | None:
         if self._in_parts is None and self._large:
@@ -251,6 +251,7 @@ class Outbox(Generic[C]):
             part.total_bytes = len(call.data)
         call.sent_bytes = end
         if end >= len(call.data):
-            self._in_parts = None
-            self._note_sent(call.pending, now)
+            self._in_parts, pending = None, call.pending
+            pending.move((self._writes if pending.is_write else self._reads).in_flight, pending.id)
+            pending.mark_sent(now)
         return part

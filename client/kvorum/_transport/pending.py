@@ -62,7 +62,16 @@ class Attempt(NamedTuple):
 
 
 class PendingCall(OutgoingCall):
-    """One unanswered call. The backend owns it, and the caller awaits its `future`."""
+    """One unanswered call. The backend owns it, and the caller awaits its `future`.
+
+    `sent` and `lost` decide `maybe_applied`. Only these transitions assign them:
+
+        transition    event                                       sent   lost
+        mark_sent     An attempt begins.                          True
+        mark_unsent   The attempt has ended without an effect.    False
+        mark_lost     The outcome of the attempt is unknown.      False  True
+        succeed       The result has arrived.                     False  False
+    """
 
     __slots__ = (
         "any_node",
@@ -120,7 +129,9 @@ class PendingCall(OutgoingCall):
         """Continue the call after an attempt outside the event loop."""
         self.attempts = 1
         self.deadline -= time.monotonic() - attempt.began_at
-        self.lost, self.breaks, self.window = attempt.lost, int(attempt.lost), attempt.window
+        self.breaks, self.window = int(attempt.lost), attempt.window
+        if attempt.lost:
+            self.mark_lost()
         if attempt.window is not None:
             self.origin = origin = getattr(self.call, self.request).origin
             self.sequence = origin.sequence
@@ -143,10 +154,13 @@ class PendingCall(OutgoingCall):
         if self.window is not None and self.origin is not None:
             self.origin.acknowledged = self.window.acknowledged
 
-    def start(self, now: float) -> None:
-        """Prepare the call for sending. From now on, a node may have received it."""
-        self.prepare(now)
-        self.sent, self.sent_at = True, now
+    def mark_unsent(self) -> None:
+        """End an attempt that has changed nothing. An earlier one may still be lost."""
+        self.sent = False
+
+    def mark_lost(self) -> None:
+        """End an attempt whose outcome is unknown."""
+        self.sent, self.lost = False, True
 
     def succeed(self, reply: Reply) -> None:
         self.sent = self.lost = False
@@ -160,7 +174,7 @@ class PendingCall(OutgoingCall):
 
     def refuse(self, error: KvorumError, address: str, *, is_old: bool) -> None:
         """Fail the call with a node's error. `is_old` says that the node predates namespaces."""
-        self.sent = False
+        self.mark_unsent()
         if is_old and self.request in OF_THE_CATALOGUE and isinstance(error, InvalidArgument):
             text = f"the version of the node at {address} has no namespaces: update all nodes"
             self.fail(FeatureUnavailable(text))

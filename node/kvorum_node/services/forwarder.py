@@ -264,7 +264,8 @@ class Forwarder:
             metadata=forwarding_metadata(self._node, address, credentials, source)
             + addressed_to(member),
         )
-        forwarded.sent, forwarded.call = True, Call()  # This frees a large value.
+        forwarded.mark_sent(self._loop.time())
+        forwarded.call = Call()  # This frees a large value.
         try:
             data, reply = await answering, Reply()
         except grpc.aio.AioRpcError as error:

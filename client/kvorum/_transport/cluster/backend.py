@@ -285,8 +285,7 @@ class ClusterBackend(RootBackend):
                 pending.refuse(error, session.address, is_old=not session.leadership.group)
                 self._retries.on_answer()
                 return
-            case outcome, _:
-                pending.lost |= outcome is Outcome.UNKNOWN and pending.is_write
+            case _:
                 self._retry(pending, error)
                 return
         self._search.last_failure = error
@@ -348,7 +347,10 @@ class ClusterBackend(RootBackend):
             self._search.last_failure = error
         pause_seconds = backoff_seconds(pending.attempts, asked_seconds)
         pending.attempts += 1
-        pending.sent = False
+        if pending.is_write and error is not None and outcome_of(error) is Outcome.UNKNOWN:
+            pending.mark_lost()
+        else:
+            pending.mark_unsent()
         pending.move(None)
         if pending.future.done() or self._loop.time() + (asked_seconds or 0) >= pending.deadline:
             self._writes.end(pending)  # The call only waits for its deadline.
@@ -396,7 +398,7 @@ class ClusterBackend(RootBackend):
                 # streams.
                 self._retry(pending, None)
             else:
-                pending.lost = True
+                pending.mark_lost()
                 self._search.wait_for_leader(pending)
         self._search.requeue(session)
         if isinstance(cause, grpc.aio.AioRpcError):

@@ -112,7 +112,6 @@ class FollowerCalls:
         # An overload is no reason to avoid the follower, because the leader has even more work.
         if outcome is not Outcome.FINAL and not isinstance(error, Overloaded):
             self._fail(session, str(error))
-        pending.lost |= outcome is Outcome.UNKNOWN and pending.is_write
         self._retry(pending, error)
 
     # The stream.
@@ -172,5 +171,6 @@ class FollowerCalls:
             self._channels.count_stream(session.address, self._group, -1)
             self._channels.release(session.address, self._group)
             for pending in (*session.calls.in_flight.values(), *session.calls.unsent()):
-                pending.lost = pending.maybe_applied
+                if pending.maybe_applied:
+                    pending.mark_lost()
                 self._retry(pending, None)

@@ -79,7 +79,6 @@ class WriteQueue:
 
     def take_back(self, pending: PendingCall, pause_seconds: float = 0.0) -> None:
         """Send a write again. The later ones on its stream may return too, so wait for them."""
-        pending.sent = False
         pending.move(self._renewals if is_renewal(pending.call) else self._returned, pending.place)
         self._sent.discard(pending)
         self._stream, self._is_sorted = None, False

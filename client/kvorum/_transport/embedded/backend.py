@@ -209,7 +209,8 @@ class GroupBackend(Backend):
         now = self._loop.time()
         for pending in batch:
             pending.move(self._running, pending.id)
-            pending.start(now)
+            pending.prepare(now)
+            pending.mark_sent(now)
         return batch
 
     def _carry_out(self, batch: list[PendingCall], *, ended: Callable[[], object]) -> None:
@@ -251,7 +252,7 @@ class GroupBackend(Backend):
 
     def _retry_later(self, pending: PendingCall, asked_seconds: float) -> None:
         """Retry the call after a short delay, because the node is overloaded."""
-        pending.sent = False
+        pending.mark_unsent()
         pending.move(self._delayed, next(self._ids))
         if self._loop.time() + asked_seconds < pending.deadline:  # Otherwise, it was dropped.
             self._loop.call_later(RETRY_SECONDS, self._resume, pending)
