@@ -18,7 +18,7 @@ Rules:
 import asyncio
 import math
 from collections import ChainMap, OrderedDict
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from itertools import count, islice
 from operator import attrgetter
@@ -120,6 +120,7 @@ class Outbox(Generic[C]):
         self._large_under_way: set[int] = set()
         """Each of these calls occupies a place from its first part to its answer."""
         self._in_parts: _InParts[C] | None = None
+        self._abandoned: dict[int, Callable[[Reply], None]] = {}
         self._ids = count(1)
         self._arriving = ReplyAssembly()
 
@@ -152,6 +153,12 @@ class Outbox(Generic[C]):
             return True
         pending.move(lane.unsent, next(self._ids))
         return len(lane.unsent) == 1 or len(lane.unsent) % MIN_HALF_READS == 0
+
+    def abandon(self, pending: C, on_reply: Callable[[Reply], None]) -> None:
+        """If the write is in flight here, remove it, and pass its reply to `on_reply` later."""
+        if pending.home is self._writes.in_flight:
+            self._abandoned[pending.id] = on_reply
+            pending.move(None)
 
     def due(self, now: float) -> float:
         """Return when to ask for the next message, unless a call or a response arrives before.
@@ -189,6 +196,8 @@ class Outbox(Generic[C]):
             elif pending := writes.get(call) or self._large.get(call):
                 newest = max(newest, pending.sent_at)
             else:
+                if on_reply := self._abandoned.pop(call, None):
+                    on_reply(reply)
                 continue
             pending.move(None)
             yield pending, reply

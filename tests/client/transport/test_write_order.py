@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from kvorum import KV, DeadlineExceeded, Overloaded, limits
+from kvorum import KV, DeadlineExceeded, OutcomeUnknown, Overloaded, limits
 from kvorum._shared import outbox
 from kvorum._transport.cluster import advice, backend, follower_calls
 from kvorumpb.v1.kv_pb2 import Call
@@ -86,6 +86,45 @@ async def test_a_write_carries_the_fence_against_an_abandoned_one(
     await asyncio.gather(older, later)
     _, given_up, last = (call.put.origin for call in leader.calls if call.HasField("put"))
     assert last.acknowledged == given_up.sequence
+
+
+@pytest.mark.parametrize(
+    ("error", "doubt"),
+    [
+        (None, ""),
+        (Overloaded("busy"), ""),
+        (OutcomeUnknown("deposed"), "this attempt"),
+        (Overloaded("busy"), "an earlier attempt"),
+        (None, "another write"),
+    ],
+)
+async def test_a_late_answer_replaces_the_fence_if_it_leaves_no_doubt(
+    nodes: Nodes, kv: KV, error: Exception | None, doubt: str
+) -> None:
+    """Otherwise, later writes would wait for an older one, such as a long upload."""
+    leader = nodes[0]
+    await kv.put("registered", 1)
+    leader.script = only_reads
+    slow, other, cancelled = await begin(kv, *(kv.put(key, 1) for key in ("slow", "other", "k")))
+    if doubt == "an earlier attempt":
+        leader.break_streams()
+        await eventually(lambda: keys(leader).count("k") == 2)
+    sent = {call.put.key: call for call in leader.calls}
+    if doubt == "another write":
+        other.cancel()
+    else:
+        leader.answer(sent[b"other"])
+    cancelled.cancel()
+    await asyncio.wait([other, cancelled])
+    leader.script = succeed
+    [later] = await begin(kv, kv.put("later", 1))
+    assert "later" not in keys(leader)
+    leader.answer(sent[b"k"], lambda call: error or succeed(call))
+    for _ in range(2):  # The first read follows the answer, and the second one its effect.
+        await kv.get("k")
+    assert ("later" in keys(leader)) == (not doubt)
+    leader.answer(sent[b"slow"])
+    await asyncio.gather(slow, later)
 
 
 @pytest.mark.parametrize("problem", ["overload", "broken stream", "new leader"])

@@ -164,6 +164,8 @@ class ClusterBackend(RootBackend):
             return await pending.future
         finally:
             self._deadlines.calls.discard(pending)
+            if pending.sent:
+                self._writes.abandon(pending, self._search.leader, self._followers.session)
             pending.move(None)
             if pending.is_write:
                 self._writes.end(pending)

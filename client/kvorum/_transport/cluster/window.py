@@ -12,6 +12,7 @@ next number (blocking_sessions.py). The event loop never waits for that thread, 
 handler can interrupt anywhere.
 """
 
+from bisect import bisect, insort
 from collections import OrderedDict
 from itertools import count
 from typing import Final
@@ -30,14 +31,15 @@ class Window:
         self._numbers = count(1)
         """Taking the next number is atomic."""
         self._last = self._acknowledged = 0
-        self._abandoned = 0
-        """The last write that was given up, although the cluster may still apply it."""
+        self._abandoned = [0]
+        """Zero, and then the writes that were given up although the cluster may still apply them,
+        in ascending order. Acknowledged numbers may be missing."""
         self._unsettled = OrderedDict[int, None]()
 
     @property
     def acknowledged(self) -> int:
         """All writes up to this number are settled."""
-        settled = next(iter(self._unsettled), max(self._last, self._abandoned) + 1) - 1
+        settled = next(iter(self._unsettled), max(self._last, self._abandoned[-1]) + 1) - 1
         if not self.outside.locked():  # Check this last, because the thread may change `_last`.
             self._acknowledged = settled
         return self._acknowledged
@@ -52,7 +54,8 @@ class Window:
 
         `sequence` is 0 for a write that has no number yet.
         """
-        return self.acknowledged >= self._abandoned or 0 < sequence < self._abandoned
+        last = self._abandoned[-1]
+        return self.acknowledged >= last or 0 < sequence < last
 
     def take(self) -> int:
         """Return the number of the next write. The window must not be full."""
@@ -65,7 +68,14 @@ class Window:
         """Note that the write will not be sent again."""
         self._unsettled.pop(sequence, None)
         if is_abandoned:
-            self._abandoned = max(self._abandoned, sequence)
+            del self._abandoned[1 : bisect(self._abandoned, min(self.acknowledged, sequence))]
+            insort(self._abandoned, sequence)
+
+    def resolve(self, sequence: int) -> None:
+        """Note that an abandoned write cannot be applied anymore, and therefore needs no fence."""
+        index = bisect(self._abandoned, sequence) - 1
+        if self._abandoned[index] == sequence:
+            del self._abandoned[index]
 
     def next_if_settled(self) -> int:
         """Return the next number if all writes are settled, and else 0. Any thread may ask."""

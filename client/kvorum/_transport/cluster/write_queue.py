@@ -4,7 +4,8 @@ Every write passes this queue, usually without waiting. The first write in the q
 later ones while it waits for one of these conditions:
 
 - The client is registered, and its window has room for another number (window.py).
-- The write carries the fence against all writes that were given up before it.
+- The write carries the fence against all writes that were given up before it, except for those
+  that have been answered since.
 - All unanswered writes are on the stream that this write needs. A stream keeps their order, so the
   writes change to another stream only after the former one has drained.
 - A retry has had its pause, and has a token of the budget (retries.py).
@@ -19,10 +20,13 @@ import logging
 import math
 from collections import OrderedDict
 from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from kvorum._shared.operations import is_renewal
+from kvorum._shared.status import from_status
 from kvorum._transport.cluster.known_node import Session
+from kvorum._transport.cluster.retries import Outcome, outcome_of
 from kvorum._transport.cluster.window import Window
 from kvorum._transport.pending import Deadlines, PendingCall, Registration
 from kvorum.errors import DeadlineExceeded, KvorumError, NoNodeReachable
@@ -84,6 +88,26 @@ class WriteQueue:
         self._stream, self._is_sorted = None, False
         self._resume_at = max(self._resume_at, self._loop.time() + pause_seconds - _TIMER_SECONDS)
         self._loop.call_later(pause_seconds, self.send)
+
+    def abandon(self, pending: PendingCall, *streams: Session | None) -> None:
+        """Keep listening for the reply to a write whose caller has given up. Call `end` afterwards.
+
+        The fence against this write waits for all older ones, which may include a long upload.
+        The reply usually arrives sooner, and makes the fence unnecessary.
+        """
+        if pending.window is not None:
+            on_reply = partial(self._on_late, pending.window, pending.sequence, lost=pending.lost)
+            for stream in filter(None, streams):
+                stream.calls.abandon(pending, on_reply)
+
+    def _on_late(self, window: Window, sequence: int, reply: Reply, *, lost: bool) -> None:
+        # An error says nothing about an earlier attempt that was lost.
+        may_still_apply = reply.HasField("error") and (
+            lost or outcome_of(from_status(reply.error, write=True)) is Outcome.UNKNOWN
+        )
+        if not may_still_apply:
+            window.resolve(sequence)
+            self.send()
 
     def end(self, pending: PendingCall) -> None:
         """Note that the write will not be sent again, or only with a new number."""
