@@ -33,6 +33,7 @@ from kvorumpb.v1.kv_pb2 import Call, CallPart, Reply, SessionRequest, SessionRes
 MAX_CALLS_IN_FLIGHT: Final = limits.MAX_SESSION_CALLS * 3 // 8
 """For reads, and again for writes. The last message of each kind can exceed the limit."""
 _CHECK_SECONDS: Final = 0.05
+_PART_SECONDS: Final = 0.5
 MIN_HALF_READS: Final = 32
 MIN_HALF_WRITES: Final = 64
 """Fewer calls are not worth a message of their own. A message with writes costs more, because each
@@ -90,7 +91,17 @@ class _InParts(Generic[C]):
     pending: C
     id: int
     data: bytes
+    began_at: float
     sent_bytes: int = 0
+
+    def part_bytes(self, now: float) -> int:
+        """Return the size of the next part: what the link has carried in _PART_SECONDS on average.
+
+        The flow control of a node accepts about one message per round trip, so a long link needs
+        large parts. On a slow link, they would delay small calls, and exceed the node's timeout.
+        """
+        carried = int(self.sent_bytes / (1 + (now - self.began_at) / _PART_SECONDS))
+        return max(limits.MAX_PART_BYTES, min(carried, limits.MAX_BATCH_BYTES))
 
 
 @dataclass(slots=True)
@@ -248,13 +259,14 @@ class Outbox(Generic[C]):
                 pending = next(iter(self._large.values()))
                 pending.prepare(now)
                 self._large_under_way.add(pending.id)
-                self._in_parts = _InParts(pending, pending.id, pending.call.SerializeToString())
+                data = pending.call.SerializeToString()
+                self._in_parts = _InParts(pending, pending.id, data, now)
         if (call := self._in_parts) is None:
             return None
         if call.id not in self._large:  # It was already answered, has expired, or was cancelled.
             self._in_parts = None
             return CallPart(id=call.id, abandoned=True)
-        start, end = call.sent_bytes, call.sent_bytes + limits.MAX_PART_BYTES
+        start, end = call.sent_bytes, call.sent_bytes + call.part_bytes(now)
         part = CallPart(id=call.id, data=call.data[start:end])
         if not start:
             part.total_bytes = len(call.data)

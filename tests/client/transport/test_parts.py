@@ -7,9 +7,10 @@ from functools import partial
 import pytest
 
 from kvorum import KV, DeadlineExceeded, NoNodeReachable, Overloaded, limits
+from kvorum._shared.outbox import Outbox, OutgoingCall
 from kvorum._transport.cluster import leader_search
 from kvorum.limits import MIB
-from kvorumpb.v1.kv_pb2 import Call, CallPart, Reply, ReplyPart, SessionResponse
+from kvorumpb.v1.kv_pb2 import Call, CallPart, Reply, ReplyPart, SessionRequest, SessionResponse
 from tests.support.client.backends import hold_batches
 from tests.support.client.fake_server import FakeNode, Nodes, first, silent, succeed
 from tests.support.eventually import eventually
@@ -59,9 +60,24 @@ async def test_a_large_call_travels_in_parts(nodes: Nodes, kv: KV) -> None:
     assert call.put.value == value
     parts = parts_of(n1)
     assert {part.id for part in parts} == {call.id}
-    assert all(len(part.data) <= limits.MAX_PART_BYTES for part in parts)
+    assert len(parts[0].data) == limits.MAX_PART_BYTES
+    assert all(len(part.data) <= limits.MAX_BATCH_BYTES for part in parts)
     assert [bool(part.total_bytes) for part in parts] == [True] + [False] * (len(parts) - 1)
     assert sum(len(message.calls) for message in n1.messages) == 0
+
+
+async def test_parts_grow_on_a_long_link_and_stay_small_on_a_slow_one() -> None:
+    def sizes(seconds_per_message: float) -> list[int]:
+        outbox, found = Outbox(), []
+        call = Call(put={"value": bytes(25 * MIB)})
+        outbox.submit(OutgoingCall(call, 3600, asyncio.Future(), is_write=True))
+        while message := outbox.next_message(len(found) * seconds_per_message):
+            found.append(len(SessionRequest.FromString(message).part.data))
+        return found
+
+    assert len(sizes(0.12)) * 0.12 < limits.DEFAULT_TIMEOUT_SECONDS / 2
+    assert max(sizes(0)) == limits.MAX_BATCH_BYTES
+    assert max(sizes(1)) == limits.MAX_PART_BYTES
 
 
 async def test_a_call_of_a_batch_travels_whole(nodes: Nodes, kv: KV) -> None:
@@ -131,8 +147,8 @@ async def test_a_large_call_that_is_refused_early_is_tried_again(nodes: Nodes, k
     await kv.put("large", bytes(25 * MIB), type="bytes", timeout=30)
     assert len(refused) == 2
     assert len(n1.calls) == 1
-    sent = [sum(part.id == call for part in parts_of(n1)) for call in refused]
-    assert all(count < 25 * MIB // limits.MAX_PART_BYTES for count in sent)  # stopped early
+    sent = [sum(len(part.data) for part in parts_of(n1) if part.id == call) for call in refused]
+    assert all(size < 25 * MIB for size in sent)  # stopped early
     assert [part.id for part in parts_of(n1) if part.abandoned] == refused
 
 
