@@ -1,15 +1,18 @@
 """Limits the memory for calls, replies and events, with one budget for all connections of a node.
 
-The budget has three shares: calls, arriving unary requests, and replies with events. A share grows
-into free memory, but leaves a quarter of the budget to each other share. Clients that do not read
+The budget has three pools: calls, arriving unary requests, and replies with events. A pool grows
+into free memory, but leaves a quarter of the budget to each other pool. Clients that do not read
 their replies therefore cannot block the writes of others.
+
+Replies and events are separate shares of their pool. Each can always use an eighth of the budget,
+because a watch may stay unread for any time, and gRPC cannot take its last message back.
 
 A call that does not fit waits or is refused with `Overloaded`. The reply to a read and the event of
 a watch wait until there is room, and are created then. Every reservation must be released.
 """
 
 import asyncio
-from collections import deque
+from collections import Counter, deque
 
 from kvorum import limits
 from kvorum.errors import Overloaded
@@ -32,18 +35,23 @@ class Budget:
         self.calls = Share("MAX_CALL_BYTES_UNDER_WAY", budget_bytes, shares)
         self.arrivals = Share("MAX_ARRIVAL_BYTES", budget_bytes, shares)
         self.replies = Share("MAX_REPLY_BYTES_UNDER_WAY", budget_bytes, shares)
+        self.events = Share("MAX_REPLY_BYTES_UNDER_WAY", budget_bytes, shares)
 
 
 class Share:
     """A part of a budget, in which bytes can be reserved. For one event loop."""
 
     def __init__(self, limit: str, budget_bytes: int, shares: "list[Share]") -> None:
-        """Join the `shares` of a budget. `limit` names the most that this share may ever use."""
+        """Join the `shares` of a budget. `limit` names the most that this share may ever use.
+
+        Shares with the same `limit` form a pool.
+        """
         self.reserved_bytes = 0
         self.refusals = 0
         self._limit = limit
         self._limit_bytes: int = getattr(limits, limit)
         self._budget_bytes = budget_bytes
+        self._least_bytes = min(self._limit_bytes, budget_bytes // 8)
         self._shares = shares
         self._waiting: deque[tuple[int, asyncio.Future[Reservation]]] = deque()
         shares.append(self)
@@ -51,15 +59,17 @@ class Share:
     @property
     def maximum_bytes(self) -> int:
         """The size of the share, which depends on how much the other shares use now."""
-        left, least = self._budget_bytes, self._budget_bytes // 4
+        pools, quarter = Counter[str](), self._budget_bytes // 4
         for share in self._shares:
-            if share is not self:
-                left -= max(share.reserved_bytes, least)
-        return min(self._limit_bytes, max(left, least))
+            pools[share._limit] += share.reserved_bytes  # noqa: SLF001 - an object of this class
+        rest_of_pool = pools.pop(self._limit) - self.reserved_bytes
+        left = self._budget_bytes - sum(max(used, quarter) for used in pools.values())
+        return max(self._least_bytes, min(self._limit_bytes, max(left, quarter) - rest_of_pool))
 
     @property
     def is_exhausted(self) -> bool:
-        return self.reserved_bytes >= self.maximum_bytes
+        reserved = self.reserved_bytes
+        return reserved >= self._least_bytes and reserved >= self.maximum_bytes
 
     def has_room(self, size_bytes: int) -> bool:
         """Whether the bytes fit. Any size fits if nothing else is reserved.
@@ -67,6 +77,8 @@ class Share:
         A request may exceed the share by up to a quarter: the smaller it is, the further. Large
         messages therefore cannot use up the memory for smaller ones.
         """
+        if self.reserved_bytes + size_bytes <= self._least_bytes:
+            return True
         reserved, maximum = self.reserved_bytes, self.maximum_bytes
         excess = max(0, maximum // 4 - 16 * size_bytes)
         return not reserved or reserved + size_bytes <= maximum + excess

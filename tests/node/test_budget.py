@@ -41,6 +41,15 @@ def test_a_request_larger_than_the_budget_is_admitted_alone() -> None:
         some.reserve(150)
 
 
+def test_replies_and_events_share_their_memory_but_each_keeps_an_eighth() -> None:
+    whole = Budget(400)
+    for one, other in ((whole.events, whole.replies), (whole.replies, whole.events)):
+        with one.reserve(80):
+            assert (other.maximum_bytes, whole.calls.maximum_bytes) == (120, 200)
+        with one.reserve(200):
+            assert (other.maximum_bytes, whole.calls.maximum_bytes) == (50, 100)
+
+
 async def test_a_share_grows_into_free_memory_and_always_keeps_a_quarter() -> None:
     whole = Budget(400)
     assert whole.calls.maximum_bytes == 200

@@ -112,7 +112,7 @@ class _Rpc:
         )
         access = _Access(caller, node.replica.authorizer, self._audit)
         hub = node.replicas[group].watches
-        part = hub.open_stream(access.authorize, access.report, node.admission.replies)
+        part = hub.open_stream(access.authorize, access.report, node.admission.events)
         part.accepts_redirects = accepts_redirects(self._context)
         self._parts[group] = part
         return part, access

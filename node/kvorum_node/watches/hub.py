@@ -197,7 +197,7 @@ class WatchHub:
         """Create a stream for the watches of one client. Raises ShuttingDown."""
         if self._closed is not None:
             raise self._closed.with_traceback(None)
-        stream = WatchStream(self, authorize, report, budget or Budget().replies)
+        stream = WatchStream(self, authorize, report, budget or Budget().events)
         self._streams[stream] = None
         return stream
 

@@ -216,6 +216,8 @@ async def test_a_client_that_does_not_read_costs_one_message(
     full = [one for one in n1.node.replica.watches._watches if one.is_full]
     assert len(full) == 1
     assert len(full[0].pending) == limits.MAX_WATCH_PENDING_REVISIONS
+    assert n1.node.admission.events.reserved_bytes > 0
+    assert n1.node.admission.replies.reserved_bytes == 0  # Reads do not wait for this client.
     revision = await n1.put(b"other")
     assert (await other.until(revision)).told == revision
     heard = await slow.until(revision)
