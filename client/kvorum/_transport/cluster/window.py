@@ -32,8 +32,8 @@ class Window:
         """Taking the next number is atomic."""
         self._last = self._acknowledged = 0
         self._abandoned = [0]
-        """Zero, and then the writes that were given up although the cluster may still apply them,
-        in ascending order. Acknowledged numbers may be missing."""
+        """The writes that were given up although the cluster may still apply them, in ascending
+        order. The first number is acknowledged, and stands for all earlier ones."""
         self._unsettled = OrderedDict[int, None]()
 
     @property
@@ -68,13 +68,13 @@ class Window:
         """Note that the write will not be sent again."""
         self._unsettled.pop(sequence, None)
         if is_abandoned:
-            del self._abandoned[1 : bisect(self._abandoned, min(self.acknowledged, sequence))]
             insort(self._abandoned, sequence)
+            del self._abandoned[: bisect(self._abandoned, self.acknowledged, lo=1) - 1]
 
     def resolve(self, sequence: int) -> None:
         """Note that an abandoned write cannot be applied anymore, and therefore needs no fence."""
         index = bisect(self._abandoned, sequence) - 1
-        if self._abandoned[index] == sequence:
+        if index > 0 and self._abandoned[index] == sequence:
             del self._abandoned[index]
 
     def next_if_settled(self) -> int:
