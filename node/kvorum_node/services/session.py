@@ -105,9 +105,11 @@ class ServerSession:
         self._heard_at = self._now()
         if request.keep_alive and self._keep_alive_timer is None:
             self._keep_alive()
+        calls_bytes = len(message)
         if request.HasField("part"):
             self._arriving.take(request.part)
-        budget, copies = self._node.admission.calls, min(2 * len(message), _MAX_COPIES_BYTES)
+            calls_bytes -= len(request.part.data)
+        budget, copies = self._node.admission.calls, min(2 * calls_bytes, _MAX_COPIES_BYTES)
         size = len(message) + copies + len(request.calls) * _CALL_BYTES
         # The memory of incomplete calls is released only if the stream is read.
         may_wait = len(message) > SMALL_BYTES and self._arriving.is_empty
