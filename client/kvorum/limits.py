@@ -177,8 +177,9 @@ MAX_MESSAGE_CALLS: Final = 512
 """For one message of a session. More calls would hardly reduce the overhead per call, but other
 clients of the node would wait longer."""
 MAX_PART_BYTES: Final = 256 * KIB
-"""For the parts of calls and replies above `MAX_BATCH_BYTES`. A small call waits for at most one
-part, which takes 2 ms at 1 Gbit/s. The overhead of a part is below 10 % of its cost."""
+"""For the parts of replies above `MAX_BATCH_BYTES`, and for the first parts of such calls. Later
+parts of a call grow up to `MAX_BATCH_BYTES`, unless the link is slow. A small call waits for at
+most one part, which takes 2 to 8 ms at 1 Gbit/s."""
 MAX_LARGE_CALLS: Final = 2
 """How many calls a session sends in parts at a time. One is sent while another one is committed."""
 MAX_SNAPSHOT_CHUNK_BYTES: Final = 1 * MIB
@@ -204,7 +205,7 @@ MAX_ARRIVAL_BYTES: Final = 160 * MIB
 """For messages of sessions that wait for memory, and for unary requests that arrive slowly. The
 size of such a request is unknown until it is complete, so it counts as `MAX_MESSAGE_BYTES`."""
 MAX_REPLY_BYTES_UNDER_WAY: Final = 128 * MIB
-"""For replies and the events of watches, until they are sent."""
+"""For replies until they are sent, and again for the events of watches."""
 MAX_SESSION_CALLS: Final = 8192
 """If a session has this number of unanswered calls, the node stops reading from it."""
 
