@@ -1,19 +1,21 @@
-"""Measures the *load* of the node: the used part of the CPU time that it can get, from 0 to 1.
+"""Measures the *load* of the node: the used part of the time that it can get, from 0 to 1.
 
 The load is the higher of two ratios:
 
-- The time in which the event loop ran, divided by the time in which it ran or slept. The time in
-  which it waited for a core is left out, because the loop could not have used it. A loop that never
-  sleeps therefore has a load of 1, however little CPU time other programs leave to it. A wait for
-  the disk counts as sleep.
+- The time in which the event loop worked, divided by the time in which it worked or was idle. A
+  wait for the disk is work, because the loop can do nothing else meanwhile. The time in which it
+  waited for a core is left out, because the loop could not have used it. A loop that is never idle
+  therefore has a load of 1, however little CPU time other programs leave to it.
 - The CPU time of all threads, divided by the time that their cores and their CPU limit allow. A
   limit makes the loop wait only after it is used up, so the first ratio would notice it too late.
 
-Only Linux reports waiting times and limits. Elsewhere, the load is the used part of one core.
+Only Linux reports waiting times and limits. Elsewhere, the load is the part of the time in which
+the loop worked.
 """
 
 import asyncio
 import math
+import threading
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -24,17 +26,43 @@ INTERVAL_SECONDS: Final = 0.5
 """Several periods of a CPU limit, which are 0.1 s by default."""
 
 
+class _Stalls(threading.local):
+    """Adds up the time in which this thread does not run within `with stalls:`.
+
+    To the operating system, a wait for the disk is sleep, like that of an idle loop. Code that
+    reads the state therefore runs in such a block. Blocks can be nested, but must not `await`.
+    """
+
+    seconds = 0.0
+    _depth = 0
+
+    def __enter__(self) -> None:
+        if not self._depth:
+            self.seconds -= time.monotonic() - time.thread_time()
+        self._depth += 1
+
+    def __exit__(self, *_: object) -> None:
+        self._depth -= 1
+        if not self._depth:
+            self.seconds += time.monotonic() - time.thread_time()
+
+
+stalls: Final = _Stalls()
+
+
 async def measure_load(report: Callable[[float], None], root: Path = Path("/")) -> None:
     """Report the load after each interval. The limit of a running container can change."""
     while True:
         began, of_loop, of_process = time.monotonic(), time.thread_time(), time.process_time()
-        waited = _waited_seconds(root)
+        waited, stalled = _waited_seconds(root), stalls.seconds
         await asyncio.sleep(INTERVAL_SECONDS)
         seconds, ran = time.monotonic() - began, time.thread_time() - of_loop
-        ran_or_slept = seconds - (_waited_seconds(root) - waited)
+        waited, stalled = _waited_seconds(root) - waited, stalls.seconds - stalled
+        worked = ran + max(0.0, stalled - waited)  # A stall can also be a wait for a core.
+        usable = seconds - waited
         cores = min(_allowed_cores(root), cpu_limit(root))
         used = (time.process_time() - of_process) / (seconds * cores)
-        report(min(1.0, max(used, ran / ran_or_slept)) if ran_or_slept > 0 else 1.0)
+        report(min(1.0, max(used, worked / usable)) if usable > 0 else 1.0)
 
 
 def _waited_seconds(root: Path) -> float:

@@ -13,6 +13,8 @@ from functools import cached_property
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from kvorum_node.load import stalls
+
 SLICE_SECONDS: Final = 0.01
 
 _NEGLIGIBLE_SECONDS: Final = 0.001
@@ -46,12 +48,14 @@ async def run_in_slices(
     steps: Iterable[object], after_pause: Callable[[], None] = lambda: None
 ) -> None:
     """Run all steps, and let the event loop do other work after each slice."""
-    must_pause = begin_slice()
-    for _ in steps:
-        if must_pause():
-            await asyncio.sleep(0)
-            after_pause()
-            must_pause = begin_slice()
+    remaining = iter(steps)
+    while True:
+        must_pause = begin_slice()
+        with stalls:
+            if not any(must_pause() for _ in remaining):
+                return
+        await asyncio.sleep(0)
+        after_pause()
 
 
 class Pacer:
@@ -89,9 +93,11 @@ class Pacer:
             self._work()
 
     def __enter__(self) -> None:
+        stalls.__enter__()
         self._began = self._now()
 
     def __exit__(self, *_: object) -> None:
+        stalls.__exit__()
         self._use(self._now() - self._began)
 
     @cached_property
@@ -113,13 +119,14 @@ class Pacer:
         began = now()
         until = began + self._slice_seconds()
         try:
-            while True:
-                for _ in waiting[0]:
-                    if now() >= until:
+            with stalls:
+                while True:
+                    for _ in waiting[0]:
+                        if now() >= until:
+                            return
+                    waiting.popleft()
+                    if not waiting or now() >= until:
                         return
-                waiting.popleft()
-                if not waiting or now() >= until:
-                    return
         finally:
             self._use(now() - began)
 

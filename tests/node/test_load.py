@@ -7,21 +7,25 @@ from types import SimpleNamespace
 
 import pytest
 
+import kvorum
 from kvorum_node import load
 from kvorum_node.load import cpu_limit
+from kvorum_node.machine.tables import Table
+from tests.support.node.node_group import NodeGroup
 
 
 @pytest.mark.parametrize(
-    ("ran", "waited", "of_process", "cores", "quota", "expected"),
+    ("ran", "stalled", "waited", "of_process", "cores", "quota", "expected"),
     [
-        pytest.param(0.0, 0.0, 0.0, 4, "max", 0.0, id="idle, or waiting for the disk"),
-        pytest.param(0.5, 0.0, 0.8, 4, "max", 0.5, id="half of a free core"),
-        pytest.param(0.25, 0.75, 0.3, 4, "max", 1.0, id="starved and never idle"),
-        pytest.param(0.05, 0.5, 0.1, 4, "max", 0.1, id="starved but mostly idle"),
-        pytest.param(0.6, 0.0, 0.8, 1, "max", 0.8, id="all threads on one core"),
-        pytest.param(0.25, 0.0, 0.32, 4, "40", 0.8, id="below a limit"),
-        pytest.param(0.3, 0.0, 0.5, 4, "40", 1.0, id="a burst above a limit"),
-        pytest.param(0.5, None, 0.8, 4, "max", 0.5, id="unknown waiting time"),
+        pytest.param(0.0, 0.0, 0.0, 0.0, 4, "max", 0.0, id="idle"),
+        pytest.param(0.2, 0.8, 0.0, 0.2, 4, "max", 1.0, id="waiting for the disk"),
+        pytest.param(0.5, 0.0, 0.0, 0.8, 4, "max", 0.5, id="half of a free core"),
+        pytest.param(0.25, 0.0, 0.75, 0.3, 4, "max", 1.0, id="starved and never idle"),
+        pytest.param(0.05, 0.4, 0.5, 0.1, 4, "max", 0.1, id="starved but mostly idle"),
+        pytest.param(0.6, 0.0, 0.0, 0.8, 1, "max", 0.8, id="all threads on one core"),
+        pytest.param(0.25, 0.0, 0.0, 0.32, 4, "40", 0.8, id="below a limit"),
+        pytest.param(0.3, 0.0, 0.0, 0.5, 4, "40", 1.0, id="a burst above a limit"),
+        pytest.param(0.5, 0.0, None, 0.8, 4, "max", 0.5, id="unknown waiting time"),
     ],
 )
 async def test_load(
@@ -29,6 +33,7 @@ async def test_load(
     monkeypatch: pytest.MonkeyPatch,
     *,
     ran: float,
+    stalled: float,
     waited: float | None,
     of_process: float,
     cores: int,
@@ -47,6 +52,7 @@ async def test_load(
         if len(loads) == 2:
             raise asyncio.CancelledError
         clocks.now += 1
+        load.stalls.seconds += stalled
         if waited is not None:
             text = f"1 {round(clocks.now * waited * 1e9)} 1\n"
             (tmp_path / "proc/thread-self/schedstat").write_text(text)
@@ -62,6 +68,30 @@ async def test_load(
     with pytest.raises(asyncio.CancelledError):
         await load.measure_load(loads.append, tmp_path)
     assert loads == pytest.approx([expected, expected])
+
+
+async def test_the_disk_reads_of_calls_are_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Only reads advance the simulated time, each by one second."""
+    get = Table.get
+    clocks: SimpleNamespace = SimpleNamespace(now=0, monotonic=lambda: clocks.now, thread_time=int)
+
+    def slow_get(table: Table, key: bytes) -> bytes | None:
+        clocks.now += 1
+        return get(table, key)
+
+    async with (
+        NodeGroup(1) as group,
+        kvorum.open(f"kvorum://{(await group.leader()).address}") as kv,
+    ):
+        monkeypatch.setattr(load, "time", clocks)
+        monkeypatch.setattr(load.stalls, "seconds", 0)
+        monkeypatch.setattr(Table, "get", slow_get)
+        for key in "abc":
+            await kv.put(key, 1, index_entries=[kvorum.IndexEntry("i", "same")])
+        await kv.get("a")
+        monkeypatch.setattr("kvorum_node.requests.reads.begin_slice", lambda *_: lambda: True)
+        await kv.list(index="i")
+        assert load.stalls.seconds == clocks.now >= 7
 
 
 @pytest.mark.parametrize(

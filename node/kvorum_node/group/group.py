@@ -41,6 +41,7 @@ from kvorum_node.group.submissions import (
     overloaded,
     resolve,
 )
+from kvorum_node.load import stalls
 from kvorum_node.machine import FORMAT, Applied, Machine
 from kvorum_node.pacing import begin_slice
 from kvorum_node.raft.candidate import Candidate
@@ -348,7 +349,8 @@ class Group:
             # metrics need a finer clock.
             began = loop.time() - (self.apply_seconds if self.machine.has_paused else 0)
             exactly, must_pause = clock(), begin_slice(share * _APPLY_SLICES)
-            applied = self.machine.apply_run(ready.committed, proposals.keys(), must_pause)
+            with stalls:
+                applied = self.machine.apply_run(ready.committed, proposals.keys(), must_pause)
             if applied is not None:
                 self._listener.on_applied(applied)
             self.apply_seconds = loop.time() - began

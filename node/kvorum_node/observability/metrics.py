@@ -90,8 +90,8 @@ class _NodeCollector(Collector):
         )
         yield _gauge(
             "server_load_ratio",
-            "The used part of the CPU time that the node can get, from 0 to 1. It is 1 if the event"
-            " loop is never idle, or if the process uses up its cores or its CPU limit.",
+            "How busy the node is, from 0 to 1. It is 1 if the event loop always runs or waits for"
+            " reads from the disk, or if the process uses up its cores or its CPU limit.",
             self._node.load(self._node.id),
         )
         yield _gauge(

@@ -23,6 +23,7 @@ from kvorum.errors import (
 from kvorum_node.access.authorizer import Caller
 from kvorum_node.group.group import Group
 from kvorum_node.group.read_queue import Read
+from kvorum_node.load import stalls
 from kvorum_node.machine.overdue import NeedsLogTime
 from kvorum_node.machine.steps import Steps, advance, always
 from kvorum_node.pacing import begin_slice
@@ -264,7 +265,8 @@ class Reads:
             while reply is None:
                 await self._long_reads.next_slice()
                 self._require_wanted(read, message, began)
-                reply = _slice(steps, read)
+                with stalls:
+                    reply = _slice(steps, read)
         except NeedsLogTime:
             self._wait_for_time(read, message)
             return
