@@ -62,8 +62,8 @@ OVERVIEW_TIMEOUT_SECONDS: Final = 5.0
 COMPACT_TIMEOUT_SECONDS: Final = 30.0
 CONTENT_HASH_TIMEOUT_SECONDS: Final = 60.0
 """The node reads all of its data."""
-VERIFY_TIMEOUT_SECONDS: Final = 300.0
-"""Each member reads all of its data, while it also serves clients."""
+VERIFY_TIMEOUT_SECONDS: Final = 86_400.0
+"""Each member reads all of its data. The leader waits only for members that make progress."""
 
 _SOME_KEY: Final = b"\0"
 """The value of this key is not used."""

@@ -31,6 +31,8 @@ class Verification:
     record_count: int
     members: Mapping[str, Verdict]
     """The verdict for each member, by name."""
+    unfinished: tuple[str, ...] = ()
+    """The members that were still working on their hash when the timeout ended."""
 
     @classmethod
     def of(cls, response: VerifyResponse) -> Self:
@@ -41,6 +43,7 @@ class Verification:
             hash=response.hash,
             record_count=response.record_count,
             members={member.name: _verdict(member) for member in response.members},
+            unfinished=tuple(member.name for member in response.members if member.unfinished),
         )
 
     @property

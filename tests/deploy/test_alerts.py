@@ -174,6 +174,10 @@ GROUPS: Final = """
     size_bytes       cache/1   0  81x90
     replicas_moving  shop/     0  1x40 0x1 1x47
     replicas_moving  cache/1   0  1x90
+    is_leader        shop/     0  0x90
+    is_leader        cache/0   0  1x90
+    verification_lag_seconds  shop/    0  200000x90
+    verification_lag_seconds  cache/0  0  200000x90
 """
 """Metric, group, pod and samples. The pod 0 is disconnected from the healthy namespace `shop`."""
 
@@ -195,7 +199,7 @@ def test_only_the_namespace_with_problems_is_reported(tmp_path: Path) -> None:
     firing = {
         "expr": 'count by (kvorum_namespace) (ALERTS{alertstate="firing"})',
         "eval_time": "85m",
-        "exp_samples": [{"labels": '{kvorum_namespace="cache"}', "value": 4}],
+        "exp_samples": [{"labels": '{kvorum_namespace="cache"}', "value": 5}],
     }
     run_promtool(
         tmp_path, [{"interval": "1m", "input_series": series, "promql_expr_test": [firing]}]

@@ -3,7 +3,7 @@
     1  The leader writes a Verification to the log.
     2  Every member hashes its state at that entry, in the background.
     3  The leader requests the hash of every member, and compares them.
-    4  If a minority has another hash, the leader writes a Verdict with their names to the log.
+    4  If a majority agrees, the leader writes a Verdict to the log, which names those that differ.
     5  A member that is named there, and whose own hash differs, stops permanently.
 
 Rules:
@@ -14,12 +14,15 @@ Rules:
 - A node hashes one view of its state at a time, in slices, and leaves most of the time to other
   work. A newer verification cancels an older one. A node that was restarted or has installed a
   snapshot in the meantime has no hash. It takes part in the next verification.
+- The leader waits for a member as long as it answers that its hash is not ready. This shows
+  progress in every version, because the event loop that answers also hashes.
 - A state that cannot be read has an empty hash, which never equals the majority's.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping
-from contextlib import AbstractAsyncContextManager, closing
+from contextlib import AbstractAsyncContextManager, closing, suppress
 from dataclasses import dataclass, field
 from typing import Final, Protocol
 
@@ -35,8 +38,10 @@ from kvorum_node.raft.types import Index, NodeId, Term, node_name, node_names
 from kvorumpb.v1.cluster_pb2 import GetVerificationResponse, VerifyResponse
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, Verdict, Verification
 
-MAX_VERIFY_SECONDS: Final = 600.0
-"""How long a regular verification waits for members that lag or have a large state."""
+MAX_VERIFY_SECONDS: Final = 86_400.0
+"""The longest verification. It only ends the wait for a member that is extremely slow."""
+SILENT_SECONDS: Final = 60.0
+"""How long the leader waits for a member that follows the log, but answers no request."""
 ASK_SECONDS: Final = 2.0
 """The timeout of one request for a member's hash."""
 FIRST_PAUSE_SECONDS: Final = 0.02
@@ -85,6 +90,8 @@ class Verifier:
         self._newest = Index(0)
         self._hashing: asyncio.Task[None] | None = None
         self._last_seconds: float | None = None  # when the last verification was applied
+        self._interval_seconds = math.inf
+        self._verified_seconds = 0.0  # since when the next verdict has been awaited
         self._lock = asyncio.Lock()
         self._is_closed = False
 
@@ -108,10 +115,17 @@ class Verifier:
                 hash=content.digest,
                 record_count=content.record_count,
             )
-        under_way = self._hashing is not None and index == self._newest
+        under_way = index == self._newest and not (self._hashing is None or self._hashing.done())
         return GetVerificationResponse(
             missed=index <= self._group.machine.applied and not under_way
         )
+
+    def lag_seconds(self) -> float:
+        """For how long a successful verification has been due. 0 without regular ones."""
+        if len(self._group.raft.configuration.members) < 2:
+            return 0.0
+        due = self._verified_seconds + self._interval_seconds
+        return max(0.0, asyncio.get_running_loop().time() - due)
 
     def start_hashing(self) -> None:
         """Hash the current state in the background, because a Verification was just applied."""
@@ -141,6 +155,7 @@ class Verifier:
 
     def check_verdict(self, verdict: Verdict) -> None:
         """Stop this node if the applied verdict names it, and its own hash confirms that."""
+        self._verified_seconds = asyncio.get_running_loop().time()
         node, index = self._group.raft.node, Index(verdict.index)
         if node not in verdict.corrupt:
             return
@@ -189,7 +204,8 @@ class Verifier:
         leader continues the schedule. A single member has no other state to compare with.
         """
         loop = asyncio.get_running_loop()
-        started = loop.time()
+        started = self._verified_seconds = loop.time()
+        self._interval_seconds = interval_seconds
         while True:
             last = started if self._last_seconds is None else self._last_seconds
             remaining = last + interval_seconds - loop.time()
@@ -207,13 +223,20 @@ class Verifier:
         group, term = self._group, self._group.raft.term
         await self._propose(Command(verification=Verification(format=HASH_FORMAT)), deadline)
         index = self._newest  # of this verification, or of a newer one
-        answers = await self._collect(index, term, deadline)
+        answers, unfinished = await self._collect(index, term, deadline)
         configuration = group.raft.configuration
         finding = compare(configuration, answers)
         self._log(index, finding, answers)
+        if unfinished:
+            group.logger.warning(
+                "%s had not finished the hash at index %d in time", node_names(unfinished), index
+            )
+        verdict = Verdict(index=index, hash=finding.hash, corrupt=sorted(finding.corrupt))
         if finding.corrupt:
-            verdict = Verdict(index=index, hash=finding.hash, corrupt=sorted(finding.corrupt))
             await self._propose(Command(verdict=verdict), deadline)
+        elif finding.hash:
+            with suppress(KvorumError):  # Only `lag_seconds` depends on this verdict.
+                await self._propose(Command(verdict=verdict), deadline + ASK_SECONDS)
         right = next(
             (answer for answer in answers.values() if answer.hash == finding.hash != b""), None
         )
@@ -223,7 +246,11 @@ class Verifier:
             hash=finding.hash,
             record_count=0 if right is None else right.record_count,
             members=[
-                VerifyResponse.MemberHash(name=node_name(node), verdict=finding.verdict(node))
+                VerifyResponse.MemberHash(
+                    name=node_name(node),
+                    verdict=finding.verdict(node),
+                    unfinished=node in unfinished,
+                )
                 for node in sorted(configuration.members)
             ],
         )
@@ -238,11 +265,12 @@ class Verifier:
 
     async def _collect(
         self, index: Index, term: Term, deadline: float
-    ) -> Mapping[NodeId, GetVerificationResponse]:
-        """The final answers, without members that are unreachable, stalled or too slow."""
+    ) -> tuple[Mapping[NodeId, GetVerificationResponse], set[NodeId]]:
+        """The final answers, and the members that were still working at the deadline."""
         group, loop = self._group, asyncio.get_running_loop()
         answers: dict[NodeId, GetVerificationResponse] = {}
-        pause = FIRST_PAUSE_SECONDS
+        heard: dict[NodeId, float] = {}
+        began, pause = loop.time(), FIRST_PAUSE_SECONDS
         async with self._connect() as peers:
             while True:
                 members = group.raft.configuration.members
@@ -250,21 +278,22 @@ class Verifier:
                 said = await asyncio.gather(*(self._ask(peers, node, index) for node in asked))
                 if not group.leads or group.raft.term != term:
                     raise group.not_leader()
-                answers |= {
-                    node: answer
-                    for node, answer in zip(asked, said, strict=True)
-                    if answer is not None and (answer.done or answer.missed)
-                }
+                now = loop.time()
+                for node, answer in zip(asked, said, strict=True):
+                    if answer is not None:
+                        heard[node] = now
+                        if answer.done or answer.missed:
+                            answers[node] = answer
                 alive = {
                     node
                     for node, progress in group.raft.followers.items()
-                    if progress.recently_active
+                    if progress.recently_active and now <= heard.get(node, began) + SILENT_SECONDS
                 }
                 alive -= group.stalled.members  # they will not reach the index
                 waiting = (alive | {group.raft.node}) & members - answers.keys()
-                if not waiting or loop.time() >= deadline:
-                    return answers
-                await asyncio.sleep(min(pause, max(0.0, deadline - loop.time())))
+                if not waiting or now >= deadline:
+                    return answers, waiting & heard.keys()
+                await asyncio.sleep(min(pause, deadline - now))
                 pause = min(1.5 * pause, LAST_PAUSE_SECONDS)
 
     async def _ask(

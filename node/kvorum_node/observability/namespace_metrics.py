@@ -35,6 +35,7 @@ class NamespaceCollector(Collector):
         yield from self._leaders()
         yield from self._data()
         yield from self._cleanup()
+        yield from self._verification()
         yield from self._calls()
         yield from self._placement()
         yield GaugeMetricFamily(
@@ -106,6 +107,16 @@ class NamespaceCollector(Collector):
             expiry.add_metric(labels, replica.housekeeper.expiry_lag_seconds())
             compaction.add_metric(labels, replica.housekeeper.compaction_lag_seconds())
         yield from (expiry, compaction)
+
+    def _verification(self) -> Iterator[Metric]:
+        lag = _gauge(
+            "verification_lag_seconds",
+            "For how long a successful corruption check has been due. A check is due"
+            " `verify_interval_seconds` after the last success, or after the start of the replica.",
+        )
+        for group, replica in self._replicas.items():
+            lag.add_metric(self._labels(group), replica.verifier.lag_seconds())
+        yield lag
 
     def _calls(self) -> Iterator[Metric]:
         calls = _counter("calls", "Reads and writes that this replica has answered.", "kind")

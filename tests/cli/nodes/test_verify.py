@@ -81,6 +81,13 @@ def test_no_majority_is_status_1(admin: FakeAdmin) -> None:
     assert "at index 9" in ran.err
 
 
+def test_a_timeout_is_not_reported_as_a_disagreement(admin: FakeAdmin) -> None:
+    admin.found = Verification(9, 0, b"", 0, {"n1": Verdict.UNKNOWN}, unfinished=("n1",))
+    ran = verify("--timeout", "7")
+    assert ran.status == 1
+    assert ran.err.startswith("error: the timeout has ended before n1 had read all data")
+
+
 def test_a_script_gets_json(admin: FakeAdmin) -> None:
     admin.found = found(Verdict.SAME, Verdict.CORRUPT)
     ran = verify("--json")

@@ -494,6 +494,47 @@ async def test_a_verification_does_not_wait_for_a_stalled_member(
     assert set(verdicts(response).values()) == {SAME, UNKNOWN}
 
 
+async def test_the_leader_waits_for_a_working_member_but_not_for_a_silent_one(
+    group: NodeGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, (slow, silent) = await group.leader(), followers(group)
+    release, ask, rounds = hold_hashing(slow, monkeypatch), leader.node.replica.verifier._ask, 0
+
+    async def ask_others(
+        peers: verifier.Peers, node: NodeId, index: Index
+    ) -> GetVerificationResponse | None:
+        nonlocal rounds
+        rounds += node == silent.id
+        return None if node == silent.id else await ask(peers, node, index)
+
+    monkeypatch.setattr(leader.node.replica.verifier, "_ask", ask_others)
+    monkeypatch.setattr(verifier, "SILENT_SECONDS", 0.0)
+    early = await verify(leader, seconds=1.0)
+    assert [one.name for one in early.members if one.unfinished] == [node_name(slow.id)]
+    rounds, verifying = 0, asyncio.create_task(verify(leader, seconds=3600.0))
+    await eventually(lambda: rounds > 3)
+    release.set()
+    found = verdicts(await asyncio.wait_for(verifying, DEADLINE_SECONDS))
+    assert (found[node_name(slow.id)], found[node_name(silent.id)]) == (SAME, UNKNOWN)
+
+
+async def test_only_a_success_ends_the_lag_on_all_members(
+    group: NodeGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader = await group.leader()
+    verifiers = [one.node.replica.verifier for one in group.members.values()]
+    for one in verifiers:
+        assert one.lag_seconds() == 0
+        one._interval_seconds = 1000
+        one._verified_seconds = asyncio.get_running_loop().time() - 3000
+    with monkeypatch.context() as patch:
+        patch.setattr(verifier, "compare", lambda *_: verifier.Finding())
+        await verify(leader)
+    assert all(one.lag_seconds() >= 2000 for one in verifiers)
+    await verify(leader)
+    await eventually(lambda: not any(one.lag_seconds() for one in verifiers))
+
+
 async def test_the_leader_verifies_regularly(
     group: NodeGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from kvorum.admin import ClusterAdmin
     from kvorum.verification import Verification
 
-TIMEOUT_SECONDS: Final = 300.0
+TIMEOUT_SECONDS: Final = 86_400.0
 ELECTION_SECONDS: Final = 3.0
 """How long a group without a leader may delay the verification of the other groups."""
 SHOWN_DIGITS: Final = 16
@@ -38,7 +38,9 @@ def verify(
     timeout: Annotated[
         float,
         typer.Option(
-            parser=seconds(0.1), metavar=METAVAR, help="The timeout for the answers of all members."
+            parser=seconds(0.1),
+            metavar=METAVAR,
+            help="How long to wait for members that still read their data.",
         ),
     ] = TIMEOUT_SECONDS,
 ) -> None:
@@ -149,7 +151,12 @@ def _print(found: "Verification") -> None:
 
 
 def _print_problems(found: "Verification", where: str = "") -> None:
-    if not found.hash:
+    if not found.hash and found.unfinished:
+        console.print_error(
+            f"{where}the timeout has ended before {', '.join(found.unfinished)} had read all data:"
+            " use a longer --timeout. No member was stopped"
+        )
+    elif not found.hash:
         console.print_error(
             f"{where}no majority of the voters has confirmed the same data at index {found.index}:"
             " no member was stopped. The log of the leader contains the result of each member"

@@ -130,6 +130,15 @@ spec:
       annotations:
         summary: A namespace has nearly reached its quota.
         description: '{{ $labels.kvorum_namespace }} in {{ $labels.namespace }} uses {{ $value | humanizePercentage }} of its quota.'
+    - alert: KvorumVerificationLags
+      expr: max by (namespace, kvorum_namespace) ( kvorum_namespace_verification_lag_seconds{namespace="<namespace>",job="<name>-peers"} > 2 * 86400 and kvorum_namespace_is_leader{namespace="<namespace>",job="<name>-peers"} == 1 )
+      for: 1h
+      labels:
+        severity: warning
+        kvorum_cluster: <name>
+      annotations:
+        summary: No corruption check has succeeded for days.
+        description: The check of {{ $labels.kvorum_namespace }} in {{ $labels.namespace }} has been due for {{ $value | humanizeDuration }}.
     - alert: KvorumCleanupLags
       expr: max by (namespace, kvorum_namespace) ( kvorum_namespace_expiry_lag_seconds{namespace="<namespace>",job="<name>-peers"} > 300 or kvorum_namespace_compaction_lag_seconds{namespace="<namespace>",job="<name>-peers"} > 300 )
       for: 15m

@@ -154,6 +154,18 @@ spec:
           annotations:
             summary: A namespace has nearly reached its quota.
             description: "{{ $labels.kvorum_namespace }} in {{ $labels.namespace }} uses {{ $value | humanizePercentage }} of its quota."
+        - alert: KvorumVerificationLags
+          # Only the leader counts, because one before version 0.7 tells no follower of a success.
+          expr: |
+            max by (namespace, kvorum_namespace) (
+              kvorum_namespace_verification_lag_seconds > 2 * 86400 and kvorum_namespace_is_leader == 1
+            )
+          for: 1h
+          labels:
+            severity: warning
+          annotations:
+            summary: No corruption check has succeeded for days.
+            description: "The check of {{ $labels.kvorum_namespace }} in {{ $labels.namespace }} has been due for {{ $value | humanizeDuration }}."
         - alert: KvorumCleanupLags
           expr: |
             max by (namespace, kvorum_namespace) (

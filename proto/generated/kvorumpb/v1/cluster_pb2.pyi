@@ -714,17 +714,21 @@ class VerifyResponse(_message.Message):
 
         NAME_FIELD_NUMBER: _builtins.int
         VERDICT_FIELD_NUMBER: _builtins.int
+        UNFINISHED_FIELD_NUMBER: _builtins.int
         name: _builtins.str
         verdict: Global___VerifyResponse.MemberHash.Verdict.ValueType
+        unfinished: _builtins.bool
+        """The member was still working on its hash at the deadline of the call."""
         def __init__(
             self,
             *,
             name: _builtins.str = ...,
             verdict: Global___VerifyResponse.MemberHash.Verdict.ValueType = ...,
+            unfinished: _builtins.bool = ...,
         ) -> None: ...
         _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
         def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-        _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "verdict", b"verdict"]  # noqa: Y015
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "unfinished", b"unfinished", "verdict", b"verdict"]  # noqa: Y015
         def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
         def WhichOneof(self, oneof_group: _Never) -> None: ...
 

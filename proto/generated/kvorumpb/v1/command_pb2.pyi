@@ -361,7 +361,7 @@ class Verdict(_message.Message):
     """The hash of the majority."""
     @_builtins.property
     def corrupt(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """The IDs of the members that differ: 1 for "n1"."""
+        """The IDs of the members that differ: 1 for "n1". Empty if none does."""
 
     def __init__(
         self,
