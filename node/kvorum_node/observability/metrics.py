@@ -427,7 +427,7 @@ class _NodeCollector(Collector):
         labels = ["budget"]
         reserved = _gauge(
             "server_admission_reserved_bytes",
-            "Memory that messages have reserved, by share: calls, arrivals, replies.",
+            "Memory that messages have reserved, by share: calls, arrivals, replies, events.",
             labels=labels,
         )
         refusals = CounterMetricFamily(
@@ -435,7 +435,7 @@ class _NodeCollector(Collector):
             "Messages that were refused because their share of the budget was exhausted.",
             labels=labels,
         )
-        for name in ("calls", "arrivals", "replies"):
+        for name in ("calls", "arrivals", "replies", "events"):
             budget = getattr(admission, name)
             reserved.add_metric([name], budget.reserved_bytes)
             refusals.add_metric([name], budget.refusals)
