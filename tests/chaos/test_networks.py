@@ -9,13 +9,14 @@ import sys
 from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 from typing import Self
+from unittest.mock import Mock
 
 import pytest
 
 from tools.chaos import netns
 from tools.chaos.netns import NetworkNamespaces, enter, hub, remove_leftovers
 from tools.chaos.network import BLOCKED, Quality, between
-from tools.chaos.proxies import CLIENT, Proxies, has_socket, socket_inode
+from tools.chaos.proxies import CLIENT, Proxies, socket_inode, sockets_of
 
 pytestmark = pytest.mark.slow
 
@@ -268,10 +269,23 @@ def test_a_socket_is_traced_to_its_process() -> None:
             own = connection.getsockname()[1]
             inode = socket_inode(own, port)
             assert inode is not None
-            assert has_socket(os.getpid(), inode)
-            assert not has_socket(os.getppid(), inode)
+            assert inode in sockets_of(os.getpid())
+            assert inode not in sockets_of(os.getppid())
             assert socket_inode(port, own) != inode
     assert socket_inode(1, 2) is None
+
+
+async def test_a_burst_of_connections_reads_the_open_files_once() -> None:
+    pid_of = Mock(return_value=os.getpid())
+    proxies = Proxies(["n1"], pid_of)
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        address = server.getsockname()
+        for bursts in (1, 2):
+            with socket.create_connection(address) as one, socket.create_connection(address) as two:
+                for caller in (one, two):
+                    assert proxies.owner(caller.getsockname()[1], address[1]) == "n1"
+            assert pid_of.call_count == bursts
+            await asyncio.sleep(0)
 
 
 @pytest.mark.skipif(shutil.which("ip") is None, reason="there is no ip")

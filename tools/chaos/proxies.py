@@ -7,12 +7,12 @@ the same reason.
 """
 
 import asyncio
+import os
 import random
 import socket
 import struct
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AsyncExitStack, suppress
-from pathlib import Path
 from typing import Final, Self
 
 from kvorum.local_cluster.processes import free_ports
@@ -50,6 +50,7 @@ class Proxies:
         self._pid_of = pid_of
         self._qualities: Qualities = {}
         self._changed = asyncio.Event()
+        self._sockets: dict[str, frozenset[str]] = {}
         self._links = AsyncExitStack()
 
     async def __aenter__(self) -> Self:
@@ -74,13 +75,17 @@ class Proxies:
             await self._changed.wait()
 
     def owner(self, port: int, peer_port: int) -> str:
-        """The node that has opened the connection, or CLIENT."""
+        """The node that has opened the connection, or CLIENT.
+
+        Reading /proc delays all traffic, and delays cause more connections. The connections that
+        arrive in one iteration of the event loop therefore share one reading.
+        """
+        if not self._sockets:
+            pids = {name: self._pid_of(name) for name in self.places}
+            self._sockets = {name: sockets_of(pid) for name, pid in pids.items() if pid is not None}
+            asyncio.get_running_loop().call_soon(self._sockets.clear)
         inode = socket_inode(port, peer_port)
-        for name in self.places:
-            pid = self._pid_of(name)
-            if pid is not None and inode is not None and has_socket(pid, inode):
-                return name
-        return CLIENT
+        return next((name for name, inodes in self._sockets.items() if inode in inodes), CLIENT)
 
 
 class _NodeLink(Link):
@@ -143,10 +148,11 @@ def socket_inode(port: int, peer_port: int) -> str | None:
     return str(inode)
 
 
-def has_socket(pid: int, inode: str) -> bool:
-    with suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-        for entry in Path(f"/proc/{pid}/fd").iterdir():
+def sockets_of(pid: int) -> frozenset[str]:
+    """The inodes of the sockets that the process has open."""
+    targets = []
+    with suppress(OSError), os.scandir(f"/proc/{pid}/fd") as entries:  # The process may have ended.
+        for entry in entries:
             with suppress(FileNotFoundError):
-                if str(entry.readlink()) == f"socket:[{inode}]":
-                    return True
-    return False
+                targets.append(os.readlink(entry))  # noqa: PTH115 - pathlib is several times slower
+    return frozenset(target[8:-1] for target in targets if target.startswith("socket:["))
