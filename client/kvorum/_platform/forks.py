@@ -43,8 +43,8 @@ _THREADS: Final = frozenset({"event_engine", "grpc_global_tim", "grpc_shutdown",
 _TASKS: Final = Path("/proc/self/task")
 
 _DISCONNECTING_SECONDS: Final = 5.0
-_ENDING_SECONDS: Final = 5.0
-"""gRPC does not cancel an attempt to connect, which can take 3 s (channels.py)."""
+_ENDING_SECONDS: Final = 2.0
+"""The wait for gRPC's threads after the last attempt to connect has ended."""
 _UNNAMED_SECONDS: Final = 0.25
 """The wait for threads that may belong to gRPC or to another library."""
 _IDLE_SECONDS: Final = 0.08
@@ -73,6 +73,8 @@ class _Process:
         self.is_unusable: Final = is_unusable
         self.has_connected = False
         """A channel was created since gRPC was last seen without threads."""
+        self.connect_seconds = 0.0
+        """The longest timeout of an attempt to connect. gRPC does not cancel an attempt."""
         self.was_running = False
         """gRPC was running at the last fork."""
         self.is_shared = False
@@ -133,11 +135,12 @@ def add_connection(connection: Connection, *, wait: bool = True) -> bool:
     return True
 
 
-def add_channel(channel: object) -> None:
-    """Record that gRPC runs."""
+def add_channel(channel: object, connect_seconds: float) -> None:
+    """Record that gRPC runs, and how long the channel can take to connect."""
     _register_hooks()
     process = _this_process()
     process.has_connected = True
+    process.connect_seconds = max(process.connect_seconds, connect_seconds)
     process.channels.add(channel)
 
 
@@ -248,7 +251,7 @@ def _wait_for_grpc() -> None:
         return
     if process.channels or _has_poller():
         gc.collect()  # A stream may be in a cycle of references.
-    patience = _UNNAMED_SECONDS if process.is_shared else _ENDING_SECONDS
+    patience = _UNNAMED_SECONDS if process.is_shared else process.connect_seconds + _ENDING_SECONDS
     has_ended = not process.channels and _wait_until(_has_ended, patience)
     process.is_shared = not (has_ended or process.channels)
     if has_ended:  # The last thread has no recognizable name, and only Linux lists threads.

@@ -22,7 +22,14 @@ import grpc
 import grpc.aio
 
 from kvorum import limits
-from kvorum._shared.network.channels import FAILING_SECONDS, connect
+from kvorum._shared.network.channels import (
+    MAX_CONNECT_SECONDS,
+    MAX_REDIAL_SECONDS,
+    MIN_REDIAL_SECONDS,
+    connect,
+    is_connected,
+    redial_seconds,
+)
 from kvorum._shared.network.stream_errors import original_error
 from kvorum._shared.status import from_rpc_error
 from kvorum.errors import DataDirectoryLost, KvorumError, RemovedFromCluster
@@ -64,13 +71,8 @@ _MAX_LANE_MESSAGES = 1024
 _NOTICE_SECONDS = 0.02
 """The minimum time between two notices to a peer. Reads cause heartbeats much more often than the
 status of a node changes."""
-_RECONNECT_SECONDS = 0.1
 _REFUSED_SECONDS = 5.0
 _REFUSAL_LOG_SECONDS = 60.0
-_MAX_CONNECT_SECONDS = 4 * FAILING_SECONDS
-"""The maximum timeout of an attempt to connect, after others have failed. Closing a channel takes
-time on the event loop, so the timeout increases while a peer is absent. `_Lane.retry` ends the
-attempt when the peer is back."""
 _MIN_ATTEMPT_SECONDS = 0.5
 """`_Lane.retry` does not end attempts that are younger than this: they will probably succeed."""
 _STOP_SECONDS = 1.0
@@ -275,7 +277,9 @@ class Transport:
         security = self._security
         if security is not None and (plain := await security.find_plain_address(address)):
             address, security = plain, None
-        return connect(address, security, for_uploads=for_uploads)
+        return connect(
+            address, security, for_uploads=for_uploads, attempt_seconds=MAX_CONNECT_SECONDS
+        )
 
     def _hello(self, peer: NodeId) -> raft_pb2.PeerHello:
         return raft_pb2.PeerHello(
@@ -375,6 +379,7 @@ class _Lane:
         self._ending = False
         self._connecting: asyncio.Timeout | None = None
         self._connecting_since = 0.0
+        self._is_back = asyncio.Event()
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -397,6 +402,7 @@ class _Lane:
 
     def retry(self) -> None:
         """Connect with a new channel now, because the peer is back."""
+        self._is_back.set()
         now = asyncio.get_running_loop().time()
         connecting = self._connecting
         if connecting is None or connecting.expired():  # the attempt is ending already
@@ -415,49 +421,70 @@ class _Lane:
 
     async def _run(self) -> None:
         """Keep a stream open until the lane is stopped."""
-        timeout_seconds = FAILING_SECONDS
+        loop = asyncio.get_running_loop()
+        failing_since = loop.time()
         while not self._ending:
-            refused = False
-            async with await self._connect(self.address) as channel:
-                try:
-                    await self._pump(channel, timeout_seconds)
-                except TimeoutError:
-                    pass  # a new channel resolves the host name again (channels.py)
-                except grpc.aio.AioRpcError as error:
-                    refused = error.code() is grpc.StatusCode.FAILED_PRECONDITION
-                    if refused or error.code() is grpc.StatusCode.UNIMPLEMENTED:
-                        self._refused(self._peer, self.address, error)
-            timeout_seconds = (
-                FAILING_SECONDS
-                if self.is_connected
-                else min(2 * timeout_seconds, _MAX_CONNECT_SECONDS)
-            )
+            refused, began_at = False, loop.time()
+            self._is_back.clear()
+            try:
+                await self._attempt()
+            except grpc.aio.AioRpcError as error:
+                refused = error.code() is grpc.StatusCode.FAILED_PRECONDITION
+                if refused or error.code() is grpc.StatusCode.UNIMPLEMENTED:
+                    self._refused(self._peer, self.address, error)
+            # A short stream is no success: a proxy also accepts streams for an absent peer.
+            if self.is_connected and loop.time() > began_at + MAX_REDIAL_SECONDS:
+                failing_since = loop.time()
             self.is_connected = False
             self._queue.clear()
             if not self._ending:
                 self._unreachable(self._peer)
-                await asyncio.sleep(_REFUSED_SECONDS if refused else _RECONNECT_SECONDS)
+                due = began_at + redial_seconds(loop.time() - failing_since)
+                await asyncio.sleep(_REFUSED_SECONDS if refused else MIN_REDIAL_SECONDS)
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(due):
+                        await self._is_back.wait()
 
-    async def _pump(self, channel: grpc.aio.Channel, timeout_seconds: float) -> None:
+    async def _attempt(self) -> None:
+        """Connect with a new channel, which resolves the host name again, and run `_pump`."""
+        channel = await self._connect(self.address)
+        try:
+            # A call must not wait for the connection. If it were cancelled, it would keep the
+            # closed channel alive, which would go on dialling.
+            if await self._wait_for_connection(channel):
+                await self._pump(channel)
+        finally:
+            # A failed channel is freed without `close`, which examines all tasks of the process.
+            if channel.get_state() is not grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+                await channel.close()
+
+    async def _wait_for_connection(self, channel: grpc.aio.Channel) -> bool:
+        """Return False if the attempt to connect fails, or if `retry` ends it."""
+        self._connecting_since = asyncio.get_running_loop().time()
+        try:
+            async with asyncio.timeout(None) as self._connecting:
+                return await is_connected(channel)
+        except TimeoutError:
+            return False
+        finally:
+            self._connecting = None
+
+    async def _pump(self, channel: grpc.aio.Channel) -> None:
         """Send messages until the stream breaks or the lane is stopped.
 
         Raises:
             AioRpcError: the peer has ended the stream.
-            TimeoutError: the peer does not accept the stream.
         """
         call = channel.stream_unary(
             STREAM_METHOD,
             request_serializer=partial(_serialize, self._stats),
             response_deserializer=raft_pb2.PeerStreamClosed.FromString,
-        )(wait_for_ready=True)
+        )()
         # Also detect the end of the stream while there is nothing to send. Otherwise, the first
         # message to a restarted peer would be lost, for example a vote request.
         call.add_done_callback(lambda _: self._has_work.set())
         try:
-            async with asyncio.timeout(timeout_seconds) as self._connecting:
-                self._connecting_since = asyncio.get_running_loop().time()
-                await call.write(raft_pb2.PeerMessage(hello=self._hello(self._peer)))
-            self._connecting = None
+            await call.write(raft_pb2.PeerMessage(hello=self._hello(self._peer)))
             self.is_connected = True
             await self._write_all(call)
             await call.done_writing()
@@ -465,7 +492,6 @@ class _Lane:
         except asyncio.InvalidStateError:
             await call  # the peer has ended the stream: raise its status
         finally:
-            self._connecting = None
             call.cancel()
 
     async def _write_all(self, call: _Call) -> None:

@@ -1,9 +1,11 @@
-"""gRPC channels are kept while they work, and replaced after they have failed for a while."""
+"""gRPC channels are kept while they work, and replaced by a call after they have failed."""
 
 import asyncio
 import gc
 import weakref
 from collections.abc import AsyncIterator
+from types import SimpleNamespace
+from typing import Any
 
 import grpc.aio
 import pytest
@@ -43,47 +45,54 @@ async def ask(channel: grpc.aio.Channel) -> grpc.StatusCode:
     return raised.value.code()
 
 
-async def test_a_channel_is_kept_while_its_failure_is_short(
-    channels: Channels, address: str, monkeypatch: pytest.MonkeyPatch
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """The time of the channels. `attempts` has the timeout of each attempt, by its beginning."""
+    clock, connect = SimpleNamespace(now=0.0, attempts={}), module.connect
+
+    def record(*arguments: Any, **options: Any) -> grpc.aio.Channel:
+        clock.attempts[clock.now] = options["attempt_seconds"]
+        return connect(*arguments, **options)
+
+    monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(module, "connect", record)
+    return clock
+
+
+async def test_the_pauses_and_timeouts_grow_with_the_failure(
+    channels: Channels, address: str, clock: SimpleNamespace
 ) -> None:
-    monkeypatch.setattr(module, "FAILING_SECONDS", 3600.0)
-    first = channels.to(address)
-    for _ in range(3):
+    for clock.now in (0, 0.05, 0.25, 3, 3.25, 3.5, 600, 600.75, 601):
         assert await ask(channels.to(address)) is grpc.StatusCode.UNAVAILABLE
-        assert channels.to(address) is first
-    assert channels.to(address + "0") is not first
+        channels.forget(address)
+    assert clock.attempts == {0: 3, 0.25: 3.25, 3: 6, 3.5: 6.5, 600: 20, 601: 20}
+    assert channels.to(address + "0") is not channels.to(address)
 
 
-async def test_a_channel_that_fails_for_long_is_replaced_and_freed(
-    channels: Channels, address: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(module, "FAILING_SECONDS", 0.05)
+async def test_a_failed_channel_is_replaced_and_freed(channels: Channels, address: str) -> None:
     first = weakref.ref(channels.to(address))
     assert await ask(channels.to(address)) is grpc.StatusCode.UNAVAILABLE
     await eventually(lambda: channels.to(address) is not first())
     await eventually(lambda: gc.collect() >= 0 and first() is None)
 
 
-async def test_a_channel_that_works_again_is_kept(
-    channels: Channels, address: str, monkeypatch: pytest.MonkeyPatch
+async def test_a_channel_that_works_is_kept_and_ends_the_failure(
+    channels: Channels, address: str, clock: SimpleNamespace
 ) -> None:
-    """This does not depend on when it failed before."""
-    monkeypatch.setattr(module, "FAILING_SECONDS", 3600.0)
-    first = channels.to(address)
-    assert await ask(first) is grpc.StatusCode.UNAVAILABLE
-    assert channels.to(address) is first
+    assert await ask(channels.to(address)) is grpc.StatusCode.UNAVAILABLE
     server = grpc.aio.server()
     server.add_insecure_port(address)
     await server.start()
-    await first.channel_ready()
-    assert channels.to(address) is first
+    clock.now = 100
+    working = channels.to(address)
+    await working.channel_ready()
     await server.stop(None)
-    await eventually(
-        lambda: first.get_state(try_to_connect=True) is grpc.ChannelConnectivity.TRANSIENT_FAILURE
-    )
-    monkeypatch.setattr(module, "FAILING_SECONDS", 1e-9)
-    assert channels.to(address) is first
-    assert channels.to(address) is not first
+    await eventually(lambda: working.get_state() is grpc.ChannelConnectivity.IDLE)
+    clock.now = 200
+    assert channels.to(address) is working
+    assert await ask(working) is grpc.StatusCode.UNAVAILABLE
+    assert channels.to(address) is not working
+    assert clock.attempts == {0: 3, 100: 20, 200: 3}
 
 
 async def test_close_ends_unfinished_calls(channels: Channels, address: str) -> None:

@@ -1,9 +1,12 @@
 """Tests the lanes to the peers: their limits, and new connections after every kind of failure."""
 
 import asyncio
+import gc
 import socket
+import weakref
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
+from typing import Any
 
 import grpc
 import grpc.aio
@@ -235,9 +238,9 @@ async def silent_peer(monkeypatch: pytest.MonkeyPatch):
     """Yield a transport whose peer never answers, and the addresses of all its channels."""
     made: list[str] = []
 
-    def connect(address: str, *_: object, **__: object) -> grpc.aio.Channel:
+    def connect(address: str, *_: object, **options: Any) -> grpc.aio.Channel:
         made.append(address)
-        return channels.connect(address)
+        return channels.connect(address, **options)
 
     monkeypatch.setattr(transport, "connect", connect)
     lanes = Transport(Identity("test", N1, "d1"), KnownPeers(), unreachable=print, must_stop=print)
@@ -254,7 +257,7 @@ async def test_an_unanswered_connection_attempt_is_retried(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Otherwise, gRPC would resolve an unknown host name only every two minutes."""
-    monkeypatch.setattr(transport, "FAILING_SECONDS", 0.05)
+    monkeypatch.setattr(transport, "MAX_CONNECT_SECONDS", 0.2)
     async with silent_peer(monkeypatch) as (_, made):
         await eventually(lambda: len(made) >= 3 * 2)
 
@@ -262,14 +265,37 @@ async def test_an_unanswered_connection_attempt_is_retried(
 async def test_a_returning_peer_is_connected_at_once(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Otherwise, an attempt to connect to a peer that was down could last for 12 s."""
-    monkeypatch.setattr(transport, "FAILING_SECONDS", 2 * DEADLINE_SECONDS)
+    """Otherwise, an attempt to connect to a peer that was down could last for 20 s."""
+    for module in (transport, channels):
+        monkeypatch.setattr(module, "MAX_CONNECT_SECONDS", 2 * DEADLINE_SECONDS)
+    monkeypatch.setattr(transport, "redial_seconds", lambda _: 2 * DEADLINE_SECONDS)
     monkeypatch.setattr(transport, "_MIN_ATTEMPT_SECONDS", 0.0)
     async with silent_peer(monkeypatch) as (lanes, made):
         await eventually(lambda: len(made) == 2)
         await asyncio.sleep(0)
         lanes.connect_to(N2, made[0])
         await eventually(lambda: len(made) == 4)
+
+
+async def test_failed_attempts_leave_no_channels_behind(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Such channels would go on dialling. The garbage collector of an idle node rarely runs."""
+    made: list[weakref.ref[grpc.aio.Channel]] = []
+
+    def connect(address: str, *_: object, **options: Any) -> grpc.aio.Channel:
+        channel = channels.connect(address, **options)
+        made.append(weakref.ref(channel))
+        return channel
+
+    async with peer_and_transport() as (peer, lanes, _):
+        await eventually(lambda: is_connected(lanes))
+        monkeypatch.setattr(transport, "connect", connect)
+        gc.disable()
+        try:
+            await peer.stop()
+            await eventually(lambda: len(made) >= 6)
+            await eventually(lambda: not any(channel() for channel in made[:4]))
+        finally:
+            gc.enable()
 
 
 async def test_messages_that_cannot_be_sent_are_reported_and_dropped() -> None:

@@ -91,7 +91,7 @@ def follower_in_use(kv: KV | SyncKV) -> str:
 
 def has_channels(backend: Any) -> bool:
     """Whether a backend has a gRPC channel for its calls, even one that is not connected."""
-    return bool(backend._connections.calls._channels)
+    return bool(backend._connections.calls._attempts)
 
 
 def has_blocking_session(backend: Any) -> bool:

@@ -2,13 +2,14 @@
 
 connect           creates a channel; `connect_blocking` one for a blocking stream
 is_connected      waits for the connection of a channel
-Channels          keeps one channel for each address, and replaces it if it fails for long
+Channels          keeps one channel for each address, and replaces it if it has failed
 """
 
 import asyncio
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from typing import Final, TypeVar
 
 import grpc.aio
@@ -20,8 +21,15 @@ from kvorum.security.connection import Security
 
 C = TypeVar("C")
 
-FAILING_SECONDS: Final = 3.0
-"""The timeout for an attempt to connect. A channel that fails for longer than this is replaced."""
+CONNECT_SECONDS: Final = 3.0
+"""The timeout of the first attempt to connect. It is short, because a load balancer may have chosen
+a frozen node, and because a fork waits for the attempt."""
+
+MAX_CONNECT_SECONDS: Final = 20.0
+"""The longest timeout of an attempt. A busy proxy or node can need seconds for the handshakes."""
+
+MIN_REDIAL_SECONDS: Final = 0.1
+MAX_REDIAL_SECONDS: Final = 1.0
 
 RENEW_SECONDS: Final = 1.0
 """How often a connection that may lead to the wrong node is replaced."""
@@ -33,10 +41,6 @@ data, which takes 42 s at 1 Mbit/s."""
 _OPTIONS: Sequence[tuple[str, int]] = (
     ("grpc.max_send_message_length", limits.MAX_MESSAGE_BYTES),
     ("grpc.max_receive_message_length", limits.MAX_MESSAGE_BYTES),
-    # Reconnects quickly to a restarted node. "min" is not a delay, but the timeout of an attempt.
-    ("grpc.initial_reconnect_backoff_ms", 100),
-    ("grpc.max_reconnect_backoff_ms", 200),
-    ("grpc.min_reconnect_backoff_ms", int(FAILING_SECONDS * 1000)),
     ("grpc.dns_min_time_between_resolutions_ms", 1_000),
     # Measuring the bandwidth would need a ping for each message. This is about a quarter of the
     # cost of a small message.
@@ -54,7 +58,8 @@ _PING_OPTIONS: Sequence[tuple[str, int]] = (
     ("grpc.http2.ping_timeout_ms", 3_000),
     ("grpc.http2.max_pings_without_data", 0),
     # Despite its name, this does not apply to pings. On Linux, it limits how long TCP sends lost
-    # data again, with growing pauses that would outlast a network partition.
+    # data again, with growing pauses that would outlast a network partition. This includes the
+    # first packet of a connection, whatever the timeout of the attempt is.
     ("grpc.keepalive_timeout_ms", 3_000),
 )
 """The options that detect dead TCP connections. Unix sockets do not use them: the kernel reports
@@ -63,12 +68,19 @@ ping timeout would only make its guests lose the answers to their calls."""
 
 
 def connect(
-    address: str, security: Security | None = None, *, for_uploads: bool = False
+    address: str,
+    security: Security | None = None,
+    *,
+    for_uploads: bool = False,
+    attempt_seconds: float | None = None,
 ) -> grpc.aio.Channel:
     """Return a channel to host:port. It connects when it is first used.
 
     A channel `for_uploads` carries much data to a node that sends nothing in the meantime. It
     works on slow links, but needs 70 s to detect a frozen node.
+
+    A channel with `attempt_seconds` is for one attempt to connect, which has this timeout. The
+    caller replaces the channel after a failure. Other channels try again several times a second.
 
     Raises:
         Closed: this process was forked while gRPC was running.
@@ -80,6 +92,7 @@ def connect(
         uninstrumented.insecure_channel,
         uninstrumented.secure_channel,
         for_uploads=for_uploads,
+        attempt_seconds=attempt_seconds,
     )
 
 
@@ -100,20 +113,31 @@ def _connect(
     secure: Callable[..., C],
     *,
     for_uploads: bool = False,
+    attempt_seconds: float | None = None,
 ) -> C:
     forks.check()
     target, credentials = (address, None) if security is None else security.route(address)
     pings = dict(_PING_OPTIONS)
     if for_uploads:
         pings["grpc.http2.ping_timeout_ms"] = QUEUED_PING_TIMEOUT_MS
-    options = [*_OPTIONS, *(() if address.startswith("unix:") else pings.items())]
+    timeout_seconds = attempt_seconds or CONNECT_SECONDS
+    # gRPC's own attempts cannot be turned off. Their backoff, to which gRPC adds up to 20 %, would
+    # extend the timeout if it were longer.
+    backoff_ms = int(800 * attempt_seconds) if attempt_seconds else 200
+    options = [
+        *_OPTIONS,
+        ("grpc.initial_reconnect_backoff_ms", backoff_ms),
+        ("grpc.max_reconnect_backoff_ms", backoff_ms),
+        ("grpc.min_reconnect_backoff_ms", int(1000 * timeout_seconds)),  # This is the timeout.
+        *(() if address.startswith("unix:") else pings.items()),
+    ]
     if security is None or credentials is None:
         channel = insecure(target, options=options)
     else:
         name = security.server_name(address)
         override = [("grpc.ssl_target_name_override", name)] if name else []
         channel = secure(target, credentials, options=[*options, *override])
-    forks.add_channel(channel)
+    forks.add_channel(channel, timeout_seconds)
     return channel
 
 
@@ -122,18 +146,32 @@ async def is_connected(channel: grpc.aio.Channel) -> bool:
     undecided = (grpc.ChannelConnectivity.IDLE, grpc.ChannelConnectivity.CONNECTING)
     if (state := channel.get_state()) in undecided:
         with suppress(TimeoutError):
-            async with asyncio.timeout(FAILING_SECONDS):
+            async with asyncio.timeout(MAX_CONNECT_SECONDS):
                 while (state := channel.get_state(try_to_connect=True)) in undecided:
                     await channel.wait_for_state_change(state)
     return state is grpc.ChannelConnectivity.READY
 
 
+def redial_seconds(failing_seconds: float) -> float:
+    """Return the time between two attempts to connect to a node that has failed for so long."""
+    return min(MIN_REDIAL_SECONDS + failing_seconds / 10, MAX_REDIAL_SECONDS)
+
+
+@dataclass(slots=True)
+class _Attempt:
+    channel: grpc.aio.Channel
+    began_at: float
+    failing_since: float | None
+    """When the first of the attempts without success began. None after a success."""
+
+
 class Channels:
     """Channels by address. A channel is created when it is first needed.
 
-    If a host name cannot be resolved, for example that of a pod that is not running, gRPC increases
-    the time between its attempts to two minutes. No option changes this, but a new channel resolves
-    the name at once.
+    Each attempt to connect has a new channel, which the next call after a failure creates. A node
+    that no call needs is therefore hardly dialled. The pauses and the timeouts of the attempts grow
+    with the duration of the failure. A new channel also resolves the host name at once, whereas
+    gRPC waits for up to two minutes after a name was unknown, such as that of a stopped pod.
 
     A replaced channel has no connection. gRPC frees it when its last call has ended. `close` is not
     called on it, because it would examine all tasks of the process.
@@ -144,9 +182,7 @@ class Channels:
         self._for_uploads = for_uploads
         self._security = security
         self._version: object = None if security is None else security.version
-        self._channels: dict[str, grpc.aio.Channel] = {}
-        self._failing_since: dict[str, float] = {}
-        self._created_at: dict[str, float] = {}
+        self._attempts: dict[str, _Attempt] = {}
 
     def to(self, address: str) -> grpc.aio.Channel:
         """Return the channel to host:port for a call that begins now. Do not store the channel.
@@ -155,17 +191,27 @@ class Channels:
         """
         if self._security is not None and self._security.version != self._version:
             self._version = self._security.version
-            self._channels.clear()
-        channel = self._channels.get(address)
-        if channel is None or self._fails_for_long(address, channel):
-            channel = connect(address, self._security, for_uploads=self._for_uploads)
-            self._channels[address], self._created_at[address] = channel, time.monotonic()
-            self._failing_since.pop(address, None)
-        return channel
+            self._attempts.clear()
+        last, now = self._attempts.get(address), time.monotonic()
+        if last is None:
+            return self._dial(address, now, failing_since=now)
+        since = now if last.failing_since is None else last.failing_since
+        if now >= last.began_at + redial_seconds(now - since):
+            state = last.channel.get_state()
+            if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+                return self._dial(address, now, failing_since=since)
+            if state is not grpc.ChannelConnectivity.CONNECTING:
+                last.failing_since = None
+        return last.channel
 
     def forget(self, address: str) -> None:
-        """Let the next call use a new connection. Calls that have begun keep the old one."""
-        self._channels.pop(address, None)
+        """Let the next call use a new connection. Calls that have begun keep the old one.
+
+        An attempt to connect continues. Otherwise, a slow connection would never be established.
+        """
+        last = self._attempts.get(address)
+        if last is not None and last.channel.get_state() is grpc.ChannelConnectivity.READY:
+            del self._attempts[address]
 
     def doubt(self, address: str) -> None:
         """Forget a connection that may lead to the wrong node, unless the connection is new.
@@ -173,24 +219,24 @@ class Channels:
         An outdated DNS answer can lead to a pod that has taken over the IP address of another one.
         gRPC never resolves the name again while this connection works.
         """
-        channel = self._channels.get(address)
-        is_ready = channel is not None and channel.get_state() is grpc.ChannelConnectivity.READY
-        if is_ready and time.monotonic() >= self._created_at[address] + RENEW_SECONDS:
+        last = self._attempts.get(address)
+        if last is not None and time.monotonic() >= last.began_at + RENEW_SECONDS:
             self.forget(address)
 
     async def finish_connecting(self) -> None:
         """Wait until each channel has connected or failed."""
-        for channel in tuple(self._channels.values()):
-            await is_connected(channel)
+        for attempt in tuple(self._attempts.values()):
+            await is_connected(attempt.channel)
 
     async def close(self) -> None:
         """Close all channels. Unfinished calls are cancelled."""
-        while self._channels:
-            await self._channels.popitem()[1].close()
+        while self._attempts:
+            await self._attempts.popitem()[1].channel.close()
 
-    def _fails_for_long(self, address: str, channel: grpc.aio.Channel) -> bool:
-        if channel.get_state() is not grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-            self._failing_since.pop(address, None)
-            return False
-        now = time.monotonic()
-        return now >= self._failing_since.setdefault(address, now) + FAILING_SECONDS
+    def _dial(self, address: str, now: float, *, failing_since: float) -> grpc.aio.Channel:
+        seconds = min(CONNECT_SECONDS + now - failing_since, MAX_CONNECT_SECONDS)
+        channel = connect(
+            address, self._security, for_uploads=self._for_uploads, attempt_seconds=seconds
+        )
+        self._attempts[address] = _Attempt(channel, now, failing_since)
+        return channel

@@ -31,12 +31,12 @@ class SharedChannels(Channels):
             del streams[group]
 
     def release(self, address: str, group: int) -> None:
-        """Like `forget`, but keep a connection that other groups still use.
+        """Give up the connection, or the attempts to connect, unless other groups use the channel.
 
         Otherwise, the next stream would open a second connection to the same node.
         """
         if self._streams.get(address, Counter()).keys() <= {group}:
-            self.forget(address)
+            self._attempts.pop(address, None)
 
 
 class Group(Protocol):

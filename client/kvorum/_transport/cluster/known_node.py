@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from kvorum._shared.backoff import jitter
-from kvorum._shared.network.channels import FAILING_SECONDS, RENEW_SECONDS
+from kvorum._shared.network.channels import CONNECT_SECONDS, RENEW_SECONDS
 from kvorum._shared.network.cluster_view import ClusterView, Endpoint
 from kvorum._shared.network.relaying import HEAD_START_SECONDS, accepts_tls
 from kvorum._shared.network.session_stream import SessionStream
@@ -29,7 +29,7 @@ FOREIGN_SECONDS: Final = 5.0
 RELAY_RETRY_SECONDS: Final = 0.5
 """How often the client retries a relay. When a leader has died, all clients try relays to it, and
 the followers need their time for the election."""
-HANGING_SECONDS: Final = FAILING_SECONDS + 0.5
+HANGING_SECONDS: Final = CONNECT_SECONDS + 0.5
 """The timeout for the first message through an *entrance*: an address that belongs to no member,
 such as that of a load balancer. The timeout of gRPC does not apply if a proxy has accepted the
 connection."""

@@ -374,12 +374,14 @@ class LeaderSearch:
         named = self.nodes.direct.get(self.view.address) if leader.member else None
         for node in self.nodes:
             if node.session is None:
-                if leader.member:
+                if leader.member or node.failed:
                     # gRPC would try to connect forever.
                     self._channels.release(node.address, self._group)
                 if node is named and now >= node.asked_at + DIRECT_RETRY_SECONDS:
                     self._open(node, now)
             elif node.session is not leader and node is not named:
+                if not node.session.is_open:
+                    self._channels.release(node.address, self._group)
                 self.retire(node.session)
 
     def retire(self, session: Session) -> None:
@@ -387,7 +389,7 @@ class LeaderSearch:
         node = self.nodes.of(session)
         if node.session is session:
             node.session = None
-        if self.nodes.is_entrance(node):
+        if session.is_open and self.nodes.is_entrance(node):
             self._channels.release(node.address, self._group)  # a balancer may have a better node
         if session is self._proven_leader:
             self._proven_leader = None
