@@ -31,8 +31,8 @@ The layers, from the top. Each one imports only from those below it:
     listeners.py       functions and tasks that wait for an event
     background.py      tasks that run until the node stops
     budget.py          limits the memory for calls, replies and events
-    load.py            measures how much of its CPU time the node uses
     pacing.py          divides long work into slices
+    load.py            measures how busy the node is
     stats.py           the counters and histograms behind the metrics
     raft/              the Raft algorithm
     unknown_fields.py  finds protobuf fields that this version does not know

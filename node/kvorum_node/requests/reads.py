@@ -25,7 +25,7 @@ from kvorum_node.group.group import Group
 from kvorum_node.group.read_queue import Read
 from kvorum_node.load import stalls
 from kvorum_node.machine.overdue import NeedsLogTime
-from kvorum_node.machine.steps import Steps, advance, always
+from kvorum_node.machine.steps import Steps, advance, after, always
 from kvorum_node.pacing import begin_slice
 from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.long_reads import LongReads, counts_by_index
@@ -49,8 +49,9 @@ from kvorumpb.v1.kv_pb2 import (
     TxnRequest,
 )
 
-_COUNT_SLICES: Final = 0.2
-"""A long count by index gets only this part of each further slice, so it hardly delays others."""
+_COUNT_SLICE_RECORDS: Final = 250
+"""A count by index ends its slice early after this many records, so that it hardly delays others.
+A shorter time would leave a count on cold data only one or two records in each iteration."""
 _FULL_ATTEMPT: Final = 0.8
 """A read that has run for this share of the longest timeout has failed because of its size."""
 
@@ -226,10 +227,8 @@ class Reads:
             call.list, reply.list, may_read=message.allowed.may_read, now_ms=at_ms
         )
         reply.list.now_ms = max(self._group.now_ms(), machine.log_time_ms, message.arrived_ms)
-        slices = 1.0
         try:
-            while not listing.step(begin_slice(slices)):
-                slices = _COUNT_SLICES if counts_by_index(call) else 1.0
+            while not listing.step(_begin_list_slice(call)):
                 yield
         except Compacted:
             if listing.is_of_newest:
@@ -293,6 +292,14 @@ class Reads:
 def _slice(steps: Steps[Reply], read: PendingRead) -> Reply | None:
     """Run one slice. Each step of a list is a whole slice."""
     return advance(steps, always if read.call.HasField("list") else begin_slice())
+
+
+def _begin_list_slice(call: Call) -> Callable[[], bool]:
+    is_over = begin_slice()
+    if not counts_by_index(call):
+        return is_over
+    has_enough = after(_COUNT_SLICE_RECORDS)
+    return lambda: has_enough() or is_over()
 
 
 def _timed_out(ran_seconds: float) -> DeadlineExceeded:
