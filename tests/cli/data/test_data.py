@@ -210,6 +210,27 @@ def test_a_prefix_is_deleted_in_batches(
     assert len(store("list", "--keys").out.splitlines()) == 2 + left
 
 
+@pytest.mark.parametrize("options", [[], ["--limit", "99"]])
+def test_a_batch_does_not_pass_all_deleted_keys_again(
+    store: Store, monkeypatch: pytest.MonkeyPatch, options: list[str]
+) -> None:
+    monkeypatch.setattr(limits, "MAX_RANGE_RECORDS", 4)
+    monkeypatch.setattr(delete, "BATCH_RECORDS", 4)
+    keys, starts, original = [b"a:\xff%d" % n for n in range(10)], [], library.KV.delete_range
+
+    async def delete_range(kv, *prefix, **arguments):
+        if "limit" in arguments:
+            starts.append(arguments.get("start"))
+        return await original(kv, *prefix, **arguments)
+
+    with library.open_sync(store.target) as kv:
+        for key in keys:
+            kv.put(key, 1)
+    monkeypatch.setattr(library.KV, "delete_range", delete_range)
+    assert store("delete", "--prefix", "a:", *options).out == "deleted 10\n"
+    assert starts[:3] == keys[::4]
+
+
 def test_an_interrupted_delete_prints_its_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     outcomes = [RangeTooLarge("too many"), delete.BATCH_RECORDS, StorageError("the disk failed")]
     monkeypatch.setattr(library.KV, "delete_range", AsyncMock(side_effect=outcomes))

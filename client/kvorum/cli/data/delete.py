@@ -3,13 +3,13 @@
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
 from typing import TYPE_CHECKING, Annotated, Final
 
 import typer
 from rich.markup import escape
 
 from kvorum import limits
+from kvorum._calls.ranges import prefix_end
 from kvorum.cli.common import console, infer_value
 from kvorum.cli.common.completion import complete_key
 from kvorum.cli.common.namespace_option import NamespaceOption
@@ -17,6 +17,7 @@ from kvorum.cli.common.options import FAILED, JsonOption, TargetOption, TimeoutO
 from kvorum.cli.common.store import with_store
 from kvorum.cli.data import entry_view
 from kvorum.cli.data.progress import show_progress
+from kvorum.codecs.codecs import encode_key
 from kvorum.errors import InvalidArgument, RangeTooLarge
 from kvorum.json_lines import json_text
 
@@ -120,9 +121,10 @@ async def _delete_prefix(kv: "KV", prefix: str, limit: int | None) -> int:
             for partition in partitions:
                 await _delete_all(partition, prefix, progress.count)
             return progress.records
-        delete_first = kv.delete_range if len(partitions) == 1 else partial(_delete_listed, kv)
+        rest = _Remainder(kv, prefix)
+        delete_first = rest.delete_first if len(partitions) == 1 else rest.delete_listed
         while (left := limit - progress.records) and (
-            deleted := await delete_first(prefix, limit=min(left, limits.MAX_RANGE_RECORDS))
+            deleted := await delete_first(min(left, limits.MAX_RANGE_RECORDS))
         ):
             progress.count(deleted)
         return progress.records
@@ -134,13 +136,41 @@ async def _delete_all(kv: "KV", prefix: str, count: Callable[[int], None]) -> No
     while True:
         with suppress(RangeTooLarge):
             return count(await kv.delete_range(prefix))
-        deleted = BATCH_RECORDS
-        while deleted == BATCH_RECORDS:
-            deleted = await kv.delete_range(prefix, limit=BATCH_RECORDS)
-            count(deleted)
+        await _Remainder(kv, prefix).delete_all(count)
 
 
-async def _delete_listed(kv: "KV", prefix: str, *, limit: int) -> int:
-    """Delete the first keys of all partitions together: those that `kvorum list` prints."""
-    page = await kv.list(prefix, limit=min(limit, limits.MAX_PAGE_RECORDS), keys_only=True)
-    return sum(await asyncio.gather(*(kv.delete(entry.key) for entry in page)))
+class _Remainder:
+    """The keys with a prefix that the batches have not reached yet.
+
+    A batch that began at the prefix would make the nodes read all deleted records again.
+    """
+
+    def __init__(self, kv: "KV", prefix: str) -> None:
+        self._kv = kv
+        self._start = encode_key(prefix)
+        self._end = prefix_end(self._start) or None
+
+    async def delete_all(self, count: Callable[[int], None]) -> None:
+        while True:
+            count(deleted := await self.delete_first(BATCH_RECORDS))
+            if deleted < BATCH_RECORDS:  # This is the end, or the records are large.
+                with suppress(RangeTooLarge):
+                    return count(await self._kv.delete_range(start=self._start, end=self._end))
+
+    async def delete_first(self, limit: int) -> int:
+        """Delete the first keys of a single partition."""
+        await self._advance(1)
+        return await self._kv.delete_range(start=self._start, end=self._end, limit=limit)
+
+    async def delete_listed(self, limit: int) -> int:
+        """Delete the first keys of all partitions together: those that `kvorum list` prints."""
+        keys = await self._advance(min(limit, limits.MAX_PAGE_RECORDS))
+        return sum(await asyncio.gather(*map(self._kv.delete, keys)))
+
+    async def _advance(self, limit: int) -> list[str]:
+        """Move the start to the first existing key, and return the first keys."""
+        page = await self._kv.list(start=self._start, end=self._end, limit=limit, keys_only=True)
+        keys = [entry.key for entry in page]
+        if keys:
+            self._start = encode_key(keys[0])
+        return keys
