@@ -8,6 +8,9 @@ The keys with a later change are searched in two ways in turn, until one of them
 - by key, in KEYS. This also passes the keys of the range that were deleted before the revision.
 - by time, in HISTORY. This also passes the events of keys outside the range.
 
+Reads begin by time, which is enough for a recent revision. One step by key can be long, because it
+passes all deleted history of the range that the engine has not removed yet.
+
 The cost of a key must not depend on the number of its changes. KEYS has a row for each change, and
 the scan needs only one. It therefore seeks to the next key after a few steps, which are cheaper
 than a seek.
@@ -68,30 +71,36 @@ class PastRange:
         """The same keys, sorted."""
 
     def scan(
-        self, tables: Tables, after: bytes | None = None, *, only_by_key: bool = False
+        self,
+        tables: Tables,
+        after: bytes | None = None,
+        *,
+        only_by_key: bool = False,
+        first_by_key: bool = False,
     ) -> Iterator[tuple[bytes, bytes]]:
         """The keys with their stored records.
 
         Some keys that did not exist at the revision are returned with an empty record, so that the
-        caller can pause.
+        caller can pause. A write counts these keys, so it must always search `first_by_key`.
         """
         reverse = self._reverse
         span = self._span if after is None else self._span.after(after, reverse=reverse)
         by_key = _first_changes_backward if reverse else first_changes
         changed = by_key(tables.keys, span, self._revision, self._newest)
         if not only_by_key:
-            changed = self._search_in_turns(tables, span, changed)
+            changed = self._search_in_turns(tables, span, changed, first_by_key=first_by_key)
         return _merged(changed, tables.data.scan(*span, reverse=reverse), reverse=reverse)
 
-    def _search_in_turns(self, tables: Tables, span: Span, by_key: Changes) -> Changes:
-        while True:
+    def _search_in_turns(
+        self, tables: Tables, span: Span, by_key: Changes, *, first_by_key: bool
+    ) -> Changes:
+        while first_by_key or not self._read_events(tables):
+            first_by_key = False
             for _ in range(TURN_KEYS):
                 if (change := next(by_key, None)) is None:
                     return
                 yield change
                 span = span.after(change[0], reverse=self._reverse)
-            if self._read_events(tables):
-                break
         keys = self._changed
         end = len(keys) if span.end is None else bisect_left(keys, span.end)
         positions = range(bisect_left(keys, span.start), end)

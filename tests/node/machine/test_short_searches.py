@@ -82,6 +82,20 @@ def test_more_keys_add_no_cost(scenario: Callable[[Machine, int], Callable[[], b
     assert rows_read(scenario, 1_000) == rows_read(scenario, 3_000)
 
 
+def test_only_a_write_passes_deleted_keys_at_a_recent_revision(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The result of a write depends on the keys that it passes, and must never change."""
+    machine = Machine(engine := CountingEngine(), GROUP)
+    revision = delete_all_but_one(machine, 100)
+    run_one(machine, put(b"x"))
+    engine.scanned = 0
+    assert len(machine.list(ListRequest(range=MINE, revision=revision)).records) == 1
+    assert engine.scanned == 2  # the later event and the record
+    monkeypatch.setattr(limits, "MAX_ABSENT_KEYS", 10)
+    assert not list_among_deleted_keys(machine, 100)()
+
+
 def test_an_entry_of_an_older_leader_still_counts_deleted_keys(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,7 +25,9 @@ def scan_at(
     # A list in a write returns expired records, because its result is part of the state.
     time_ms = history.time_of(view.tables, revision) if view.command is None else 0
     past = PastRange(Span(start, end), revision, reverse=reverse, newest=view.revision - 1)
-    for key, data in past.scan(view.tables, only_by_key=not view.has_short_searches):
+    for key, data in past.scan(
+        view.tables, only_by_key=not view.has_short_searches, first_by_key=view.command is not None
+    ):
         # This count is the same on all nodes, because only log commands delete history.
         view.absent_keys += not data
         if view.absent_keys > limits.MAX_ABSENT_KEYS and view.command is not None:
