@@ -11,7 +11,7 @@ Rules:
   therefore still served while a million records expire at once.
 - The pause ends when new writes have added the work for a whole command. This keeps rounds short.
 
-Every node stores its clock for its next start (log_clock.py). It also flushes its state after old
+Every node stores its clock for its next start (log_clock.py). It also flushes its state after much
 history was deleted, which frees disk space, and regularly while processes share its directory.
 """
 
@@ -64,9 +64,6 @@ CLOCK_SECONDS: Final = 5.0
 CLOCK_DRIFT_MS: Final = 250
 """The clock is stored again if it differs by more. Each time costs a flush of the state."""
 
-FREE_SPACE_SECONDS: Final = 10.0
-"""The minimum time between two flushes that free disk space."""
-
 REPLAY_SECONDS: Final = 0.5
 """If the owner of a shared directory is killed, its guests wait until the next owner has applied
 the entries since the last flush again. The state is flushed when that would take this long."""
@@ -112,8 +109,6 @@ class Housekeeper:
         self._added_events = group.machine.added_events
         """The counters of the machine at the start of the last round."""
         self._stored = group.machine.clock
-        self._freed_revision = group.machine.oldest_revision
-        self._next_free_space = 0.0
         self._stats = stats or Stats()
         self._flushed_seconds = self._work_seconds()
 
@@ -157,7 +152,8 @@ class Housekeeper:
                     self._next_clock = began + CLOCK_SECONDS
                 if self.store_clock(drift_ms=CLOCK_DRIFT_MS):
                     await self._flush()
-            await self._free_disk_space(began)
+            if self._group.state.engine.review_garbage():
+                await self._flush()
             await self._limit_replay()
             if pause_until is not None:
                 await self._pause(pause_until)
@@ -283,22 +279,6 @@ class Housekeeper:
     def _work_seconds(self) -> float:
         """Estimate the time for replaying all applied entries. Only differences are meaningful."""
         return self._stats.apply.total + self._group.machine.applied * ENTRY_SECONDS
-
-    async def _free_disk_space(self, now: float) -> None:
-        """Flush the state once the history before the oldest revision was deleted.
-
-        RocksDB rewrites files that consist mostly of deleted records, but it learns of the deletes
-        only when they are flushed. An idle store would keep its size.
-        """
-        machine = self._group.machine
-        if (
-            machine.is_trimmed
-            and machine.oldest_revision > self._freed_revision
-            and now >= self._next_free_space
-        ):
-            self._freed_revision = machine.oldest_revision
-            self._next_free_space = now + FREE_SPACE_SECONDS
-            await self._flush()
 
 
 async def compact(group: Group, revision: int, *, deadline: float) -> int:

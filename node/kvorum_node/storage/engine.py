@@ -150,11 +150,21 @@ class Engine(Protocol):
     def sync(self) -> None:
         """Return once everything that was written before the call is durable."""
 
+    def review_garbage(self) -> bool:
+        """Adapt the background work to the amount of deleted history. Call this regularly.
+
+        Returns whether a `sync` would free enough disk space to be worth its cost.
+        """
+
     def reclaim(self) -> None:
         """Free the disk space of deleted and replaced data. Reads and rewrites the whole store."""
 
     def size_bytes(self) -> int:
-        """The approximate disk space (or memory) that the engine uses."""
+        """The approximate disk space (or memory) that the engine uses.
+
+        Temporary files do not count: those that are being written, and replaced ones that remain
+        only for a running scan. No deletion could free them.
+        """
 
     def data_bytes(self) -> int:
         """The size of the data in files and in write buffers. Cheap to call."""

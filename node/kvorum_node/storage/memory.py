@@ -61,6 +61,9 @@ class MemoryEngine:
     def sync(self) -> None:
         pass
 
+    def review_garbage(self) -> bool:
+        return False
+
     def reclaim(self) -> None:
         pass
 

@@ -2,8 +2,11 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
+from pathlib import Path
+from random import Random
 
+import psutil
 import pytest
 
 from kvorum.errors import FutureRevision, InvalidArgument, NotLeader, StorageError
@@ -13,11 +16,12 @@ from kvorum_node.raft.types import Index, NodeId
 from kvorum_node.storage.data_directory import Identity, Storage
 from kvorum_node.storage.engine import Family
 from kvorum_node.storage.layout import ClockReading
+from kvorum_node.storage.rocks import RocksEngine, Role
 from kvorumpb.v1.command_pb2 import CommandBatch, Operation, PutOperation
 from tests.support.eventually import eventually
 from tests.support.node.driven_node import DrivenNode
 from tests.support.raft.raft_messages import append, entries, heartbeat
-from tools.support.commands import put
+from tools.support.commands import delete, put
 
 HOUR_MS = 3_600_000
 
@@ -210,18 +214,31 @@ async def test_history_is_deleted_in_steps_after_a_requested_compaction() -> Non
         assert rows(n1, Family.HISTORY) == 0
 
 
-async def test_deleted_history_is_flushed_so_that_its_disk_space_is_freed() -> None:
-    history_rows: list[int] = []
+@pytest.mark.slow
+@pytest.mark.parametrize("value_bytes", [3_000, 100_000])
+async def test_disk_writes_follow_the_deleted_history(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, value_bytes: int
+) -> None:
+    """A few overwrites do not rewrite the state, but a large deletion frees its space."""
+    monkeypatch.setattr(Watched, "_pause_seconds", lambda _: 0.0)
+    random, keys = Random(1), [b"%d" % number for number in range(2_000_000 // value_bytes)]
 
-    async def flush() -> None:
-        history_rows.append(rows(n1, Family.HISTORY))
+    async def write(*operations: Operation) -> None:
+        await n1.submit(*operations)
+        await compact(n1.group, n1.group.machine.revision, deadline=n1.now + 60)
+        await eventually(lambda: n1.group.machine.is_trimmed)
 
-    async with DrivenNode(voters=1) as n1:
-        await n1.submit(*(put(b"k") for _ in range(COMPACTION_EVENTS + 10)))
-        async with kept(n1, flush=flush):
-            await eventually(lambda: history_rows != [])  # the clock is stored first
-            await compact(n1.group, n1.group.machine.revision, deadline=n1.now + 60)
-            await eventually(lambda: history_rows[-1] == 0)
+    with closing(RocksEngine.open(tmp_path, Role.STATE)) as state:
+        async with DrivenNode(voters=1, state=state) as n1:
+            await n1.submit(*(put(key, random.randbytes(value_bytes)) for key in keys))
+            state.reclaim()
+            async with kept(n1, flush=lambda: n1.driver.flush_state(n1.group)) as housekeeper:
+                before = psutil.Process().io_counters().write_chars
+                await write(*(put(b"small") for _ in range(600)), put(keys[0], b"new"))
+                await housekeeper.look_again()
+                assert psutil.Process().io_counters().write_chars - before < 100_000
+                await write(*map(delete, keys))
+                await eventually(lambda: state.data_bytes() < 500_000)
 
 
 async def test_a_node_that_does_not_lead_does_not_compact() -> None:

@@ -79,6 +79,9 @@ class ScriptedDisk:
         self.syncs_done += 1
         self.events.append(f"{self.name} sync")
 
+    def review_garbage(self) -> bool:
+        return self.engine.review_garbage()
+
     def reclaim(self) -> None:
         self.engine.reclaim()
 

@@ -163,6 +163,9 @@ class DiskEngine:
             raise StorageError("simulated: the disk could not be synced")
         disk.finish_sync(mark)
 
+    def review_garbage(self) -> bool:
+        return False
+
     def reclaim(self) -> None:
         pass
 

@@ -74,6 +74,7 @@ from kvorum_node.storage.file_budget import MIN_DATABASE_FILES, FileBudget
 from kvorum_node.storage.memory_budget import MAX_WRITE_BUFFERS, EngineBudget
 from kvorum_node.storage.pinned_folder import PinnedFolder
 from kvorum_node.storage.rocks.errors import is_of_rocksdb, storage_error
+from kvorum_node.storage.rocks.garbage import estimate_garbage, is_worth_copying, is_worth_flushing
 from kvorum_node.storage.rocks.options import (
     BLOB_AGE_CUTOFF,
     BLOOM_RATIO,
@@ -83,11 +84,6 @@ from kvorum_node.storage.rocks.options import (
 from kvorum_node.storage.rocks.scan import Scan
 from kvorum_node.storage.sync_mark import SyncMark
 
-_DATA_BYTES: Final = (
-    "rocksdb.live-sst-files-size",
-    "rocksdb.live-blob-file-size",
-    "rocksdb.cur-size-all-mem-tables",
-)
 _KEPT_GARBAGE: Final = 0.01
 """`reclaim` does not rewrite the blob files for a smaller share of deleted values."""
 _CHECKED_ROWS: Final = 256
@@ -170,6 +166,9 @@ class RocksEngine:
             options.disable_wal = True
         self._written_bytes = self._flushed_bytes = 0
         """The size of all writes, and of those in files. RocksDB counts only in large steps."""
+        self._garbage_bytes = self._buffered_deletes = 0
+        """The size of the history that the write buffer deletes, and all its deletes so far."""
+        self._blob_cutoff = BLOB_AGE_CUTOFF
         self._write_number = 0
         self._scans: WeakScans[Scan] = WeakScans()
         self._syncing = threading.Lock()
@@ -316,11 +315,16 @@ class RocksEngine:
         size = native.size_in_bytes()
         self._memory.make_room(size)
         self._written_bytes += size
+        garbage = estimate_garbage(batch, self.get) if batch.deletes else 0
+        if garbage:
+            garbage += self._unflushed_garbage_bytes()
         try:
             self._database.write(native, self._write_options)
         except Exception as error:  # rocksdict raises nothing more precise
             raise self._fail("write", error) from error
         self._write_number = number
+        if garbage:
+            self._garbage_bytes, self._buffered_deletes = garbage, self._count_buffered_deletes()
         if batch.range_deletes:
             self._must_reclaim = True
 
@@ -332,7 +336,7 @@ class RocksEngine:
                     case Role.LOG:
                         self._sync_log()
                     case Role.STATE:
-                        written = self._written_bytes
+                        written, self._garbage_bytes = self._written_bytes, 0
                         self._database.flush(wait=True)
                         self._flushed_bytes = written
                         system.flush_drive(self._files)
@@ -394,8 +398,8 @@ class RocksEngine:
                 written = self._written_bytes
                 self._database.compact_range(None, None)
                 self._flushed_bytes = written
-                garbage = self._property("rocksdb.live-blob-file-garbage-size")
-                if garbage > _KEPT_GARBAGE * self._property("rocksdb.live-blob-file-size"):
+                garbage, blobs = self._blob_bytes()
+                if garbage > _KEPT_GARBAGE * blobs:
                     self._rewrite_blob_files()
             except Exception as error:  # rocksdict raises nothing more precise
                 if not self._closed:  # otherwise `close` has cancelled it
@@ -405,25 +409,59 @@ class RocksEngine:
         """A blob file keeps its size until a compaction has copied all its remaining values."""
         options = CompactOptions()
         options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
-        cutoff = "blob_garbage_collection_age_cutoff"
-        self._database.set_options({cutoff: "1"})
+        self._set_blob_cutoff(1.0)
         self._database.compact_range(None, None, options)
-        self._database.set_options({cutoff: str(BLOB_AGE_CUTOFF)})
+        self._set_blob_cutoff(BLOB_AGE_CUTOFF)
 
     def size_bytes(self) -> int:
-        """The size of all files in the directory."""
         try:
-            return sum(_file_bytes(entry) for entry in os.scandir(self._path))
-        except OSError:
+            files = os.scandir(self._path)
+            others = (file for file in files if not file.name.endswith((".sst", ".blob")))
+            return sum(map(_file_bytes, others)) + self._live_file_bytes()
+        except (OSError, StorageError):
             if self._closed:  # a snapshot has replaced the engine in the meantime
                 return 0
             raise
 
     def data_bytes(self) -> int:
-        tables, blobs, buffers = map(self._property, _DATA_BYTES)
+        files = self._live_file_bytes()
+        buffers = self._property("rocksdb.cur-size-all-mem-tables")
         # RocksDB may have flushed by itself.
         self._flushed_bytes = max(self._flushed_bytes, self._written_bytes - buffers)
-        return tables + blobs + self._written_bytes - self._flushed_bytes
+        return files + self._written_bytes - self._flushed_bytes
+
+    def review_garbage(self) -> bool:
+        cutoff = BLOB_AGE_CUTOFF if is_worth_copying(*self._blob_bytes()) else 0.0
+        if cutoff != self._blob_cutoff and not self._reclaiming.locked():
+            try:
+                self._set_blob_cutoff(cutoff)
+            except Exception as error:  # rocksdict raises nothing more precise
+                raise self._fail("configure", error) from error
+        garbage = self._unflushed_garbage_bytes()
+        return garbage > 0 and is_worth_flushing(garbage, self.data_bytes())
+
+    def _blob_bytes(self) -> tuple[int, int]:
+        """The garbage in the blob files, and their whole size."""
+        garbage = self._property("rocksdb.live-blob-file-garbage-size")
+        return garbage, self._property("rocksdb.live-blob-file-size")
+
+    def _set_blob_cutoff(self, cutoff: float) -> None:
+        """RocksDB syncs its OPTIONS file while rocksdict holds the GIL, so this must be rare."""
+        self._database.set_options({"blob_garbage_collection_age_cutoff": str(cutoff)})
+        self._blob_cutoff = cutoff
+
+    def _unflushed_garbage_bytes(self) -> int:
+        # RocksDB does not report its flushes, but a new write buffer has fewer deletes.
+        if self._garbage_bytes and self._count_buffered_deletes() < self._buffered_deletes:
+            self._garbage_bytes = 0
+        return self._garbage_bytes
+
+    def _count_buffered_deletes(self) -> int:
+        return self._property("rocksdb.num-deletes-active-mem-table")
+
+    def _live_file_bytes(self) -> int:
+        tables = self._property("rocksdb.live-sst-files-size")
+        return tables + self._property("rocksdb.live-blob-file-size")
 
     def estimate_rows(self) -> int:
         """RocksDB's estimate, which is inaccurate until deletes are compacted."""

@@ -52,6 +52,9 @@ def database_options(
     # Each flushed file has keys of all families, so its compaction rewrites the whole next level.
     # That level is therefore smaller than RocksDB's default of 256 MiB.
     options.set_max_bytes_for_level_base(2 * DEFAULT_WRITE_BUFFER_BYTES)
+    # A file ends before it overlaps this much data of the next level. With the default of 800 MiB,
+    # some consecutive deletes in a file would cause the rewrite of a large part of the database.
+    options.set_max_compaction_bytes(2 * DEFAULT_WRITE_BUFFER_BYTES)
     options.set_max_background_jobs(2)
     # A checkpoint copies the MANIFEST, which by default grows to 1 GiB.
     options.set_max_manifest_file_size(4 * MIB)
@@ -61,7 +64,8 @@ def database_options(
     options.set_compression_type(DBCompressionType.lz4())
 
     # Compact a file if half of it, or of any 1,024 consecutive records, are deletes. Without this,
-    # deleted records keep their disk space until other writes cause a compaction.
+    # deleted records keep their disk space and slow down scans until other writes cause a
+    # compaction.
     options.add_compact_on_deletion_collector_factory(1024, COMPACTION_DELETES, 0.5)
 
     options.set_enable_blob_files(True)
