@@ -168,10 +168,12 @@ def etcd_command(
     ]
 
 
-async def start_etcd(stack: AsyncExitStack, program: Path | None, count: int = 3) -> Nodes:
+async def start_etcd(
+    stack: AsyncExitStack, program: Path | None, count: int = 3, flags: Sequence[str] = ()
+) -> Nodes:
     assert program is not None
     ports, directory = free_ports(2 * count), new_directory(stack)
-    commands = (etcd_command(program, number, ports) for number in range(count))
+    commands = ([*etcd_command(program, number, ports), *flags] for number in range(count))
     processes = [psutil.Process(launch(stack, one, cwd=directory).pid) for one in commands]
     await etcd_leader(addresses := [f"{HOST}:{port}" for port in ports[:count]])
     return Nodes(addresses, processes, addresses, "etcd_server_leader_changes_seen_total")
