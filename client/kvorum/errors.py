@@ -224,7 +224,8 @@ class IntegerOverflow(OperationFailed, OverflowError):
 class OutOfBounds(OperationFailed):
     """The sum of an `add` would be outside its bounds.
 
-    Additional metadata: `value`, the integer, which has not changed.
+    Additional metadata: `value`, the integer, which has not changed, and `has_ttl` if
+    `Sum.has_ttl` would be true.
     """
 
     reason = "OUT_OF_BOUNDS"

@@ -335,7 +335,7 @@ class KV(Reader):
         operation = operations.add(key, amount, min=min, max=max, saturate=saturate, ttl=ttl)
         conditions = checks.of_write(key, revision=None, exists=exists, codec=self._codec)
         added = (await self._transact(operation, timeout, *conditions)).results[0].add
-        return Sum(added.value, added.applied)
+        return Sum(added.value, added.applied, has_ttl=added.has_ttl)
 
     async def touch(self, key: Key, ttl: Duration, *, timeout: float | None = None) -> bool:
         """Let a key expire after `ttl` from now, and return whether the key exists.

@@ -52,9 +52,14 @@ class Sum(int):
     applied: int
     """The amount that was added. It is smaller than requested if `saturate` stopped at a bound."""
 
-    def __new__(cls, value: int, applied: int) -> Self:
+    has_ttl: bool
+    """Confirms to a call with a `ttl` that the record has a TTL, or was absent. False can also mean
+    that this is unknown: after a retry, and with nodes before 0.7.0."""
+
+    def __new__(cls, value: int, applied: int, *, has_ttl: bool = False) -> Self:
         self = super().__new__(cls, value)
         self.applied = applied
+        self.has_ttl = has_ttl
         return self
 
     def __getnewargs__(self) -> tuple[int, int]:  # type: ignore[override]  # copies keep `applied`

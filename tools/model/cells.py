@@ -72,9 +72,11 @@ class Lease(NamedTuple):
 
 
 class Failed(Exception):
-    def __init__(self, reason: OperationError.Reason.ValueType, value: int = 0) -> None:
+    def __init__(
+        self, reason: OperationError.Reason.ValueType, value: int = 0, *, has_ttl: bool = False
+    ) -> None:
         super().__init__(reason)
-        self.error = OperationError(reason=reason, value=value)
+        self.error = OperationError(reason=reason, value=value, has_ttl=has_ttl)
 
 
 class Violated(Failed):

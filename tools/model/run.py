@@ -296,6 +296,7 @@ class Run:
         if current is not None and not _is_integer(current.value):
             raise Failed(OperationError.NOT_AN_INTEGER)
         before = int(current.value) if current else 0
+        result.add.has_ttl = bool(add.ttl_ms and (not current or current.expire_time_ms))
         wanted = before + add.amount
         low = add.min if add.HasField("min") else MIN
         high = add.max if add.HasField("max") else MAX
@@ -306,7 +307,7 @@ class Run:
             value = min(low, before)
         if value != wanted and not add.saturate:
             if MIN <= wanted <= MAX:
-                raise Failed(OperationError.OUT_OF_BOUNDS, before)
+                raise Failed(OperationError.OUT_OF_BOUNDS, before, has_ttl=result.add.has_ttl)
             raise Failed(OperationError.INTEGER_OVERFLOW)
         result.add.value, result.add.applied = value, value - before
         if add.amount and value == before:

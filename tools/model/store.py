@@ -109,9 +109,10 @@ class Model:
             result = self._run(command)
             if result.error.reason == OperationError.ENTRY_TOO_LARGE:
                 return result  # The client can retry this.
-            window.results[command.sequence] = result
+            window.results[command.sequence] = _for_retries(result)
             window.acknowledged = max(window.acknowledged, command.acknowledged)
-        result = window.results[command.sequence]
+        else:
+            result = window.results[command.sequence]
         for sequence in [number for number in window.results if number <= window.acknowledged]:
             del window.results[sequence]
         return result
@@ -271,6 +272,17 @@ class Model:
             self.events[self.revision] = events
             self.times[self.revision] = self.log_time_ms
             self.past[self.revision] = dict(cells)
+
+
+def _for_retries(result: TransactionResult) -> TransactionResult:
+    """The answer to a retry does not confirm a TTL."""
+    kept = TransactionResult()
+    kept.CopyFrom(result)
+    for added in (one.add for one in kept.results if one.add.has_ttl):
+        added.has_ttl = False
+    if kept.error.has_ttl:
+        kept.error.has_ttl = False
+    return kept
 
 
 def without_numbers(results: Iterable[OperationResult]) -> list[OperationResult]:

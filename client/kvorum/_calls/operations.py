@@ -219,7 +219,7 @@ def read_result(
         case "delete":
             return result.delete.deleted
         case "add":
-            return Sum(result.add.value, result.add.applied)
+            return Sum(result.add.value, result.add.applied, has_ttl=result.add.has_ttl)
         case "list":
             return Page(
                 entries=tuple(

@@ -11,7 +11,6 @@ from collections.abc import Iterable
 from contextlib import suppress
 from datetime import datetime
 from random import SystemRandom
-from time import monotonic
 from typing import Any, Final, Self
 
 from kvorum import keys
@@ -23,14 +22,17 @@ from kvorum.kv import KV
 from kvorum.model import Sum
 from kvorum.patterns.shared.arguments import check_writes
 from kvorum.patterns.shared.marks import starts_in_calling_thread
-from kvorum.toolkit import check_amount, check_one_partition, check_partition_of_writes, check_store
+from kvorum.toolkit import (
+    Deadline,
+    check_amount,
+    check_one_partition,
+    check_partition_of_writes,
+    check_store,
+)
 from kvorum.transaction import SyncTransaction, Transaction
 
 MAX_SHARDS: Final = 1_000
 """The maximum for one counter. All shards are read or deleted in one round trip."""
-_TRUST_SECONDS: Final = 1.0
-"""For how long an object assumes that its count still has a TTL. Reading the count together with
-each addition would halve the throughput of a busy counter."""
 
 
 class Count(int):
@@ -66,8 +68,8 @@ class Counter:
     addition, and later additions do not extend it. After the counter has expired, the next addition
     starts from 0. Use this for daily counts and quotas.
 
-    If the counter exists without a TTL, `add` sets it with a second round trip, even if it refuses
-    the addition. To find this out, refusing an amount other than 1 or -1 can need a read.
+    If the counter exists without a TTL, `add` sets it with two more round trips, even if it refuses
+    the addition.
     """
 
     def __init__(
@@ -79,7 +81,6 @@ class Counter:
             self._key = keys.below(self._key + keys.SEPARATOR, of)
         ttl_to_milliseconds(ttl)  # raises `InvalidArgument` for an invalid TTL
         self._ttl = ttl
-        self._trusts_until = 0.0
 
     @property
     def key(self) -> str:
@@ -102,40 +103,26 @@ class Counter:
         `saturate`, the count stops at the bound instead, and `applied` of the result is the amount
         that was added. A count outside of the bounds can move towards them.
         """
-        if self._ttl is None or monotonic() < self._trusts_until:
-            return await self._kv.add(
+        deadline = Deadline.of(self._kv, timeout)
+        try:
+            total = await self._kv.add(
                 self._key, n, min=min, max=max, saturate=saturate, ttl=self._ttl, timeout=timeout
             )
-        # A failed transaction does not return the record. A step of 1 need not fail, because
-        # saturation adds all of it or nothing.
-        bound = max if n == 1 else min if n == -1 else None
-        is_step = saturate is False and bound is not None
-        adding = self._kv.atomic()
-        self.add_to(adding, n, min=min, max=max, saturate=is_step or saturate)
-        try:
-            result = await adding.get(self._key, type="bytes").commit(timeout=timeout)
-        except OutOfBounds:
-            with suppress(KvorumError):
-                entry = await self._kv.get(self._key, type="bytes", timeout=timeout)
-                await self._ensure_ttl(entry, self._ttl, timeout)
+        except OutOfBounds as error:
+            if self._ttl is not None and "has_ttl" not in error.metadata:
+                await self._ensure_ttl(self._ttl, deadline)
             raise
-        total: Sum = result.results[0]
-        await self._ensure_ttl(result.results[1], self._ttl, timeout)
-        if is_step and not total.applied:
-            side = "more than the max" if n > 0 else "less than the min"
-            message = f"adding {n} to {total:d} would give {total + n}, {side} {bound}"
-            raise OutOfBounds(message, operation=0, value=int(total))
+        if self._ttl is not None and not total.has_ttl:
+            await self._ensure_ttl(self._ttl, deadline)
         return total
 
-    async def _ensure_ttl(
-        self, entry: Entry[bytes] | None, ttl: Duration, timeout: float | None
-    ) -> None:
+    async def _ensure_ttl(self, ttl: Duration, deadline: Deadline) -> None:
         """Let a count expire that a program without a `ttl` has created."""
         # An error must not hide the outcome of the addition. The next addition tries again.
         with suppress(KvorumError):
+            entry = await self._kv.get(self._key, type="bytes", timeout=deadline.left())
             if entry is not None and entry.expires_at is None:
-                await self._kv.touch(self._key, ttl, timeout=timeout)
-            self._trusts_until = monotonic() + _TRUST_SECONDS
+                await self._kv.touch(self._key, ttl, timeout=deadline.left())
 
     def add_to(
         self,

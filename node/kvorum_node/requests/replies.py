@@ -131,7 +131,8 @@ def _error_of(error: OperationError, allowed: Permissions) -> KvorumError:
             name = "oldest_revision" if kind is Compacted else "newest_revision"
             return kind(error.message, revision=error.revision, **{name: error.readable_revision})
         case OperationError.OUT_OF_BOUNDS:
-            return kind(error.message, operation=error.operation, value=error.value)
+            confirmed = {"has_ttl": "true"} if error.has_ttl else {}
+            return kind(error.message, operation=error.operation, value=error.value, **confirmed)
         case _:
             return kind(error.message, operation=error.operation)
 

@@ -502,3 +502,16 @@ def state_of(engine: Engine) -> list[tuple[Family, bytes, bytes]]:
         for family in layout.STATE_FAMILIES
         for key, value in engine.scan(family, *SPACE.range)
     ]
+
+
+def test_the_confirmation_of_a_ttl_is_not_stored() -> None:
+    """Nodes before 0.7.0 do not know `has_ttl`, but must have the same state."""
+    stored = []
+    for ttl_ms in (0, 1000):
+        machine, adding = Machine(engine := MemoryEngine(), GROUP), add(b"n")
+        adding.add.ttl_ms, adding.add.max = ttl_ms, 1
+        commands = (write(ALICE, sequence, adding) for sequence in (1, 2))
+        _, added, refused = apply(machine, register(ALICE), *commands)
+        assert added.results[0].add.has_ttl == refused.error.has_ttl == bool(ttl_ms)
+        stored.append(list(engine.scan(Family.CLIENT, *SPACE.range)))
+    assert stored[0] == stored[1] != []

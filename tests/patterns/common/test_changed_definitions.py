@@ -14,6 +14,7 @@ import pytest
 
 from kvorum import KV, DecodeError, InvalidArgument, OutOfBounds, SyncKV, UniqueViolation
 from kvorum.atomic import Atomic
+from kvorum.model import Sum
 from kvorum.patterns import (
     Cache,
     Collection,
@@ -157,9 +158,9 @@ async def test_a_ttl_applies_to_an_existing_counter(
     assert await new.add(max=5) == 1
 
 
-@pytest.mark.parametrize(("amount", "trips"), [(1, 1), (-1, 1), (3, 2)])
+@pytest.mark.parametrize("amount", [1, -1, 3])
 async def test_a_ttl_applies_to_a_counter_that_refuses(
-    kv: KV, round_trips: RoundTrips, amount: int, trips: int
+    kv: KV, round_trips: RoundTrips, amount: int
 ) -> None:
     await Counter(kv, "c").add(4)
     errors = []
@@ -168,9 +169,19 @@ async def test_a_ttl_applies_to_a_counter_that_refuses(
         with pytest.raises(OutOfBounds) as raised:
             await (new := Counter(kv, "c", ttl=ttl)).add(amount, min=4, max=4)
         errors.append((str(raised.value), raised.value.metadata))
-    assert errors == [errors[0]] * 3
-    assert (round_trips.count, await new.get()) == (trips, 4)
+    message, metadata = errors[0]
+    assert errors[1:] == [(message, metadata), (message, {**metadata, "has_ttl": "true"})]
+    assert (round_trips.count, await new.get()) == (1, 4)
     assert 0 < (await kv.ttl(new.key) or 0) <= 60
+
+
+async def test_a_node_that_confirms_no_ttl_does_not_extend_it(
+    kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum.kv.Sum", lambda value, applied, **_: Sum(value, applied))
+    for ttl in (None, 60, DAY):
+        await (counter := Counter(kv, "c", ttl=ttl)).add()
+    assert 0 < (await kv.ttl(counter.key) or 0) <= 60
 
 
 # Sessions

@@ -33,8 +33,8 @@ class Counter:
     addition, and later additions do not extend it. After the counter has expired, the next addition
     starts from 0. Use this for daily counts and quotas.
 
-    If the counter exists without a TTL, `add` sets it with a second round trip, even if it refuses
-    the addition. To find this out, refusing an amount other than 1 or -1 can need a read.
+    If the counter exists without a TTL, `add` sets it with two more round trips, even if it refuses
+    the addition.
     """
 
     def __init__(

@@ -1,7 +1,6 @@
 // An exact counter of 64 bits.
-import { status } from "@grpc/grpc-js";
 import type { Kvorum } from "../client.js";
-import { KvorumError, refusal } from "../connection.js";
+import { KvorumError } from "../connection.js";
 import { below, checkName, checkOptions, positive, utf8 } from "../encoding.js";
 
 export class Counter {
@@ -26,24 +25,15 @@ export class Counter {
   async add(amount = 1n, options: { min?: bigint; max?: bigint } = {}): Promise<bigint> {
     const { min, max } = checkOptions(options, ["min", "max"]);
     const { key, ttlMs } = this;
-    const add = { key, amount, min, max, ttlMs };
-    if (!ttlMs) return (await this.kv.txn({ operations: [{ add }] })).results[0].add!.value;
-    // A failed transaction does not return the record. A step of 1 need not fail, because
-    // saturation adds all of it or nothing.
-    const saturate = (amount === 1n ? max : amount === -1n ? min : undefined) !== undefined;
-    const operations = [{ add: { ...add, saturate } }, { get: { key } }];
+    const operations = [{ add: { key, amount, min, max, ttlMs } }];
     const { results } = await this.kv.txn({ operations }).catch(async (error) => {
-      if (error instanceof KvorumError && error.reason === "OUT_OF_BOUNDS") {
-        await this.ensureTtl(await this.kv.get(key).catch(() => undefined));
-      }
+      const isRefused = error instanceof KvorumError && error.reason === "OUT_OF_BOUNDS";
+      if (ttlMs && isRefused && !error.metadata.has_ttl) await this.ensureTtl();
       throw error;
     });
-    await this.ensureTtl(results[1].get!.record);
-    const { value, applied } = results[0].add!;
-    if (!saturate || applied) return value;
-    const error = refusal(status.OUT_OF_RANGE, `adding ${amount} to ${value} would cross a bound`);
-    const metadata = { operation: "0", value: `${value}` };
-    throw Object.assign(error, { reason: "OUT_OF_BOUNDS", metadata });
+    const { value, hasTtl } = results[0].add!;
+    if (ttlMs && !hasTtl) await this.ensureTtl();
+    return value;
   }
 
   async get(): Promise<bigint> {
@@ -51,7 +41,8 @@ export class Counter {
   }
 
   /** An error must not hide the outcome of the addition. The next addition tries again. */
-  private async ensureTtl(record?: { expireTimeMs: bigint }): Promise<void> {
+  private async ensureTtl(): Promise<void> {
+    const record = await this.kv.get(this.key).catch(() => undefined);
     if (!record || record.expireTimeMs) return;
     const touch = { key: this.key, ttlMs: this.ttlMs };
     await this.kv.txn({ operations: [{ touch }] }).catch(() => {});

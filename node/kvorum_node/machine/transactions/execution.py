@@ -181,7 +181,7 @@ class Execution:
     def _remember(self, client_id: int, command: Command, result: TransactionResult) -> None:
         """Store the result for retries, unless the transaction must run again."""
         if result.succeeded or result.error.reason != OperationError.ENTRY_TOO_LARGE:
-            kept = _without_new_fields(result) if self._view.has_rate_limits else result
+            kept = _without_new_fields(result) if self._view.has_unstored_fields else result
             self._clients.remember(client_id, command.sequence, command.acknowledged, kept)
 
     def transact(self, transaction: Transaction) -> Steps[TransactionResult]:  # noqa: PLR0912 - hot path
@@ -321,7 +321,11 @@ def _without_new_fields(result: TransactionResult) -> TransactionResult:
     """
     kept = TransactionResult()
     kept.CopyFrom(result)
-    for operation in kept.results:
+    if kept.error.has_ttl:
+        kept.error.has_ttl = False
+    for operation in kept.results[:]:
+        if operation.add.has_ttl:
+            operation.add.has_ttl = False
         for state in operation.rate_limit.states if operation.HasField("rate_limit") else ():
             state.ClearField("more_after_ms")
     return kept

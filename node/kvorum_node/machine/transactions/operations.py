@@ -174,8 +174,10 @@ def _add(add: AddOperation, view: TransactionView) -> AddResult:
     key = add.key
     current = view.read(key)
     before = 0 if current is None else _integer(current.value)
-    value = _sum(add, before)
-    result = AddResult(value=value, applied=value - before)
+    has_ttl = add.ttl_ms != 0 and (current is None or current.expire_time_ms != 0)
+    view.has_unstored_fields |= has_ttl
+    value = _sum(add, before, has_ttl=has_ttl)
+    result = AddResult(value=value, applied=value - before, has_ttl=has_ttl)
     if add.amount and value == before:
         return result  # The value is at a bound. Nothing is added, so nothing is written.
     view.write(
@@ -192,7 +194,7 @@ def _add(add: AddOperation, view: TransactionView) -> AddResult:
     return result
 
 
-def _sum(add: AddOperation, before: int) -> int:
+def _sum(add: AddOperation, before: int, *, has_ttl: bool) -> int:
     """The value after the addition, within the bounds."""
     wanted = before + add.amount
     low = add.min if add.HasField("min") else limits.MIN_INTEGER
@@ -206,6 +208,7 @@ def _sum(add: AddOperation, before: int) -> int:
                 OperationError.OUT_OF_BOUNDS,
                 f"adding {add.amount} to {before} would give {wanted}, {bound}",
                 value=before,
+                has_ttl=has_ttl,
             )
         raise OperationFailed(
             OperationError.INTEGER_OVERFLOW,
@@ -270,7 +273,7 @@ def _touch(touch: TouchOperation, view: TransactionView) -> bytes:
 
 def _rate_limit(request: RateLimitOperation, view: TransactionView) -> RateLimitResult:
     """Take from all limits, or from none if one of them denies the request."""
-    view.has_rate_limits = True
+    view.has_unstored_fields = True
     taken: list[Taken] = []
     changed: dict[bytes, Taken] = {}
     for limit in request.limits:

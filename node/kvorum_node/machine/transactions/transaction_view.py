@@ -30,10 +30,15 @@ class OperationFailed(Exception):
     """
 
     def __init__(
-        self, reason: OperationError.Reason.ValueType, message: str, *, value: int = 0
+        self,
+        reason: OperationError.Reason.ValueType,
+        message: str,
+        *,
+        value: int = 0,
+        has_ttl: bool = False,
     ) -> None:
         super().__init__(message)
-        self.error = OperationError(reason=reason, message=message, value=value)
+        self.error = OperationError(reason=reason, message=message, value=value, has_ttl=has_ttl)
 
 
 Stored: TypeAlias = tuple[bytes, Record | None]
@@ -52,7 +57,7 @@ class TransactionView:
         "absent_keys",
         "command",
         "compaction",
-        "has_rate_limits",
+        "has_unstored_fields",
         "horizon",
         "lease",
         "limits",
@@ -94,8 +99,8 @@ class TransactionView:
         self.compaction: CompactOperation | None = None
         self.takes_revision = False
         """Whether the transaction takes its revision even without a change."""
-        self.has_rate_limits = False
-        """Whether the results contain states of rate limits."""
+        self.has_unstored_fields = False
+        """Whether the result has fields that are not stored for retries."""
         self.position = 0
         """The position of the current operation."""
         self.positions: dict[bytes, int] = {}

@@ -1503,19 +1503,26 @@ class AddResult(_message.Message):
 
     VALUE_FIELD_NUMBER: _builtins.int
     APPLIED_FIELD_NUMBER: _builtins.int
+    HAS_TTL_FIELD_NUMBER: _builtins.int
     value: _builtins.int
     """The value after the addition."""
     applied: _builtins.int
     """The amount that was added. It differs from the request if `saturate` stopped at a bound."""
+    has_ttl: _builtins.bool
+    """Confirms to a request with `ttl_ms` that the record has a TTL, or was absent. If it is false,
+    the record may have none. Nodes before 0.7.0 do not set it, and neither does the stored result
+    that answers a retry.
+    """
     def __init__(
         self,
         *,
         value: _builtins.int = ...,
         applied: _builtins.int = ...,
+        has_ttl: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["applied", b"applied", "has_ttl", b"has_ttl", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1813,6 +1820,7 @@ class OperationError(_message.Message):
     ENTRY_FIELD_NUMBER: _builtins.int
     OWNER_FIELD_NUMBER: _builtins.int
     VALUE_FIELD_NUMBER: _builtins.int
+    HAS_TTL_FIELD_NUMBER: _builtins.int
     REVISION_FIELD_NUMBER: _builtins.int
     READABLE_REVISION_FIELD_NUMBER: _builtins.int
     reason: Global___OperationError.Reason.ValueType
@@ -1824,6 +1832,8 @@ class OperationError(_message.Message):
     """With OUT_OF_BOUNDS: the integer, which is unchanged. With TOO_MANY_*: the number that would
     exceed the limit.
     """
+    has_ttl: _builtins.bool
+    """With OUT_OF_BOUNDS: as in AddResult."""
     revision: _builtins.int
     """With COMPACTED and FUTURE_REVISION: the requested revision, and the nearest one that can be
     read.
@@ -1842,12 +1852,13 @@ class OperationError(_message.Message):
         entry: Global___IndexEntry | None = ...,
         owner: _builtins.bytes = ...,
         value: _builtins.int = ...,
+        has_ttl: _builtins.bool = ...,
         revision: _builtins.int = ...,
         readable_revision: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "message", b"message", "operation", b"operation", "owner", b"owner", "readable_revision", b"readable_revision", "reason", b"reason", "revision", b"revision", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "has_ttl", b"has_ttl", "message", b"message", "operation", b"operation", "owner", b"owner", "readable_revision", b"readable_revision", "reason", b"reason", "revision", b"revision", "value", b"value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

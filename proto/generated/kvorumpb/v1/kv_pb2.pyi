@@ -55,7 +55,7 @@ entry `truncated` names the entries that were cut, separated by commas.
   NAMESPACE_NOT_FOUND  NOT_FOUND             namespace
   NOT_AN_INTEGER       FAILED_PRECONDITION   operation (its position in the transaction, from 0)
   INTEGER_OVERFLOW     OUT_OF_RANGE          operation
-  OUT_OF_BOUNDS        OUT_OF_RANGE          operation, value (which is unchanged)
+  OUT_OF_BOUNDS        OUT_OF_RANGE          operation, value (unchanged), has_ttl if it is true
   UNIQUE_VIOLATION     ALREADY_EXISTS        operation, index, value, owner (the key that has it)
   RANGE_TOO_LARGE      FAILED_PRECONDITION   operation
   RESULT_TOO_LARGE     FAILED_PRECONDITION   operation
