@@ -177,12 +177,14 @@ class Outbox(Generic[C]):
         A call that ends without an answer also makes room for others, so this may be too early.
         """
         reads, writes, due = self._reads, self._writes, math.inf
+        if not (reads.unsent or writes.unsent or self._renewals or self._large):
+            return due
         if reads.unsent and len(reads.in_flight) < MAX_CALLS_IN_FLIGHT:
             due = self._read_batching.due(len(reads.unsent), len(reads.in_flight), reads.min_half)
         if writes.unsent and len(writes.in_flight) < MAX_CALLS_IN_FLIGHT:
             running = len(reads.in_flight) + len(writes.in_flight)
             due = min(due, self.batching.due(len(writes.unsent), running, writes.min_half))
-        return now + _CHECK_SECONDS if due == math.inf and self.has_unsent else due
+        return now + _CHECK_SECONDS if due == math.inf else due
 
     def next_message(self, now: float) -> bytes:
         """Return the next SessionRequest in serialized form. Empty if there is nothing to send."""
@@ -190,7 +192,7 @@ class Outbox(Generic[C]):
         if self._renewals:
             message = self._take(list(self._renewals.values()), now)
         # The result is empty if all calls of a message have ended or are large. Others may follow.
-        while not message and self.due(now) <= now:
+        while not message and (self._reads.unsent or self._writes.unsent) and self.due(now) <= now:
             message = self._take(self._next_batch(), now)
         part = self._next_part(now) if self._large or self._in_parts else None
         # The concatenation of two serialized messages is a message with the fields of both.
