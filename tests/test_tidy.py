@@ -283,6 +283,21 @@ def test_nothing_is_left_for_later() -> None:
     assert found == []
 
 
+def test_only_the_transitions_of_a_call_assign_sent_and_lost() -> None:
+    """These fields decide whether an error says that a write may have been applied."""
+    paths = [*sources(CLIENT / "_transport", CLIENT / "_shared"), NODE / "services/forwarder.py"]
+    writers = {
+        function.name
+        for path in paths
+        for function in ast.walk(tree_of(path))
+        if isinstance(function, ast.FunctionDef | ast.AsyncFunctionDef)
+        for node in ast.walk(function)
+        if isinstance(node, ast.Attribute) and isinstance(node.ctx, ast.Store)
+        if node.attr in ("sent", "lost")
+    }
+    assert writers == {"__init__", "mark_sent", "mark_unsent", "mark_lost", "succeed"}
+
+
 def test_every_exemption_gives_its_reason() -> None:
     """The formats are `# noqa: X - why` and `# type: ignore[x]  # why`."""
     exemption = re.compile(r"#\s*(noqa|type:\s*ignore)")

@@ -104,7 +104,7 @@ class LeaderSearch:
             self._reconcile()
 
     def wait_for_leader(self, pending: PendingCall) -> None:
-        pending.sent = False
+        pending.mark_unsent()
         if pending.is_write:
             self._take_back(pending)
         else:
