@@ -176,6 +176,8 @@ def on_append_entries_reply(raft: Raft, role: Leader, message: AppendEntriesRepl
         meeting = raft.log.probable_match(message.hint.index, message.hint.term)
         progress.rejected(message.index, meeting.index)
     elif progress.accepted(message.index, raft.log.first_index):
+        # Under load, a follower always lacks the newest entries, but has not stalled.
+        progress.resume_at = raft.clock + raft.settings.heartbeat_ticks
         race = role.race
         if not race.is_decided and message.index > race.after:
             race.winners.add(message.sender)
@@ -190,8 +192,8 @@ def on_heartbeat_reply(raft: Raft, role: Leader, message: HeartbeatReply) -> Non
         return
     progress.record_reply()
     # Only once per tick: replies to read rounds arrive more often.
-    if raft.clock > progress.resumed_at:
-        progress.resumed_at = raft.clock
+    if raft.clock >= progress.resume_at:
+        progress.resume_at = raft.clock + 1
         progress.resume(raft.log.last_index)
     progress.read_round = max(progress.read_round, message.read_round)
     progress.clock = max(progress.clock, message.clock)

@@ -92,8 +92,8 @@ class Progress:
     due: bool = False
     """Send a message even without new entries: one may be lost, or the commit index is new."""
 
-    resumed_at: int = -1
-    """The tick of the last call of `resume`."""
+    resume_at: int = 0
+    """The first tick at which a heartbeat reply calls `resume`."""
 
     read_round: int = 0
     """The newest read round that the follower has answered."""
@@ -175,6 +175,7 @@ class Progress:
         """
         if self.state is ProgressState.REPLICATE:
             self._enter(ProgressState.PROBE)
+            self.resume_at = 0
 
     def needs_snapshot(self) -> None:
         self._enter(ProgressState.SNAPSHOT)

@@ -116,6 +116,18 @@ def test_answers_to_read_rounds_repeat_an_append_once_a_tick() -> None:
     assert repeated == [1, 0, 0]
 
 
+def test_a_follower_that_keeps_up_gets_no_empty_appends() -> None:
+    host = Host()
+    host.lead_established()
+    for _ in range(5):
+        position = host.raft.propose(b"x")
+        host.tick()
+        host.drain()
+        host.step(heartbeat_reply(1, sender=2))
+        assert appends_to(2, host.drain()) == []
+        host.step(accepted(1, position.index, sender=2))
+
+
 def test_a_lost_acceptance_is_made_up_for_by_the_next_heartbeat() -> None:
     group = Group.of(3)
     group.elect(1)
