@@ -66,10 +66,9 @@ NO_KEYS: Final = KeyRange(start=b"\0", end=b"\0")
 
 def is_read_only(transaction: Transaction) -> bool:
     """Whether the transaction needs no log entry, whatever its checks decide."""
-    for branch in (transaction.operations, transaction.otherwise):
-        for operation in branch[:]:
-            if operation.WhichOneof("operation") not in READING:
-                return False
+    for operation in transaction.operations[:] + transaction.otherwise[:]:
+        if operation.WhichOneof("operation") not in READING:
+            return False
     return True
 
 
@@ -87,15 +86,14 @@ def is_forwardable_write(call: Call) -> bool:
     The cluster stores only small results for retries. If a follower fails, the client can
     therefore repeat such a write on the leader without losing anything.
     """
-    request = call.WhichOneof("request")
-    if (
-        request not in ("put", "delete", "txn", "register_client")
-        or getattr(call, request).namespace
-    ):
+    name = call.WhichOneof("request")
+    if name not in ("put", "delete", "txn", "register_client"):
         return False
-    if request != "txn":
+    if (request := getattr(call, name)).namespace:
+        return False
+    if name != "txn":
         return True
-    transaction = call.txn.transaction
+    transaction = request.transaction
     operations = transaction.operations[:] + transaction.otherwise[:]
     return 0 < len(operations) <= _MAX_FORWARDED_OPERATIONS and all(
         map(_returns_little, operations)

@@ -8,7 +8,6 @@ They start in the order of their arrival, unless they are too late by then (mess
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
-from dataclasses import replace
 from typing import Final
 
 from kvorum_node.machine.steps import Steps
@@ -59,7 +58,9 @@ class Backlog:
             message.emit(replies)
             self._schedule()
 
-        return replace(message, emit=emit)
+        running = message.copy()
+        running.emit = emit
+        return running
 
     def close(self) -> None:
         """Start all writes, so that a replica that stops can refuse them."""

@@ -139,7 +139,7 @@ class Dispatcher:
         """
         now = asyncio.get_running_loop().time()
         timeout = max(map(timeout_seconds, {call.timeout_ms for call in calls}), default=0)
-        message = Message(clock(), now, now + timeout, emit, queued_at=now, caller=caller)
+        message = Message(clock(), now, now + timeout, emit, now, EVERYTHING, caller)
         self._calls.run(self._receive(calls, message, known=known))
 
     def _receive(self, calls: Sequence[Call], message: Message, *, known: bool) -> Steps[None]:
@@ -178,7 +178,7 @@ class Dispatcher:
             yield from self._write_in_turn(writes, message)
         if reads:
             self._admission.bulk.note_single_call(message.arrived)
-            self._reads.start(reads, replace(message))  # Reads change it.
+            self._reads.start(reads, message.copy())  # Reads change it.
         if waits:
             self._after_read_round(waits, message, self._end_wait)
         if refused:
@@ -195,7 +195,7 @@ class Dispatcher:
         writes, answered = list[Call](), list[Reply]()
         for call in self._admitted_again(calls, message):
             if only_reads(call, "txn"):
-                self._reads.start([validated_read(call, "txn")], replace(message))
+                self._reads.start([validated_read(call, "txn")], message.copy())
             elif result := result_without_change(self._group, call.txn):
                 answered.append(result_reply(call.id, "txn", result, self._stats.reads))
                 self._stats.reads.seconds.observe(clock() - message.began)
@@ -219,7 +219,7 @@ class Dispatcher:
     ) -> Steps[None]:
         """Turn admitted calls into commands, one in each step, and submit them."""
         if has_waited:
-            message = replace(message)
+            message = message.copy()
             calls = self._admitted_again(calls, message)
         writes, refused, commands = list[PendingWrite](), list[Reply](), CommandBatch()
         for position, call in enumerate(calls):

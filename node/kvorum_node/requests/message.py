@@ -52,6 +52,21 @@ class Message:
     arrived_ms: int = 0
     """The log time of the leader when it has first confirmed reads of this message."""
 
+    def copy(self) -> "Message":
+        """Like `dataclasses.replace`, which is too slow for each call."""
+        return Message(
+            self.began,
+            self.arrived,
+            self.deadline,
+            self.emit,
+            self.queued_at,
+            self.allowed,
+            self.caller,
+            self.rules,
+            self.answered_separately,
+            self.arrived_ms,
+        )
+
     def is_late(self, call: Call, now: float) -> bool:
         """Whether the call has waited so long that its answer would probably come too late."""
         left = self.arrived + timeout_seconds(call.timeout_ms) - now

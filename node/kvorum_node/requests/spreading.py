@@ -55,6 +55,9 @@ class Client:
     keep its connection."""
     seen_at: float = -math.inf
 
+    def may_get_advice(self, now: float) -> bool:
+        return now >= self.seen_at + WINDOW_SECONDS
+
 
 class Spreader:
     """Distributes the sessions of a replica. This class does no I/O."""
@@ -81,7 +84,7 @@ class Spreader:
 
     def advise(self, client: Client, now: float) -> str:
         """Take note of a message. Returns the address to name to its client, or nothing."""
-        if now < client.seen_at + WINDOW_SECONDS:
+        if not client.may_get_advice(now):
             return ""
         client.seen_at = now
         if not isinstance(self._raft.role, Leader):

@@ -11,7 +11,7 @@ from kvorum_node.access.audit import Action
 from kvorum_node.access.permissions import Permissions
 from kvorum_node.budget import Reservation
 from kvorum_node.requests import limiter_keys
-from kvorumpb.v1.command_pb2 import Command, CommandBatch, Transaction
+from kvorumpb.v1.command_pb2 import Command, CommandBatch, Operation, Transaction
 from kvorumpb.v1.kv_pb2 import (
     LEASE,
     LINEARIZABLE,
@@ -145,22 +145,21 @@ def restrict_leases(command: Command, allowed: Permissions) -> bool:
     return True
 
 
-def changes_of(transaction: Transaction) -> int:
-    """About how many records, index entries and rate limits the transaction can change."""
+def changes_of(operations: Sequence[Operation]) -> int:
+    """About how many records, index entries and rate limits the operations can change."""
     count = 0
-    for branch in (transaction.operations, transaction.otherwise):
-        for operation in branch[:]:
-            match operation.WhichOneof("operation"):
-                case "put":
-                    count += 1 + len(operation.put.index_entries)
-                case "delete_range":
-                    count += operation.delete_range.limit or limits.MAX_RANGE_RECORDS
-                case "revoke_lease":
-                    count += limits.MAX_LEASE_KEYS
-                case "rate_limit":
-                    count += len(operation.rate_limit.limits)
-                case _:
-                    count += 1
+    for operation in operations:
+        match operation.WhichOneof("operation"):
+            case "put":
+                count += 1 + len(operation.put.index_entries)
+            case "delete_range":
+                count += operation.delete_range.limit or limits.MAX_RANGE_RECORDS
+            case "revoke_lease":
+                count += limits.MAX_LEASE_KEYS
+            case "rate_limit":
+                count += len(operation.rate_limit.limits)
+            case _:
+                count += 1
     return count
 
 
@@ -173,13 +172,13 @@ def searches_history(transaction: Transaction, *, may_list: bool) -> bool:
     return any(check.HasField("unchanged_since") for check in transaction.checks[:])
 
 
-def returns_records(transaction: Transaction) -> bool:
-    """Whether it may return records in addition to the replaced ones, whose size is limited."""
-    return any(
-        operation.WhichOneof("operation") in READING or operation.delete_range.return_previous
-        for branch in (transaction.operations, transaction.otherwise)
-        for operation in branch
-    )
+def returns_records(operations: Sequence[Operation]) -> bool:
+    """Whether they may return records in addition to the replaced ones, whose size is limited."""
+    for operation in operations:
+        name = operation.WhichOneof("operation")
+        if name in READING or (name == "delete_range" and operation.delete_range.return_previous):
+            return True
+    return False
 
 
 def reads_of(transaction: Transaction) -> Transaction:

@@ -77,22 +77,23 @@ class Writes:
         caller: Caller | None,
     ) -> PendingWrite:
         """Add the command of a write. If this raises KvorumError, nothing was added."""
-        reading, changes, action = False, 1, None
-        if request == "txn":
-            transaction = call.txn.transaction
-            reading, changes = returns_records(transaction), changes_of(transaction)
+        if request != "txn":
+            add_command(call, request, commands)
+            return PendingWrite(call.id, request, reading=False, changes=1)
+        transaction = call.txn.transaction
+        operations = transaction.operations[:] + transaction.otherwise[:]
+        write = PendingWrite(call.id, request, returns_records(operations), changes_of(operations))
         add_command(call, request, commands)
-        if request == "txn" and level_of(call.txn.transaction) >= KEY_LEASES:
+        command = commands.commands[-1]
+        if level_of(transaction) >= KEY_LEASES:
             commands.format = max(commands.format, KEY_LEASES_FORMAT)
-            if restrict_leases(commands.commands[-1], allowed) and self._audit is not None:
-                action = self._audit.describe(call, caller)
-        write = PendingWrite(call.id, request, reading, changes, action)
-        if request == "txn":
-            if searches_history(call.txn.transaction, may_list=reading):
-                self._allow_short_searches(commands)
-            write.is_renewal = reading and is_renewal(call)
-            write.weight = weight_of(call.txn.transaction)
-            write.reservations = self._limiter_keys.choose(commands.commands[-1].transaction)
+            if restrict_leases(command, allowed) and self._audit is not None:
+                write.action = self._audit.describe(call, caller)
+        if searches_history(transaction, may_list=write.reading):
+            self._allow_short_searches(commands)
+        write.is_renewal = write.reading and is_renewal(call)
+        write.weight = weight_of(transaction)
+        write.reservations = self._limiter_keys.choose(command.transaction)
         return write
 
     def _allow_short_searches(self, commands: CommandBatch) -> None:

@@ -181,9 +181,9 @@ class Forwarder:
         self, group: GroupId, calls: Iterable[Call], emit: Emit, caller: Caller | None
     ) -> list[Call]:
         """Forward the writes of a session. Returns the calls that this node has to answer."""
-        others, route = [], self.route_of_write(group)
+        others, route = [], None
         for call in calls:
-            if route is not None and is_forwardable_write(call):
+            if is_forwardable_write(call) and (route := route or self.route_of_write(group)):
                 answer = partial(_emit_copy, emit, call.id)
                 self.forward(
                     call, call.ByteSize(), writes=True, group=group, route=route, caller=caller

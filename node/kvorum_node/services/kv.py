@@ -20,7 +20,6 @@ from kvorum_node.services.routing import group_of_stream
 from kvorum_node.services.running_calls import RunningCalls
 from kvorum_node.services.session import ServerSession
 from kvorum_node.services.unary import METHODS, UnaryCalls
-from kvorumpb.v1 import kv_pb2
 
 SERVICE = "kvorumpb.v1.KV"
 
@@ -40,11 +39,7 @@ class KvService:
             method.name: grpc.unary_unary_rpc_method_handler(self._unary.handler(method))
             for method in METHODS
         }
-        methods["Session"] = grpc.stream_stream_rpc_method_handler(
-            self._session,
-            request_deserializer=None,
-            response_serializer=kv_pb2.SessionResponse.SerializeToString,
-        )
+        methods["Session"] = grpc.stream_stream_rpc_method_handler(self._session)
         return grpc.method_handlers_generic_handler(SERVICE, methods)
 
     async def close(self) -> None:

@@ -120,7 +120,7 @@ class RaftService:
         if message.HasField("report"):
             self._node.reports.receive(sender, message.report)
         last = len(message.messages)
-        for number, encoded in enumerate(message.messages, start=1):
+        for number, encoded in enumerate(message.messages[:], start=1):
             decoded = wire.decode(encoded)
             if decoded is not None and node_of(decoded.recipient) == self._node.id:
                 self._node.driver.receive(GroupId(encoded.group), decoded, is_last=number == last)

@@ -17,7 +17,7 @@ Rules:
 """
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Mapping
 from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, Final, NoReturn
@@ -62,8 +62,8 @@ class Relay:
 
     def is_for_another_member(self, call: grpc.HandlerCallDetails) -> bool:
         """Return whether this node has to relay the RPC, or to refuse it."""
-        metadata = call.invocation_metadata
-        if _member(metadata) in ("", self._name) and not self._is_misdirected(metadata):
+        metadata = dict(call.invocation_metadata or ())
+        if metadata.get(MEMBER, "") in ("", self._name) and not self._is_misdirected(metadata):
             return False
         return METHODS.get(call.method) not in (Level.NODE, Level.ANYONE)
 
@@ -121,15 +121,15 @@ class Relay:
         metadata = forwarding_metadata(self._node, address, credentials, source)
         return (*metadata, (namespaces.METADATA, namespace)) if namespace else metadata
 
-    def _is_misdirected(self, metadata: Iterable[tuple[str, str | bytes]] | None) -> bool:
-        return any(key == RECIPIENT and value != self._recipient for key, value in metadata or ())
+    def _is_misdirected(self, metadata: Mapping[str, str | bytes]) -> bool:
+        return metadata.get(RECIPIENT, self._recipient) != self._recipient
 
     async def _address(self, context: Context) -> str:
         """Return the address of the member that the RPC names, or end the RPC."""
-        if self._is_misdirected(context.invocation_metadata()):
+        if self._is_misdirected(dict(context.invocation_metadata() or ())):
             text = f"the address of a member leads to another node, {self._recipient}"
             await abort(context, to_status(Unavailable(text)))
-        member = _member(context.invocation_metadata())
+        member = _member(context)
         for node, address in self._node.replica.group.raft.configuration.addresses.items():
             if node_name(node) == member:
                 return address
@@ -176,11 +176,11 @@ class Relay:
         details = tuple(pair for pair in error.trailing_metadata() or () if pair[0] == DETAILS_KEY)
         if details:
             await context.abort(error.code(), error.details() or "", trailing_metadata=details)
-        member = _member(context.invocation_metadata())
+        member = _member(context)
         await context.abort(
             error.code(), f"{self._name} cannot relay the call to {member}: {describe(error)}"
         )
 
 
-def _member(metadata: Iterable[tuple[str, str | bytes]] | None) -> str:
-    return next((str(value) for key, value in metadata or () if key == MEMBER), "")
+def _member(context: Context) -> str:
+    return str(dict(context.invocation_metadata() or ()).get(MEMBER, ""))

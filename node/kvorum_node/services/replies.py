@@ -41,9 +41,10 @@ class Replies:
     """The replies that one stream has to send. Large replies are sent one after the other."""
 
     def __init__(self, budget: Share, *, wake: Callable[[], None]) -> None:
-        """`wake` is called when `fill` may have something to send again."""
+        """`wake` is called when `next_message` may have something to send again."""
         self._budget = budget
         self._wake = wake
+        self._now = asyncio.get_running_loop().time
         self.may_wait = True
         """Whether a reply waits for memory. On the stream of a forwarding node, it would hold up
         the replies for other clients, so it is refused like that of a unary call."""
@@ -60,7 +61,7 @@ class Replies:
 
     @property
     def is_empty(self) -> bool:
-        return not self.has_small_replies and not self._large
+        return not (self._built or self._small or self._large)
 
     @property
     def has_small_replies(self) -> bool:
@@ -83,10 +84,9 @@ class Replies:
         else:
             self._small.append(iter(answers))
 
-    def fill(self, response: SessionResponse) -> int:
-        """Add the next replies to the message. Returns how many replies it completes."""
-        now = asyncio.get_running_loop().time
-        size, until, small = 0, now() + FILL_SECONDS, self._small
+    def next_message(self) -> tuple[bytes, int]:
+        """Return a serialized SessionResponse with the next replies, and how many it completes."""
+        size, until, small = 0, self._now() + FILL_SECONDS, self._small
         fields: list[bytes] = []
         while self._built and size < limits.MAX_BATCH_BYTES:
             data = self._built.popleft()
@@ -111,13 +111,17 @@ class Replies:
                 break  # building it took a while, so send the small replies first
             size = total
             fields += (element_header(len(data)), data)
-            if is_short or now() >= until:
+            if is_short or self._now() >= until:
                 break
         self._message_bytes = size
-        self._unsent.resize(self._unsent.size_bytes + size - counted)
-        response.MergeFromString(b"".join(fields))
-        completed = self._fill_part(response)
-        return len(response.replies) + completed
+        if size > counted:
+            self._unsent.resize(self._unsent.size_bytes + size - counted)
+        completed = len(fields) // 2
+        if self._large:
+            response = SessionResponse()
+            completed += self._fill_part(response)
+            fields.append(response.SerializeToString())
+        return b"".join(fields), completed
 
     def release_message(self) -> None:
         """Release the memory of the last message, which has been written."""
@@ -152,8 +156,6 @@ class Replies:
         """Add the next part of the first large reply. Returns 1 if this part completes the reply,
         else 0.
         """
-        if not self._large:
-            return 0
         large = self._large[0]
         if large.reservation is None and not self._build(large):
             return 0

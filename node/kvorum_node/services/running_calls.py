@@ -6,7 +6,7 @@ peer that has forwarded such a write cannot know that it was not applied.
 """
 
 import asyncio
-from typing import Final
+from typing import Any, Final
 
 from kvorum_node.services.session import ServerSession
 
@@ -19,8 +19,8 @@ event loop accepting a waiting call."""
 
 class RunningCalls:
     def __init__(self) -> None:
-        self.timeouts: Final = set[asyncio.Timeout]()
-        """The timeout of each running call. It has no deadline until the node shuts down."""
+        self.tasks: Final = set[asyncio.Task[Any]]()
+        """The task of each running call. `finish` removes a task before it cancels it."""
         self.peer_sessions: Final = set[ServerSession]()
         """The sessions on which other nodes forward their unary calls to this node."""
         self.is_called_by_peers = False
@@ -29,14 +29,16 @@ class RunningCalls:
     async def finish(self, seconds: float) -> None:
         """Wait until the calls have ended, and peers forward no more. New calls must be refused.
 
-        After `seconds`, the remaining calls get a TimeoutError.
+        After `seconds`, the remaining calls are cancelled, and answer with an error.
         """
         now = asyncio.get_running_loop().time
-        deadline, accepted = now() + seconds, set(self.timeouts)
-        for timeout in accepted:
-            timeout.reschedule(deadline)
+        deadline, accepted = now() + seconds, set(self.tasks)
         self.is_called_by_peers = True
-        while accepted & self.timeouts or (self.is_called_by_peers and now() < deadline):
+        while accepted & self.tasks or (self.is_called_by_peers and now() < deadline):
+            if now() >= deadline:
+                for task in accepted & self.tasks:
+                    self.tasks.remove(task)
+                    task.cancel()
             self.is_called_by_peers = False
             for _ in range(_QUIET_PAUSES):
                 await asyncio.sleep(_PAUSE_SECONDS)

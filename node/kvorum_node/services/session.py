@@ -109,15 +109,16 @@ class ServerSession:
         if request.HasField("part"):
             self._arriving.take(request.part)
             calls_bytes -= len(request.part.data)
-        budget, copies = self._node.admission.calls, min(2 * calls_bytes, _MAX_COPIES_BYTES)
-        size = len(message) + copies + len(request.calls) * _CALL_BYTES
+        if not (calls := request.calls[:]):
+            return
+        budget, copies = self._node.admission.calls, min(2 * len(message), _MAX_COPIES_BYTES)
+        size = len(message) + copies + len(calls) * _CALL_BYTES
         # The memory of incomplete calls is released only if the stream is read.
-        may_wait = len(message) > SMALL_BYTES and self._arriving.is_empty
-        if request.calls and may_wait and not budget.has_room(size):
-            seconds = min(timeout_seconds(call.timeout_ms) for call in request.calls)
-            del request
+        if len(message) > SMALL_BYTES and self._arriving.is_empty and not budget.has_room(size):
+            seconds = min(timeout_seconds(call.timeout_ms) for call in calls)
+            del request, calls
             await self._admit_later(message, size, seconds)
-        elif request.calls:
+        else:
             try:
                 self._admit(request, message, budget.reserve(size))
             except Overloaded as error:
@@ -166,10 +167,11 @@ class ServerSession:
                 await self._has_work.wait()
             while pacer.is_spent:  # noqa: ASYNC110 - until an iteration has time
                 await asyncio.sleep(0)
-            response = SessionResponse(leadership=self._leadership)
             with pacer:
-                answered = self._replies.fill(response)
-            if not (self._must_send or response.replies or response.HasField("part")):
+                response, answered = self._replies.next_message()
+            if self._leadership is not None:
+                response += SessionResponse(leadership=self._leadership).SerializeToString()
+            if not (self._must_send or response):
                 if self._replies.has_small_replies:
                     await asyncio.sleep(0)
                 elif not self._replies.is_empty:  # a reply waits for memory
@@ -222,13 +224,14 @@ class ServerSession:
             known = is_all_known(request, message)
             if not known:
                 request = SessionRequest.FromString(message)
-        for call in request.calls if waited else ():
+        calls = request.calls[:]
+        for call in calls if waited else ():
             call.timeout_ms = max(1, int((timeout_seconds(call.timeout_ms) - waited) * 1000))
-        if request.calls[0].source:  # Check this first, because forwarding sets it too.
+        if calls[0].source:  # Check this first, because forwarding sets it too.
             self._replies.may_wait = False
-        elif len(request.calls) <= FEW_CALLS:
+        elif len(calls) <= FEW_CALLS and self._client.may_get_advice(self._heard_at):
             self._advise()
-        self._start(request.calls[:], reservation, known=known)
+        self._start(calls, reservation, known=known)
 
     def _start(
         self, calls: Sequence[Call], reservation: Reservation, *, known: bool = False
@@ -272,7 +275,8 @@ class ServerSession:
                 taken += 1
                 yield read
             count_down(taken)
-            reservation.move_to(admission.calls)
+            if count > 0:
+                reservation.move_to(admission.calls)
 
         def emit(answers: Iterable[Answer]) -> None:
             if isinstance(answers, list):

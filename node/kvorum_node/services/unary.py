@@ -138,7 +138,7 @@ class UnaryCalls:
         async def serve(data: bytes, context: Context) -> bytes:
             try:
                 with self._reserve_for_request(method, data, context):
-                    outcome = await self._execute_until_shutdown(_Request(method, data, context))
+                    outcome = await self._execute(_Request(method, data, context))
             except KvorumError as refusal:
                 outcome = to_status(refusal, retry_delay_ms=RETRY_DELAY_MS)
             if isinstance(outcome, bytes):
@@ -150,29 +150,31 @@ class UnaryCalls:
 
         return serve
 
-    async def _execute_until_shutdown(self, request: _Request) -> bytes | Status:
-        """Like `_execute`, but give up before the ports close."""
+    async def _execute(self, request: _Request) -> bytes | Status:
+        """Return the response or the error, before the ports close. Raises KvorumError."""
         self._running.is_called_by_peers |= not request.may_forward
-        timeout = asyncio.timeout(None)
-        self._running.timeouts.add(timeout)
+        task = asyncio.current_task()
+        assert task is not None  # noqa: S101 - every handler runs in a task
+        self._running.tasks.add(task)
         try:
-            async with timeout:
-                outcome = await self._execute(request)
-        except TimeoutError:
+            if request.reference in ("", namespaces.DEFAULT):
+                outcome = await self._call_group(DEFAULT_GROUP, request)
+            else:
+                outcome = await self._call_namespace(request)
+        except asyncio.CancelledError:
+            if task in self._running.tasks or task.uncancel():  # The client has ended the call.
+                raise
             kind = OutcomeUnknown if request.writes else ShuttingDown
             return to_status(kind(f"{self._node} stops before it knows the outcome of the call"))
         finally:
-            self._running.timeouts.remove(timeout)
-        if isinstance(outcome, bytes):
+            self._running.tasks.discard(task)
+        if isinstance(outcome, bytes) and len(outcome) > SMALL_BYTES:
             self._reserve_for_response(
                 len(outcome), request.context, may_be_refused=not request.writes
             )
         return outcome
 
-    async def _execute(self, request: _Request) -> bytes | Status:
-        """Return the response of a unary call, or its error. Raises KvorumError."""
-        if request.reference in ("", namespaces.DEFAULT):
-            return await self._call_group(DEFAULT_GROUP, request)
+    async def _call_namespace(self, request: _Request) -> bytes | Status:
         groups = await self._node.gate.resolve(request.reference, current_caller(), [request.call])
         if (partition := partition_of_call(request.call, len(groups))) is not None:
             return await self._call_group(groups[partition], request)
@@ -271,10 +273,9 @@ class UnaryCalls:
         self, size_bytes: int, context: Context, *, may_be_refused: bool
     ) -> None:
         """Reserve memory for a response until it is sent. Raises Overloaded."""
-        if size_bytes > SMALL_BYTES:
-            replies = self._node.admission.replies
-            reservation = (replies.reserve if may_be_refused else replies.take)(size_bytes)
-            context.add_done_callback(lambda _: reservation.release())  # type: ignore[arg-type]  # the stub expects a class
+        replies = self._node.admission.replies
+        reservation = (replies.reserve if may_be_refused else replies.take)(size_bytes)
+        context.add_done_callback(lambda _: reservation.release())  # type: ignore[arg-type]  # the stub expects a class
 
 
 def _remaining_ms(context: Context) -> int:

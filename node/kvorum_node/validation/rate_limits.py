@@ -38,7 +38,7 @@ def validate_rate_limit(operation: RateLimitOperation, where: str, taken: set[by
             "MAX_RATE_LIMITS",
             count,
         )
-    for limit in operation.limits:
+    for limit in operation.limits[:]:
         _validate_key(limit.key, where)
         if (key := qualified_key(limit)) in taken:
             raise InvalidArgument(

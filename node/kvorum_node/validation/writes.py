@@ -109,7 +109,7 @@ def validate_transaction(transaction: Transaction) -> None:
         )
     if checks:
         _validate_checks(checks)
-    _validate_branch("operations", operations)
+    _validate_branch("operations", operations[:])
     if otherwise:
         _validate_branch("otherwise", otherwise)
     # With a single operation, the limits on keys and values are sufficient. Computing the size

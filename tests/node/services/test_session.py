@@ -92,8 +92,9 @@ class Stream:
         for part in in_parts(call, size_bytes):
             await self.send(part=part)
 
-    async def _write(self, response: SessionResponse) -> None:
+    async def _write(self, data: bytes) -> None:
         await self.may_write.wait()
+        response = SessionResponse.FromString(data)
         self.responses.append(response)
         self.replies |= {reply.id: reply for reply in response.replies}
         if response.HasField("part"):

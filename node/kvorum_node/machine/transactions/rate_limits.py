@@ -133,13 +133,14 @@ class _Counted(Protocol):
 
 
 def _result(counted: _Counted, limit: RateLimit, now_ms: int, wait_ms: int) -> RateLimitState:
-    return RateLimitState(
-        allowed=not wait_ms,
-        remaining=counted.remaining(limit, now_ms),
-        retry_after_ms=wait_ms,
-        reset_after_ms=_reset_after_ms(counted, limit, now_ms),
-        more_after_ms=_more_after_ms(counted, limit, now_ms),
-    )
+    # The fields are assigned one by one, because keyword arguments take three times as long.
+    result, expires_ms = RateLimitState(), _expires_after_ms(counted, now_ms)
+    result.allowed, result.retry_after_ms = not wait_ms, wait_ms
+    result.remaining = remaining = counted.remaining(limit, now_ms)
+    result.reset_after_ms = min(counted.reset_after_ms(limit, now_ms), expires_ms)
+    if remaining < _capacity(limit):
+        result.more_after_ms = min(counted.room_after_ms(limit, remaining + 1, now_ms), expires_ms)
+    return result
 
 
 def _wait_ms(counted: _Counted, limit: RateLimit, now_ms: int) -> int:
@@ -149,19 +150,7 @@ def _wait_ms(counted: _Counted, limit: RateLimit, now_ms: int) -> int:
     if not 0 < limit.cost <= _capacity(limit):
         return NEVER_MS
     room_after_ms = counted.room_after_ms(limit, limit.cost, now_ms)
-    return min(room_after_ms, _expires_after_ms(counted, now_ms))
-
-
-def _more_after_ms(counted: _Counted, limit: RateLimit, now_ms: int) -> int:
-    """The time until `remaining` increases. 0 if it has reached the capacity."""
-    more = counted.remaining(limit, now_ms) + 1
-    if more > _capacity(limit):
-        return 0
-    return min(counted.room_after_ms(limit, more, now_ms), _expires_after_ms(counted, now_ms))
-
-
-def _reset_after_ms(counted: _Counted, limit: RateLimit, now_ms: int) -> int:
-    return min(counted.reset_after_ms(limit, now_ms), _expires_after_ms(counted, now_ms))
+    return room_after_ms and min(room_after_ms, _expires_after_ms(counted, now_ms))
 
 
 def _expires_after_ms(counted: _Counted, now_ms: int) -> int:
@@ -265,8 +254,8 @@ class _Log:
 def _run(count: int, distance_ms: int) -> bytes:
     """Encode the cost at one time, and the distance to the next time."""
     if count == 1:
-        return _varint(distance_ms << 1)
-    return _varint(distance_ms << 1 | 1) + _varint(count)
+        return _varints(distance_ms << 1)
+    return _varints(distance_ms << 1 | 1, count)
 
 
 def _read_run(runs: bytes, begin: int) -> tuple[int, int, int]:
@@ -428,12 +417,11 @@ def _nothing(limit: RateLimit) -> _Counted:
 
 def _load(limit: RateLimit, state: bytes, now_ms: int) -> _Counted:
     """Decode the state. Expired counts and counts of another algorithm are dropped."""
-    nothing = _nothing(limit)
     if not state:
-        return nothing
+        return _nothing(limit)
     algorithm, body = _unseal(state)
     if algorithm != limit.algorithm:
-        return nothing
+        return _nothing(limit)
     held: _Counted
     try:
         match algorithm:
@@ -446,12 +434,12 @@ def _load(limit: RateLimit, state: bytes, now_ms: int) -> _Counted:
     except IndexError as error:
         raise _damaged() from error
     if held.expire_time_ms <= now_ms:
-        return nothing
+        return _nothing(limit)
     return held.after(now_ms - limit.window_ms) if isinstance(held, _Log) else held
 
 
 def _seal(algorithm: int, numbers: Iterable[int], rest: bytes = b"") -> bytes:
-    body = b"".join(map(_varint, numbers)) + rest
+    body = _varints(*numbers) + rest
     return _SEAL.pack(algorithm, crc32(body, algorithm)) + body
 
 
@@ -472,13 +460,15 @@ def _damaged() -> StorageError:
     )
 
 
-def _varint(number: int) -> bytes:
-    """Encode seven bits per byte, the lowest first. The last byte is below 128."""
-    encoded = bytearray()
-    while number > 0x7F:
-        encoded.append(number & 0x7F | 0x80)
-        number >>= 7
-    encoded.append(number)
+def _varints(*numbers: int) -> bytes:
+    """Encode seven bits per byte, the lowest first. The last byte of a number is below 128."""
+    encoded = []
+    for number in numbers:
+        rest = number
+        while rest > 0x7F:
+            encoded.append(rest & 0x7F | 0x80)
+            rest >>= 7
+        encoded.append(rest)
     return bytes(encoded)
 
 
