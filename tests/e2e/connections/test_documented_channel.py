@@ -1,6 +1,7 @@
 """Tests a plain gRPC client with the service config and options of the manual, while nodes fail."""
 
 import asyncio
+import json
 import re
 import time
 from collections import Counter
@@ -204,6 +205,11 @@ async def test_the_timeout_does_not_end_a_session(empty_cluster: LocalCluster) -
         await asyncio.sleep(0.5)
         await session.done_writing()
         assert await session.code() is grpc.StatusCode.OK
+
+
+def test_the_successes_of_two_nodes_pay_for_the_retries_of_a_third() -> None:
+    """Node.js ignores health checks, so it keeps calling a node that is cut off."""
+    assert 2 * json.loads(BLOCKS["json"])["retryThrottling"]["tokenRatio"] > 1
 
 
 def test_nodes_allow_the_pings() -> None:
