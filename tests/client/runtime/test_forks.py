@@ -182,6 +182,22 @@ print(type(kept).__name__)
     assert run(program, cluster) == ["child 2", "NoNodeReachable"]
 
 
+def test_a_fork_waits_for_a_long_attempt_to_connect() -> None:
+    program = """
+import contextlib, socket
+from kvorum._platform import forks
+from kvorum._shared.network import channels
+
+channels.CONNECT_SECONDS = 7
+frozen = socket.create_server(("127.0.0.1", 0))
+kv = kvorum.open_sync(f"kvorum://127.0.0.1:{frozen.getsockname()[1]}", timeout=0.3)
+with contextlib.suppress(kvorum.NoNodeReachable):
+    kv.get("a")
+forked(forks.check)
+"""
+    assert run(program, "") == ["child None"]
+
+
 def test_the_errors_of_watches_keep_no_connection(cluster: str) -> None:
     """One watch is sent to another node, and the other one ends with a status of gRPC."""
     program = """
