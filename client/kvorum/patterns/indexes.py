@@ -7,7 +7,8 @@ from kvorum.entry import IndexEntry
 from kvorum.errors import UniqueViolation
 from kvorum.patterns.collection import indexes as _indexes
 from kvorum.patterns.collection.definitions import Definition
-from kvorum.patterns.collection.indexes import CATALOG, Index, IndexedValue, T, Unique, encode
+from kvorum.patterns.collection.indexes import CATALOG, Index, IndexedValue, T, Unique
+from kvorum.patterns.collection.values import encode
 
 Place = IndexedValue
 """An earlier name of the class."""
@@ -25,7 +26,9 @@ class Schema(_indexes.Schema):
         return [
             place
             for name, index in self.indexes.items()
-            for place in self.places_in(name, index.values(value), index.unique)
+            for place in self.places_in(
+                name, index.values(value), index.unique, Definition.of(index).convert
+            )
         ]
 
     def entries(self, value: Any, kept: Iterable[IndexEntry] = ()) -> list[IndexEntry]:

@@ -6,7 +6,8 @@ Rule of this file: the cursor contains the position of the next page. The store 
 checks it. A page is read with one call, and without additional entries.
 """
 
-from collections.abc import AsyncIterator, Awaitable
+from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Any, Final, Generic, Literal, TypeVar, overload
 
 from kvorum import keys
@@ -14,8 +15,9 @@ from kvorum.codecs import Codec, Typed, ValueType, codec_of
 from kvorum.entry import Page
 from kvorum.errors import DecodeError, InvalidArgument, PermissionDenied
 from kvorum.kv import KV
-from kvorum.patterns.collection.catalog import catalog_named, incomplete
-from kvorum.toolkit import check_limit, check_store
+from kvorum.patterns.collection.catalog import Catalog, catalog_named
+from kvorum.patterns.collection.query import list_index
+from kvorum.toolkit import Deadline, check_limit, check_store
 
 T = TypeVar("T")
 
@@ -130,6 +132,7 @@ class Paginator(Generic[T]):
         if self._page_size > max_page_size:
             raise InvalidArgument(f"page_size is {page_size}, but max_page_size is {max_page_size}")
         self._snapshot, self._reverse = snapshot, reverse
+        self._catalog: Catalog | None = None
         self._has_catalog = True
         """False once it is known that the user cannot read a catalog for the index."""
         self._codec: Codec[T] = codec_of(kv.value_type if type is None else type)
@@ -148,41 +151,26 @@ class Paginator(Generic[T]):
         `size` is limited to the range from 1 to `max_page_size`. With `count`, `Page.count` is the
         number of all entries. The store reads each of them for this.
         """
-
-        def read() -> Awaitable[Page[T]]:
-            return self._kv.list(
-                self._prefix,
-                index=self._index,
-                value=self._value,
-                limit=limit,
-                cursor=cursor,
-                reverse=self._reverse,
-                count=count,
-                snapshot=self._snapshot,
-                type=self._codec,
-                timeout=timeout,
-            )
-
-        limit = self._clamp(size)
+        deadline = Deadline.of(self._kv, timeout)
+        bounds: dict[str, Any] = {"prefix": self._prefix, "value": self._value}
+        options: dict[str, Any] = {
+            "index": self._index,
+            "limit": self._clamp(size),
+            "cursor": cursor,
+            "reverse": self._reverse,
+            "count": count,
+            "snapshot": self._snapshot,
+            "type": self._codec,
+        }
         name, _, index = str(self._index).partition(keys.SEPARATOR)
-        if (
-            index
-            and self._has_catalog
-            and (catalog := await catalog_named(self._kv, name, timeout))
-        ):
-            try:
-                [page], version = await catalog.read_with([read], timeout)
-            except (DecodeError, PermissionDenied):  # `read` raises its own errors again
-                page = await read()
-                self._has_catalog = False
-                return page
-            stored = version.indexes.get(index)
-            # Another name can be an index that the program maintains itself, on other keys.
-            has_records = any(entry.key.startswith(catalog.schema.prefix) for entry in page)
-            if version.revision and (has_records if stored is None else not stored.complete):
-                raise incomplete(name, index)
-            return page
-        return await read()
+        if index and self._has_catalog:
+            self._catalog = self._catalog or await catalog_named(self._kv, name, deadline)
+            if self._catalog is not None:
+                with suppress(DecodeError, PermissionDenied):  # The list raises its own again.
+                    return await list_index(self._catalog, index, bounds, deadline, options)
+        page: Page[T] = await self._kv.list(**bounds, **options, timeout=deadline.left())
+        self._has_catalog = False
+        return page
 
     async def pages(
         self, cursor: str | None = None, size: int | None = None, *, timeout: float | None = None

@@ -367,7 +367,7 @@ async def test_an_update_keeps_the_fields_that_its_model_does_not_know(memory: K
     for change, changed in (
         ({"name": "Ann"}, {"name": "Ann"}),
         ({"home": Address(city="Bern")}, {"home": {"city": "Bern"}}),
-        (edit, {"home": rome | {"city": "Roma"}, "others": [oslo]}),
+        (edit, {"home": {"city": "Roma"}, "others": [oslo]}),
     ):
         await new.put("1", stored)
         await old.update("1", change)
@@ -409,7 +409,9 @@ async def test_a_time_is_not_compared_with_text(memory: KV) -> None:
     indexes = {
         "text": Index("at"),
         "pair": Index(("city", "at")),
-        "time": Index(lambda one: datetime.fromisoformat(one["at"])),
+        "time": Index(lambda one: datetime.fromisoformat(one["at"]), type=datetime),
+        "any_time": Index(lambda one: datetime.fromisoformat(one["at"])),
+        "any_text": Index(lambda one: one["at"]),
     }
     orders = users(memory, indexes)
     await orders.create("1", {"city": "Rome", "at": NINE.isoformat()})
@@ -418,6 +420,9 @@ async def test_a_time_is_not_compared_with_text(memory: KV) -> None:
         for side in ("value", "start", "end"):
             with pytest.raises(InvalidArgument, match="search it with"):
                 await orders.count(index, **{side: bound})
+    for search in (orders.find("any_time", end="2020"), orders.find("any_text", start=NINE)):
+        with pytest.raises(InvalidArgument, match="search it with"):
+            await search
     assert await ids(orders, "text", start="2030") == await ids(orders, "time", NINE) == ["1"]
 
 

@@ -335,7 +335,7 @@ async def test_cost_in_round_trips(kv: KV, users: Collection[Any], round_trips: 
         (1, 2, lambda: users.get_by("email", "bob@example.org")),
         (1, 2, lambda: users.find("city", "Rome", limit=1)),
         (1, 2, lambda: Collection(kv, "user", indexes=INDEXES).find("city", "Rome")),
-        (1, 3, lambda: users.find("age", start=datetime.now(UTC))),
+        (1, 2, lambda: users.find("city", start="2030-01")),
         (1, 1, lambda: users.list(limit=2)),
         (1, 2, lambda: users.count("city", "Rome")),
         (2, 2, lambda: users.update("1", {"age": 42})),

@@ -249,8 +249,8 @@ async def test_conflicts_are_stored_until_they_are_solved(kv: KV, is_solved: boo
     assert await is_complete(new(kv), "name") == is_solved
     assert await is_complete(new(kv), "city")
     assert len(await kv.list("collection:user:")) == len(expected)
-    with pytest.raises(kvorum.UniqueViolation):  # an index with conflicts gets no further ones
-        await users.create("99", user(99, name="same"))
+    with pytest.raises(kvorum.UniqueViolation):  # in a program that defines the index
+        await new(kv).create("99", user(99, name="same"))
 
 
 @pytest.mark.usefixtures("small_pages")
@@ -315,7 +315,7 @@ async def test_a_running_program_maintains_an_index_from_the_start_of_a_run(
         costs.append(round_trips.count)
 
     await new(kv).reindex(progress=write)
-    assert costs == [3, 1, 1, 1, 3]
+    assert costs == [4, 2, 2, 2, 4]  # It also looks up its value in the new unique index.
     assert await new(kv).count("city", "at 45") == 1
 
 

@@ -33,6 +33,7 @@ def test_the_value_classes_that_a_release_has_pickled_load_with_their_fields() -
     newer = {
         ("Overview", "waiting_moves"),
         ("Codec", "errors"),
+        *((kind, name) for kind in ("Index", "Unique") for name in ("type", "ignore_case")),
         ("Verification", "unfinished"),
         ("GroupInfo", "evicted_records"),
         ("NamespaceInfo", "evict"),

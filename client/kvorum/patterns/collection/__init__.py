@@ -20,19 +20,26 @@ Modules:
 
     collection.py   `Collection`
     writer.py       `Catalogs`, for programs that write records without a definition
-    catalog.py      checks each write and search against the catalog
-    versions.py     the stored form of the catalog
-    definitions.py  how any program finds the indexed fields in a stored value
-    indexes.py      the indexes of a program, and the encoding of their values
+    catalog.py      reads and writes the catalog, and prepares each write
+    query.py        searches, also those of `Paginator`
     records.py      reads records by their keys
-    updates.py      changes some fields of a value, and keeps the others
     reindexing.py   updates the index entries of all records
+    legacy.py       indexes whose stored definition is not enough to compute them
+
+These modules do not use the store:
+
+    indexes.py      `Index`, and the names of keys and entries
+    values.py       the types and the encoding of index values
+    declarations.py derives a definition from an `Index` and a model
+    definitions.py, versions.py     the stored form of an index, and of the catalog
+    rules.py        computes the entries of a record
+    updates.py      changes some fields of a value, and keeps the others
 """
 
 from typing import TYPE_CHECKING  # noqa: F401 - released versions have this name here
 
 from kvorum.limits import DEFAULT_PAGE_RECORDS
 from kvorum.patterns.collection.collection import Bound, Collection, T
-from kvorum.patterns.collection.writer import Catalogs, Demand
+from kvorum.patterns.collection.writer import Catalogs, Demand, IndexedField
 
-__all__ = ["DEFAULT_PAGE_RECORDS", "Bound", "Catalogs", "Collection", "Demand", "T"]
+__all__ = ["DEFAULT_PAGE_RECORDS", "Bound", "Catalogs", "Collection", "Demand", "IndexedField", "T"]

@@ -4,30 +4,21 @@ Rule of this file: one put writes a record together with its index entries. No c
 them, and the store removes the entries when the record is replaced, deleted or expires.
 """
 
-import asyncio
 import dataclasses
 from collections.abc import AsyncIterator, Callable, Mapping
-from functools import partial
-from itertools import chain
-from random import SystemRandom
 from types import EllipsisType
-from typing import TYPE_CHECKING, Any, Final, Generic, Literal, TypeVar, overload
+from typing import Any, Generic, Literal, TypeVar, overload
 
 from kvorum.atomic import Atomic
 from kvorum.codecs import JSON, Codec, Typed, codec_of, encode_value
 from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry, Page
 from kvorum.errors import Conflict, InvalidArgument, UniqueViolation
-from kvorum.limits import DEFAULT_PAGE_RECORDS, DEFAULT_TRANSACTION_ATTEMPTS
+from kvorum.kv import KV
+from kvorum.limits import DEFAULT_PAGE_RECORDS
 from kvorum.patterns.collection.catalog import Catalog
-from kvorum.patterns.collection.definitions import Value
-from kvorum.patterns.collection.indexes import (
-    Index,
-    IndexValue,
-    Schema,
-    bounds_with_times,
-    check_times,
-)
+from kvorum.patterns.collection.indexes import Index, IndexValue, Schema
+from kvorum.patterns.collection.query import search
 from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.reindexing import (
     Difference,
@@ -37,18 +28,12 @@ from kvorum.patterns.collection.reindexing import (
     differences,
     drop_index,
 )
+from kvorum.patterns.collection.rules import Value
 from kvorum.patterns.collection.updates import updated
 from kvorum.patterns.collection.versions import Version
 from kvorum.patterns.shared.arguments import check_function, check_text, check_writes
-from kvorum.toolkit import check_one_partition, check_partition_of_writes, take_turn
+from kvorum.toolkit import Deadline, check_one_partition, check_partition_of_writes, take_turn
 from kvorum.transaction import Transaction
-
-if TYPE_CHECKING:
-    from kvorum.kv import KV
-
-_FIRST_PAUSE_SECONDS: Final = 0.004
-"""The longest pause before the second attempt of an update. It doubles for each further one."""
-_MAX_PAUSE_SECONDS: Final = 0.25
 
 T = TypeVar("T")
 
@@ -71,18 +56,14 @@ class Collection(Generic[T]):
     Entries and errors contain ids and names of indexes as the program has given them. `type` is the
     type of the values, as in `KV.put`. By default, it is that of the store.
 
-    The catalog in the store has the indexes that all programs rely on. Each write maintains them,
-    even if `indexes` lacks some. If it cannot compute one, because a function defines it, it raises
-    `IndexRequired`. Only `reindex` adds an index to an existing collection, and only `drop_index`
-    removes one. A search by an index that the catalog does not have in this form, or not with all
-    records, raises `IndexIncomplete`. If the function of an index changes its results, give the
-    index a new name. An incomplete `Unique` index does not protect the values of older records.
+    Each write maintains all indexes of the catalog in the store, or raises `IndexRequired`. A
+    search by an index that `reindex` has not completed in this form raises `IndexIncomplete`.
     """
 
     @overload
     def __init__(
         self: "Collection[str]",
-        kv: "KV",
+        kv: KV,
         name: str,
         *,
         indexes: Mapping[str, Index] = ...,
@@ -92,7 +73,7 @@ class Collection(Generic[T]):
     @overload
     def __init__(
         self: "Collection[T]",
-        kv: "KV",
+        kv: KV,
         name: str,
         *,
         indexes: Mapping[str, Index] = ...,
@@ -102,7 +83,7 @@ class Collection(Generic[T]):
     @overload
     def __init__(
         self: "Collection[Any]",
-        kv: "KV",
+        kv: KV,
         name: str,
         *,
         indexes: Mapping[str, Index] = ...,
@@ -111,7 +92,7 @@ class Collection(Generic[T]):
 
     def __init__(
         self,
-        kv: "KV",
+        kv: KV,
         name: str,
         *,
         indexes: Mapping[str, Index] | None = None,
@@ -120,8 +101,8 @@ class Collection(Generic[T]):
         self._kv = check_one_partition(kv, name, "the collection")
         self._schema = Schema(name, indexes or {})
         self._records = Records(self._kv, self._schema, type)
-        self._type = type
-        self._catalog = Catalog(self._kv, self._schema, type)
+        self._type = self._kv.value_type if type is None else type
+        self._catalog = Catalog(self._kv, self._schema, self._type)
 
     def key(self, id: str) -> str:
         """The key of a record in the store, for `KV.touch`, watches and transactions."""
@@ -133,12 +114,11 @@ class Collection(Generic[T]):
         Nothing checks that the catalog is still the same when you write them. Prefer `put_to`.
         """
         try:
-            encoded = self._value(self._schema.prefix, value)
+            record, version = self._value(self._schema.prefix, value), self._catalog.version
         except InvalidArgument:  # The program stores the value with another type.
-            encoded = Value(self._schema.prefix, b"", JSON, value)
-            return self._schema.entries_of(self._catalog.places(encoded, Version()))
-        places = self._catalog.places(encoded, self._catalog.version or Version())
-        return self._schema.entries_of(places)
+            record, version = Value(self._schema.prefix, b"", JSON, value), None
+        rules = self._catalog.rules(version or Version(), record.kind)
+        return [place.entry for rule in rules for place in rule.places(record)]
 
     async def put_to(
         self,
@@ -158,13 +138,15 @@ class Collection(Generic[T]):
         """
         check_partition_of_writes(self._kv, check_writes(atomic))
         record, catalog = self._value(self.key(id), value), self._catalog
-        if isinstance(atomic, Transaction):
-            seen = await atomic.get(catalog.key, type="bytes")
-            if catalog.version and catalog.version.revision != (seen.revision if seen else 0):
-                catalog.forget(catalog.version)
-        else:
-            await catalog.open(timeout, record)
-        version, places = await catalog.prepare(record, timeout)
+        deadline = Deadline.of(self._kv, timeout)
+        with catalog.naming_prefixes("--write"):
+            if isinstance(atomic, Transaction):
+                seen = await atomic.get(catalog.key, type="bytes")
+                if catalog.version and catalog.version.revision != (seen.revision if seen else 0):
+                    catalog.forget(catalog.version)
+            else:
+                await catalog.open(deadline, record.kind)
+        version, places = await catalog.prepare(record, deadline)
         if isinstance(atomic, Atomic):
             atomic.check(catalog.key, revision=version.revision)
         entries = self._schema.entries_of(places)
@@ -197,9 +179,9 @@ class Collection(Generic[T]):
 
         `ttl`, `keep_ttl` and the conditions `revision` and `exists` work as in `KV.put`.
         """
-        record = self._value(self.key(id), value)
+        record, deadline = self._value(self.key(id), value), Deadline.of(self._kv, timeout)
         try:
-            return await self._write(record, revision, exists, timeout, ttl=ttl, keep_ttl=keep_ttl)
+            return await self._write(record, revision, exists, deadline, ttl=ttl, keep_ttl=keep_ttl)
         except Conflict as error:
             raise self._conflict(id, error) from None
 
@@ -214,28 +196,20 @@ class Collection(Generic[T]):
 
         `change` is a mapping with new values of fields, or a function from the old value to the new
         one. The function runs again if another client has written the record in the meantime. TTL
-        and metadata stay, and so do stored fields that the model of this program does not know.
+        and metadata stay, and so do stored fields that the model of this program does not know,
+        except in a nested object that has changed.
         Raises `UniqueViolation`, and `Conflict` after as many attempts as `KV.transaction` makes.
         """
-        key, now = self._schema.key_of_any(id), asyncio.get_running_loop().time
-        async with take_turn(self._kv, key, timeout) as seconds:
-            deadline, attempt = now() + seconds, 0
-
-            def left() -> float:
-                return max(round(deadline - now(), 3), 0.001)
-
-            while (old := await self._kv.get(key, type="bytes", timeout=left())) is not None:
+        key, deadline = self._schema.key_of_any(id), Deadline.of(self._kv, timeout)
+        async with take_turn(self._kv, key, deadline.left()):
+            while old := await self._kv.get(key, type="bytes", timeout=deadline.left()):
                 new = updated(old, change, self._codec())
                 try:
                     return await self._write(
-                        new, old.revision, None, left(), old, keep_ttl=True, metadata=old.metadata
+                        new, old.revision, None, deadline, old, keep_ttl=True, metadata=old.metadata
                     )
                 except Conflict as error:
-                    longest = min(_FIRST_PAUSE_SECONDS * 2**attempt, _MAX_PAUSE_SECONDS)
-                    pause, attempt = SystemRandom().uniform(0, longest), attempt + 1
-                    if attempt == DEFAULT_TRANSACTION_ATTEMPTS or pause >= left():
-                        raise self._conflict(id, error) from None
-                await asyncio.sleep(pause)
+                    await deadline.back_off(self._conflict(id, error))
         return None
 
     async def delete(
@@ -278,9 +252,8 @@ class Collection(Generic[T]):
         The order is that of the escaped ids: colon, percent sign and NUL sort like a percent sign.
         Other keys between the records, such as `user:1:profile`, need further round trips.
         """
-        page = await self._records.page(
-            limit=limit, cursor=cursor, reverse=reverse, snapshot=snapshot, timeout=timeout
-        )
+        deadline = Deadline.of(self._kv, timeout)
+        page = await self._records.page(limit, cursor, deadline, reverse=reverse, snapshot=snapshot)
         return self._page(page)
 
     async def find(
@@ -304,9 +277,9 @@ class Collection(Generic[T]):
         selected values is returned once for each of them. Cursors work as in `KV.list`. A record
         whose index value changes between two pages can appear again, or not at all.
 
-        Raises `InvalidArgument` if you search an index of times with text, or the reverse.
+        Raises `InvalidArgument` for a value that does not have the declared type.
         """
-        selection = self._schema.selection(index, value, start, end, prefix)
+        selection = self._select(index, value, start, end, prefix)
         options = {"limit": limit, "cursor": cursor, "reverse": reverse}
         return self._page(await self._search(index, selection, timeout, **options))
 
@@ -387,7 +360,7 @@ class Collection(Generic[T]):
         """
         if progress is not None:
             check_function("progress", progress)
-        run = Reindexing(self._kv, self._schema, self._catalog, self._codec(), timeout)
+        run = Reindexing(self._catalog, self._codec(), timeout)
         return await run.run(progress, restart=restart)
 
     async def drop_index(self, index: str, *, timeout: float | None = None) -> bool:
@@ -396,7 +369,8 @@ class Collection(Generic[T]):
         From now on, no program has to maintain it, and each search by it raises `IndexIncomplete`.
         A record loses its entries when a program without the index writes it, or calls `reindex`.
         """
-        return await drop_index(self._catalog, check_text("the name of an index", index), timeout)
+        name = check_text("the name of an index", index)
+        return await drop_index(self._catalog, name, Deadline.of(self._kv, timeout))
 
     async def verify(self) -> AsyncIterator[Difference]:
         """Iterate over the records whose index entries differ from the definition.
@@ -404,7 +378,7 @@ class Collection(Generic[T]):
         This reads all values. Records of a complete index can only differ if they were written
         without a check of the catalog, as by `KV.put`. `reindex` with `restart` repairs them.
         """
-        async for found in differences(self._kv, self._schema, self._codec()):
+        async for found in differences(self._catalog, self._codec()):
             yield found
 
     def __repr__(self) -> str:
@@ -412,66 +386,57 @@ class Collection(Generic[T]):
 
     def _codec(self) -> Codec[Any]:
         """Calls that need no values, such as `delete`, also work with an invalid `type`."""
-        return self._kv.value_type if self._type is None else codec_of(self._type)
+        return codec_of(self._type)
 
     def _value(self, key: str, value: T) -> Value:
-        return Value(key, encode_value(value, self._codec(), key), self._codec(), value)
+        return Value(key, encode_value(value, codec := self._codec(), key), codec, value)
 
     async def _write(
         self,
         value: Value,
         revision: int | None,
         exists: bool | None,
-        timeout: float | None,
+        deadline: Deadline,
         old: Entry[bytes] | None = None,
         **options: Any,
     ) -> int:
         """Put a record with its entries. Repeat that if the catalog has changed."""
         kept = () if old is None else old.index_entries
         while True:
-            version, places = await self._catalog.prepare(value, timeout)
+            version, places = await self._catalog.prepare(value, deadline)
             atomic = self._kv.atomic()
-            if revision is not None or exists is not None:
+            if has_condition := revision is not None or exists is not None:
                 atomic.check(value.key, revision=revision, exists=exists)
             atomic.check(self._catalog.key, revision=version.revision)
+            if not version.revision and self._catalog.obstacle:
+                atomic.check(self._catalog.obstacle, exists=True)
             entries = self._schema.entries_of(places, kept)
             atomic.put(value.key, value.data, index_entries=entries, type="bytes", **options)
             try:
-                return (await atomic.commit(timeout=timeout)).revision
+                return (await atomic.commit(timeout=deadline.left())).revision
             except UniqueViolation as error:
                 raise self._schema.violation_of(error, places) from None
             except Conflict as error:
-                if error.key != self._catalog.key:
+                if has_condition and error.check == 0:
                     raise
                 self._catalog.forget(version)
 
     def _select(
         self, index: str | None, value: object, start: object, end: object, prefix: object
     ) -> dict[str, Any]:
-        """The arguments of a list by index."""
-        if index is not None:
-            return self._schema.selection(index, value, start, end, prefix)
-        if value is not ... or (start, end, prefix) != (None, None, None):
+        """The bounds that are given."""
+        given = {"start": start, "end": end, "prefix": prefix}
+        bounds = {name: one for name, one in given.items() if one is not None}
+        if index is None and (bounds or value is not ...):
             raise InvalidArgument("value, prefix, start and end need an index")
-        return {}
+        return bounds if value is ... else bounds | {"value": value}
 
     async def _search(
         self, index: str, selection: dict[str, Any], timeout: float | None, **options: Any
     ) -> Page[Any]:
-        bounds = [] if options.get("cursor") else bounds_with_times(selection)
-        codec = JSON if options.get("keys_only") else self._codec()
-        read = partial(self._kv.list, type=codec, timeout=timeout, **selection, **options)
-        first = partial(
-            self._kv.list, index=selection["index"], limit=1, keys_only=True, timeout=timeout
-        )
-        reads = (read, first) if bounds else (read,)
-        page, *samples = await self._catalog.search(index, reads, timeout)
-        for sample in chain(*samples):
-            try:
-                check_times(index, bounds, sample)
-            except InvalidArgument:  # The index may have both kinds, and its text is at the end.
-                check_times(index, bounds, sample, *page, *await first(reverse=True))
-        return page
+        options["type"] = JSON if options.get("keys_only") else self._codec()
+        deadline = Deadline.of(self._kv, timeout)
+        return await search(self._catalog, index, selection, deadline, options)
 
     def _page(self, page: Page[T]) -> Page[T]:
         return dataclasses.replace(page, entries=tuple(map(self._schema.entry, page.entries)))

@@ -1,242 +1,149 @@
-"""The definition of an index as the catalog stores it, so that any program can compute its entries.
+"""The definition of an index, and its stored form (docs/patterns/protocol.md)."""
 
-A model can store a field under an alias, store a time as text, and have a default for an absent
-field. A `Source` says these things to the programs that have only the JSON. If that is not enough,
-as for a property of a model or for msgpack, the definition names the codec that is needed.
-
-This module only computes. It does not use the store.
-"""
-
-import re
-from collections.abc import Iterable, Iterator, Mapping
-from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import datetime
-from functools import cached_property, lru_cache
-from types import NoneType
-from typing import Any, Final, Self, get_args, get_origin, get_type_hints
+from itertools import zip_longest
+from typing import Any, Final, NamedTuple, Self
 
-from kvorum.codecs import JSON, Codec, decode_value
-from kvorum.errors import DecodeError, InvalidArgument
-from kvorum.patterns.collection.indexes import Index, IndexValue
+from kvorum.errors import InvalidArgument
+from kvorum.patterns.collection.indexes import Index
+from kvorum.patterns.collection.values import PLAIN, convert, kinds_of, parts_of, type_name
 
-_TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)")
+_WRAPPER: Final = "@0.7.0"
 
 
-class Value:
-    """The value of a record, which is decoded only if an index needs that."""
-
-    def __init__(self, key: str, data: bytes, codec: Codec[Any], given: Any = ...) -> None:
-        self.key, self.data, self.codec, self._given = key, data, codec, given
-
-    @cached_property
-    def document(self) -> Any:
-        return decode_value(self.data, JSON, self.key)
-
-    @cached_property
-    def decoded(self) -> Any:
-        return (
-            self.document if self.codec is JSON else decode_value(self.data, self.codec, self.key)
-        )
-
-    @property
-    def given(self) -> Any:
-        """What the program has passed. It can differ from what is read back."""
-        return self.decoded if self._given is ... else self._given
-
-    def has_plain_fields(self, names: Iterable[str]) -> bool:
-        """Whether it is a dict, and these fields are read back as they are."""
-        given = self.given
-        return (
-            self.codec is JSON
-            and type(given) is dict
-            and all(type(given.get(name)) in (str, int, bool, NoneType) for name in names)
-        )
-
-    def has_times(self, names: Iterable[str]) -> bool:
-        """Whether one of these fields of the JSON has text that looks like a time."""
-        with suppress(DecodeError):
-            return any(_has_time(self.field(name)) for name in names)
-        return False
-
-    def field(self, key: str, default: Any = None) -> Any:
-        """A field of the JSON. Raises `DecodeError` if the value is not JSON."""
-        return self.document.get(key, default) if isinstance(self.document, dict) else None
-
-
-@dataclass(frozen=True, slots=True)
-class Source:
-    """Where an indexed field is in the JSON of a record."""
+class Source(NamedTuple):
+    """The key of an indexed field in the JSON of a record."""
 
     key: str
-    time: bool = False
-    """The text stands for a time."""
-    default: Any = None
-    """The value if the key is absent."""
-
-    def read(self, value: Value) -> Any:
-        found = value.field(self.key, self.default)
-        if not self.time:
-            return found
-        return list(map(self._time, found)) if isinstance(found, list) else self._time(found)
-
-    def _time(self, found: object) -> datetime | None:
-        if found is None:
-            return None
-        with suppress(ValueError):
-            if isinstance(found, str) and _TIME.fullmatch(found):
-                return datetime.fromisoformat(found)
-        raise InvalidArgument(
-            f"the indexed field {self.key!r} must be a time such as 2030-01-07T09:00:00Z"
-        )
+    defaults: tuple[Any, ...] = (None,)
+    """For each level of the key, the value of the field if this level is absent."""
 
 
 @dataclass(frozen=True, slots=True)
 class Definition:
-    """An index in the catalog.
-
-    An index on fields is *open* while it has neither `json` nor `codec`: version 0.5.0 has defined
-    it, or a program that had not seen a record yet.
-    """
+    """What a program or the catalog declares about an index."""
 
     unique: bool
     fields: tuple[str, ...] | None
     """None for a function."""
-    complete: bool = False
+    types: tuple[str | None, ...]
+    """The type of each field, or of each part of the result of a function, if it is declared."""
+    ignore_case: bool = False
     json: tuple[Source, ...] | None = None
-    """The source of each field."""
     codec: str | None = None
-    """The name of the type without which the fields cannot be read."""
+    """Instead of `json`: the name of the type without which the fields cannot be read."""
+    complete: bool = False
+    was_complete: bool = False
+    """A repair has found conflicts, but programs still rely on the unique values."""
+    is_wrapped: bool = False
+    """Version 0.6.0 would compute wrong entries. It drops unknown members of a definition, so this
+    one is stored as the `codec` of an index on a field that no program has."""
 
     @classmethod
     def of(cls, index: Index) -> Self:
-        return cls(index.unique, None if index.fields is None else tuple(index.fields))
+        fields = tuple(index.fields or ())
+        kinds = (None,) * len(fields) if index.type is None else parts_of(index.type)
+        return cls(index.unique, fields or None, tuple(map(type_name, kinds)), index.ignore_case)
 
     @classmethod
     def parse(cls, stored: dict[str, Any]) -> Self:
         """Other languages may omit what is null or false. Raises the errors of wrong types."""
-        fields, sources = stored.get("fields"), stored.get("json")
+        body = stored["codec"] if isinstance(stored.get("codec"), dict) else stored
+        fields, sources = body.get("fields"), body.get("json")
         if fields is not None and not (
             isinstance(fields, list) and fields and all(isinstance(one, str) for one in fields)
         ):
             raise TypeError("fields")
+        types = body.get("types") or [None] * len(fields or ())
         if sources is not None:
+            each = zip(sources, types, fields or (), strict=True)
+            types = ["time" if one.get("time") else kind for one, kind, _ in each]
             sources = tuple(
-                Source(str(one["key"]), bool(one.get("time")), one.get("default"))
-                for one, _ in zip(sources, fields or (), strict=True)
+                Source(str(one["key"]), (one.get("default"), *(one.get("inner_defaults") or ())))
+                for one in sources
             )
         return cls(
-            bool(stored.get("unique")),
-            fields and tuple(fields),
-            bool(stored.get("complete")),
-            sources,
-            stored.get("codec"),
+            unique=bool(stored.get("unique")),
+            fields=fields and tuple(fields),
+            types=tuple(types),
+            ignore_case=bool(body.get("ignore_case")),
+            json=sources,
+            codec=body.get("codec"),
+            complete=bool(stored.get("complete")),
+            was_complete=bool(stored.get("was_complete")),
+            is_wrapped=body is not stored,
         )
 
     def brief(self) -> dict[str, Any]:
-        """What version 0.5.0 stores and compares."""
-        return {"unique": self.unique, "fields": self.fields and list(self.fields)}
+        """What earlier versions compare with their own indexes."""
+        fields = [_WRAPPER] if self.is_wrapped else self.fields and list(self.fields)
+        return {"unique": self.unique, "fields": fields}
 
     def dump(self) -> dict[str, Any]:
-        stored = self.brief() | {"complete": self.complete}
-        if self.json is not None:
-            stored["json"] = [
-                {"key": one.key}
-                | ({"time": True} if one.time else {})
-                | ({} if one.default is None else {"default": one.default})
-                for one in self.json
-            ]
-        return stored if self.codec is None else stored | {"codec": self.codec}
+        sources = [
+            _present(key=key, time=kind == "time" or None, default=top, inner_defaults=rest or None)
+            for (key, (top, *rest)), kind in zip(self.json or (), self.types, strict=False)
+        ]
+        body = _present(
+            fields=self.fields and list(self.fields),
+            json=sources or None,
+            codec=self.codec,
+            types=list(self.types) if any(self.types) else None,
+            ignore_case=self.ignore_case or None,
+        )
+        state = _present(complete=self.complete, was_complete=self.was_complete or None)
+        return self.brief() | state | ({"codec": body} if self.is_wrapped else body)
+
+    def __str__(self) -> str:
+        by = ", ".join(map(repr, self.fields or ())) or "a function"
+        types = ", ".join(kind or "undeclared" for kind in self.types) or "undeclared"
+        case = ", ignore_case" if self.ignore_case else ""
+        return f"{'Unique' if self.unique else 'Index'}({by}, type {types}{case})"
 
     @property
     def is_open(self) -> bool:
+        """Whether no declaration says where the fields are stored (legacy.py)."""
         return self.fields is not None and self.json is None and self.codec is None
 
+    @property
+    def is_new(self) -> bool:
+        return not (self.complete or self.was_complete)
+
+    @property
+    def keys(self) -> tuple[str, ...]:
+        return tuple(source.key for source in self.json or ())
+
     def plain(self) -> Self:
-        """The index with the fields of the JSON that have the same names."""
+        """The index on the keys of the JSON that have the names of the fields."""
         return replace(self, json=tuple(map(Source, self.fields or ())), codec=None)
 
-    def with_times_of(self, value: Value) -> Self:
-        """Like `plain`, with a time wherever this value has text that looks like one."""
-        with suppress(DecodeError):
-            sources = [Source(name, _has_time(value.field(name))) for name in self.fields or ()]
-            return replace(self, json=tuple(sources), codec=None)
-        return self.plain()
+    def fits(self, stored: Self) -> bool:
+        """Whether this is the stored index. It may omit types, and add those that only check."""
+        return (self.fields, self.ignore_case) == (stored.fields, stored.ignore_case) and all(
+            own in (None, other) or (other is None and own in PLAIN)
+            for own, other in zip_longest(self.types, stored.types)
+        )
 
-    def for_class(self, kind: type) -> Self:
-        """The index with the sources of a model. Like `plain` for other classes."""
-        return replace(self, json=self._declared_by(kind), codec=None)
+    def with_checks_of(self, own: Self) -> Self:
+        pairs = zip_longest(self.types, own.types)
+        return replace(self, types=tuple(a or (b if b in PLAIN else None) for a, b in pairs))
 
-    def overrules(self, kind: type) -> bool:
-        """Whether `json` applies to a value of this class, even if its fields give other entries.
+    def without_checks(self) -> Self:
+        return replace(self, types=tuple(None if one in PLAIN else one for one in self.types))
 
-        A dict lacks what a model declares, and another release can have other times and defaults.
-        But `json` cannot find a field that a model stores under another key.
-        """
-        stored, declared = self.json or (), self._declared_by(kind)
-        if stored == declared:
-            return False
-        return not _sources_of(kind) or [s.key for s in stored] == [s.key for s in declared]
-
-    def without_defaults(self) -> list[Source]:
-        return [replace(source, default=None) for source in self.json or ()]
-
-    def _declared_by(self, kind: type) -> tuple[Source, ...]:
-        known = _sources_of(kind)
-        return tuple(known.get(name) or Source(name) for name in self.fields or ())
-
-    def for_codec(self, codec: Codec[Any]) -> Self:
-        return replace(self, json=None, codec=codec.name)
-
-    def values(self, value: Value) -> Iterator[IndexValue]:
-        """Compute the index values without the `Index` of a program. Not for functions."""
-        names = self.fields or ()
-        index = Index(names if len(names) > 1 else names[0])
-        if self.json is None:
-            return index.values(value.decoded)
-        read = (source.read(value) for source in self.json)
-        return index.values(dict(zip(names, read, strict=True)))
+    def convert(self, value: Any, name: str) -> Any:
+        """Apply the types and `ignore_case` to a value, or to the first parts of one."""
+        try:
+            if not isinstance(value, tuple):
+                return convert(value, self.types[0] if self.types else None, self.ignore_case)
+            pairs = zip_longest(value, self.types[: len(value)])
+            return tuple([convert(part, kind, self.ignore_case) for part, kind in pairs])
+        except (ArithmeticError, ValueError):
+            hint = "; a time looks like 2030-01-07T09:00:00Z" if "time" in self.types else ""
+            raise InvalidArgument(
+                f"the index {name!r} is {self}, and does not accept this {kinds_of(value)}{hint}"
+            ) from None
 
 
-def _has_time(found: object) -> bool:
-    items = found if isinstance(found, list) else [found]
-    return any(isinstance(item, str) and _TIME.fullmatch(item) for item in items)
-
-
-@lru_cache(maxsize=1024)
-def _sources_of(kind: type) -> Mapping[str, Source]:
-    """What a model declares about its fields. The catalog compares this with each real value."""
-    sources: dict[str, Source] = {}
-    for name, field in getattr(kind, "__pydantic_fields__", {}).items():
-        alias = field.serialization_alias
-        key = alias if alias and alias == field.validation_alias else name
-        sources[name] = _source(key, field.annotation, field.default, field.default_factory)
-    if names := getattr(kind, "__struct_fields__", ()):  # of msgspec
-        types, stored = get_type_hints(kind), getattr(kind, "__struct_encode_fields__", names)
-        last = getattr(kind, "__struct_defaults__", ())
-        defaults = (None,) * (len(names) - len(last)) + last
-        for name, key, default in zip(names, stored, defaults, strict=True):
-            sources[name] = _source(
-                key, types.get(name), default, getattr(default, "factory", None)
-            )
-    return sources
-
-
-def _source(key: str, annotation: Any, default: Any, factory: Any) -> Source:
-    # The factories of other types return a new value each time, such as an ID.
-    if factory and get_origin(annotation) in (list, set, frozenset):
-        with suppress(TypeError):  # it needs the other fields
-            default = sorted(factory()) or None
-    if isinstance(default, datetime):
-        default = default.isoformat()
-    try:
-        default = JSON.decode(JSON.encode(default))
-    except ValueError:  # the marker of a field without a default
-        default = None
-    return Source(key, _is_time(annotation), default)
-
-
-def _is_time(annotation: Any) -> bool:
-    """Whether a type has a `datetime` in it, or one of pydantic's, such as `AwareDatetime`."""
-    name = getattr(annotation, "__name__", "")
-    return name.lower().endswith("datetime") or any(map(_is_time, get_args(annotation)))
+def _present(**members: Any) -> dict[str, Any]:
+    return {name: one for name, one in members.items() if one is not None}

@@ -1,29 +1,18 @@
-"""The indexes of a collection: their definitions, and the index entries of a record.
+"""The indexes that a program declares, and the names of keys and entries in the store."""
 
-An index value is text, an integer, a bool, a time with a zone, or a tuple of them. Its stored form
-sorts in the same order:
-
-    text               unchanged, so that operators can read it
-    everything else    NUL and `keys.ordered`. It sorts before all text
-
-This module only computes. It does not use the store.
-"""
-
-import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import KW_ONLY, dataclass, replace
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 
 from kvorum import keys, limits
 from kvorum.codecs import encode_bound
 from kvorum.entry import Entry, IndexEntry
 from kvorum.errors import InvalidArgument, UniqueViolation
+from kvorum.patterns.collection.values import TYPED, TYPES, encode, parts_of, type_name
+from kvorum.patterns.collection.values import IndexValue as IndexValue  # noqa: PLC0414 - released
 from kvorum.patterns.shared.arguments import check_text, check_type
 
 T = TypeVar("T")
-
-IndexValue: TypeAlias = keys.Part | tuple[keys.Part, ...]
-"""A value by which a record is found."""
 
 IndexedBy: TypeAlias = (
     str | tuple[str, ...] | Callable[[Any], IndexValue | Iterable[IndexValue] | None]
@@ -33,23 +22,22 @@ IndexedBy: TypeAlias = (
 CATALOG: Final = "collection"
 """The first part of the keys of all catalogs (catalog.py). No collection can have this name."""
 
-_TYPED: Final = "\0"
 _BEYOND: Final = "\xff"
 """In `keys.ordered`, the next value of a tuple always sorts before this character."""
 _SHOWN_CHARACTERS: Final = 48
-_PART: Final = re.compile(r"s(?:[^\0]|\0\xff)*\0|c[A-Za-z]\d+|d[^Z]+Z")
-"""One value of `keys.ordered`."""
-_LIKE_A_TIME: Final = re.compile(r"s\d{4}(-\d\d|\0?\Z)")
+_LISTS: Final = (list, set, frozenset)
+_MAPPINGS: Final = (dict, Mapping)
 
 
 @dataclass(frozen=True, slots=True)
 class Index:
     """An index in which several records can have the same value.
 
-        Index("city"), Index(("city", "age")), Index(lambda user: user["name"].casefold())
+        Index("address.city"), Index(("city", "age")), Index("price", type=Decimal)
 
-    A field is a key of a mapping, or an attribute of an object. Several fields form one value, a
-    tuple. A function gets the value of the record, and must always return the same result for it.
+    A field is a key of a mapping, or an attribute of an object. A dot leads to a nested field.
+    Several fields form one value, a tuple. A function gets the value of the record, and must always
+    return the same result for it.
 
     If the result is a list or a set, the record is found by each of its elements. If it is None,
     the record is not in the index. This is also the case if one of several fields is None. A key
@@ -57,49 +45,35 @@ class Index:
     """
 
     by: IndexedBy
+    _: KW_ONLY
+    type: Any = None
+    """`str`, `int`, `bool`, `datetime`, `date`, `UUID`, `float`, `Decimal` or an enum, or a tuple
+    with one of them or None for each field. The default is the annotation of the model."""
+    ignore_case: bool = False
+    """Whether writes and searches treat text that differs only in case as equal."""
 
     unique: ClassVar[bool] = False
+
+    def __setstate__(self, state: list[Any]) -> None:
+        """Apply the defaults to pickles of versions that had only `by`."""
+        Index.__init__(self, **dict(zip(("by", "type", "ignore_case"), state, strict=False)))
 
     @property
     def fields(self) -> list[str] | None:
         """The names of the fields. None for a function, because functions cannot be compared."""
-        match self.by:
-            case str():
-                return [self.by]
-            case tuple():
-                return list(self.by)
-            case _:
-                return None
+        return list(parts_of(self.by)) if isinstance(self.by, str | tuple) else None
 
     def values(self, value: Any) -> Iterator[IndexValue]:
         """The values by which a record with this value is found."""
-        found: Any
-        match self.by:
-            case str():
-                found = _field(value, self.by)
-            case tuple():
-                found = tuple(_field(value, name) for name in self.by)
-                if None in found:
-                    return
-            case _:
-                found = self.by(value)
-        match found:
-            case None:
-                return
-            case list() | set() | frozenset():
-                yield from found
-            case _:
-                yield found
+        if callable(self.by):
+            return iter(values_of([self.by(value)]))
+        return iter(values_of([field_of(value, name) for name in parts_of(self.by)]))
 
 
-@dataclass(frozen=True, slots=True)
 class Unique(Index):
-    """An index in which no two records can have the same value. Otherwise like `Index`.
+    """An index in which no two records can have the same value. Otherwise like `Index`."""
 
-    Values are compared exactly. Use a function to treat `A@b` and `a@b` as equal: `Unique(lambda
-    user: user["email"].casefold())`.
-    """
-
+    __slots__ = ()
     unique: ClassVar[bool] = True
 
 
@@ -162,13 +136,17 @@ class Schema:
         return self.prefix + index
 
     def places_in(
-        self, index: str, values: Iterable[IndexValue], unique: bool
+        self,
+        index: str,
+        values: Iterable[IndexValue],
+        unique: bool,
+        convert: Callable[[Any, str], Any] = lambda value, _: value,
     ) -> list[IndexedValue]:
         """The places of a record in one index, without duplicates."""
-        found: dict[IndexEntry, IndexedValue] = {}
+        found: dict[str, IndexedValue] = {}
         for value in values:
-            entry = IndexEntry(self.stored_name(index), encode(value, index), unique)
-            found.setdefault(entry, IndexedValue(index, value, entry))
+            text = encode(convert(value, index), index)
+            found[text] = IndexedValue(index, value, IndexEntry(self.prefix + index, text, unique))
         return list(found.values())
 
     def entries_of(
@@ -243,7 +221,7 @@ class Schema:
         match prefix:
             case None:
                 pass
-            case str() if not prefix.startswith(_TYPED):
+            case str() if not prefix.startswith(TYPED):
                 selected["prefix"] = prefix
             case tuple() if start is None and end is None:
                 whole = encode(prefix, index)
@@ -256,36 +234,6 @@ class Schema:
         return selected
 
 
-def bounds_with_times(selection: Mapping[str, Any]) -> list[str]:
-    """The bounds of a selection that have a time, or text that may stand for one."""
-    bounds = [selection[name] for name in ("value", "start", "end", "prefix") if name in selection]
-    return [bound for bound in bounds if any(map(_is_about_time, _parts(bound)))]
-
-
-def check_times(index: str, bounds: Iterable[str], sample: Entry[Any], *others: Entry[Any]) -> None:
-    """Refuse to compare a time with text. All times sort before all text, whatever it says.
-
-    A part of a bound is accepted if one of the `others` has the same kind in its position.
-    """
-    first, *rest = (_parts(entry.index_value or "") for entry in (sample, *others))
-    kinds = {(at, part[0]) for parts in rest for at, part in enumerate(parts)}
-    for bound in bounds:
-        for at, (given, stored) in enumerate(zip(_parts(bound), first, strict=False)):
-            if (at, given[0]) in kinds:
-                continue
-            if {given[0], stored[0]} == {"d", "s"} and all(map(_is_about_time, (given, stored))):
-                has, wanted = ("times", "a datetime") if stored[0] == "d" else ("text", "text")
-                raise InvalidArgument(f"the index {index!r} has {has}: search it with {wanted}")
-
-
-def _parts(value: str) -> list[str]:
-    return _PART.findall(value) if value.startswith(_TYPED) else [f"s{value}"]
-
-
-def _is_about_time(part: str) -> bool:
-    return part[0] == "d" or _LIKE_A_TIME.match(part) is not None
-
-
 def _searchable(value: str) -> str:
     """Return the index value. If it is too long for an index, return one that no record has.
 
@@ -295,47 +243,39 @@ def _searchable(value: str) -> str:
         is_possible = len(encode_bound(value)) <= limits.MAX_INDEX_VALUE_BYTES
     except InvalidArgument:  # a lone surrogate
         is_possible = False
-    return value if is_possible else _TYPED
+    return value if is_possible else TYPED
 
 
-def encode(value: object, index: str) -> str:
-    """Return the stored form of an index value. Raise `InvalidArgument`, which does not show the
-    value."""
-    match value:
-        case str() if not value.startswith(_TYPED):
-            return value
-        case tuple():
-            parts = value
-        case _:
-            parts = (value,)
+def field_of(value: Any, path: str, defaults: tuple[Any, ...] = ()) -> Any:
+    """Read a field, with one default for each level. A key that has a dot itself has priority."""
+    name, _, rest = path.partition(".")
+    if isinstance(value, _MAPPINGS):
+        if not rest or path in value or name not in value:
+            return value.get(path, defaults[0] if defaults else None)
+        return _nested(value[name], rest, defaults[1:])
     try:
-        return _TYPED + keys.ordered(
-            *(int(part) if isinstance(part, bool) else part for part in parts)
-        )
-    except InvalidArgument:
-        kinds = ", ".join(map(_kind, parts))
-        raise InvalidArgument(
-            f"a value of the index {index!r} must be text, an integer of 64 bits, a time with a "
-            f"zone, or a tuple of them, not {kinds or 'an empty tuple'}"
-        ) from None
-
-
-def _kind(part: object) -> str:
-    """The type of a part in an error message."""
-    name = part.__class__.__name__
-    is_naive = getattr(part, "tzinfo", "") is None
-    return f"{name} without a zone" if is_naive else name
-
-
-def _field(value: Any, name: str) -> Any:
-    if isinstance(value, Mapping):
-        return value.get(name)
-    try:
-        return getattr(value, name)
+        found = getattr(value, name)
     except AttributeError:
         raise InvalidArgument(
             f"{value.__class__.__name__} has no field {name!r}, which an index needs"
         ) from None
+    return _nested(found, rest, ()) if rest else found
+
+
+def _nested(value: Any, path: str, defaults: tuple[Any, ...]) -> Any:
+    if isinstance(value, _LISTS):
+        return [one for item in value for one in values_of([_nested(item, path, defaults)])]
+    is_scalar = value is None or isinstance(value, str | int | float)
+    return None if is_scalar else field_of(value, path, defaults)
+
+
+def values_of(fields: list[Any]) -> list[Any]:
+    """The index values of a record whose indexed fields have these values."""
+    if None in fields:
+        return []
+    if len(fields) > 1:
+        return [tuple(fields)]
+    return list(fields[0]) if isinstance(fields[0], _LISTS) else fields
 
 
 def _check_index(name: str, given: object) -> None:
@@ -348,6 +288,15 @@ def _check_index(name: str, given: object) -> None:
         )
     if names is not None and not (names and all(map(_is_name, names))):
         raise InvalidArgument(f"the index {name!r} has a field without a name: {given.by!r}")
+    check_type("ignore_case", given.ignore_case, bool, "a bool")
+    kinds = parts_of(given.type)
+    is_known = all(kind is None or type_name(kind) for kind in kinds)
+    if given.type is not None and not (is_known and len(kinds) == len(names or kinds)):
+        known = ", ".join(kind.__name__ for kind in TYPES.values())
+        raise InvalidArgument(
+            f"the index {name!r} needs one type for each field ({known}, or an enum of one of "
+            f"them), not {given.type!r}"
+        )
 
 
 def _is_name(given: object) -> bool:

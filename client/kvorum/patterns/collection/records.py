@@ -4,7 +4,7 @@ The store cannot tell `user:1` from `user:1:profile`, so the client reads both (
 Values are decoded afterwards, because the other keys can have values of any type.
 """
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from dataclasses import replace
 from typing import Any, Final
 
@@ -13,6 +13,7 @@ from kvorum.codecs import codec_of, decode_value
 from kvorum.entry import Entry, Page
 from kvorum.kv import KV
 from kvorum.patterns.collection.indexes import Schema
+from kvorum.toolkit import Deadline
 
 _GROWTH: Final = 4
 """If other keys have taken the room of records, the next read is so many times larger."""
@@ -26,11 +27,14 @@ class Records:
         self._schema = schema
         self._type = kv.value_type if type is None else type
 
-    async def page(self, *, limit: int, cursor: str | None, **options: Any) -> Page[Any]:
+    async def page(
+        self, limit: int, cursor: str | None, deadline: Deadline, **options: Any
+    ) -> Page[Any]:
         """Read a page like `KV.list`. Only the last page can be empty."""
         found: list[Entry[Any]] = []
         size = limit
         while True:
+            options["timeout"] = deadline.left()
             page = await self._kv.list(
                 self._schema.prefix, limit=size, cursor=cursor, type="bytes", **options
             )
@@ -55,19 +59,17 @@ class Records:
 
     async def count(self, timeout: float | None) -> int:
         """The number of records at one revision. `timeout` applies to each page of keys."""
-        pages = self._pages_of_keys(limits.MAX_PAGE_RECORDS, timeout)
+        pages = self._pages_of_keys(limits.MAX_PAGE_RECORDS, lambda: timeout)
         return sum([sum(map(self._schema.is_record, page)) async for page in pages])
 
-    async def empty_at(self, timeout: float | None) -> int | None:
-        """Return a revision at which the collection had no record. None if it has one."""
-        revision = None
-        async for page in self._pages_of_keys(limits.DEFAULT_PAGE_RECORDS, timeout):
-            if any(map(self._schema.is_record, page)):
-                return None
-            revision = page.revision
-        return revision
+    async def first(self, deadline: Deadline) -> tuple[str | None, int]:
+        """Return the key of the first record, if there is one, and the revision of this read."""
+        async for page in self._pages_of_keys(limits.DEFAULT_PAGE_RECORDS, deadline.left):
+            for entry in filter(self._schema.is_record, page):
+                return entry.key, page.revision
+        return None, page.revision
 
-    async def _pages_of_keys(self, size: int, timeout: float | None) -> AsyncIterator[Page[None]]:
+    async def _pages_of_keys(self, size: int, left: Callable[[], Any]) -> AsyncIterator[Page[None]]:
         cursor, is_complete = None, False
         while not is_complete:
             page = await self._kv.list(
@@ -76,9 +78,10 @@ class Records:
                 cursor=cursor,
                 keys_only=True,
                 snapshot=True,
-                timeout=timeout,
+                timeout=left(),
             )
             yield page
+            size = min(size * _GROWTH, limits.MAX_PAGE_RECORDS)
             cursor, is_complete = page.cursor, page.complete
 
     def _decode(self, entry: Entry[bytes]) -> Entry[Any]:

@@ -25,7 +25,7 @@ from typing import Any, Final
 
 from kvorum import keys
 from kvorum.atomic import Atomic
-from kvorum.codecs import JSON, Codec
+from kvorum.codecs import Codec
 from kvorum.entry import Entry, IndexEntry
 from kvorum.errors import (
     Compacted,
@@ -35,14 +35,13 @@ from kvorum.errors import (
     PermissionDenied,
     UniqueViolation,
 )
-from kvorum.kv import KV
 from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 from kvorum.patterns.collection.catalog import Catalog
-from kvorum.patterns.collection.definitions import Definition, Value
-from kvorum.patterns.collection.indexes import IndexedValue, Schema
-from kvorum.patterns.collection.records import Records
+from kvorum.patterns.collection.definitions import Definition
+from kvorum.patterns.collection.indexes import IndexedValue
+from kvorum.patterns.collection.rules import Value
 from kvorum.patterns.collection.versions import Version
-from kvorum.toolkit import check_timeout
+from kvorum.toolkit import Deadline, check_timeout
 
 PAGE_RECORDS: Final = 256
 """How many records are checked, and written concurrently if necessary, before progress is
@@ -100,13 +99,9 @@ _START: Final[dict[str, Any]] = {"cursor": None, "seen": 0, "changed": 0, "confl
 class Reindexing:
     """One run of `reindex`."""
 
-    def __init__(
-        self, kv: KV, schema: Schema, catalog: Catalog, codec: Codec[Any], timeout: float | None
-    ) -> None:
-        self._kv = kv
-        self._schema = schema
+    def __init__(self, catalog: Catalog, codec: Codec[Any], timeout: float | None) -> None:
+        self._kv, self._schema, self._records = catalog.kv, catalog.schema, catalog.records
         self._catalog = catalog
-        self._records = Records(kv, schema, "bytes")
         self._codec = codec
         self._timeout = timeout
         self._id = secrets.token_hex(8)
@@ -124,9 +119,8 @@ class Reindexing:
                 self._total = await self._records.count(self._timeout)
         await self._commit(lambda version: self._begin(version, restart=restart))
         while True:
-            page = await self._records.page(
-                limit=PAGE_RECORDS, cursor=self._cursor, timeout=self._timeout
-            )
+            deadline = Deadline.of(self._kv, self._timeout)
+            page = await self._records.page(PAGE_RECORDS, self._cursor, deadline)
             # The oldest records begin, so that few index entries have to be moved again.
             by_age = sorted(page, key=lambda entry: entry.created_revision)
             await _all(self._repair(entry.key, entry) for entry in by_age)
@@ -146,7 +140,8 @@ class Reindexing:
     async def _commit(self, build: Callable[[Version], Awaitable[Atomic]]) -> None:
         """Commit a step on condition that the catalog stays as the step has seen it."""
         while True:
-            version = await self._catalog.open(self._timeout)
+            with self._catalog.naming_prefixes("--write"):
+                version = await self._catalog.open(Deadline.of(self._kv, self._timeout))
             atomic = (await build(version)).check(self._catalog.key, revision=version.revision)
             with suppress(Conflict), self._catalog.naming_prefixes("--write"):
                 await atomic.commit(timeout=self._timeout)
@@ -155,7 +150,7 @@ class Reindexing:
 
     async def _begin(self, version: Version, *, restart: bool) -> Atomic:
         """Make the indexes binding. Continue an interrupted run if it had the same definition."""
-        own = {name: self._define(name, version.binding.get(name)) for name in self._schema.indexes}
+        own = {name: self._define(name, version.indexes.get(name)) for name in self._schema.indexes}
         left = _START
         is_same = version.building == set(own) and own.items() <= version.indexes.items()
         if version.run is not None and is_same and not restart:
@@ -170,20 +165,27 @@ class Reindexing:
         return (await self._save(begun)).put(self._catalog.key, begun.dump(), type="json")
 
     def _define(self, name: str, stored: Definition | None) -> Definition:
-        """The definition that the catalog gets. It stays complete if only a default changes."""
-        index = self._catalog.define(name)
-        if stored is not None and stored.brief() == index.brief():
-            if None in (index.json, stored.json):
-                return stored
-            if index.without_defaults() == stored.without_defaults():
-                return replace(stored, json=index.json)
-        if stored is not None and stored.complete and stored.unique:
+        """The definition that the catalog gets. It stays complete if its encoding is the same."""
+        own = self._catalog.declared(dict)[name]
+        if stored is None:
+            return own
+        if own.unique == stored.unique:
+            if isinstance(self._catalog.type, type) and _can_replace(own, stored):
+                return replace(own, complete=stored.complete, was_complete=stored.was_complete)
+            is_comparable = isinstance(self._catalog.type, type) and own.json and stored.json
+            given = own if own.is_wrapped else Definition.of(self._schema.indexes[name])
+            if given.fits(stored) and not is_comparable:
+                if own.is_wrapped and stored.is_open:
+                    stored = replace(stored, json=own.json, codec=own.codec)
+                is_wrapped = own.is_wrapped or stored.is_wrapped
+                return replace(stored.with_checks_of(own), is_wrapped=is_wrapped)
+        if stored.complete and stored.unique:
             raise InvalidArgument(
-                f"the unique index {name!r} of {self._schema.name!r} has another definition in the "
-                "catalog, and its values would not be protected during the change: give the new "
-                f"index another name, or call drop_index({name!r}) first"
+                f"the index {name!r} of {self._schema.name!r} is {stored} in the catalog, and its "
+                f"values would not be protected during a change to {own}: give the new index "
+                f"another name, or call drop_index({name!r}) first"
             )
-        return index.plain() if index.is_open and self._codec is JSON else index
+        return own
 
     async def _save(self, version: Version) -> Atomic:
         self._require_own(version)
@@ -191,16 +193,15 @@ class Reindexing:
         return self._kv.atomic().put(self._progress_key, {"run": self._id, **state}, type="json")
 
     async def _end(self, version: Version) -> Atomic:
-        """Indexes with conflicts stay binding, so that no further conflicts are added."""
+        """An index with conflicts stays binding only if it has been complete before."""
         self._require_own(version)
-        conflicted = {indexed.index for indexed in self._rivals} & set(version.binding)
+        conflicted = {indexed.index for indexed in self._rivals}
+        damaged = {name for name, one in version.binding.items() if not one.is_new} & conflicted
         indexes = {
-            name: replace(index, complete=name not in conflicted)
+            name: replace(index, complete=name not in conflicted, was_complete=name in damaged)
             for name, index in version.binding.items()
         }
-        ended = Version(0, indexes)
-        if conflicted:
-            ended = Version(0, indexes, version.building | conflicted, _START)
+        ended = Version(0, indexes, frozenset(damaged), _START if damaged else None)
         atomic = self._kv.atomic().delete(self._progress_key)
         return atomic.put(self._catalog.key, ended.dump(), type="json")
 
@@ -208,7 +209,8 @@ class Reindexing:
         if (version.run or {}).get("run") != self._id:
             raise Conflict(
                 f"this run of reindex for {self._schema.name!r} has ended: another one has begun, "
-                "an index was dropped, or a program that cannot compute a new index has written",
+                "an index was dropped, or a program has written that cannot compute a new index "
+                "or repeats one of its unique values",
                 check=0,
                 key=self._catalog.key,
             )
@@ -305,6 +307,15 @@ class Reindexing:
         return Reindexed(self._seen, self._total, self._changed, tuple(conflicts))
 
 
+def _can_replace(model: Definition, stored: Definition) -> bool:
+    """Whether the declaration of a model finds the same fields, and encodes them the same way."""
+    if stored.codec:  # With an alias, older records can have the field under another key.
+        types = tuple(None if one == "time" else one for one in model.types)
+        return model.keys == model.fields and replace(model, types=types).fits(stored)
+    new, old = model.without_checks(), stored.without_checks()
+    return bool(new.json) and (new.keys, new.types) == (old.keys, old.types) and new.fits(old)
+
+
 async def _all(calls: Iterable[Coroutine[Any, Any, None]]) -> None:
     try:
         async with asyncio.TaskGroup() as group:
@@ -332,30 +343,33 @@ async def _places(
     """The places of a stored record. It keeps those that this program cannot compute."""
     value, schema = Value(entry.key, entry.value, codec), catalog.schema
     try:
-        return await catalog.prepare(value, timeout, kept=entry.index_entries, trusted=None)
+        deadline = Deadline.of(catalog.kv, timeout)
+        return await catalog.prepare(value, deadline, entry.index_entries, trusted=None)
     except Exception as error:
         error.add_note(f"the record is {schema.name} {schema.id_of(entry.key)!r}")
         raise
 
 
-async def drop_index(catalog: Catalog, name: str, timeout: float | None) -> bool:
+async def drop_index(catalog: Catalog, name: str, deadline: Deadline) -> bool:
     while True:
         with catalog.naming_prefixes("--write"), suppress(Conflict):
-            version = await catalog.read(timeout)
+            version = await catalog.read(deadline)
             if name not in version.indexes:
                 return False
-            await catalog.store(version.without(name), timeout)
+            await catalog.store(version.without(name), deadline)
             return True
+        await deadline.back_off()
 
 
-async def differences(kv: KV, schema: Schema, codec: Codec[Any]) -> AsyncIterator[Difference]:
+async def differences(known: Catalog, codec: Codec[Any]) -> AsyncIterator[Difference]:
     """Compare all records with the catalog, and with the other indexes of the program."""
-    catalog = Catalog(kv, schema, may_write=False)
+    kv, schema = known.kv, known.schema
+    catalog = Catalog(kv, schema, known.type, may_write=False)
     try:
-        await catalog.read(None)
+        await catalog.read(Deadline.of(kv, None))
     except PermissionDenied:
-        catalog.remember(Version())
-    async for entry in Records(kv, schema, "bytes").scan(page_size=PAGE_RECORDS):
+        catalog.adopt(None)
+    async for entry in catalog.records.scan(page_size=PAGE_RECORDS):
         _, places = await _places(catalog, entry, codec, None)
         wanted = schema.entries_of(places, entry.index_entries)
         missing = [indexed for indexed in wanted if indexed not in entry.index_entries]

@@ -8,13 +8,14 @@ import dataclasses
 import json
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from inspect import isawaitable
 from typing import Any, Final, TypeVar
 
 from kvorum.codecs import JSON, Codec, decode_value, encode_value
 from kvorum.entry import Entry
 from kvorum.errors import DecodeError, InvalidArgument
-from kvorum.patterns.collection.definitions import Value
+from kvorum.patterns.collection.rules import Value
 
 T = TypeVar("T")
 
@@ -49,7 +50,7 @@ def updated(
     if known != old.value:
         with suppress(DecodeError):  # of a codec that does not write JSON
             stored, seen, new = (decode_value(one, _EXACT, key) for one in (old.value, known, data))
-            merged = _with_unknown(stored, seen, new, is_edited=not isinstance(change, Mapping))
+            merged = _with_unknown(stored, seen, new)
             whole = encode_value(merged, _EXACT, key)
             # A model can also read a field under an earlier name, which would undo the change.
             if merged != new and encode_value(decode_value(whole, codec, key), codec, key) == data:
@@ -57,28 +58,24 @@ def updated(
     return Value(key, data, codec, after)
 
 
-def _with_unknown(stored: Any, seen: Any, new: Any, *, is_edited: bool) -> Any:
+def _with_unknown(stored: Any, seen: Any, new: Any, *, is_top: bool = True) -> Any:
     """Return `new` with the fields that `stored` has, but that the model has not `seen`.
 
-    A nested value that has changed keeps them only if a function may have edited it. A mapping of
-    fields replaces it.
+    A nested object that has changed loses them, because it may be another object now.
     """
-
-    def nested(stored: Any, seen: Any, new: Any) -> Any:
-        is_kept = is_edited or new == seen
-        return _with_unknown(stored, seen, new, is_edited=is_edited) if is_kept else new
-
+    nested = partial(_with_unknown, is_top=False)
     match stored, seen, new:
         case dict(), dict(), dict():
             unknown = {name: one for name, one in stored.items() if name not in seen}
-            return unknown | {
+            return (unknown if is_top or new == seen else {}) | {
                 name: nested(stored.get(name), seen.get(name), one) for name, one in new.items()
             }
         case list(), list(), list() if len(stored) == len(seen):
-            if len(new) == len(seen) and sum(a != b for a, b in zip(new, seen, strict=True)) <= 1:
-                return list(map(nested, stored, seen, new))
             return [
-                nested(stored[seen.index(one)], one, one) if one in seen else one for one in new
+                nested(stored[at if seen[at : at + 1] == [one] else seen.index(one)], one, one)
+                if seen[at : at + 1] == [one] or one in seen
+                else one
+                for at, one in enumerate(new)
             ]
         case _:
             return new

@@ -30,12 +30,6 @@ class Version:
     building: frozenset[str] = frozenset()
     run: dict[str, Any] | None = None
     """The other fields of `reindexing`."""
-    inferred: dict[str, Definition | None] = field(
-        default_factory=dict[str, Definition | None], init=False, compare=False
-    )
-    """How this program reads fields for which the catalog does not say it. None: it cannot."""
-    guessed: set[str] = field(default_factory=set[str], init=False, compare=False)
-    """Those of them whose index was empty. Trusted entries are better than such a guess."""
 
     @classmethod
     def parse(cls, entry: Entry[bytes] | None) -> Self:
@@ -75,9 +69,6 @@ class Version:
             for name, index in self.indexes.items()
             if index.complete or name in self.building
         }
-
-    def with_index(self, name: str, index: Definition) -> Self:
-        return replace(self, indexes=self.indexes | {name: index})
 
     def without(self, name: str) -> Self:
         """Remove an index. This ends a run of `reindex` that builds it."""

@@ -12,10 +12,10 @@ from kvorum.entry import IndexEntry
 from kvorum.errors import Conflict, DecodeError, PermissionDenied
 from kvorum.kv import KV
 from kvorum.patterns.collection.catalog import Catalog, catalog_named
-from kvorum.patterns.collection.definitions import Value
 from kvorum.patterns.collection.indexes import CATALOG, Schema
+from kvorum.patterns.collection.rules import Value
 from kvorum.patterns.collection.versions import Version
-from kvorum.toolkit import check_store
+from kvorum.toolkit import Deadline, check_store
 
 _MAX_REMEMBERED: Final = 10_000
 """Each first part of a key can be the name of a collection, and an import can have millions."""
@@ -39,6 +39,18 @@ class Demand:
         return (
             atomic if self.catalog is None else atomic.check(self.catalog, revision=self.revision)
         )
+
+
+@dataclass(frozen=True, slots=True)
+class IndexedField:
+    """A field that an index reads."""
+
+    index: str
+    """The name of the index in the store, such as "user:email"."""
+    key: str
+    """The key in the JSON of a record. A dot leads to a nested field."""
+    type: str | None
+    """The declared type: text, integer, boolean, time, date, uuid, float or decimal."""
 
 
 class Catalogs:
@@ -82,16 +94,27 @@ class Catalogs:
             PermissionDenied: the key belongs to a collection whose catalog the user may not read.
         """
         name, kept = decode_key(encode_key(key)), tuple(index_entries)
-        if (catalog := await self._catalog_of(name, timeout)) is None:
+        deadline = Deadline.of(self._kv, timeout)
+        if (catalog := await self._catalog_of(name, deadline)) is None:
             return Demand(kept)
         schema = catalog.schema
         if keys.SEPARATOR in name.removeprefix(schema.prefix) and not schema.own(kept):
             return Demand(kept)
-        version, places = await catalog.prepare(
-            Value(name, value, JSON), timeout, kept=kept, trusted=trusted
-        )
+        version, places = await catalog.prepare(Value(name, value, JSON), deadline, kept, trusted)
         entries = tuple(schema.entries_of(places, kept)) if version.binding else kept
         return Demand(entries, catalog.key, version.revision)
+
+    async def fields(self, key: Key, *, timeout: float | None = None) -> tuple[IndexedField, ...]:
+        """Return the fields that the binding indexes read from a record with this key."""
+        name = decode_key(encode_key(key))
+        catalog = await self._catalog_of(name, Deadline.of(self._kv, timeout))
+        if catalog is None or catalog.version is None or name.count(keys.SEPARATOR) > 1:
+            return ()
+        return tuple(
+            IndexedField(catalog.schema.stored_name(index), *field)
+            for index, one in catalog.version.binding.items()
+            for field in zip(one.keys or one.fields or (), one.types, strict=False)
+        )
 
     def forget(self, catalog: str) -> None:
         """Read the catalog with this key again, because it has changed."""
@@ -111,17 +134,18 @@ class Catalogs:
     ) -> int:
         """Like `KV.put` for bytes, with the entries and the check of `demand`."""
         name, given = decode_key(encode_key(key)), tuple(index_entries)
+        deadline = Deadline.of(self._kv, timeout)
         is_guess = name.partition(keys.SEPARATOR)[0] not in self._catalogs
-        while catalog := await self._catalog_of(name, timeout, assume_absent=is_guess):
+        while catalog := await self._catalog_of(name, deadline, assume_absent=is_guess):
             version, kept = catalog.version or Version(), given
             if version.binding and not given and name.count(keys.SEPARATOR) > 1:
-                kept = await self._stored_entries(catalog.schema, name, timeout)
+                kept = await self._stored_entries(catalog.schema, name, deadline)
             demand = await self.demand(
                 key,
                 value,
                 index_entries=kept,
                 trusted=trusted if kept == given else (),
-                timeout=timeout,
+                timeout=deadline.left(),
             )
             atomic = self._kv.atomic()
             if revision is not None or exists is not None:
@@ -129,7 +153,7 @@ class Catalogs:
             atomic.check(catalog.key, revision=(demand if demand.catalog else version).revision)
             atomic.put(key, value, index_entries=demand.index_entries, type="bytes", **options)
             try:
-                return (await atomic.commit(timeout=timeout)).revision
+                return (await atomic.commit(timeout=deadline.left())).revision
             except Conflict as error:
                 if error.key != catalog.key:
                     raise
@@ -138,53 +162,56 @@ class Catalogs:
                     raise
             self.forget(catalog.key)
             is_guess = False
-        options |= {"revision": revision, "exists": exists, "timeout": timeout}
+        options |= {"revision": revision, "exists": exists, "timeout": deadline.left()}
         return await self._kv.put(key, value, index_entries=given, type="bytes", **options)
 
     async def _stored_entries(
-        self, schema: Schema, key: str, timeout: float | None
+        self, schema: Schema, key: str, deadline: Deadline
     ) -> tuple[IndexEntry, ...]:
         """They show whether a key with a further colon is a record."""
-        entry = await self._kv.get(key, type="bytes", timeout=timeout)
+        entry = await self._kv.get(key, type="bytes", timeout=deadline.left())
         entries = () if entry is None else entry.index_entries
         return tuple(one for one in entries if one.index.startswith(schema.prefix))
 
     async def _catalog_of(
-        self, key: str, timeout: float | None, *, assume_absent: bool = False
+        self, key: str, deadline: Deadline, *, assume_absent: bool = False
     ) -> Catalog | None:
         name, _, rest = key.partition(keys.SEPARATOR)
         if not rest:
             return None
         if name not in self._catalogs:
-            catalog = await catalog_named(self._kv, name, timeout, may_write=self._may_write)
+            catalog = await catalog_named(self._kv, name, deadline, may_write=self._may_write)
             if catalog is not None and assume_absent:
-                catalog.remember(Version())
-            elif catalog is not None and not await self._read(catalog, key, timeout):
+                catalog.adopt(None)
+            elif catalog is not None and not await self._read(catalog, key, deadline):
                 catalog = None
             if len(self._catalogs) >= _MAX_REMEMBERED:
                 self._catalogs.clear()
             self._catalogs[name] = catalog
         return self._catalogs[name]
 
-    async def _read(self, catalog: Catalog, key: str, timeout: float | None) -> bool:
+    async def _read(self, catalog: Catalog, key: str, deadline: Deadline) -> bool:
         """Return False if the keys are no collection, as far as the user can tell."""
         try:
-            await catalog.read(timeout)
+            await catalog.read(deadline)
         except DecodeError:  # Nobody can search it before a `reindex`.
             return False
         except PermissionDenied:
             with catalog.naming_prefixes("--write"):
-                if await self._has_index_entries(catalog.schema, key, timeout):
+                if await self._has_index_entries(catalog.schema, key, deadline):
                     raise
             return False
         return True
 
-    async def _has_index_entries(self, schema: Schema, key: str, timeout: float | None) -> bool:
+    async def _has_index_entries(self, schema: Schema, key: str, deadline: Deadline) -> bool:
         """Most users who may not read a catalog write ordinary keys. The first keys show that."""
         for prefix in (schema.prefix, key):  # a role can cover only a part of the collection
             with suppress(PermissionDenied):
                 page = await self._kv.list(
-                    prefix, limit=limits.DEFAULT_PAGE_RECORDS, keys_only=True, timeout=timeout
+                    prefix,
+                    limit=limits.DEFAULT_PAGE_RECORDS,
+                    keys_only=True,
+                    timeout=deadline.left(),
                 )
                 return any(schema.own(entry.index_entries) for entry in page)
         return False

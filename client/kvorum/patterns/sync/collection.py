@@ -41,12 +41,8 @@ class Collection(Generic[T]):
     Entries and errors contain ids and names of indexes as the program has given them. `type` is the
     type of the values, as in `KV.put`. By default, it is that of the store.
 
-    The catalog in the store has the indexes that all programs rely on. Each write maintains them,
-    even if `indexes` lacks some. If it cannot compute one, because a function defines it, it raises
-    `IndexRequired`. Only `reindex` adds an index to an existing collection, and only `drop_index`
-    removes one. A search by an index that the catalog does not have in this form, or not with all
-    records, raises `IndexIncomplete`. If the function of an index changes its results, give the
-    index a new name. An incomplete `Unique` index does not protect the values of older records.
+    Each write maintains all indexes of the catalog in the store, or raises `IndexRequired`. A
+    search by an index that `reindex` has not completed in this form raises `IndexIncomplete`.
     """
 
     @overload
@@ -165,7 +161,8 @@ class Collection(Generic[T]):
 
         `change` is a mapping with new values of fields, or a function from the old value to the new
         one. The function runs again if another client has written the record in the meantime. TTL
-        and metadata stay, and so do stored fields that the model of this program does not know.
+        and metadata stay, and so do stored fields that the model of this program does not know,
+        except in a nested object that has changed.
         Raises `UniqueViolation`, and `Conflict` after as many attempts as `KV.transaction` makes.
         """
         return self._kv.run(lambda _: self._inner.update(id, change, timeout=timeout))
@@ -225,7 +222,7 @@ class Collection(Generic[T]):
         selected values is returned once for each of them. Cursors work as in `KV.list`. A record
         whose index value changes between two pages can appear again, or not at all.
 
-        Raises `InvalidArgument` if you search an index of times with text, or the reverse.
+        Raises `InvalidArgument` for a value that does not have the declared type.
         """
         return self._kv.run(
             lambda _: self._inner.find(

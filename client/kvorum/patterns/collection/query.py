@@ -1,0 +1,157 @@
+"""Searches by an index.
+
+Rule of this file: a page counts only if, at its revision, the index was complete and had the
+definition by which the bounds were encoded. A list by index cannot be a part of a transaction, so
+the catalog is read at the same time.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from datetime import datetime
+from typing import Any
+
+from kvorum.entry import Page
+from kvorum.errors import IndexIncomplete, InvalidArgument, PermissionDenied
+from kvorum.patterns.collection.catalog import Catalog
+from kvorum.patterns.collection.definitions import Definition
+from kvorum.patterns.collection.rules import Rule
+from kvorum.patterns.collection.values import TYPED, encode, fold, parts_of
+from kvorum.patterns.collection.versions import Version
+from kvorum.toolkit import NO_REVISION, Deadline
+
+Arguments = dict[str, Any]
+
+
+async def search(
+    catalog: Catalog, name: str, bounds: Arguments, deadline: Deadline, options: Arguments
+) -> Page[Any]:
+    """Search an index that the program defines. `options` are those of `KV.list`."""
+    catalog.schema.index_of(name)
+    own = catalog.declared()[name]
+    writes_json = catalog.declared(dict)[name].json is not None
+
+    def select(version: Version) -> Arguments:
+        stored = version.indexes.get(name)
+        rule = Rule(catalog.schema, name, stored or own, own)
+        is_weaker = own.unique and not rule.stored.unique
+        if version.revision and (is_weaker or not (rule.stored.complete and rule.is_defined)):
+            raise _incomplete(catalog, name, rule.contradiction)
+        has_only_json = bool(stored and stored.json and writes_json)
+        try:
+            for bound in bounds.values():
+                _check_times(rule.definition, name, bound, has_only_json=has_only_json)
+            return catalog.schema.selection(name, **_converted(rule.definition, name, bounds))
+        except InvalidArgument as error:
+            raise InvalidArgument(error.message + rule.contradiction) from None
+
+    with catalog.naming_prefixes("--read"):
+        while True:
+            page, version = await _read(catalog, select, deadline, options)
+            if version.revision:
+                if not options.get("cursor"):
+                    _check_result(name, bounds, page)
+                return page
+            try:  # A program may write all records with `index_entries`, which creates no catalog.
+                if (await catalog.open(deadline)).revision:
+                    continue
+            except PermissionDenied:
+                catalog.may_write = False
+            if page.entries or catalog.obstacle:
+                raise _incomplete(catalog, name)
+            return page
+
+
+async def list_index(
+    catalog: Catalog, name: str, bounds: Arguments, deadline: Deadline, options: Arguments
+) -> Page[Any]:
+    """Search without a definition. The bounds are stored values, except for their case."""
+
+    def select(version: Version) -> Arguments:
+        if (stored := version.indexes.get(name)) and not stored.complete:
+            raise _incomplete(catalog, name)
+        texts = {n: b for n, b in bounds.items() if b and isinstance(b, str) and b[0] != TYPED}
+        if stored is None or not stored.is_wrapped:
+            return bounds
+        return bounds | {n: encode(b, name) for n, b in _converted(stored, name, texts).items()}
+
+    page, version = await _read(catalog, select, deadline, options)
+    # Another name can be an index that the program maintains itself, on other keys.
+    has_records = any(entry.key.startswith(catalog.schema.prefix) for entry in page)
+    if version.revision and name not in version.indexes and has_records:
+        raise _incomplete(catalog, name)
+    return page
+
+
+async def _read(
+    catalog: Catalog, select: Callable[[Version], Arguments], deadline: Deadline, options: Arguments
+) -> tuple[Page[Any], Version]:
+    """Read a page, and the version of the catalog at its revision, usually in one round trip."""
+    kv, key = catalog.kv, catalog.key
+
+    def read_catalog() -> Awaitable[Page[bytes]]:  # unlike an entry, a page has its revision
+        return kv.list(start=key, end=key + "\0", type="bytes", timeout=deadline.left())
+
+    while True:
+        try:
+            selection = select((known := catalog.version) or Version())
+        except (IndexIncomplete, InvalidArgument):  # Only a fresh version may refuse a search.
+            selection = select(known := await catalog.read(deadline))
+        read = kv.list(**selection, **options, timeout=deadline.left())
+        page, found = await asyncio.gather(read, read_catalog(), return_exceptions=True)
+        if isinstance(found, BaseException):
+            raise page if isinstance(page, BaseException) else found
+        if isinstance(page, Page) and found.revision < page.revision:
+            found = await read_catalog()  # The calls have overtaken each other.
+        version = catalog.adopt(next(iter(found), None))
+        if version is not known and select(version) != selection:
+            continue
+        if isinstance(page, BaseException):
+            raise page
+        is_merged = page.revision == NO_REVISION  # With partitions, only a change can be seen.
+        if version.revision <= ((known or version).revision if is_merged else page.revision):
+            return page, version
+
+
+def _converted(index: Definition, name: str, bounds: Arguments) -> Arguments:
+    converted, kind = {}, next(iter(index.types), None)
+    for side, bound in bounds.items():
+        if side != "prefix" or isinstance(bound, tuple):
+            converted[side] = index.convert(bound, name)
+        elif isinstance(bound, str) and (kind in (None, "text", "date", "uuid") or not bound):
+            converted[side] = fold(bound) if index.ignore_case or kind == "uuid" else bound
+        else:
+            raise InvalidArgument(
+                f"a prefix must be a tuple, or text for an index of text: {index}"
+            )
+    return converted
+
+
+def _check_times(index: Definition, name: str, bound: Any, *, has_only_json: bool) -> None:
+    """Refuse to compare a time with text. All times sort before all text, whatever it says."""
+    for part, kind in zip(parts_of(bound), index.types, strict=False):
+        is_time = isinstance(part, datetime)
+        if (kind == "time" and part and not is_time) or (is_time and not kind and has_only_json):
+            raise _mismatch(name, is_time=is_time)
+
+
+def _check_result(name: str, bounds: Arguments, page: Page[Any]) -> None:
+    """Without a declared type, only the result can show that a time was compared with text."""
+    for bound in bounds.values() if page.entries else ():
+        is_time = isinstance(bound, datetime)
+        values = (entry.index_value or "" for entry in page)
+        if is_time and not any(one.startswith(TYPED) for one in values):
+            raise _mismatch(name, is_time=True)
+        if bound and isinstance(bound, str) and all(one.startswith(TYPED + "d") for one in values):
+            raise _mismatch(name, is_time=False)
+
+
+def _mismatch(name: str, *, is_time: bool) -> InvalidArgument:
+    way = "text, or add an index with type=datetime" if is_time else "a datetime"
+    has = "no times" if is_time else "times"
+    return InvalidArgument(f"the index {name!r} has {has}: search it with {way}")
+
+
+def _incomplete(catalog: Catalog, index: str, reason: str = "") -> IndexIncomplete:
+    name, advice = catalog.schema.name, reason or ": call reindex first"
+    message = f"the index {index!r} of {name!r} does not have all records{advice}"
+    return IndexIncomplete(message, collection=name, index=index)

@@ -1,0 +1,121 @@
+"""The types of index values, and a stored form that sorts like the values.
+
+`convert` reduces a value of a declared type to text, an integer or a time. `encode` leaves text
+unchanged, so that operators can read it. Everything else becomes NUL and `keys.ordered`.
+Other languages must get the same results (docs/patterns/protocol.md).
+"""
+
+import re
+from datetime import date, datetime
+from decimal import Decimal
+from enum import Enum
+from typing import Any, Final, TypeAlias
+from uuid import UUID
+
+from kvorum import keys
+from kvorum.errors import InvalidArgument
+
+Part: TypeAlias = keys.Part | date | UUID | float | Decimal | Enum
+IndexValue: TypeAlias = Part | tuple[Part, ...]
+"""A value by which a record is found."""
+
+TYPED: Final = "\0"
+TYPES: Final[dict[str, type]] = {
+    "text": str,
+    "boolean": bool,
+    "integer": int,
+    "time": datetime,
+    "date": date,
+    "uuid": UUID,
+    "float": float,
+    "decimal": Decimal,
+}
+"""The types by their names in the catalog. A subclass comes before its base class."""
+
+PLAIN: Final = (None, "text", "boolean", "integer", "date")
+"""The types that only check a value of JSON. They do not change its entry."""
+
+_TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)")
+_DECIMAL: Final = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", re.ASCII)
+_STABLE_CASE: Final = re.compile(r"[\0-\u1c88\u1c90-\ua7ca\uff21-\uff3a]+")
+"""Leaves out the ranges in which newer versions of Unicode have added capital letters."""
+_EXPONENT_BIAS: Final = 5000
+_COMPLEMENT: Final = str.maketrans("0123456789", "9876543210")
+
+
+def type_name(kind: object) -> str | None:
+    """The name of a class in the catalog, if it has one. An enum has the type of its values."""
+    if not isinstance(kind, type):
+        return None
+    if issubclass(kind, Enum):
+        names = {type_name(type(member.value)) for member in kind}
+        return names.pop() if len(names) == 1 else None
+    return next((name for name, base in TYPES.items() if issubclass(kind, base)), None)
+
+
+def fold(text: str) -> str:
+    """Remove differences of case. Unlike `str.casefold`, JavaScript can compute this too."""
+    lower = _STABLE_CASE.sub(lambda found: found[0].lower(), text)
+    return lower.replace("ς", "\N{GREEK SMALL LETTER SIGMA}").replace("ß", "ss")
+
+
+def convert(part: Any, kind: str | None, ignore_case: bool) -> Any:
+    """Accept an object or its JSON. Raise `ValueError` or `ArithmeticError` for another type."""
+    match kind, part:
+        case _, Enum():
+            part = convert(part.value, kind, ignore_case)
+        case None | "text", str():
+            part = fold(part) if ignore_case else part
+        case (None, _) | ("integer", int()) | ("boolean", int(0 | 1)) | ("time", datetime()):
+            pass
+        case "time", str() if _TIME.fullmatch(part):
+            part = datetime.fromisoformat(part)
+        case "date", str() | date() if str(date.fromisoformat(str(part))) == str(part):
+            part = str(part)
+        case "uuid", str() | UUID() if str(UUID(str(part))) == str(part).lower():
+            part = str(part).lower()
+        case "float", int() | float() if not isinstance(part, bool):
+            part = _ordered_number(Decimal(repr(float(part))))
+        case "decimal", int() | float() | str() | Decimal() if _DECIMAL.fullmatch(str(part)):
+            part = _ordered_number(Decimal(str(part)))
+        case _:
+            raise ValueError(kind)
+    return part
+
+
+def _ordered_number(number: Decimal) -> str:
+    """The sign, the exponent and the digits. The "~" sorts -1.2 after the longer -1.25."""
+    if not number:
+        return "1"
+    if not (number.is_finite() and -_EXPONENT_BIAS <= number.adjusted() < _EXPONENT_BIAS):
+        raise OverflowError
+    digits = "".join(map(str, number.as_tuple().digits)).rstrip("0")
+    size = f"{number.adjusted() + _EXPONENT_BIAS:04}{digits}"
+    return f"2{size}" if number > 0 else f"0{size.translate(_COMPLEMENT)}~"
+
+
+def parts_of(value: Any) -> tuple[Any, ...]:
+    return value if isinstance(value, tuple) else (value,)
+
+
+def encode(value: object, index: str) -> str:
+    """Return the stored form of a value. Raises `InvalidArgument`, which does not show it."""
+    if isinstance(value, str) and not value.startswith(TYPED):
+        return value
+    parts = parts_of(value)
+    try:
+        return TYPED + keys.ordered(*[int(one) if isinstance(one, bool) else one for one in parts])
+    except InvalidArgument:
+        raise InvalidArgument(
+            f"a value of the index {index!r} must be text, an integer of 64 bits, a time with a "
+            f"zone, a value of its declared type, or a tuple of them, not {kinds_of(parts)}"
+        ) from None
+
+
+def kinds_of(value: object) -> str:
+    """The types of a value, for an error message."""
+    names = (
+        type(part).__name__ + (" without a zone" if getattr(part, "tzinfo", "") is None else "")
+        for part in parts_of(value)
+    )
+    return ", ".join(names) or "an empty tuple"

@@ -1,0 +1,146 @@
+"""Catalogs that earlier releases have written, and their programs beside new declarations."""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from decimal import Decimal
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvorum
+from kvorum import KV, IndexIncomplete, UniqueViolation
+from kvorum.local_cluster.processes import free_ports
+from kvorum.patterns import Collection, Unique
+from tests.support import releases
+from tests.support.node.served import config_at, serving
+
+pytestmark = pytest.mark.slow
+
+BEFORE_DECLARATIONS = "bf17885"
+"""The release 0.6.0."""
+
+PROGRAM = """
+import json, sys, kvorum, pydantic
+from datetime import UTC, datetime
+from kvorum.patterns import Unique
+
+def day(n): return datetime(2030, 1, n, tzinfo=UTC)
+class Timed(pydantic.BaseModel):
+    v: datetime
+class Aliased(pydantic.BaseModel):
+    v: int = pydantic.Field(alias="V")
+class Computed(pydantic.BaseModel):
+    n: int
+    v = property(lambda self: self.n)
+own = kvorum.Codec("own", lambda value: json.dumps(value).encode(), json.loads)
+
+# The field, the type, the record for a number, and its index value.
+FORMS = {
+    "dict": ("v", None, lambda n: {"v": n}, int),
+    "searched": ("v", None, lambda n: {"v": n}, int),
+    "dotted": ("a.b", None, lambda n: {"a.b": n}, int),
+    "timed": ("v", Timed, lambda n: Timed(v=day(n)), day),
+    "untyped": ("v", None, lambda n: Timed(v=day(n)), day),
+    "aliased": ("v", Aliased, lambda n: Aliased(V=n), int),
+    "computed": ("v", Computed, lambda n: Computed(n=n), int),
+    "msgpack": ("v", "msgpack", lambda n: {"v": day(n)}, day),
+    "own": ("v", own, lambda n: {"v": n}, int),
+    "function": (lambda one: one["v"], None, lambda n: {"v": n}, int),
+}
+def app(name, form=None):
+    by, type, *_ = FORMS[form or name]
+    return Collection(kv, name, indexes={"i": Unique(by)}, type=type)
+"""
+
+WORKER = """
+from kvorum.patterns.collection import reindexing
+from kvorum.patterns.sync import Collection
+reindexing.PAGE_RECORDS = 1
+kv = kvorum.open_sync(sys.argv[1])
+for line in sys.stdin:
+    try:
+        exec(line)
+        print("ok", flush=True)
+    except Exception as error:
+        print(type(error).__name__, flush=True)
+"""
+
+
+@asynccontextmanager
+async def beside(commit: str, at: Path) -> AsyncIterator[tuple[KV, Callable[..., Awaitable[None]]]]:
+    """Yield a store, and a function that runs a line in the release and checks its outcome."""
+    python, pipe = releases.python_of(commit, at), asyncio.subprocess.PIPE
+    async with serving(config := config_at(at / "n1", *free_ports(1))):
+        target = f"kvorum://{config.listen}"
+        worker = await asyncio.create_subprocess_exec(
+            python, "-c", PROGRAM + WORKER, target, stdin=pipe, stdout=pipe
+        )
+
+        async def old(code: str, outcome: str = "ok") -> None:
+            worker.stdin.write(f"{code}\n".encode())
+            assert (await worker.stdout.readline()).decode().strip() == outcome, code
+
+        try:
+            async with kvorum.open(target) as kv:
+                yield kv, old
+        finally:
+            worker.stdin.close()
+            await worker.wait()
+
+
+@pytest.mark.parametrize("commit", [releases.BEFORE_CATALOGS, BEFORE_DECLARATIONS])
+async def test_each_released_catalog_works_without_reindex(tmp_path: Path, commit: str) -> None:
+    async with beside(commit, tmp_path) as (kv, old):
+        program: dict[str, Any] = {"kv": kv, "Collection": Collection}
+        exec(PROGRAM, program)
+        await old("app('searched').find('i')")
+        for name, (_, codec, record, value) in program["FORMS"].items():
+            app, make = program["app"](name), f"FORMS[{name!r}][2]"
+            await old(f"app({name!r}).put('1', {make}(1))")
+            assert (await app.get_by("i", value(1))).key == "1"
+            if name != "function":
+                await Collection(kv, name, type=codec).update("1", {})
+            await app.update("1", {})
+            await app.put("2", record(2))
+            with pytest.raises(UniqueViolation):
+                await app.put("3", record(1))
+            await old(f"app({name!r}).put('3', {make}(2))", "UniqueViolation")
+            await old(f"app({name!r}).put('3', {make}(3))")
+            assert [entry.key for entry in await app.find("i", start=value(2))] == ["2", "3"]
+            assert (await app.reindex()).changed == 0
+            if name != "dotted":  # The release can also use a new catalog.
+                await program["app"](f"new-{name}", name).put("1", record(1))
+                await old(f"app('new-{name}', {name!r}).put('2', {make}(1))", "UniqueViolation")
+
+        await old("for n in range(3): kv.put(f'building:{n}', {'v': n})")
+        await old("app('building', 'dict').reindex(progress=lambda _: 1 / 0)", "ZeroDivisionError")
+        await Collection(kv, "building").put("0", {"v": 7})
+        app = program["app"]("building", "dict")
+        with pytest.raises(IndexIncomplete):
+            await app.find("i")
+        await app.reindex()
+        assert [entry.key for entry in await app.find("i")] == ["1", "2", "0"]
+
+
+async def test_version_060_is_refused_by_new_declarations_and_keeps_them(tmp_path: Path) -> None:
+    indexes = {
+        "case": Unique("v", ignore_case=True),
+        "nested": Unique("a.b"),
+        "number": Unique("v", type=Decimal),
+        "function": Unique(lambda one: one["v"], ignore_case=True),
+    }
+    value = {"v": "1E2", "a": {"b": "1E2"}}
+    async with beside(BEFORE_DECLARATIONS, tmp_path) as (kv, old):
+        for name, index in indexes.items():
+            app = Collection[Any](kv, name, indexes={"i": index})
+            await app.create("1", value)
+            catalog = await kv.get(f"collection:{name}")
+            form = {"nested": "dotted", "function": "function"}.get(name, "dict")
+            for writer in (f"Collection(kv, {name!r})", f"app({name!r}, {form!r})"):
+                await old(f"{writer}.put('2', {value})", "IndexRequired")
+            await old(f"app({name!r}, {form!r}).find('i')", "IndexIncomplete")
+            await old(f"Collection(kv, {name!r}).reindex()")
+            assert (await kv.get(catalog.key)).value == catalog.value
+            assert await app.count("i", "1E2") == 1
