@@ -7,8 +7,8 @@ instead of the size of the state. Deleted records are no garbage while they are 
 
 from collections.abc import Callable
 from contextlib import suppress
-from random import Random
 from typing import Final
+from zlib import crc32
 
 from kvorum.errors import StorageError
 from kvorum.limits import KIB, MIB
@@ -51,8 +51,7 @@ def estimate_garbage(batch: Batch, get: Callable[[Family, bytes], bytes | None])
     for family in _FAMILIES:
         if keys := [key for deleted, key in batch.deletes if deleted is family]:
             rows = size = 0
-            random = Random(keys[0])  # noqa: S311 - the sample is no secret
-            for key in random.sample(keys, min(len(keys), _SAMPLE_ROWS)):
+            for key in sorted(keys, key=crc32)[:_SAMPLE_ROWS]:
                 if size < _SAMPLE_BYTES:
                     rows += 1
                     with suppress(StorageError):  # A damaged value must not prevent its deletion.
