@@ -45,6 +45,7 @@ BENCHMARKS = {
     },
     "steady-expiry --minutes 0.01 --interval 0.3 --ttl 0.1": {"expiry_lag_seconds", "disk_mib"},
     "mass-expiry --records 200 --ttl 0.5": {"phase", "seconds", "call", "p99_ms"},
+    "cold-reads --megabytes 4 --seconds 0.05": {"reads_per_get", "per_second", "load"},
     "stalls --scale 0.005": {"case", "longest_ms", "total_ms", "errors"},
 }
 
