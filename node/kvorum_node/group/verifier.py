@@ -234,7 +234,7 @@ class Verifier:
         verdict = Verdict(index=index, hash=finding.hash, corrupt=sorted(finding.corrupt))
         if finding.corrupt:
             await self._propose(Command(verdict=verdict), deadline)
-        elif finding.hash:
+        elif finding.hash and len(configuration.members) > 1:
             with suppress(KvorumError):  # Only `lag_seconds` depends on this verdict.
                 await self._propose(Command(verdict=verdict), deadline + ASK_SECONDS)
         right = next(
