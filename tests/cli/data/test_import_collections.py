@@ -1,6 +1,8 @@
 """`kvorum import` maintains the indexes that the catalog of a collection has."""
 
 import json
+from datetime import datetime
+from decimal import Decimal
 from pathlib import Path
 
 import pytest
@@ -50,6 +52,42 @@ def test_rows_of_a_table_get_their_entries_and_are_checked_first(place, file: st
     assert ids(users.find("city", "Rome")) == ["1", "2", "x"]
     with pytest.raises(UniqueViolation):
         users.put("y", {"mail": "bob"})
+
+
+def test_cells_get_the_declared_types(place, file: str) -> None:
+    types = {"n": int, "zip": str, "paid": bool, "kg": float, "sum": Decimal, "at": datetime}
+    orders = collection(place, {one: Unique(one, type=kind) for one, kind in types.items()})
+    orders.put("x", {"n": 7})
+
+    def load_rows(rows: str, *options: str):
+        Path(file).write_text(f"key;{';'.join(types)}\n{rows}\n")
+        return place("import", file, "--prefix", f"{NAME}:", *options)
+
+    for row, message in {
+        "1;007;;;;;": "in the store",
+        "1;1.000;;;;;": "line 2: the column 'n' has '1.000'",
+        "1;;;;;1.250;": "can separate thousands",
+        "1;;;;1,5;;": "the type float",
+        "1;;;;;;2030-01-31 09:00": "the type time",
+    }.items():
+        ran = load_rows(row)
+        assert (ran.status, message in ran.err, orders.get("1")) == (1, True, None), ran.err
+    values = [41, "10115", True, 1.5, "2.5", "2030-01-31T09:00:00+01:00"]
+    for options in ((), ("--typed",)):
+        ran = load_rows("1; 41.0;10115;TRUE;1.50;2.5;2030-01-31 09:00:00+01\n2;;;;;;", *options)
+        assert (ran.status, "warning" in ran.err) == (0, False), ran.err
+        assert orders.get_by("n", 41).value == dict(zip(types, values, strict=True))
+        assert orders.get("2").value == dict.fromkeys(types) | {"zip": ""}
+
+
+def test_columns_that_do_not_suit_their_index_get_a_warning(place, file: str) -> None:
+    collection(place, MAIL | CITY | {"age": Index("age")}, x="ann")
+    Path(file).write_text("key,Mail,city,age\n1,ann,Rome,41\n")
+    for options, warnings in ((("--check",), 2), ((), 2), (("--typed",), 1)):
+        ran = place("import", file, "--prefix", f"{NAME}:", *options)
+        assert (ran.status, ran.err.count("warning")) == (0, warnings)
+        assert "no row has a value for the field 'mail'" in ran.err
+        assert ("the numbers in 'age' are text" in ran.err) == (warnings == 2)
 
 
 def test_an_export_from_before_an_index_gets_its_entries(place, file: str) -> None:

@@ -11,6 +11,7 @@
     env_file.py      reads the variables of .env files
     other_stores.py  converts records of etcd, Consul, Cloudflare KV and Deno KV
     rows.py          converts rows of tables
+    columns.py       gives their cells the types that indexes declare
     lifetimes.py     finds the TTL of a record in a column or field
     destination.py   selects the partition of a record, and finds what the store would refuse
     collections.py   gives the records of collections their index entries

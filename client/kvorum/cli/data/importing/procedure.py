@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Final
 from kvorum.cli.common import console
 from kvorum.cli.data import bulk
 from kvorum.cli.data.importing.collections import Collections, indexes_in
+from kvorum.cli.data.importing.columns import indexed_fields
 from kvorum.cli.data.importing.destination import Destination, Taken
 from kvorum.cli.data.importing.reader import Reader
 from kvorum.cli.data.progress import RecordCounter
@@ -56,6 +57,7 @@ class Import:
             kv, allows_foreign=self.allows_foreign
         )
         self._stores = [Collections(store, self.trusts_indexes) for store in destination.stores]
+        self.reader.columns.fields_of = await indexed_fields(kv)
         may_be_endless = self.file_bytes is None and not self.is_check
         async with aclosing(bulk.read_ahead(self._read(), self.reader.source)) as rest:
             with bulk.holding() as held:
@@ -78,13 +80,18 @@ class Import:
                             self._refuse(str(one))
                     existing = await destination.count_existing(held)
                     summary = f"records: {held.count:,}, with a key that exists: {existing:,}"
-                    return [f"nothing was written; {summary}", *notes]
+                    return [
+                        f"nothing was written; {summary}",
+                        *notes,
+                        *self.reader.columns.warnings(),
+                    ]
                 writer = RecordWriter(self._stores, self.keeps_existing, self.retry_seconds)
                 for catalog in catalogs:
                     await self._adopt(catalog, is_late=False)
                 await self._free_values(writer, owners)
                 await bulk.write_chunks(writer, self._all(held, rest), self.in_flight, self._report)
         notes += (note for store in self._stores for note in store.notes)
+        notes += self.reader.columns.warnings()
         return [f"keys that exist, and were kept: {self.kept:,}", *notes] if self.kept else notes
 
     def _read(self) -> Iterator[Record]:

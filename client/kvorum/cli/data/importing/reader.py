@@ -13,6 +13,7 @@ from kvorum._calls import operations
 from kvorum.cli.common.text import TextInput, detect_encoding
 from kvorum.cli.data.importing import containers, env_file, formats, rows, unsupported
 from kvorum.cli.data.importing import other_stores as foreign
+from kvorum.cli.data.importing.columns import Columns
 from kvorum.cli.data.importing.formats import Format, Guess
 from kvorum.cli.data.importing.json_values import PIECE_CHARACTERS, Item, read_items
 from kvorum.cli.data.importing.lifetimes import Lifetimes
@@ -84,6 +85,7 @@ class Reader:
         """Other things that the user may not expect, and how often they occurred."""
         self.is_array = False
         """Whether the file is a JSON array. Unlike lines, an array has a visible end."""
+        self.columns = Columns(options.prefix)
         self._options = options
         self._lists = containers.ListUnpacker(options.format, options.key, self.notes)
         self._lifetimes = Lifetimes(options.ttl_field, options.expiry_field, self.notes)
@@ -137,7 +139,11 @@ class Reader:
             key = options.key or "key"
             table = Table(text, key, options.columns, options.skip_lines, self.notes)
             self._lifetimes.separator, self._lifetimes.has_rows = table.separator, True
-            return iter(table), partial(rows.parse_row, key_column=key, values=options.values)
+            is_typed = options.values is ValueEncoding.TYPED
+            self.columns.may_have_thousands = table.separator == ";" and not is_typed
+            return iter(table), partial(
+                rows.parse_row, key_column=key, values=options.values, columns=self.columns
+            )
         if self.format is Format.ENV:
             return env_file.read_variables(text, self.notes), partial(
                 rows.parse_variable, values=options.values

@@ -8,6 +8,7 @@ import re
 from typing import Any, Final
 
 from kvorum.cli.common import infer_value
+from kvorum.cli.data.importing.columns import Columns
 from kvorum.cli.data.importing.other_stores import ValueEncoding
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines.fields import check_object, kind_of, read_ttl
@@ -18,7 +19,9 @@ _SHORTENED: Final = re.compile(r"\d([.,]\d+)?E\+\d\d+")
 """Spreadsheets shorten long numbers in this way. Different keys can then become equal."""
 
 
-def parse_row(row: dict[str, str], key_column: str, values: ValueEncoding) -> Record:
+def parse_row(
+    row: dict[str, str], key_column: str, values: ValueEncoding, columns: Columns
+) -> Record:
     """Convert a row of a CSV file, in which all values are text."""
     cells = {name.casefold(): (name, cell) for name, cell in row.items()}
     _, key = cells.pop(key_column.casefold(), ("", ""))
@@ -32,7 +35,9 @@ def parse_row(row: dict[str, str], key_column: str, values: ValueEncoding) -> Re
         _, ttl = cells.get("ttl", ("", ""))
         return Record(key, values.encode(cells["value"][1], key), read_ttl({"ttl": ttl.strip()}))
     read = infer_value.read_typed if values is ValueEncoding.TYPED else str
-    return Record(key, infer_value.encode({name: read(cell) for name, cell in cells.values()}, key))
+    stored = {name: read(cell) for name, cell in cells.values()}
+    columns.convert(key, row, stored)
+    return Record(key, infer_value.encode(stored, key))
 
 
 def parse_variable(variable: dict[str, str], values: ValueEncoding) -> Record:
