@@ -9,6 +9,8 @@ export { Collection, type Index, type IndexRange, type IndexValue } from "./patt
 export { Counter } from "./patterns/counter.js";
 export { Expiring } from "./patterns/expiring.js";
 export { deleteFlag, evaluate, type Flag, readFlag, setFlag } from "./patterns/flags.js";
+export type { FieldIndex } from "./patterns/index-definitions.js";
+export type { IndexType } from "./patterns/index-types.js";
 export { page } from "./patterns/pagination.js";
 export { RateLimiter } from "./patterns/rate-limiter.js";
 export { SessionStore } from "./patterns/sessions.js";

@@ -1,7 +1,9 @@
 """examples/typescript and Python maintain the same indexes of collections."""
 
 import asyncio
+import json
 from datetime import datetime
+from decimal import Decimal
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -18,6 +20,7 @@ from kvorum.patterns import (
     batch_put,
 )
 from tests.support.node.secured import SecuredNode
+from tests.support.sources import ROOT
 from tests.support.typescript import (
     USERS,
     Thrown,
@@ -27,6 +30,81 @@ from tests.support.typescript import (
 )
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+async def test_the_shared_vectors(example: Path, node: SecuredNode) -> None:
+    vectors = json.loads((ROOT / "tests/patterns/collection/index_vectors.json").read_bytes())
+    async with both(example, node) as (kv, ts):
+        for vector in vectors:
+            await kv.put("collection:v", {"indexes": {"i": vector["index"] | {"complete": True}}})
+            for case in vector["cases"]:
+                put = f"{collection('v')}.put('1', record).catch(String)"
+                entries, outcome = None, await ts(put, record=case["record"])
+                if "beyond 2^53" in str(outcome):  # TypeScript stores no such numbers at all.
+                    continue
+                if outcome is True:
+                    [stored] = await kv.list("v:")
+                    entries = sorted(one.value for one in stored.index_entries)
+                assert entries == (case["entries"] and sorted(case["entries"])), case
+
+
+async def test_declarations_give_the_catalog_and_the_results_of_python(
+    example: Path, node: SecuredNode
+) -> None:
+    indexes = {
+        "mail": Unique("profile.mail", ignore_case=True),
+        "sum": Index("sum", type=Decimal),
+        "at": Index(("n", "at"), type=(int, datetime)),
+    }
+    declared = {
+        "mail": {"fields": ["profile.mail"], "unique": True, "ignoreCase": True},
+        "sum": {"fields": ["sum"], "types": ["decimal"]},
+        "at": {"fields": ["n", "at"], "types": ["integer", "time"]},
+    }
+    async with both(example, node) as (kv, ts):
+        await ts("void (globalThis.a = await Collection.open(kv, 'a', all))", all=declared)
+        await ts("a.put('1', {profile: {mail: 'Ann'}, sum: 10, n: 1, at: '2030-01-02T09:00:00Z'})")
+        for name in "ab":
+            await Collection(kv, name, indexes=indexes).put("2", {"sum": "9.50"})
+        theirs, ours = await kv.list("collection:")
+        assert theirs.value == ours.value
+        assert [one async for one in Collection(kv, "a", indexes=indexes).verify()] == []
+        for search, ids in {
+            "'mail', 'ANN'": ["1"],
+            "'mail', {prefix: 'AN'}": ["1"],
+            "'sum', {start: 0}": ["2", "1"],
+            "'sum', 9.5": ["2"],
+            "'at', {start: [1, new Date(0)]}": ["1"],
+        }.items():
+            assert [one["id"] for one in (await ts(f"a.find({search})"))["entries"]] == ids
+        other = "(await Collection.open(kv, 'a', {sum: {fields: ['sum'], types: ['text']}}))"
+        for code, message in {
+            f"{other}.put('3', {{profile: {{mail: 'aNN'}}}})": "UNIQUE_VIOLATION",
+            f"{other}.find('sum', '1')": "catalog has .*decimal.* declares .*text.*another name",
+            "a.find('at', {prefix: ['1']})": "not of the type integer",
+            "Collection.open(kv, 'c', {x: {fields: ['x'], type: 'time'}})": "unknown option",
+            "Collection.open(kv, 'c', {x: {fields: ['x'], types: ['int']}})": "unknown type",
+        }.items():
+            with pytest.raises(Thrown, match=message):
+                await ts(code)
+
+
+async def test_only_an_index_that_was_complete_stops_a_program_without_it(
+    example: Path, node: SecuredNode
+) -> None:
+    put = f"{collection('a')}.put('bob', {{n: 1}})"
+    async with both(example, node) as (kv, ts):
+        await Collection(kv, "a", indexes={"n": Unique("n")}).put("ann", {"n": 1})
+        for fields, message in ((["n"], "UNIQUE_VIOLATION"), (None, "needs the index")):
+            index = {"unique": True, "fields": fields}
+            run = {"reindexing": {"indexes": {"n": index}}}
+            await kv.put("collection:a", {"indexes": {"n": index | {"was_complete": True}}} | run)
+            with pytest.raises(Thrown, match=message):
+                await ts(put)
+            await kv.put("collection:a", {"indexes": {"n": index}} | run)
+            assert await ts(put)
+            [catalog] = await kv.list("collection:")
+            assert catalog.value == {"indexes": {}, "reindexing": None}
 
 
 async def test_an_update_keeps_a_time_in_its_index(example: Path, node: SecuredNode) -> None:
@@ -104,6 +182,7 @@ async def test_writers_without_an_index_keep_the_one_that_typescript_has_created
     record, owner = {"code": stored}, collection("key", code=value)
     async with both(example, node) as (kv, ts):
         await ts(f"{owner}.put('ann', one)", one=record)
+        assert (await kv.list("collection:")).entries[0].version == 1
         # The second catalog is that of 0.5.0, which does not say how the field is read.
         old = {"indexes": {"code": {"unique": True, "fields": ["code"], "complete": True}}}
         for _ in range(2):
@@ -115,6 +194,15 @@ async def test_writers_without_an_index_keep_the_one_that_typescript_has_created
                 await ts(f"{owner}.put('bob', one)", one=record)
             assert len((await ts(f"{owner}.find('code', {value})", one=record))["entries"]) == 1
             await kv.put("collection:key", old)
+
+
+async def test_a_date_keeps_the_microseconds_of_its_field(example: Path, node: SecuredNode) -> None:
+    at = "2030-01-02T09:00:00.000001Z"
+    async with both(example, node) as (kv, ts):
+        await ts(f"{collection('a', at='new Date(one.at)')}.put('ann', {{at}})", at=at)
+        ours = Collection(kv, "a", indexes={"at": Unique("at")}, type=Ticket)
+        with pytest.raises(UniqueViolation):
+            await ours.put("bob", Ticket.model_validate({"at": at}))
 
 
 async def test_find_selects_what_python_selects(example: Path, node: SecuredNode) -> None:

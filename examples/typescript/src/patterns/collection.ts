@@ -1,6 +1,7 @@
 // Records with secondary indexes. Each write and search checks the version of the catalog.
 import { isDeepStrictEqual } from "node:util";
 import type { Kvorum } from "../client.js";
+import { KvorumError } from "../connection.js";
 import {
   below,
   escapePart,
@@ -15,17 +16,17 @@ import {
 } from "../encoding.js";
 import type { IndexEntry } from "../generated/kvorumpb/v1/command.js";
 import { typeOf } from "../json.js";
-import { Catalog, CatalogChanged, catalogKey, distinct, type Index } from "./catalog.js";
+import { Catalog, CatalogChanged, catalogKey } from "./catalog.js";
+import type { FieldIndex, Index, Indexes } from "./index-definitions.js";
 import {
   checkComparable,
+  distinct,
   type IndexRange,
-  indexRange,
   type IndexValue,
   indexValue,
-  isAboutTime,
 } from "./index-values.js";
 
-export { type Index, type IndexRange, type IndexValue, indexValue };
+export { type FieldIndex, type Index, type IndexRange, type IndexValue, indexValue };
 
 /** Matches a time in an index value, whether it was a Date or text. */
 const TIME = /\d{4}-?\d\d-?\d\dT\d\d/;
@@ -39,13 +40,13 @@ export class Collection<T> {
   private constructor(
     private readonly kv: Kvorum,
     private readonly name: string,
-    private readonly indexes: Record<string, Index<T>>,
+    private readonly indexes: Indexes<T>,
     /** The version that was read last. */
     private catalog: Catalog<T>,
   ) {}
 
   /** Writes also maintain the indexes on fields that other programs have added to the catalog. */
-  static async open<T>(kv: Kvorum, name: string, indexes: Record<string, Index<T>>) {
+  static async open<T>(kv: Kvorum, name: string, indexes: Indexes<T>) {
     kv.checkPattern(name);
     return new Collection(kv, name, indexes, await Catalog.read(kv, name, indexes));
   }
@@ -61,20 +62,24 @@ export class Collection<T> {
     if (typeOf(revision) === "Object") throw new TypeError("the options follow the revision");
     for (let catalog = this.catalog, isFresh = false; ; isFresh = true) {
       if (isFresh) catalog = this.catalog = await Catalog.read(this.kv, this.name, this.indexes);
-      const indexEntries = await this.entries(catalog, key, record, value).catch((error) => {
+      try {
+        const indexEntries = await this.entries(catalog, key, record, value);
+        const checks = [{ key: catalogKey(this.name), revision: catalog.revision }];
+        if (revision !== undefined) checks.push({ key, revision });
+        const { succeeded, failedCheck } = await this.kv
+          .txn({ checks, operations: [{ put: { key, value, indexEntries, ...ttl } }] })
+          .catch(async (error) => {
+            if (error instanceof KvorumError && error.reason === "UNIQUE_VIOLATION") {
+              await catalog.removeIfNew(error.metadata.index.slice(this.name.length + 1));
+            }
+            throw error;
+          });
+        if (succeeded || failedCheck) return succeeded;
+      } catch (error) {
         // A write is refused only because of a version that it has read itself.
-        if (error instanceof CatalogChanged || (error instanceof TypeError && !isFresh)) return;
-        throw error;
-      });
-      if (!indexEntries) continue;
-      const { succeeded, failedCheck } = await this.kv.txn({
-        checks: [
-          { key: catalogKey(this.name), revision: catalog.revision },
-          ...(revision === undefined ? [] : [{ key, revision }]),
-        ],
-        operations: [{ put: { key, value, indexEntries, ...ttl } }],
-      });
-      if (succeeded || failedCheck) return succeeded;
+        const isStale = error instanceof CatalogChanged || (error instanceof TypeError && !isFresh);
+        if (!isStale) throw error;
+      }
     }
   }
 
@@ -102,16 +107,13 @@ export class Collection<T> {
     const page = given
       ? paging({ ...given, ...pagingOf(options) }, "start", "end", "prefix")
       : paging(pagingOf(options));
-    const index = `${this.name}:${name}`;
-    const range = given && indexRange(given);
-    const value = given ? undefined : indexValue(wanted as IndexValue);
-    const times = (range ? [range.start, range.end] : [value!]).filter(isAboutTime);
-    const [found, sample] = await Promise.all([
-      this.search(name, () => this.kv.list({ index: { index, value, range }, ...page })),
-      times.length ? this.kv.list({ index: { index }, pageSize: 1 }) : undefined,
-    ]);
-    const stored = sample?.records[0]?.indexEntries.find((one) => one.index === index);
-    if (stored) for (const bound of times) checkComparable(name, bound, stored.value);
+    const [found, { index, range }] = await this.search(name, wanted, page);
+    // Without a declared type, only the result can show that a time was compared with text.
+    if (range && !page.pageToken) {
+      const entries = found.records.flatMap((record) => record.indexEntries);
+      const values = entries.filter((one) => one.index === index).map((one) => one.value);
+      for (const bound of [range.start, range.end]) checkComparable(name, bound, values);
+    }
     return { entries: found.records.map((one) => this.entry(one)), cursor: found.nextPageToken };
   }
 
@@ -129,15 +131,25 @@ export class Collection<T> {
   }
 
   /** Reads a page and the catalog at the same time. Throws if the page may lack a record. */
-  private async search<Page extends { revision: bigint }>(
-    index: string,
-    read: () => Promise<Page>,
+  private async search(
+    name: string,
+    wanted: IndexValue | IndexRange,
+    options: ReturnType<typeof paging>,
   ) {
     const start = catalogKey(this.name);
     const range = { start, end: Buffer.concat([start, utf8("\0")]) };
     for (;;) {
+      let index;
+      try {
+        index = this.catalog.select(name, wanted);
+      } catch {
+        // A search is refused only because of a version that it has read itself.
+        this.catalog = await Catalog.read(this.kv, this.name, this.indexes);
+        index = this.catalog.select(name, wanted);
+      }
       const known = this.catalog.revision;
-      let [page, listed] = await Promise.all([read(), this.kv.list({ range })]);
+      const read = this.kv.list({ index, ...options });
+      let [page, listed] = await Promise.all([read, this.kv.list({ range })]);
       if (listed.revision < page.revision) listed = await this.kv.list({ range });
       const [record] = listed.records;
       if (record?.revision !== this.catalog.revision) {
@@ -148,41 +160,43 @@ export class Collection<T> {
       // A page that was merged from partitions has the revision -1.
       const { revision } = this.catalog;
       if (page.revision < 0 ? revision !== known : revision > page.revision) continue;
-      if (this.catalog.canSearch(index)) return page;
-      throw new Error(`the index "${index}" needs Python's reindex, or the catalog's definition`);
+      const isCurrent = isDeepStrictEqual(index, this.catalog.select(name, wanted));
+      if (isCurrent) return [page, index] as const;
     }
   }
 
   private async entries(catalog: Catalog<T>, key: Buffer, record: T, value: Buffer) {
-    const [readBack, functions] = [fromJson<T>(value), catalog.functions()];
+    const readBack = fromJson<T>(value);
     for (const { values } of Object.values(this.indexes)) {
-      if (!isDeepStrictEqual(distinct(values(record)), distinct(values(readBack)))) {
+      const [given, stored] = [record, readBack].map((one) => values?.(one) ?? []);
+      if (isDeepStrictEqual(given, stored)) continue;
+      if (!isDeepStrictEqual(distinct(given), distinct(stored))) {
         throw new TypeError(
           `an index of "${this.name}" uses a getter or a field that is not stored`,
         );
       }
     }
     const entries = await catalog.entries(readBack);
-    if (this.timesIn(entries, functions).length) await this.checkTimes(key, functions);
+    if (this.timesIn(entries, catalog).length) await this.checkTimes(key, catalog);
     return entries;
   }
 
-  /** Returns the entries in these indexes that have a time. */
-  private timesIn(entries: IndexEntry[], indexes: string[]) {
+  /** Returns the entries with a time that functions compute. */
+  private timesIn(entries: IndexEntry[], catalog: Catalog<T>) {
     return entries
       .map(({ index, value }) => ({ index: index.slice(this.name.length + 1), value }))
-      .filter(({ index, value }) => indexes.includes(index) && TIME.test(`${value}`));
+      .filter(({ index, value }) => catalog.hasFunction(index) && TIME.test(`${value}`));
   }
 
   /**
    * Throws if the writer of the stored record has indexed its times differently. The catalog cannot
    * describe a function, and replacing such an entry would free a unique value.
    */
-  private async checkTimes(key: Buffer, functions: string[]): Promise<void> {
+  private async checkTimes(key: Buffer, catalog: Catalog<T>): Promise<void> {
     const stored = await this.kv.get(key);
     if (!stored) return;
-    for (const { index, value } of this.timesIn(stored.indexEntries, functions)) {
-      const derived = distinct(this.indexes[index].values(fromJson(stored.value)));
+    for (const { index, value } of this.timesIn(stored.indexEntries, catalog)) {
+      const derived = catalog.computed(index, fromJson(stored.value));
       if (!derived.some((one) => one.equals(value))) {
         throw new TypeError(
           `${key} would lose its time in the index "${index}": all programs must index it either ` +

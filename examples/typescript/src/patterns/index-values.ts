@@ -1,7 +1,7 @@
 // The values of index entries, whose bytes have the order of the values.
 import { prefixRange, utf8 } from "../encoding.js";
 
-type Part = string | number | bigint | boolean | Date;
+export type Part = string | number | bigint | boolean | Date;
 /** An array stands for a tuple of Python. */
 export type IndexValue = Part | Part[];
 /** From `start` (included) to `end` (excluded), or the beginning of a text or of a tuple. */
@@ -31,6 +31,12 @@ export class StoredTime extends Date {
 export function indexValue(value: IndexValue): Buffer {
   if (typeof value === "string" && !value.startsWith("\0")) return utf8(value);
   return utf8("\0" + [value].flat().map(ordered).join(""));
+}
+
+/** Returns the stored form of each value once. */
+export function distinct(values: (IndexValue | null | undefined)[]): Buffer[] {
+  const all = values.flatMap((value) => (value == null ? [] : [indexValue(value)]));
+  return [...new Map(all.map((value) => [value.toString("hex"), value])).values()];
 }
 
 function ordered(part: Part): string {
@@ -66,13 +72,11 @@ function partsOf(value: Buffer): string[] {
   return value[0] === 0 ? (`${value}`.match(PART) ?? []) : [`s${value}`];
 }
 
-export const isAboutTime = (value: Buffer) => partsOf(value).some((part) => ABOUT_TIME.test(part));
-
 /** Refuses to compare a time with text. All times sort before all text, whatever it says. */
-export function checkComparable(index: string, bound: Buffer, sample: Buffer): void {
-  const stored = partsOf(sample);
+export function checkComparable(index: string, bound: Buffer, found: Buffer[]): void {
   for (const [i, given] of partsOf(bound).entries()) {
-    if (ABOUT_TIME.test(given) && ABOUT_TIME.test(stored[i]) && given[0] !== stored[i][0]) {
+    const isOther = (part: string) => ABOUT_TIME.test(part) && part[0] !== given[0];
+    if (ABOUT_TIME.test(given) && found.length && found.every((one) => isOther(partsOf(one)[i]))) {
       const [has, wanted] = given[0] === "s" ? ["times", "a Date"] : ["text", "text"];
       throw new TypeError(`the index "${index}" has ${has}: search it with ${wanted}`);
     }
