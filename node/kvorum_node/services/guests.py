@@ -54,7 +54,7 @@ class GuestServer:
         ]
         prepare_poller()
         server = uninstrumented.server(handlers=handlers, options=SERVER_OPTIONS)
-        forks.add_channel(server)
+        forks.add_channel(server, connect_seconds=0)
         server.add_insecure_port(f"unix:{path}")
         await server.start()
         return cls(server)
