@@ -302,16 +302,18 @@ def _encode_index_entry(entry: object, key: Key) -> pb.IndexEntry:
     if not isinstance(entry, IndexEntry):
         raise InvalidArgument(f"an index of {key!r} is {entry!r}, not an IndexEntry")
     name = _encode_index_name(entry.index, key)
-    what = f"the size of the name of the index {entry.index[:32]!r}"
-    _check_limit(what, "MAX_INDEX_NAME_BYTES", limits.MAX_INDEX_NAME_BYTES, len(name))
+    if len(name) > limits.MAX_INDEX_NAME_BYTES:  # Building the message takes time.
+        what = f"the size of the name of the index {entry.index[:32]!r}"
+        _check_limit(what, "MAX_INDEX_NAME_BYTES", limits.MAX_INDEX_NAME_BYTES, len(name))
     if not isinstance(entry.value, str | bytes):
         raise InvalidArgument(
             f"a value for the index {entry.index!r} must be str or bytes, not "
             f"{entry.value.__class__.__name__}: use keys.ordered for numbers and times"
         )
     value = encode_bound(entry.value)
-    what = f"the size of a value for the index {entry.index!r}"
-    _check_limit(what, "MAX_INDEX_VALUE_BYTES", limits.MAX_INDEX_VALUE_BYTES, len(value))
+    if len(value) > limits.MAX_INDEX_VALUE_BYTES:
+        what = f"the size of a value for the index {entry.index!r}"
+        _check_limit(what, "MAX_INDEX_VALUE_BYTES", limits.MAX_INDEX_VALUE_BYTES, len(value))
     return pb.IndexEntry(index=entry.index, value=value, unique=bool(entry.unique))
 
 

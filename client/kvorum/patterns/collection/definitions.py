@@ -133,6 +133,8 @@ class Definition:
 
     def convert(self, value: Any, name: str) -> Any:
         """Apply the types and `ignore_case` to a value, or to the first parts of one."""
+        if not (self.ignore_case or any(self.types)):
+            return value
         try:
             if not isinstance(value, tuple):
                 return convert(value, self.types[0] if self.types else None, self.ignore_case)

@@ -65,9 +65,9 @@ class Index:
 
     def values(self, value: Any) -> Iterator[IndexValue]:
         """The values by which a record with this value is found."""
-        if callable(self.by):
-            return iter(values_of([self.by(value)]))
-        return iter(values_of([field_of(value, name) for name in parts_of(self.by)]))
+        if isinstance(by := self.by, tuple):
+            return iter(values_of([field_of(value, name) for name in by]))
+        return iter(values_of([field_of(value, by) if isinstance(by, str) else by(value)]))
 
 
 class Unique(Index):

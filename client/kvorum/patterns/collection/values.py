@@ -35,6 +35,7 @@ TYPES: Final[dict[str, type]] = {
 PLAIN: Final = (None, "text", "boolean", "integer", "date")
 """The types that only check a value of JSON. They do not change its entry."""
 
+_UNCHANGED: Final = frozenset((("text", str), ("integer", int), ("time", datetime)))
 _TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)")
 _DECIMAL: Final = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", re.ASCII)
 _STABLE_CASE: Final = re.compile(r"[\0-\u1c88\u1c90-\ua7ca\uff21-\uff3a]+")
@@ -61,6 +62,8 @@ def fold(text: str) -> str:
 
 def convert(part: Any, kind: str | None, ignore_case: bool) -> Any:
     """Accept an object or its JSON. Raise `ValueError` or `ArithmeticError` for another type."""
+    if not ignore_case and (kind, type(part)) in _UNCHANGED:  # saves time for most values
+        return part
     match kind, part:
         case _, Enum():
             part = convert(part.value, kind, ignore_case)
