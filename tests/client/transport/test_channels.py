@@ -62,7 +62,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
 async def test_the_pauses_and_timeouts_grow_with_the_failure(
     channels: Channels, address: str, clock: SimpleNamespace
 ) -> None:
-    for clock.now in (0, 0.05, 0.25, 3, 3.25, 3.5, 600, 600.75, 601):
+    for clock.now in (0, 0.05, 0.25, 3, 3.25, 3.5, 600, 600.75, 601, 621.25):
         assert await ask(channels.to(address)) is grpc.StatusCode.UNAVAILABLE
         channels.forget(address)
     assert clock.attempts == {0: 3, 0.25: 3.25, 3: 6, 3.5: 6.5, 600: 20, 601: 20}

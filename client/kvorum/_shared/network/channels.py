@@ -30,6 +30,8 @@ MAX_CONNECT_SECONDS: Final = 20.0
 
 MIN_REDIAL_SECONDS: Final = 0.1
 MAX_REDIAL_SECONDS: Final = 1.0
+REDIAL_GRACE_SECONDS: Final = 0.5
+"""How long a channel is kept after the timeout of its attempt."""
 
 RENEW_SECONDS: Final = 1.0
 """How often a connection that may lead to the wrong node is replaced."""
@@ -161,6 +163,7 @@ def redial_seconds(failing_seconds: float) -> float:
 class _Attempt:
     channel: grpc.aio.Channel
     began_at: float
+    deadline: float
     failing_since: float | None
     """When the first of the attempts without success began. None after a success."""
 
@@ -196,7 +199,10 @@ class Channels:
         if last is None:
             return self._dial(address, now, failing_since=now)
         since = now if last.failing_since is None else last.failing_since
-        if now >= last.began_at + redial_seconds(now - since):
+        # After a timeout, gRPC dials again at once. If that connection were never used, a load
+        # balancer that takes turns could send all other attempts to the same frozen node.
+        is_redialling = last.deadline <= now < last.deadline + REDIAL_GRACE_SECONDS
+        if not is_redialling and now >= last.began_at + redial_seconds(now - since):
             state = last.channel.get_state()
             if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
                 return self._dial(address, now, failing_since=since)
@@ -238,5 +244,5 @@ class Channels:
         channel = connect(
             address, self._security, for_uploads=self._for_uploads, attempt_seconds=seconds
         )
-        self._attempts[address] = _Attempt(channel, now, failing_since)
+        self._attempts[address] = _Attempt(channel, now, now + seconds, failing_since)
         return channel

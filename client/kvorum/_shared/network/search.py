@@ -38,7 +38,8 @@ async def survey_nodes(
         elif address not in members:
             # A load balancer may send the next call to another node.
             cluster.routes[address] = Route(address, outcome.name)
-        if survey.leader is None and address not in members:
+        was_connected = not isinstance(outcome, NoNodeReachable)
+        if survey.leader is None and address not in members and was_connected:
             # A new connection may reach a node that is not cut off from the leader.
             channels.forget(address)
     return survey

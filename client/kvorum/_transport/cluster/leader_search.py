@@ -331,6 +331,8 @@ class LeaderSearch:
         try:
             cause = await session.run()
             if not session.is_open and not node.member:
+                if cause is not None and not is_refusal(cause):
+                    self._channels.doubt(node.address)  # Later, it may have a new connection.
                 # Only the first failure is diagnosed, because the reason probably stays the same
                 # until the node is reachable.
                 if not (node.failed or is_refusal(cause)):
@@ -364,8 +366,6 @@ class LeaderSearch:
         elif not (node.failed or node.member):
             logger.warning("cannot reach %s%s", node.address, because(cause))
         node.note_failure(cause, was_open=session.is_open)
-        if not (session.is_open or node.member):
-            self._channels.doubt(node.address)
         for pending in (*session.calls.in_flight.values(), *session.calls.unsent()):
             pending.breaks += 1
 
