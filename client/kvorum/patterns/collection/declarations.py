@@ -10,6 +10,7 @@ from typing import Annotated, Any, Literal, NamedTuple, get_args, get_origin, ge
 from uuid import UUID
 
 from kvorum.codecs import JSON
+from kvorum.errors import InvalidArgument
 from kvorum.patterns.collection.definitions import Definition, Source
 from kvorum.patterns.collection.indexes import Index, field_of
 from kvorum.patterns.collection.values import PLAIN, type_name
@@ -68,10 +69,13 @@ def _field(model: Any, path: str) -> _Field:
         return _Field(None) if is_tuple else field
     inner, *others = (_field(one, rest) for one in classes)
     is_known = field.key and inner.key and all(one.key == inner.key for one in others)
+    default, is_factory = None, field.default in classes
+    with suppress(InvalidArgument):  # for the marker of a required field
+        default = inner.default if is_factory else field_of({name: field.default}, path)
     return _Field(
         f"{field.key}.{inner.key}" if is_known else None,
         inner.annotation if all(one.annotation == inner.annotation for one in others) else Any,
-        inner.default if field.default in classes else field_of({name: field.default}, path),
+        default,
         field.has_serializer or inner.has_serializer,
         (inner.default, *inner.inner_defaults),
     )
@@ -91,13 +95,12 @@ def _member(model: Any, name: str) -> _Field:
             or any({name, "*"} & {*one.info.fields} for one in methods.field_serializers.values())
             or "Serializer(" in repr((info.annotation, info.metadata)),
         )
-    if name in getattr(model, "__struct_fields__", ()):
-        from msgspec import NODEFAULT, structs  # noqa: PLC0415 - an optional library
-
-        [one] = (one for one in structs.fields(model) if one.name == name)
-        given = (None if it is NODEFAULT else it for it in (one.default, one.default_factory))
-        key = None if model.__struct_config__.array_like else one.encode_name
-        return _Field(key, one.type, _default(one.type, *given))
+    if name in (names := getattr(model, "__struct_fields__", ())):
+        key = model.__struct_encode_fields__[names.index(name)]
+        default = dict(zip(names[::-1], model.__struct_defaults__[::-1], strict=False)).get(name)
+        kind = get_type_hints(model).get(name)
+        default = _default(kind, default, getattr(default, "factory", None))
+        return _Field(None if model.__struct_config__.array_like else key, kind, default)
     if is_dataclass(model) and name in model.__dataclass_fields__:
         with suppress(NameError):
             return _Field(name, get_type_hints(model)[name])
