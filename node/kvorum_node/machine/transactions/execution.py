@@ -326,6 +326,6 @@ def _without_new_fields(result: TransactionResult) -> TransactionResult:
     for operation in kept.results[:]:
         if operation.add.has_ttl:
             operation.add.has_ttl = False
-        for state in operation.rate_limit.states if operation.HasField("rate_limit") else ():
+        for state in operation.rate_limit.states[:] if operation.HasField("rate_limit") else ():
             state.ClearField("more_after_ms")
     return kept

@@ -84,7 +84,7 @@ def operate(  # noqa: PLR0912 - one case per kind
         case "touch":
             result.MergeFromString(_touch(operation.touch, view))
         case "rate_limit":
-            result.results.add().rate_limit.CopyFrom(_rate_limit(operation.rate_limit, view))
+            _rate_limit(operation.rate_limit, view, result.results.add().rate_limit)
         case "grant_lease":
             leases.grant(operation.grant_lease, view, result.results.add().grant_lease)
         case "renew_lease":
@@ -271,26 +271,28 @@ def _touch(touch: TouchOperation, view: TransactionView) -> bytes:
     return _TOUCHED
 
 
-def _rate_limit(request: RateLimitOperation, view: TransactionView) -> RateLimitResult:
+def _rate_limit(request: RateLimitOperation, view: TransactionView, result: RateLimitResult) -> None:
     """Take from all limits, or from none if one of them denies the request."""
     view.has_unstored_fields = True
     taken: list[Taken] = []
     changed: dict[bytes, Taken] = {}
-    for limit in request.limits:
+    allowed = True
+    for limit in request.limits[:]:
         key = limit.key
         state = changed[key].state if key in changed else view.limit(key)
         if not view.count_reads(len(state) // limits.RATE_LIMIT_LOOK_BYTES):
             raise too_many_records()
         outcome = take(limit, state, view.log_time_ms)
         taken.append(outcome)
+        allowed &= outcome.result.allowed
         if outcome.changes:
             changed[key] = outcome
-    allowed = all(outcome.result.allowed for outcome in taken)
     if allowed:
         for key, outcome in changed.items():
             view.store_limit(key, outcome.state, outcome.expire_time_ms)
-    states = [outcome.result if allowed else outcome.untaken() for outcome in taken]
-    return RateLimitResult(allowed=allowed, states=states)
+    result.allowed = allowed
+    for outcome in taken:
+        result.states.add().CopyFrom(outcome.result if allowed else outcome.untaken())
 
 
 def _integer(value: bytes) -> int:
