@@ -43,6 +43,7 @@ BENCHMARKS = {
         "large_per_cpu_second",
         "ratio",
     },
+    "steady-disk --megabytes 1 --rounds 4 --history 1 --idle 0.1": {"phase", "most_disk_mb"},
     "steady-expiry --minutes 0.01 --interval 0.3 --ttl 0.1": {"expiry_lag_seconds", "disk_mib"},
     "mass-expiry --records 200 --ttl 0.5": {"phase", "seconds", "call", "p99_ms"},
     "cold-reads --megabytes 4 --seconds 0.05": {"reads_per_get", "per_second", "load"},
