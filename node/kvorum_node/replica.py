@@ -350,6 +350,7 @@ class Replica:
             self._evictor.set_quota(share_bytes)
         else:
             self.quota.set(name, share_bytes)
+            self.housekeeper.quota_bytes = share_bytes
 
     def join_heartbeats(self, *, has_other_groups: bool) -> None:
         """Let the default group send its heartbeats with those of the others, if there are any."""

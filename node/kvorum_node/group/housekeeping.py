@@ -99,6 +99,8 @@ class Housekeeper:
         self._flush = flush
         self.events: Final = Listeners()
         """The events that end a long pause: the leader has changed, or it has applied entries."""
+        self.quota_bytes = 0
+        """The size of the state at which the group refuses writes; 0 is no limit."""
         self._history_ms, self._is_history_fixed = 0, False
         self._compaction_seconds = self._next_compaction = 0.0
         self.set_history(history_seconds)
@@ -152,7 +154,7 @@ class Housekeeper:
                     self._next_clock = began + CLOCK_SECONDS
                 if self.store_clock(drift_ms=CLOCK_DRIFT_MS):
                     await self._flush()
-            if self._group.state.engine.review_garbage():
+            if self._group.state.engine.review_garbage(self.quota_bytes):
                 await self._flush()
             await self._limit_replay()
             if pause_until is not None:

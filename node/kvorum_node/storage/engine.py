@@ -150,10 +150,11 @@ class Engine(Protocol):
     def sync(self) -> None:
         """Return once everything that was written before the call is durable."""
 
-    def review_garbage(self) -> bool:
+    def review_garbage(self, quota_bytes: int = 0) -> bool:
         """Adapt the background work to the amount of deleted history. Call this regularly.
 
-        Returns whether a `sync` would free enough disk space to be worth its cost.
+        Returns whether a `sync` would free enough space to be worth its cost. `quota_bytes` is the
+        limit for `data_bytes`, or 0.
         """
 
     def reclaim(self) -> None:

@@ -13,6 +13,7 @@ from kvorum._transport.embedded.backend import EmbeddedBackend
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum_node.machine import levels
 from tests.support.client.backends import backend_of, node_of
+from tests.support.eventually import eventually
 from tests.support.programs import run_program
 
 
@@ -96,6 +97,18 @@ def test_blocking_reads_need_no_event_loop_and_writes_obey_the_quota(tmp_path: P
             with pytest.raises(QuotaExceeded):
                 kv.put("k", 2)
         kv.namespace("default").put("k", 1)
+
+
+@pytest.mark.slow
+async def test_old_versions_in_the_write_buffer_do_not_fill_the_quota(tmp_path: Path) -> None:
+    async with kvorum.open(tmp_path, namespace="shop") as kv:
+        await kv.namespaces.create("shop", quota=1_000_000)
+        await kv.put("session", "x" * 2000, ttl=600)
+        *_, replica = node_of(kv).replicas.values()
+        for _ in range(4):
+            for _ in range(150):
+                await kv.touch("session", ttl=600)
+            await eventually(lambda: replica.group.state.engine.data_bytes() < 300_000)
 
 
 async def test_a_guest_keeps_its_namespaces_when_it_becomes_the_owner(tmp_path: Path) -> None:

@@ -79,8 +79,8 @@ class ScriptedDisk:
         self.syncs_done += 1
         self.events.append(f"{self.name} sync")
 
-    def review_garbage(self) -> bool:
-        return self.engine.review_garbage()
+    def review_garbage(self, quota_bytes: int = 0) -> bool:
+        return self.engine.review_garbage(quota_bytes)
 
     def reclaim(self) -> None:
         self.engine.reclaim()

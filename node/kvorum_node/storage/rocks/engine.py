@@ -74,7 +74,12 @@ from kvorum_node.storage.file_budget import MIN_DATABASE_FILES, FileBudget
 from kvorum_node.storage.memory_budget import MAX_WRITE_BUFFERS, EngineBudget
 from kvorum_node.storage.pinned_folder import PinnedFolder
 from kvorum_node.storage.rocks.errors import is_of_rocksdb, storage_error
-from kvorum_node.storage.rocks.garbage import estimate_garbage, is_worth_copying, is_worth_flushing
+from kvorum_node.storage.rocks.garbage import (
+    estimate_garbage,
+    is_worth_copying,
+    is_worth_flushing,
+    wastes_quota,
+)
 from kvorum_node.storage.rocks.options import (
     BLOB_AGE_CUTOFF,
     BLOOM_RATIO,
@@ -424,19 +429,23 @@ class RocksEngine:
             raise
 
     def data_bytes(self) -> int:
-        files = self._live_file_bytes()
+        return self._live_file_bytes() + self._unflushed_bytes()
+
+    def _unflushed_bytes(self) -> int:
         buffers = self._property("rocksdb.cur-size-all-mem-tables")
         # RocksDB may have flushed by itself.
         self._flushed_bytes = max(self._flushed_bytes, self._written_bytes - buffers)
-        return files + self._written_bytes - self._flushed_bytes
+        return self._written_bytes - self._flushed_bytes
 
-    def review_garbage(self) -> bool:
+    def review_garbage(self, quota_bytes: int = 0) -> bool:
         cutoff = BLOB_AGE_CUTOFF if is_worth_copying(*self._blob_bytes()) else 0.0
         if cutoff != self._blob_cutoff and not self._reclaiming.locked():
             try:
                 self._set_blob_cutoff(cutoff)
             except Exception as error:  # rocksdict raises nothing more precise
                 raise self._fail("configure", error) from error
+        if quota_bytes and wastes_quota(self._unflushed_bytes(), quota_bytes):
+            return True
         garbage = self._unflushed_garbage_bytes()
         return garbage > 0 and is_worth_flushing(garbage, self.data_bytes())
 

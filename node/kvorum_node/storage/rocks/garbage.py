@@ -20,6 +20,8 @@ GARBAGE_SHARE: Final = 0.2
 MIN_FLUSH_BYTES: Final = 256 * KIB
 MAX_FLUSH_BYTES: Final = DEFAULT_WRITE_BUFFER_BYTES
 """The bounds for the garbage that causes a flush. Until the flush, scans read the garbage."""
+QUOTA_SHARE: Final = 0.05
+"""The write buffer may use this share of a quota. RocksDB merges its files after four flushes."""
 CHEAP_BLOB_BYTES: Final = 8 * DEFAULT_WRITE_BUFFER_BYTES
 """Blob files of this total size may be copied after each flush, whatever garbage they have."""
 
@@ -34,6 +36,11 @@ _ROW_BYTES: Final = 128
 def is_worth_flushing(garbage_bytes: int, data_bytes: int) -> bool:
     """RocksDB compacts files with many deletes, but it ignores the deletes in its write buffer."""
     return garbage_bytes >= min(max(GARBAGE_SHARE * data_bytes, MIN_FLUSH_BYTES), MAX_FLUSH_BYTES)
+
+
+def wastes_quota(unflushed_bytes: int, quota_bytes: int) -> bool:
+    """A write buffer keeps all versions of a row, also those without history, as after a touch."""
+    return unflushed_bytes >= max(QUOTA_SHARE * quota_bytes, MIN_FLUSH_BYTES)
 
 
 def is_worth_copying(garbage_bytes: int, blob_bytes: int) -> bool:
