@@ -8,7 +8,7 @@ The keys with a later change are searched in two ways in turn, until one of them
 - by key, in KEYS. This also passes the keys of the range that were deleted before the revision.
 - by time, in HISTORY. This also passes the events of keys outside the range.
 
-Reads begin by time, which is enough for a recent revision. One step by key can be long, because it
+A read of a recent revision begins by time, where one turn is enough. A step by key can be long: it
 passes all deleted history of the range that the engine has not removed yet.
 
 The cost of a key must not depend on the number of its changes. KEYS has a row for each change, and
@@ -147,7 +147,8 @@ class ResumableScan:
                 span = self._span if last is None else self._span.after(last, reverse=reverse)
                 self._rows = tables.data.scan(*span, reverse=reverse)
             else:
-                self._rows = self._past.scan(tables, last)
+                is_old = newest - self._revision >= TURN_EVENTS
+                self._rows = self._past.scan(tables, last, first_by_key=is_old)
         return self._rows
 
 
