@@ -34,7 +34,7 @@ class Catalog:
 
     def __init__(self, kv: KV, schema: Schema, type: Any, *, may_write: bool = True) -> None:
         self.kv, self.schema, self.type, self.key = kv, schema, type, schema.catalog_key
-        self.records = Records(kv, schema, "bytes")
+        self.records = Records(kv, schema)
         self.version: Version | None = None
         self.obstacle: str | None = None
         """The key of a record because of which the catalog could not be created."""

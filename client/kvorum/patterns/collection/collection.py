@@ -4,13 +4,15 @@ Rule of this file: one put writes a record together with its index entries. No c
 them, and the store removes the entries when the record is replaced, deleted or expires.
 """
 
-import dataclasses
 from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property
 from types import EllipsisType
 from typing import Any, Generic, Literal, TypeVar, overload
 
 from kvorum.atomic import Atomic
-from kvorum.codecs import JSON, Codec, Typed, codec_of, encode_value
+from kvorum.codecs import JSON, Codec, Typed, codec_of, decode_value, encode_value
 from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry, Page
 from kvorum.errors import Conflict, InvalidArgument, UniqueViolation
@@ -19,14 +21,12 @@ from kvorum.limits import DEFAULT_PAGE_RECORDS
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.indexes import Index, IndexValue, Schema
 from kvorum.patterns.collection.query import search
-from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.reindexing import (
     Difference,
     Progress,
     Reindexed,
     Reindexing,
     differences,
-    drop_index,
 )
 from kvorum.patterns.collection.rules import Value
 from kvorum.patterns.collection.updates import updated
@@ -100,9 +100,9 @@ class Collection(Generic[T]):
     ) -> None:
         self._kv = check_one_partition(kv, name, "the collection")
         self._schema = Schema(name, indexes or {})
-        self._records = Records(self._kv, self._schema, type)
         self._type = self._kv.value_type if type is None else type
         self._catalog = Catalog(self._kv, self._schema, self._type)
+        self._records = self._catalog.records
 
     def key(self, id: str) -> str:
         """The key of a record in the store, for `KV.touch`, watches and transactions."""
@@ -203,11 +203,9 @@ class Collection(Generic[T]):
         key, deadline = self._schema.key_of_any(id), Deadline.of(self._kv, timeout)
         async with take_turn(self._kv, key, deadline.left()):
             while old := await self._kv.get(key, type="bytes", timeout=deadline.left()):
-                new = updated(old, change, self._codec())
+                new = updated(old, change, self._codec)
                 try:
-                    return await self._write(
-                        new, old.revision, None, deadline, old, keep_ttl=True, metadata=old.metadata
-                    )
+                    return await self._write(new, old.revision, None, deadline, old=old)
                 except Conflict as error:
                     await deadline.back_off(self._conflict(id, error))
         return None
@@ -226,7 +224,7 @@ class Collection(Generic[T]):
     async def get(self, id: str, *, timeout: float | None = None) -> Entry[T] | None:
         """Read a record. Return None if the id does not exist."""
         key = self._schema.key_of_any(id)
-        entry: Entry[T] | None = await self._kv.get(key, type=self._codec(), timeout=timeout)
+        entry: Entry[T] | None = await self._kv.get(key, type=self._codec, timeout=timeout)
         return None if entry is None else self._schema.entry(entry)
 
     async def get_by(
@@ -254,7 +252,7 @@ class Collection(Generic[T]):
         """
         deadline = Deadline.of(self._kv, timeout)
         page = await self._records.page(limit, cursor, deadline, reverse=reverse, snapshot=snapshot)
-        return self._page(page)
+        return replace(page, entries=tuple(map(self._decode, page)))
 
     async def find(
         self,
@@ -279,9 +277,10 @@ class Collection(Generic[T]):
 
         Raises `InvalidArgument` for a value that does not have the declared type.
         """
-        selection = self._select(index, value, start, end, prefix)
-        options = {"limit": limit, "cursor": cursor, "reverse": reverse}
-        return self._page(await self._search(index, selection, timeout, **options))
+        bounds = _bounds(index, value, start, end, prefix)
+        options = {"limit": limit, "cursor": cursor, "reverse": reverse, "type": self._codec}
+        page = await search(self._catalog, index, bounds, Deadline.of(self._kv, timeout), options)
+        return replace(page, entries=tuple(map(self._schema.entry, page)))
 
     async def scan(
         self,
@@ -299,19 +298,17 @@ class Collection(Generic[T]):
         To change the indexed field of each record once, first collect the ids: a record whose index
         value changes during the scan can appear again, or not at all.
         """
-        selection = self._select(index, value, start, end, prefix)
+        bounds = _bounds(index, value, start, end, prefix)
         if index is None:
-            async for entry in self._records.scan(page_size=page_size, reverse=reverse):
-                yield self._schema.entry(entry)
+            async for stored in self._records.scan(page_size, reverse=reverse):
+                yield self._decode(stored)
             return
-        options: dict[str, Any] = {"limit": page_size, "reverse": reverse, "cursor": None}
-        while True:
-            page = await self._search(index, selection, None, **options)
+        cursor, is_complete = None, False
+        while not is_complete:
+            page = await self.find(index, **bounds, limit=page_size, cursor=cursor, reverse=reverse)
             for entry in page:
-                yield self._schema.entry(entry)
-            if page.complete:
-                return
-            options["cursor"] = page.cursor
+                yield entry
+            cursor, is_complete = page.cursor, page.complete
 
     async def count(
         self,
@@ -328,10 +325,11 @@ class Collection(Generic[T]):
         With an index, this needs one round trip, but the store reads each of the records. Without
         one, the client reads the keys, and `timeout` applies to each page of up to 10,000.
         """
-        selection = self._select(index, value, start, end, prefix)
+        bounds = _bounds(index, value, start, end, prefix)
         if index is None:
             return await self._records.count(timeout)
-        page = await self._search(index, selection, timeout, limit=1, keys_only=True, count=True)
+        options = {"limit": 1, "keys_only": True, "count": True, "type": JSON}
+        page = await search(self._catalog, index, bounds, Deadline.of(self._kv, timeout), options)
         return page.count or 0
 
     async def reindex(
@@ -360,7 +358,7 @@ class Collection(Generic[T]):
         """
         if progress is not None:
             check_function("progress", progress)
-        run = Reindexing(self._catalog, self._codec(), timeout)
+        run = Reindexing(self._catalog, self._codec, timeout)
         return await run.run(progress, restart=restart)
 
     async def drop_index(self, index: str, *, timeout: float | None = None) -> bool:
@@ -369,8 +367,14 @@ class Collection(Generic[T]):
         From now on, no program has to maintain it, and each search by it raises `IndexIncomplete`.
         A record loses its entries when a program without the index writes it, or calls `reindex`.
         """
-        name = check_text("the name of an index", index)
-        return await drop_index(self._catalog, name, Deadline.of(self._kv, timeout))
+        name, deadline = check_text("the name of an index", index), Deadline.of(self._kv, timeout)
+        while True:
+            with self._catalog.naming_prefixes("--write"), suppress(Conflict):
+                version = await self._catalog.read(deadline)
+                if name in version.indexes:
+                    await self._catalog.store(version.without(name), deadline)
+                return name in version.indexes
+            await deadline.back_off()
 
     async def verify(self) -> AsyncIterator[Difference]:
         """Iterate over the records whose index entries differ from the definition.
@@ -378,18 +382,19 @@ class Collection(Generic[T]):
         This reads all values. Records of a complete index can only differ if they were written
         without a check of the catalog, as by `KV.put`. `reindex` with `restart` repairs them.
         """
-        async for found in differences(self._catalog, self._codec()):
+        async for found in differences(self._catalog, self._codec):
             yield found
 
     def __repr__(self) -> str:
         return f"<Collection {self._schema.name!r}, indexes: {', '.join(self._schema.indexes)}>"
 
+    @cached_property
     def _codec(self) -> Codec[Any]:
         """Calls that need no values, such as `delete`, also work with an invalid `type`."""
         return codec_of(self._type)
 
     def _value(self, key: str, value: T) -> Value:
-        return Value(key, encode_value(value, codec := self._codec(), key), codec, value)
+        return Value(key, encode_value(value, self._codec, key), self._codec, value)
 
     async def _write(
         self,
@@ -397,11 +402,13 @@ class Collection(Generic[T]):
         revision: int | None,
         exists: bool | None,
         deadline: Deadline,
+        *,
+        ttl: Duration | None = None,
+        keep_ttl: bool = True,
         old: Entry[bytes] | None = None,
-        **options: Any,
     ) -> int:
         """Put a record with its entries. Repeat that if the catalog has changed."""
-        kept = () if old is None else old.index_entries
+        kept, metadata = ((), None) if old is None else (old.index_entries, old.metadata)
         while True:
             version, places = await self._catalog.prepare(value, deadline)
             atomic = self._kv.atomic()
@@ -410,8 +417,15 @@ class Collection(Generic[T]):
             atomic.check(self._catalog.key, revision=version.revision)
             if not version.revision and self._catalog.obstacle:
                 atomic.check(self._catalog.obstacle, exists=True)
-            entries = self._schema.entries_of(places, kept)
-            atomic.put(value.key, value.data, index_entries=entries, type="bytes", **options)
+            atomic.put(
+                value.key,
+                value.data,
+                ttl=ttl,
+                keep_ttl=keep_ttl,
+                metadata=metadata,
+                index_entries=self._schema.entries_of(places, kept),
+                type="bytes",
+            )
             try:
                 return (await atomic.commit(timeout=deadline.left())).revision
             except UniqueViolation as error:
@@ -421,26 +435,18 @@ class Collection(Generic[T]):
                     raise
                 self._catalog.forget(version)
 
-    def _select(
-        self, index: str | None, value: object, start: object, end: object, prefix: object
-    ) -> dict[str, Any]:
-        """The bounds that are given."""
-        given = {"start": start, "end": end, "prefix": prefix}
-        bounds = {name: one for name, one in given.items() if one is not None}
-        if index is None and (bounds or value is not ...):
-            raise InvalidArgument("value, prefix, start and end need an index")
-        return bounds if value is ... else bounds | {"value": value}
-
-    async def _search(
-        self, index: str, selection: dict[str, Any], timeout: float | None, **options: Any
-    ) -> Page[Any]:
-        options["type"] = JSON if options.get("keys_only") else self._codec()
-        deadline = Deadline.of(self._kv, timeout)
-        return await search(self._catalog, index, selection, deadline, options)
-
-    def _page(self, page: Page[T]) -> Page[T]:
-        return dataclasses.replace(page, entries=tuple(map(self._schema.entry, page.entries)))
+    def _decode(self, entry: Entry[Any]) -> Entry[T]:
+        value = decode_value(entry.value, self._codec, entry.key)
+        return self._schema.entry(replace(entry, value=value))
 
     def _conflict(self, id: str, error: Conflict) -> Conflict:
         message = error.message.replace(repr(self._schema.key(id)), f"{self._schema.name} {id!r}")
         return Conflict(message, check=error.check, key=id)
+
+
+def _bounds(index: str | None, value: Any, start: Any, end: Any, prefix: Any) -> dict[str, Any]:
+    given = {"start": start, "end": end, "prefix": prefix}
+    bounds = {name: one for name, one in given.items() if one is not None}
+    if index is None and (bounds or value is not ...):
+        raise InvalidArgument("value, prefix, start and end need an index")
+    return bounds if value is ... else bounds | {"value": value}

@@ -1,7 +1,7 @@
 """Reads the records of a collection by their keys, and leaves out other keys with its prefix.
 
 The store cannot tell `user:1` from `user:1:profile`, so the client reads both (`Schema.is_record`).
-Values are decoded afterwards, because the other keys can have values of any type.
+The caller decodes the values, because the other keys can have values of any type.
 """
 
 from collections.abc import AsyncIterator, Callable
@@ -9,7 +9,6 @@ from dataclasses import replace
 from typing import Any, Final
 
 from kvorum import limits
-from kvorum.codecs import codec_of, decode_value
 from kvorum.entry import Entry, Page
 from kvorum.kv import KV
 from kvorum.patterns.collection.indexes import Schema
@@ -22,16 +21,15 @@ _GROWTH: Final = 4
 class Records:
     """The records of one collection. Entries have the keys of the store, and not ids."""
 
-    def __init__(self, kv: KV, schema: Schema, type: Any) -> None:
+    def __init__(self, kv: KV, schema: Schema) -> None:
         self._kv = kv
         self._schema = schema
-        self._type = kv.value_type if type is None else type
 
     async def page(
         self, limit: int, cursor: str | None, deadline: Deadline, **options: Any
-    ) -> Page[Any]:
+    ) -> Page[bytes]:
         """Read a page like `KV.list`. Only the last page can be empty."""
-        found: list[Entry[Any]] = []
+        found: list[Entry[bytes]] = []
         size = limit
         while True:
             options["timeout"] = deadline.left()
@@ -46,16 +44,12 @@ class Records:
             found += (page.entries[at] for at in positions)
             has_reached_max_bytes = len(page) < size
             if page.complete or len(found) == limit or (found and has_reached_max_bytes):
-                return replace(page, entries=tuple(map(self._decode, found)))
+                return replace(page, entries=tuple(found))
             cursor, size = page.cursor, min(size * _GROWTH, limits.MAX_PAGE_RECORDS)
 
-    async def scan(self, *, page_size: int, reverse: bool = False) -> AsyncIterator[Entry[Any]]:
-        prefix = self._schema.prefix
-        async for entry in self._kv.scan(
-            prefix, page_size=page_size, reverse=reverse, type="bytes"
-        ):
-            if self._schema.is_record(entry):
-                yield self._decode(entry)
+    def scan(self, size: int, *, reverse: bool = False) -> AsyncIterator[Entry[bytes]]:
+        entries = self._kv.scan(self._schema.prefix, page_size=size, reverse=reverse, type="bytes")
+        return (entry async for entry in entries if self._schema.is_record(entry))
 
     async def count(self, timeout: float | None) -> int:
         """The number of records at one revision. `timeout` applies to each page of keys."""
@@ -83,6 +77,3 @@ class Records:
             yield page
             size = min(size * _GROWTH, limits.MAX_PAGE_RECORDS)
             cursor, is_complete = page.cursor, page.complete
-
-    def _decode(self, entry: Entry[bytes]) -> Entry[Any]:
-        return replace(entry, value=decode_value(entry.value, codec_of(self._type), entry.key))

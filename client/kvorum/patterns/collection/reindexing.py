@@ -350,17 +350,6 @@ async def _places(
         raise
 
 
-async def drop_index(catalog: Catalog, name: str, deadline: Deadline) -> bool:
-    while True:
-        with catalog.naming_prefixes("--write"), suppress(Conflict):
-            version = await catalog.read(deadline)
-            if name not in version.indexes:
-                return False
-            await catalog.store(version.without(name), deadline)
-            return True
-        await deadline.back_off()
-
-
 async def differences(known: Catalog, codec: Codec[Any]) -> AsyncIterator[Difference]:
     """Compare all records with the catalog, and with the other indexes of the program."""
     kv, schema = known.kv, known.schema
@@ -369,7 +358,7 @@ async def differences(known: Catalog, codec: Codec[Any]) -> AsyncIterator[Differ
         await catalog.read(Deadline.of(kv, None))
     except PermissionDenied:
         catalog.adopt(None)
-    async for entry in catalog.records.scan(page_size=PAGE_RECORDS):
+    async for entry in catalog.records.scan(PAGE_RECORDS):
         _, places = await _places(catalog, entry, codec, None)
         wanted = schema.entries_of(places, entry.index_entries)
         missing = [indexed for indexed in wanted if indexed not in entry.index_entries]

@@ -6,18 +6,16 @@ copied from the stored JSON.
 
 import dataclasses
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from inspect import isawaitable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from kvorum.codecs import JSON, Codec, decode_value, encode_value
 from kvorum.entry import Entry
 from kvorum.errors import DecodeError, InvalidArgument
 from kvorum.patterns.collection.rules import Value
-
-T = TypeVar("T")
 
 
 def _write(value: Any) -> bytes:
@@ -36,16 +34,14 @@ _EXACT: Final[Codec[Any]] = Codec("json", _write, _read, (ValueError, RecursionE
 """JSON whose decimal numbers remain bytes, because a float would round them."""
 
 
-def updated(
-    old: Entry[bytes], change: Callable[[T], T] | Mapping[str, Any], codec: Codec[T]
-) -> Value:
+def updated(old: Entry[bytes], change: object, codec: Codec[Any]) -> Value:
     """Return the new value of a record."""
     key, before = old.key, decode_value(old.value, codec, old.key)
     known = old.value
     if codec is not JSON:
         with suppress(InvalidArgument):  # the change may repair the value
             known = encode_value(before, codec, key)
-    after = _changed(before, change)
+    after = _with_fields(before, change) if isinstance(change, Mapping) else _call(change, before)
     data = encode_value(after, codec, key)
     if known != old.value:
         with suppress(DecodeError):  # of a codec that does not write JSON
@@ -81,46 +77,28 @@ def _with_unknown(stored: Any, seen: Any, new: Any, *, is_top: bool = True) -> A
             return new
 
 
-def _changed(value: T, change: Callable[[T], T] | Mapping[str, Any]) -> T:
-    changed: Any
-    if isinstance(change, Mapping):
-        changed = _with_fields(value, change)
-    elif callable(change):
-        changed = change(value)
-        if changed is None or isawaitable(changed):
-            raise InvalidArgument(
-                "the function of an update must return the new value, not "
-                f"{changed.__class__.__name__}"
-            )
-    else:
-        raise InvalidArgument(
-            f"an update needs a mapping of fields or a function, not {change.__class__.__name__}"
-        )
-    return changed  # type: ignore[no-any-return]  # it is like `value`
+def _call(change: object, value: Any) -> Any:
+    if not callable(change):
+        kind = change.__class__.__name__
+        raise InvalidArgument(f"an update needs a mapping of fields or a function, not {kind}")
+    if (changed := change(value)) is None or isawaitable(changed):
+        kind = changed.__class__.__name__
+        raise InvalidArgument(f"the function of an update must return the new value, not {kind}")
+    return changed
 
 
 def _with_fields(value: Any, fields: Mapping[str, Any]) -> Any:
     if isinstance(value, Mapping):
         return {**value, **fields}
-    kind = value.__class__.__name__
-    try:
-        if dataclasses.is_dataclass(value) and not isinstance(value, type):
+    kind = value.__class__
+    if not (dataclasses.is_dataclass(kind) or hasattr(value, "__replace__")):  # as in copy.replace
+        raise InvalidArgument(f"the fields of {kind.__name__} cannot be replaced: pass a function")
+    with suppress(TypeError, ValueError):  # the original error may show the values
+        if dataclasses.is_dataclass(kind):
             return dataclasses.replace(value, **fields)
-        if hasattr(value, "__replace__"):  # models define it for copy.replace
-            _check_fields(value, fields)
+        # A pydantic model would accept an unknown field, but not write it.
+        unknown = fields.keys() - getattr(kind, "model_fields", fields)
+        if not unknown or kind.model_config.get("extra") == "allow":
             return value.__replace__(**fields)
-    except (TypeError, ValueError):  # the original error may show the values
-        names = ", ".join(map(str, fields))
-        raise InvalidArgument(
-            f"{kind} does not accept these fields or their values: {names}"
-        ) from None
-    raise InvalidArgument(f"the fields of {kind} cannot be replaced: pass a function")
-
-
-def _check_fields(value: Any, fields: Mapping[str, Any]) -> None:
-    """Raise `TypeError` for a field that a pydantic model would accept but not write."""
-    known = getattr(value.__class__, "model_fields", None)
-    if known is not None and value.__class__.model_config.get("extra") != "allow":
-        for name in fields:
-            if name not in known:
-                raise TypeError(name)
+    names = ", ".join(map(str, fields))
+    raise InvalidArgument(f"{kind.__name__} does not accept these fields or their values: {names}")

@@ -95,13 +95,11 @@ class Catalogs:
         """
         name, kept = decode_key(encode_key(key)), tuple(index_entries)
         deadline = Deadline.of(self._kv, timeout)
-        if (catalog := await self._catalog_of(name, deadline)) is None:
-            return Demand(kept)
-        schema = catalog.schema
-        if keys.SEPARATOR in name.removeprefix(schema.prefix) and not schema.own(kept):
+        catalog = await self._catalog_of(name, deadline)
+        if catalog is None or (name.count(keys.SEPARATOR) > 1 and not catalog.schema.own(kept)):
             return Demand(kept)
         version, places = await catalog.prepare(Value(name, value, JSON), deadline, kept, trusted)
-        entries = tuple(schema.entries_of(places, kept)) if version.binding else kept
+        entries = tuple(catalog.schema.entries_of(places, kept)) if version.binding else kept
         return Demand(entries, catalog.key, version.revision)
 
     async def fields(self, key: Key, *, timeout: float | None = None) -> tuple[IndexedField, ...]:
@@ -139,7 +137,10 @@ class Catalogs:
         while catalog := await self._catalog_of(name, deadline, assume_absent=is_guess):
             version, kept = catalog.version or Version(), given
             if version.binding and not given and name.count(keys.SEPARATOR) > 1:
-                kept = await self._stored_entries(catalog.schema, name, deadline)
+                # The stored entries show whether a key with a further colon is a record.
+                old = await self._kv.get(key, type="bytes", timeout=deadline.left())
+                stored = () if old is None else old.index_entries
+                kept = tuple(one for one in stored if one.index.startswith(catalog.schema.prefix))
             demand = await self.demand(
                 key,
                 value,
@@ -164,14 +165,6 @@ class Catalogs:
             is_guess = False
         options |= {"revision": revision, "exists": exists, "timeout": deadline.left()}
         return await self._kv.put(key, value, index_entries=given, type="bytes", **options)
-
-    async def _stored_entries(
-        self, schema: Schema, key: str, deadline: Deadline
-    ) -> tuple[IndexEntry, ...]:
-        """They show whether a key with a further colon is a record."""
-        entry = await self._kv.get(key, type="bytes", timeout=deadline.left())
-        entries = () if entry is None else entry.index_entries
-        return tuple(one for one in entries if one.index.startswith(schema.prefix))
 
     async def _catalog_of(
         self, key: str, deadline: Deadline, *, assume_absent: bool = False
