@@ -206,7 +206,7 @@ class KV(Reader):
                 lease=lease,
                 codec=self._codec_for(type),
             )
-            conditions = checks.of_write(key, revision=revision, exists=exists, codec=self._codec)
+            conditions = checks.of_write(key, revision=revision, exists=exists)
             return (await self._transact(operation, timeout, *conditions)).revision
         call = Call()
         request = call.put
@@ -218,7 +218,7 @@ class KV(Reader):
         if metadata is not None:
             request.metadata = operations.encode_metadata(metadata, key)
         if index_entries is not None:
-            request.index_entries.extend(operations.encode_index_entries(index_entries, key))
+            operations.set_index_entries(request, index_entries, key)
         if keep_ttl:
             request.keep_ttl = True
         reply = await self._send(call, self._seconds(timeout))
@@ -233,7 +233,7 @@ class KV(Reader):
         absent or has another revision, this raises `Conflict`.
         """
         if revision is not None:
-            condition = checks.check_key(key, revision=revision, codec=self._codec)
+            condition = checks.check_key(key, {"revision": revision})
             await self._transact(operations.delete(key), timeout, condition)
             return revision != 0
         call = Call()
@@ -333,7 +333,7 @@ class KV(Reader):
             Conflict: the condition of `exists` does not hold. It is checked in the same round trip.
         """
         operation = operations.add(key, amount, min=min, max=max, saturate=saturate, ttl=ttl)
-        conditions = checks.of_write(key, revision=None, exists=exists, codec=self._codec)
+        conditions = checks.of_write(key, revision=None, exists=exists)
         added = (await self._transact(operation, timeout, *conditions)).results[0].add
         return Sum(added.value, added.applied, has_ttl=added.has_ttl)
 

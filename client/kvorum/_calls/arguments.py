@@ -27,6 +27,7 @@ _CONSISTENCIES: Final[dict[Consistency, kv_pb2.Consistency.ValueType]] = {
 }
 _CONSISTENCY_NAMES: Final = tuple(_CONSISTENCIES)
 """Unlike the dictionary, this can be searched for an argument that is not hashable."""
+_NUMBERS: Final = (int, float)
 
 
 # The options of methods that read, except for those that determine the type of the result. The
@@ -116,7 +117,7 @@ def check_progress_interval(interval: object) -> int:
 
 def check_timeout(seconds: object) -> float:
     """Return the timeout of a call. Raises `InvalidArgument` unless it is a number above 0."""
-    if not isinstance(seconds, int | float) or not 0 < seconds < math.inf:
+    if not isinstance(seconds, _NUMBERS) or not 0 < seconds < math.inf:
         raise InvalidArgument(f"a timeout must be a number of seconds above 0, not {seconds!r}")
     return seconds
 

@@ -7,7 +7,7 @@ from kvorum._calls import checks, operations
 from kvorum._calls.arguments import StrongConsistency, check_strong_consistency
 from kvorum._calls.ranges import encode_range
 from kvorum._shared.operations import is_read_only
-from kvorum.codecs import Codec, Key, ValueType, codec_of, decode_key
+from kvorum.codecs import Codec, Key, ValueType, codec_of, decode_key, encode_value
 from kvorum.durations import Duration
 from kvorum.entry import IndexEntry, instant
 from kvorum.errors import InvalidArgument
@@ -37,7 +37,8 @@ class Atomic:
         self._carry_out = carry_out
         self._default_codec = default_codec
         self._call = Call()
-        self._transaction = self._call.txn.transaction
+        self._request = self._call.txn
+        self._transaction = self._request.transaction
         self._branch = self._transaction.operations
         self._codecs: list[Codec[Any]] = []
         """For each operation of the current branch, how its value is decoded."""
@@ -79,20 +80,17 @@ class Atomic:
                 version 4 on. Values are ordered by their bytes. If the key is absent, no
                 comparison of its value holds. Not for `exists` and `unchanged_since`.
         """
-        return self._append_check(
-            checks.check_key(
-                key,
-                revision=revision,
-                exists=exists,
-                version=version,
-                value=value,
-                unchanged_since=unchanged_since,
-                created_revision=created_revision,
-                lease=lease,
-                compare=compare,
-                codec=self._codec_for(type),
-            )
-        )
+        codec = self._codec_for(type)
+        conditions: dict[str, object] = {
+            "revision": revision,
+            "exists": exists,
+            "version": version,
+            "value": None if value is ... else encode_value(value, codec, key),
+            "unchanged_since": unchanged_since,
+            "created_revision": created_revision,
+            "lease": lease,
+        }
+        return self._append_check(checks.check_key(key, conditions, compare))
 
     def check_range(
         self,
@@ -300,7 +298,7 @@ class Atomic:
         """
         if check_strong_consistency(consistency) == "lease":
             self._require_only_reads()
-            self._call.txn.consistency = LEASE
+            self._request.consistency = LEASE
         for check in self._before_commit:
             await check(timeout)
         return self._read(await self._carry_out(self._finish(), timeout))
@@ -316,7 +314,7 @@ class Atomic:
         key = operations.written_key(operation)
         if key is not None:
             self._check_once(self._written, [key], "write")
-        if operation.HasField("rate_limit"):
+        elif operation.HasField("rate_limit"):
             self._check_once(
                 self._limited, operations.limited_keys(operation), "use the rate limit"
             )
@@ -340,31 +338,29 @@ class Atomic:
         """Return the message that was built, and mark it as committed."""
         if self._committed:
             raise InvalidArgument("this transaction was already committed: begin a new one")
-        if not self._call.txn.HasField("transaction"):
+        if not self._request.HasField("transaction"):
             raise InvalidArgument("there is nothing to commit: add an operation or a check")
         operations.check_size(self._transaction)
         self._committed = True
         return self._call
 
     def _read(self, result: TransactionResult) -> AtomicResult:
-        built = self._transaction
+        built, revision = self._transaction, result.revision
         first, second = self._codecs_before_otherwise, self._codecs
-        if result.succeeded:
+        failed = None if result.succeeded else result.failed_check
+        if failed is None:
             branch, codecs = built.operations, second if first is None else first
         elif first is None:
-            raise checks.conflict(built.checks[result.failed_check], result.failed_check)
+            raise checks.conflict(built.checks[failed], failed)
         else:
             branch, codecs = built.otherwise, second
-        return AtomicResult(
-            revision=result.revision,
-            at=instant(result.log_time_ms),
-            results=tuple(
-                operations.read_result(operation, outcome, result.revision, codec)
-                for operation, outcome, codec in zip(branch, result.results, codecs, strict=True)
-            ),
-            succeeded=result.succeeded,
-            failed_check=None if result.succeeded else result.failed_check,
-        )
+        outcomes = result.results  # Iterating over a repeated field ends with a slow IndexError.
+        results = [
+            operations.read_result(branch[at], outcomes[at], revision, codec)
+            for at, codec in enumerate(codecs)
+        ]
+        at = instant(result.log_time_ms)
+        return AtomicResult(revision, at, tuple(results), failed is None, failed)
 
     def _codec_for(self, type: ValueType | None) -> Codec[Any]:
         return self._default_codec if type is None else codec_of(type)

@@ -20,31 +20,22 @@ _COMPARISONS: Final = {
 }
 
 
-def check_key(
-    key: Key,
-    *,
-    value: Any = ANY_VALUE,
-    compare: Comparison = "==",
-    codec: Codec[Any],
-    **conditions: object,
-) -> Check:
+def check_key(key: Key, conditions: dict[str, object], compare: Comparison = "==") -> Check:
     """Return a check of one key. Raises `InvalidArgument` unless it has exactly one condition.
 
     `conditions` have the names of the fields of `Check`. None means that one is not given.
     """
-    check = Check(key=encode_key(key))
-    conditions["value"] = None if value is ANY_VALUE else encode_value(value, codec, key)
+    check = Check()
+    check.key = encode_key(key)
     _set_condition(check, f"the check of {key!r}", conditions, compare)
     return check
 
 
-def of_write(
-    key: Key, *, revision: int | None, exists: bool | None, codec: Codec[Any]
-) -> list[Check]:
+def of_write(key: Key, *, revision: int | None, exists: bool | None) -> list[Check]:
     """Return the check for the optional condition of a single write, or no check."""
     if revision is None and exists is None:
         return []
-    return [check_key(key, revision=revision, exists=exists, codec=codec)]
+    return [check_key(key, {"revision": revision, "exists": exists})]
 
 
 def check_range(
@@ -78,13 +69,13 @@ def conflict(check: Check, position: int) -> Conflict:
 
 def _set_condition(check: Check, what: str, conditions: dict[str, object], compare: object) -> None:
     """Write the only condition that is not None into the check."""
-    given = {name: wanted for name, wanted in conditions.items() if wanted is not None}
+    given = [name for name in conditions if conditions[name] is not None]
     if len(given) != 1:
         raise InvalidArgument(
             f"{what} takes exactly one of revision, exists, version, value, unchanged_since,"
             " created_revision and lease: add another check for another condition"
         )
-    name, wanted = given.popitem()
+    name, wanted = given[0], conditions[given[0]]
     if compare != "==":
         if not isinstance(compare, str) or compare not in _COMPARISONS:
             raise InvalidArgument(

@@ -23,6 +23,7 @@ from kvorum.entry import IndexEntry, Page
 from kvorum.errors import InvalidArgument, KvorumError, LimitExceeded
 from kvorum.model import LeaseOrId, RateLimit, RateLimitResult, RateLimitState, Sum
 from kvorumpb.v1 import command_pb2 as pb
+from kvorumpb.v1.kv_pb2 import PutRequest
 
 _ALGORITHMS: Final = {
     "sliding_log": pb.RateLimit.SLIDING_LOG,
@@ -52,7 +53,7 @@ def put(
     if metadata is not None:
         written.metadata = encode_metadata(metadata, key)
     if index_entries is not None:
-        written.index_entries.extend(encode_index_entries(index_entries, key))
+        set_index_entries(written, index_entries, key)
     if keep_ttl:
         written.keep_ttl = True
     if lease is not None:
@@ -190,15 +191,25 @@ def encode_metadata(metadata: object, key: Key) -> bytes:
     return metadata
 
 
-def encode_index_entries(index_entries: Iterable[IndexEntry], key: Key) -> list[pb.IndexEntry]:
+def set_index_entries(
+    written: pb.PutOperation | PutRequest, index_entries: Iterable[IndexEntry], key: Key
+) -> None:
+    """Build the entries inside the message, because copying them into it takes as long again."""
     if not isinstance(index_entries, Iterable):
         raise InvalidArgument(f"the index entries of {key!r} must be an iterable")
-    entries = [_encode_index_entry(entry, key) for entry in index_entries]
-    what = f"the number of index entries of {key!r}"
-    _check_limit(what, "MAX_INDEX_ENTRIES", limits.MAX_INDEX_ENTRIES, len(entries))
-    if len({(entry.index, entry.value) for entry in entries}) < len(entries):
+    entries, distinct = written.index_entries, set()
+    for entry in index_entries:
+        value = _check_index_entry(entry, key)
+        distinct.add((entry.index, value))
+        added = entries.add()
+        added.index, added.value = entry.index, value
+        if entry.unique:
+            added.unique = True
+    if (count := len(entries)) > limits.MAX_INDEX_ENTRIES:
+        what = f"the number of index entries of {key!r}"
+        _check_limit(what, "MAX_INDEX_ENTRIES", limits.MAX_INDEX_ENTRIES, count)
+    if len(distinct) < count:
         raise InvalidArgument(f"two index entries of {key!r} have the same index and value")
-    return entries
 
 
 def read_result(
@@ -298,14 +309,24 @@ def check_size(transaction: pb.Transaction) -> None:
             )
 
 
-def _encode_index_entry(entry: object, key: Key) -> pb.IndexEntry:
+def _check_index_entry(entry: object, key: Key) -> bytes:
+    """Return the encoded value of a valid entry."""
     if not isinstance(entry, IndexEntry):
         raise InvalidArgument(f"an index of {key!r} is {entry!r}, not an IndexEntry")
-    name = _encode_index_name(entry.index, key)
+    if not isinstance(entry.index, str) or not entry.index:
+        raise InvalidArgument(
+            f"the name of an index of {key!r} must be text that is not empty, not {entry.index!r}"
+        )
+    try:
+        name = entry.index.encode()
+    except UnicodeEncodeError as error:
+        raise InvalidArgument(
+            f"the name of the index {entry.index!r} is not valid text: {error}"
+        ) from None
     if len(name) > limits.MAX_INDEX_NAME_BYTES:  # Building the message takes time.
         what = f"the size of the name of the index {entry.index[:32]!r}"
         _check_limit(what, "MAX_INDEX_NAME_BYTES", limits.MAX_INDEX_NAME_BYTES, len(name))
-    if not isinstance(entry.value, str | bytes):
+    if not isinstance(entry.value, Key):
         raise InvalidArgument(
             f"a value for the index {entry.index!r} must be str or bytes, not "
             f"{entry.value.__class__.__name__}: use keys.ordered for numbers and times"
@@ -314,20 +335,7 @@ def _encode_index_entry(entry: object, key: Key) -> pb.IndexEntry:
     if len(value) > limits.MAX_INDEX_VALUE_BYTES:
         what = f"the size of a value for the index {entry.index!r}"
         _check_limit(what, "MAX_INDEX_VALUE_BYTES", limits.MAX_INDEX_VALUE_BYTES, len(value))
-    return pb.IndexEntry(index=entry.index, value=value, unique=bool(entry.unique))
-
-
-def _encode_index_name(name: object, key: Key) -> bytes:
-    if not isinstance(name, str) or not name:
-        raise InvalidArgument(
-            f"the name of an index of {key!r} must be text that is not empty, not {name!r}"
-        )
-    try:
-        return name.encode()
-    except UnicodeEncodeError as error:
-        raise InvalidArgument(
-            f"the name of the index {name!r} is not valid text: {error}"
-        ) from None
+    return value
 
 
 def _encode_limit(rule: object) -> pb.RateLimit:

@@ -66,10 +66,10 @@ NO_KEYS: Final = KeyRange(start=b"\0", end=b"\0")
 
 def is_read_only(transaction: Transaction) -> bool:
     """Whether the transaction needs no log entry, whatever its checks decide."""
-    for operation in transaction.operations[:] + transaction.otherwise[:]:
+    for operation in transaction.operations[:]:
         if operation.WhichOneof("operation") not in READING:
             return False
-    return True
+    return all(one.WhichOneof("operation") in READING for one in transaction.otherwise[:])
 
 
 def is_renewal(call: Call) -> bool:
