@@ -190,13 +190,9 @@ def _clean(part: str) -> str:
 
 def _ordered(value: str | int | datetime) -> str:
     # NUL ends a value, so that the shorter one of two texts sorts first, whatever follows it.
-    match value:
-        case str():
-            return "s" + value.replace("\0", "\0\xff") + "\0"
-        case datetime():
-            return "d" + time(value)
-        case _:
-            return "c" + integer(value)
+    if isinstance(value, str):
+        return "s" + value.replace("\0", "\0\xff") + "\0"
+    return "d" + time(value) if isinstance(value, datetime) else "c" + integer(value)
 
 
 # These functions accept any object, because callers may not use a type checker.

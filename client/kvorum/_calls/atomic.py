@@ -306,7 +306,7 @@ class Atomic:
     def _append_check(self, check: Any) -> Self:
         if self._codecs_before_otherwise is not None:
             raise InvalidArgument("checks must be added before otherwise() is called")
-        self._transaction.checks.append(check)
+        self._transaction.checks.add().CopyFrom(check)
         return self
 
     def _append(self, operation: Operation, type: ValueType | None = None) -> Self:
@@ -318,7 +318,7 @@ class Atomic:
             self._check_once(
                 self._limited, operations.limited_keys(operation), "use the rate limit"
             )
-        self._branch.append(operation)
+        self._branch.add().CopyFrom(operation)  # `append` would serialize and parse it.
         self._codecs.append(codec)
         return self
 

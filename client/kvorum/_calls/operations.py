@@ -296,17 +296,15 @@ def limited_keys(operation: pb.Operation) -> list[bytes]:
 def check_size(transaction: pb.Transaction) -> None:
     """Raise `LimitExceeded` if the transaction is too large."""
     count = len(transaction.checks) + len(transaction.operations) + len(transaction.otherwise)
-    for limit, maximum, actual in (
-        ("MAX_TRANSACTION_OPERATIONS", limits.MAX_TRANSACTION_OPERATIONS, count),
-        ("MAX_TRANSACTION_BYTES", limits.MAX_TRANSACTION_BYTES, transaction.ByteSize()),
-    ):
-        if actual > maximum:
-            raise LimitExceeded(
-                f"the transaction exceeds {limit} ({maximum:,}) with {actual:,}: split it",
-                limit=limit,
-                maximum=maximum,
-                actual=actual,
-            )
+    if count > limits.MAX_TRANSACTION_OPERATIONS:
+        raise _too_large("MAX_TRANSACTION_OPERATIONS", limits.MAX_TRANSACTION_OPERATIONS, count)
+    if (size := transaction.ByteSize()) > limits.MAX_TRANSACTION_BYTES:
+        raise _too_large("MAX_TRANSACTION_BYTES", limits.MAX_TRANSACTION_BYTES, size)
+
+
+def _too_large(limit: str, maximum: int, actual: int) -> LimitExceeded:
+    message = f"the transaction exceeds {limit} ({maximum:,}) with {actual:,}: split it"
+    return LimitExceeded(message, limit=limit, maximum=maximum, actual=actual)
 
 
 def _check_index_entry(entry: object, key: Key) -> bytes:
