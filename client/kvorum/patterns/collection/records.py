@@ -27,7 +27,7 @@ class Records:
 
     async def page(
         self, limit: int, cursor: str | None, deadline: Deadline, **options: Any
-    ) -> Page[bytes]:
+    ) -> Page[Any]:
         """Read a page like `KV.list`. Only the last page can be empty."""
         found: list[Entry[bytes]] = []
         size = limit
