@@ -271,7 +271,9 @@ def _touch(touch: TouchOperation, view: TransactionView) -> bytes:
     return _TOUCHED
 
 
-def _rate_limit(request: RateLimitOperation, view: TransactionView, result: RateLimitResult) -> None:
+def _rate_limit(
+    request: RateLimitOperation, view: TransactionView, result: RateLimitResult
+) -> None:
     """Take from all limits, or from none if one of them denies the request."""
     view.has_unstored_fields = True
     taken: list[Taken] = []
