@@ -205,7 +205,8 @@ MAX_ARRIVAL_BYTES: Final = 160 * MIB
 """For messages of sessions that wait for memory, and for unary requests that arrive slowly. The
 size of such a request is unknown until it is complete, so it counts as `MAX_MESSAGE_BYTES`."""
 MAX_REPLY_BYTES_UNDER_WAY: Final = 128 * MIB
-"""For replies until they are sent, and again for the events of watches."""
+"""For replies and the events of watches, until they are sent. Either kind can exceed the limit
+while it uses less than an eighth of the budget."""
 MAX_SESSION_CALLS: Final = 8192
 """If a session has this number of unanswered calls, the node stops reading from it."""
 

@@ -111,7 +111,7 @@ class ServerSession:
             calls_bytes -= len(request.part.data)
         if not (calls := request.calls[:]):
             return
-        budget, copies = self._node.admission.calls, min(2 * len(message), _MAX_COPIES_BYTES)
+        budget, copies = self._node.admission.calls, min(2 * calls_bytes, _MAX_COPIES_BYTES)
         size = len(message) + copies + len(calls) * _CALL_BYTES
         # The memory of incomplete calls is released only if the stream is read.
         if len(message) > SMALL_BYTES and self._arriving.is_empty and not budget.has_room(size):

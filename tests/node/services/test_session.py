@@ -195,6 +195,17 @@ async def test_a_call_reserves_memory_from_its_first_part_to_its_reply(stream: S
     assert budget.reserved_bytes == 0
 
 
+async def test_a_small_call_needs_no_memory_for_copies_of_a_part_beside_it(stream: Stream) -> None:
+    first, second, *_ = in_parts(put(1, b"large", bytes(LARGE)), MIB)
+    await stream.send(part=first)
+    budget = stream.admission.calls
+    with budget.take(budget.maximum_bytes - budget.reserved_bytes):
+        full_bytes = budget.reserved_bytes
+        await stream.send(put(2, b"small"), part=second)
+        assert budget.reserved_bytes - full_bytes < 2 * MIB
+        assert (await stream.reply(2)).HasField("put")
+
+
 @pytest.mark.parametrize("size_bytes", [100_000, LARGE])
 async def test_a_message_waits_for_memory_and_reserves_it(stream: Stream, size_bytes: int) -> None:
     calls, arrivals = stream.admission.calls, stream.admission.arrivals
