@@ -198,6 +198,23 @@ forked(forks.check)
     assert run(program, "") == ["child None"]
 
 
+def test_a_fork_does_not_wait_for_the_timeout_of_a_refused_attempt() -> None:
+    program = """
+import contextlib, socket
+from kvorum._platform import forks
+from kvorum._shared.network import channels
+
+channels.CONNECT_SECONDS = 3600
+stopped = socket.socket()
+stopped.bind(("127.0.0.1", 0))
+kv = kvorum.open_sync(f"kvorum://127.0.0.1:{stopped.getsockname()[1]}", timeout=0.3)
+with contextlib.suppress(kvorum.NoNodeReachable):
+    kv.get("a")
+forked(forks.check)
+"""
+    assert run(program, "") == ["child None"]
+
+
 def test_the_errors_of_watches_keep_no_connection(cluster: str) -> None:
     """One watch is sent to another node, and the other one ends with a status of gRPC."""
     program = """

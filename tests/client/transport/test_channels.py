@@ -59,13 +59,13 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     return clock
 
 
-async def test_the_pauses_and_timeouts_grow_with_the_failure(
+async def test_the_pauses_grow_with_the_failure_and_the_timeouts_after_timeouts(
     channels: Channels, address: str, clock: SimpleNamespace
 ) -> None:
-    for clock.now in (0, 0.05, 0.25, 3, 3.25, 3.5, 600, 600.75, 601, 621.25):
+    for clock.now in (0, 0.05, 0.25, 3, 3.25, 3.5, 6.75, 7, 14, 600, 600.75, 601):
         assert await ask(channels.to(address)) is grpc.StatusCode.UNAVAILABLE
         channels.forget(address)
-    assert clock.attempts == {0: 3, 0.25: 3.25, 3: 6, 3.5: 6.5, 600: 20, 601: 20}
+    assert clock.attempts == {0: 3, 0.25: 3, 3: 3, 3.5: 3, 7: 6, 14: 12, 600: 20, 601: 3}
     assert channels.to(address + "0") is not channels.to(address)
 
 
@@ -92,7 +92,7 @@ async def test_a_channel_that_works_is_kept_and_ends_the_failure(
     assert channels.to(address) is working
     assert await ask(working) is grpc.StatusCode.UNAVAILABLE
     assert channels.to(address) is not working
-    assert clock.attempts == {0: 3, 100: 20, 200: 3}
+    assert clock.attempts == {0: 3, 100: 6, 200: 3}
 
 
 async def test_close_ends_unfinished_calls(channels: Channels, address: str) -> None:

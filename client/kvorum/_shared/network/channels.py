@@ -74,15 +74,17 @@ def connect(
     security: Security | None = None,
     *,
     for_uploads: bool = False,
-    attempt_seconds: float | None = None,
+    attempt_seconds: float = CONNECT_SECONDS,
+    pause_seconds: float | None = None,
 ) -> grpc.aio.Channel:
     """Return a channel to host:port. It connects when it is first used.
 
     A channel `for_uploads` carries much data to a node that sends nothing in the meantime. It
     works on slow links, but needs 70 s to detect a frozen node.
 
-    A channel with `attempt_seconds` is for one attempt to connect, which has this timeout. The
-    caller replaces the channel after a failure. Other channels try again several times a second.
+    `attempt_seconds` is the timeout of an attempt to connect. A caller that replaces a failed
+    channel after `pause_seconds` passes this time, and gRPC waits about twice as long before it
+    dials again. Other channels try again several times a second.
 
     Raises:
         Closed: this process was forked while gRPC was running.
@@ -95,6 +97,7 @@ def connect(
         uninstrumented.secure_channel,
         for_uploads=for_uploads,
         attempt_seconds=attempt_seconds,
+        pause_seconds=pause_seconds,
     )
 
 
@@ -115,22 +118,22 @@ def _connect(
     secure: Callable[..., C],
     *,
     for_uploads: bool = False,
-    attempt_seconds: float | None = None,
+    attempt_seconds: float = CONNECT_SECONDS,
+    pause_seconds: float | None = None,
 ) -> C:
     forks.check()
     target, credentials = (address, None) if security is None else security.route(address)
     pings = dict(_PING_OPTIONS)
     if for_uploads:
         pings["grpc.http2.ping_timeout_ms"] = QUEUED_PING_TIMEOUT_MS
-    timeout_seconds = attempt_seconds or CONNECT_SECONDS
-    # gRPC's own attempts cannot be turned off. Their backoff, to which gRPC adds up to 20 %, would
-    # extend the timeout if it were longer.
-    backoff_ms = int(800 * attempt_seconds) if attempt_seconds else 200
+    # gRPC's own attempts cannot be turned off. Their backoff must be short nevertheless: in
+    # grpcio 1.74, its timer outlives the channel, and a fork has to wait for it.
+    max_pause_seconds = MAX_REDIAL_SECONDS if pause_seconds else MIN_REDIAL_SECONDS
     options = [
         *_OPTIONS,
-        ("grpc.initial_reconnect_backoff_ms", backoff_ms),
-        ("grpc.max_reconnect_backoff_ms", backoff_ms),
-        ("grpc.min_reconnect_backoff_ms", int(1000 * timeout_seconds)),  # This is the timeout.
+        ("grpc.initial_reconnect_backoff_ms", int(2000 * (pause_seconds or MIN_REDIAL_SECONDS))),
+        ("grpc.max_reconnect_backoff_ms", int(2000 * max_pause_seconds)),
+        ("grpc.min_reconnect_backoff_ms", int(1000 * attempt_seconds)),  # This is the timeout.
         *(() if address.startswith("unix:") else pings.items()),
     ]
     if security is None or credentials is None:
@@ -139,7 +142,7 @@ def _connect(
         name = security.server_name(address)
         override = [("grpc.ssl_target_name_override", name)] if name else []
         channel = secure(target, credentials, options=[*options, *override])
-    forks.add_channel(channel, timeout_seconds)
+    forks.add_channel(channel, attempt_seconds)
     return channel
 
 
@@ -167,14 +170,23 @@ class _Attempt:
     failing_since: float | None
     """When the first of the attempts without success began. None after a success."""
 
+    def next_timeout(self, now: float) -> float:
+        """Return the timeout of the attempt that replaces this one."""
+        if self.failing_since is None or now < self.deadline:
+            return CONNECT_SECONDS
+        return min(2 * (self.deadline - self.began_at), MAX_CONNECT_SECONDS)
+
 
 class Channels:
     """Channels by address. A channel is created when it is first needed.
 
     Each attempt to connect has a new channel, which the next call after a failure creates. A node
-    that no call needs is therefore hardly dialled. The pauses and the timeouts of the attempts grow
-    with the duration of the failure. A new channel also resolves the host name at once, whereas
-    gRPC waits for up to two minutes after a name was unknown, such as that of a stopped pod.
+    that no call needs is therefore hardly dialled. The pauses grow with the duration of the
+    failure. The timeout doubles while attempts fail to connect within it. A quick failure, such as
+    a refusal, resets it, because that is no sign of a slow connection.
+
+    A new channel also resolves the host name at once, whereas gRPC waits for up to two minutes
+    after a name was unknown, such as that of a stopped pod.
 
     A replaced channel has no connection. gRPC frees it when its last call has ended. `close` is not
     called on it, because it would examine all tasks of the process.
@@ -197,7 +209,7 @@ class Channels:
             self._attempts.clear()
         last, now = self._attempts.get(address), time.monotonic()
         if last is None:
-            return self._dial(address, now, failing_since=now)
+            return self._dial(address, now, CONNECT_SECONDS, failing_since=now)
         since = now if last.failing_since is None else last.failing_since
         # After a timeout, gRPC dials again at once. If that connection were never used, a load
         # balancer that takes turns could send all other attempts to the same frozen node.
@@ -205,7 +217,7 @@ class Channels:
         if not is_redialling and now >= last.began_at + redial_seconds(now - since):
             state = last.channel.get_state()
             if state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
-                return self._dial(address, now, failing_since=since)
+                return self._dial(address, now, last.next_timeout(now), failing_since=since)
             if state is not grpc.ChannelConnectivity.CONNECTING:
                 last.failing_since = None
         return last.channel
@@ -239,10 +251,15 @@ class Channels:
         while self._attempts:
             await self._attempts.popitem()[1].channel.close()
 
-    def _dial(self, address: str, now: float, *, failing_since: float) -> grpc.aio.Channel:
-        seconds = min(CONNECT_SECONDS + now - failing_since, MAX_CONNECT_SECONDS)
+    def _dial(
+        self, address: str, now: float, seconds: float, *, failing_since: float
+    ) -> grpc.aio.Channel:
         channel = connect(
-            address, self._security, for_uploads=self._for_uploads, attempt_seconds=seconds
+            address,
+            self._security,
+            for_uploads=self._for_uploads,
+            attempt_seconds=seconds,
+            pause_seconds=redial_seconds(now - failing_since),
         )
         self._attempts[address] = _Attempt(channel, now, now + seconds, failing_since)
         return channel
