@@ -17,7 +17,14 @@ import msgspec
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from pydantic import BaseModel, Field, PlainSerializer, StringConstraints, create_model
+from pydantic import (
+    AliasChoices,
+    BaseModel,
+    Field,
+    PlainSerializer,
+    StringConstraints,
+    create_model,
+)
 
 from kvorum import KV, Codec, IndexIncomplete, IndexRequired, InvalidArgument, UniqueViolation
 from kvorum.patterns import Collection, Index, Paginator, Unique
@@ -212,6 +219,46 @@ async def test_a_serializer_does_not_free_a_unique_value(memory: KV) -> None:
     for script in (users(memory), users(memory, Unique("v"))):
         with pytest.raises((IndexRequired, InvalidArgument)):
             await script.update("1", {"seen": True})
+
+
+@pytest.mark.parametrize("write", ["isoformat", "timestamp"])
+async def test_other_writers_maintain_a_time_with_a_serializer(memory: KV, write: str) -> None:
+    time = Annotated[datetime, PlainSerializer(lambda at: getattr(at, write)())]
+    model = create_model("User", v=(time, Field(alias="V")))
+    await (app := users(memory, Index("v"), model)).create("1", model(V=NINE))
+    await users(memory, type=model).create("2", model(V=NINE))
+    await users(memory).create("3", {"V": NINE.isoformat()})
+    assert await ids(app, NINE) == "123"
+
+
+class Renamed(BaseModel):
+    v: str = Field(validation_alias=AliasChoices("V", "old"), serialization_alias="V")
+
+
+class Exported(BaseModel):
+    """It cannot read one of its aliases, so it is stored by its names."""
+
+    v: str = Field(alias="V")
+    n: int = Field(serialization_alias="N")
+
+
+@pytest.mark.parametrize(
+    ("by", "value"), [("v", Renamed(V="a")), ("v", Exported(V="a", n=1)), (("v",), {"v": "a"})]
+)
+async def test_no_writer_frees_a_unique_value(memory: KV, by: Any, value: Any) -> None:
+    model = None if isinstance(value, dict) else type(value)
+    await (app := users(memory, Unique(by), model)).create("1", value)
+    for other in (users(memory), users(memory, type=model)):
+        with suppress(IndexRequired):
+            await other.update("1", {})
+        assert await ids(app, "a" if model else ("a",)) == "1"
+
+
+async def test_an_alias_that_the_catalog_lacks_is_refused(memory: KV) -> None:
+    model = create_model("User", v=(datetime, Field(alias="V")))
+    await (app := users(memory, Unique("v"))).create("1", {})
+    with pytest.raises(InvalidArgument, match="pass the model as the type"):
+        await app.create("2", model(V=NINE))
 
 
 async def test_a_rollback_after_an_index_on_a_generated_field(memory: KV) -> None:

@@ -41,6 +41,7 @@ FORMS = {
     "dict": ("v", None, lambda n: {"v": n}, int),
     "searched": ("v", None, lambda n: {"v": n}, int),
     "dotted": ("a.b", None, lambda n: {"a.b": n}, int),
+    "single": (("v",), None, lambda n: {"v": str(n)}, lambda n: (str(n),)),
     "timed": ("v", Timed, lambda n: Timed(v=day(n)), day),
     "untyped": ("v", None, lambda n: Timed(v=day(n)), day),
     "aliased": ("v", Aliased, lambda n: Aliased(V=n), int),
@@ -100,7 +101,7 @@ async def test_each_released_catalog_works_without_reindex(tmp_path: Path, commi
             app, make = program["app"](name), f"FORMS[{name!r}][2]"
             await old(f"app({name!r}).put('1', {make}(1))")
             assert (await app.get_by("i", value(1))).key == "1"
-            if name != "function":
+            if name not in ("function", "single"):
                 await Collection(kv, name, type=codec).update("1", {})
             await app.update("1", {})
             await app.put("2", record(2))

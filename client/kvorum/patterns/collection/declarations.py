@@ -1,5 +1,6 @@
 """Derives the definition of an index from its arguments, and from the annotations of a model."""
 
+import re
 from contextlib import suppress
 from dataclasses import is_dataclass, replace
 from datetime import date
@@ -47,7 +48,9 @@ def declare(index: Index, value_type: Any, written: type | None = None) -> Defin
     may_stay_open = not is_new and "time" not in own.types
     has_keys = all(one.key for one in fields)
     is_known = (written or not may_stay_open) if is_json else (model and has_keys and not is_opaque)
-    if fields and is_known:
+    if isinstance(index.by, tuple) and len(fields) == 1:
+        codec = JSON.name  # The catalog cannot say that one field gives a tuple.
+    elif fields and is_known:
         sources = tuple(map(_source, fields, own.fields or ()))
         return replace(own, types=tuple(types), json=sources, is_wrapped=is_new)
     needs_codec = fields and not (may_stay_open and has_keys and codec != "msgpack")
@@ -84,16 +87,18 @@ def _field(model: Any, path: str) -> _Field:
 def _member(model: Any, name: str) -> _Field:
     """A field of a pydantic model, a msgspec struct or a dataclass."""
     if info := getattr(model, "__pydantic_fields__", {}).get(name):
-        alias, methods = info.serialization_alias, model.__pydantic_decorators__
-        key = alias if alias and alias == info.validation_alias else name
+        methods = model.__pydantic_decorators__
+        has_serializer = any(
+            {name, "*"} & {*one.info.fields} for one in methods.field_serializers.values()
+        ) or bool(re.search(r"Serializer\(|\bJson\b", repr((info.annotation, info.metadata))))
+        # A time in another format than RFC 3339 is refused, so it cannot give a wrong entry.
+        is_time = {*map(_type_name, _classes_in(info.annotation))} == {"time"}
         default = None if info.is_required() else info.default
         return _Field(
-            None if info.exclude or getattr(model, "__pydantic_root_model__", False) else key,
+            _key(model, name),
             info.annotation,
             _default(info.annotation, default, info.default_factory),
-            bool(methods.model_serializers)
-            or any({name, "*"} & {*one.info.fields} for one in methods.field_serializers.values())
-            or "Serializer(" in repr((info.annotation, info.metadata)),
+            bool(methods.model_serializers) or (has_serializer and not is_time),
         )
     if name in (names := getattr(model, "__struct_fields__", ())):
         key = model.__struct_encode_fields__[names.index(name)]
@@ -106,6 +111,28 @@ def _member(model: Any, name: str) -> _Field:
             return _Field(name, get_type_hints(model)[name])
     is_computed = hasattr(model, name) and not callable(getattr(model, name))
     return _Field(None if is_computed else name)
+
+
+def _key(model: Any, name: str) -> str | None:
+    """The codec stores a pydantic model by its aliases, unless it cannot read one of them back."""
+    info = model.__pydantic_fields__[name]
+    if info.exclude or getattr(model, "__pydantic_root_model__", False):
+        return None
+    if info.serialization_alias in (None, name) or not _reads_alias(name, info):
+        return name
+    models = [model]
+    for one in models:
+        for other, field in getattr(one, "__pydantic_fields__", {}).items():
+            if not _reads_alias(other, field):
+                return None
+            models += [kind for kind in _classes_in(field.annotation) if kind not in models]
+    # With several validation aliases, records can have the field under any of them.
+    return info.validation_alias if isinstance(info.validation_alias, str) else None
+
+
+def _reads_alias(name: str, info: Any) -> bool:
+    read = getattr(info.validation_alias, "choices", [info.validation_alias])
+    return info.serialization_alias in (None, name, *read)
 
 
 def _default(annotation: Any, default: Any, factory: Any) -> Any:

@@ -66,7 +66,8 @@ class Index:
     def values(self, value: Any) -> Iterator[IndexValue]:
         """The values by which a record with this value is found."""
         if isinstance(by := self.by, tuple):
-            return iter(values_of([field_of(value, name) for name in by]))
+            parts = tuple(field_of(value, name) for name in by)
+            return iter(() if None in parts else (parts,))
         return iter(values_of([field_of(value, by) if isinstance(by, str) else by(value)]))
 
 

@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final
 
-from kvorum.codecs import JSON, Codec, decode_value
+from kvorum.codecs import JSON, Codec, decode_value, is_model
 from kvorum.entry import IndexEntry
 from kvorum.errors import DecodeError, IndexRequired, InvalidArgument
 from kvorum.patterns.collection.definitions import Definition
@@ -80,12 +80,18 @@ class Rule:
             "same, or give the new index another name and call reindex"
         )
 
+    @cached_property
+    def _is_overruled(self) -> bool:
+        """Whether the model has other types. The catalog would not find another alias."""
+        keys = self.stored.keys
+        return bool(self.contradiction and keys and self.own and self.own.keys in ((), keys))
+
     def places(
         self, value: Value, kept: Iterable[IndexEntry] = (), trusted: Container[str] | None = ()
     ) -> list[IndexedValue]:
         """Raises `IndexRequired`, or `InvalidArgument` if the program defines the index."""
         lacks_codec = value.codec is JSON and self.stored.codec not in (None, JSON.name)
-        if self.is_defined and not lacks_codec and not (self.contradiction and self.stored.json):
+        if self.is_defined and not lacks_codec and not self._is_overruled:
             return self._by_program(value)
         index = self.schema.stored_name(self.name)
         if self.own or not (trusted is None or index in trusted):
@@ -101,11 +107,15 @@ class Rule:
             if stored.json:
                 is_object = isinstance(value.document, dict)
                 return self._encode(values_of(self._fields(value.document)) if is_object else ())
-            if stored.fields and stored.codec == value.codec.name:
+            if stored.fields and stored.codec == value.codec.name != JSON.name:
                 return self._encode(values_of(self._fields(value.decoded)))
         except (DecodeError, InvalidArgument) as error:
             if self.is_defined:
                 raise InvalidArgument(error.message + self.contradiction) from None
+            with suppress(DecodeError, InvalidArgument):
+                if is_model(value.decoded):  # It can store a time in its own format.
+                    fields = [field_of(value.decoded, name) for name in stored.fields or ()]
+                    return self._encode(values_of(fields))
             raise self._required(error.message) from None
         if stored.fields is None:
             raise self._required("a function computes it")
@@ -113,7 +123,7 @@ class Rule:
 
     def _by_program(self, value: Value) -> list[IndexedValue]:
         """Refuses entries that the next update would lose."""
-        if value.codec is JSON and value.kind is dict and self.stored.fields:
+        if value.codec is JSON and value.kind is dict and self.stored.json:
             fields = self._fields(value.given)
             if _SCALARS.issuperset(map(type, fields)):  # JSON returns them unchanged.
                 return self._encode(values_of(fields))
