@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
+import psutil
 import pytest
 
 import kvorum as library
@@ -468,6 +469,7 @@ def test_an_import_waits_as_long_as_it_is_told(tmp_path: Path) -> None:
     file.write_text("key,value\na,1\n")
     ran = kvorum("import", str(file), "--target", "kvorum://127.0.0.1:1", "--timeout", "500ms")
     assert "no node answered within 0.5 s" in ran.err
+    assert str(file) not in [one.path for one in psutil.Process().open_files()]
 
 
 def test_the_options_of_an_import(store: Store, tmp_path: Path) -> None:

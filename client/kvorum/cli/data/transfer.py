@@ -226,7 +226,11 @@ def import_(
             keeps_existing=keep_existing,
             trusts_indexes=trust_indexes,
         )
-        notes = with_store(chosen, namespace, timeout, work.run, create=not check)
+        try:
+            notes = with_store(chosen, namespace, timeout, work.run, create=not check)
+        finally:
+            if not work.has_begun_reading:
+                reader.source.close()
     for note in notes:
         console.hint(note)
     _print_notes(reader, work.repeated, is_first_kept=keep_existing)

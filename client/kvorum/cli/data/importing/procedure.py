@@ -48,6 +48,8 @@ class Import:
     """How many records were left out because their keys exist."""
     refused: int = 0
     """How many were left out because of a unique value."""
+    has_begun_reading: bool = False
+    """From then on, the thread that reads the source also closes it."""
     _destination: Destination = field(init=False)
     _stores: list[Collections] = field(init=False)
 
@@ -59,6 +61,7 @@ class Import:
         self._stores = [Collections(store, self.trusts_indexes) for store in destination.stores]
         self.reader.columns.fields_of = await indexed_fields(kv)
         may_be_endless = self.file_bytes is None and not self.is_check
+        self.has_begun_reading = True
         async with aclosing(bulk.read_ahead(self._read(), self.reader.source)) as rest:
             with bulk.holding() as held:
                 is_all = await held.fill(rest, PIPE_CHECK_SECONDS if may_be_endless else math.inf)
