@@ -41,6 +41,7 @@ def test_what_must_hold_holds_under_faults_and_a_healed_cluster_makes_progress(f
         assert outcome_of(seed).counts["committed"] > 0
 
 
+@pytest.mark.slow
 def test_namespaces_keep_their_guarantees_and_reach_their_places() -> None:
     assert outcome_of(NAMESPACES[0]).counts["catalogue created"] > 0
 
