@@ -328,8 +328,9 @@ class Replica:
         """The alarms of this node. On the leader, also those of the members that it hears from."""
         alarms = list(self._shared.space_monitor.alarms)
         for member, progress in self.group.raft.followers.items():
-            if progress.is_alive and node_of(member) in self._shared.notices:
-                alarms.extend(self._shared.notices[node_of(member)].alarms)
+            notice = self._shared.notices.get(node_of(member))
+            if notice is not None and notice.alarms and progress.is_alive:
+                alarms.extend(notice.alarms)
         return alarms
 
     def shortage(self) -> KvorumError | None:

@@ -154,7 +154,10 @@ def deliver_replies(
     pacer: Pacer, deliver: Callable[[Sequence[Reply]], None], answers: Iterable[Answer]
 ) -> None:
     """Execute the reads in slices, and deliver their replies. Those of long reads come later."""
-    pacer.run(_create_replies(answers, deliver))
+    if isinstance(answers, list) and not any(map(callable, answers)):
+        deliver(answers)
+    else:
+        pacer.run(_create_replies(answers, deliver))
 
 
 def _create_replies(
