@@ -249,9 +249,11 @@ def _searchable(value: str) -> str:
 
 def field_of(value: Any, path: str, defaults: tuple[Any, ...] = ()) -> Any:
     """Read a field, with one default for each level. A key that has a dot itself has priority."""
+    if (is_mapping := isinstance(value, _MAPPINGS)) and path in value:
+        return value[path]
     name, _, rest = path.partition(".")
-    if isinstance(value, _MAPPINGS):
-        if not rest or path in value or name not in value:
+    if is_mapping:
+        if not rest or name not in value:
             return value.get(path, defaults[0] if defaults else None)
         return _nested(value[name], rest, defaults[1:])
     try:
@@ -282,12 +284,12 @@ def values_of(fields: list[Any]) -> list[Any]:
 def _check_index(name: str, given: object) -> None:
     if not isinstance(given, Index):
         raise InvalidArgument(f"the index {name!r} must be an Index or a Unique, not {given!r}")
-    names = given.fields
+    names: list[Any] | None = given.fields
     if names is None and not callable(given.by):
         raise InvalidArgument(
             f"the index {name!r} needs a field, a tuple of fields, or a function, not {given.by!r}"
         )
-    if names is not None and not (names and all(map(_is_name, names))):
+    if names is not None and not (names and all(isinstance(one, str) and one for one in names)):
         raise InvalidArgument(f"the index {name!r} has a field without a name: {given.by!r}")
     check_type("ignore_case", given.ignore_case, bool, "a bool")
     kinds = parts_of(given.type)
@@ -298,7 +300,3 @@ def _check_index(name: str, given: object) -> None:
             f"the index {name!r} needs one type for each field ({known}, or an enum of one of "
             f"them), not {given.type!r}"
         )
-
-
-def _is_name(given: object) -> bool:
-    return isinstance(given, str) and given != ""

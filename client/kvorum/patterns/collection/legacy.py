@@ -37,10 +37,12 @@ async def resolve(kv: KV, rule: Rule, value: Value, deadline: Deadline) -> Rule:
     for entry in page:
         has = {one for one in entry.index_entries if one.index == index}
         for choice in choices:
-            reader = Rule(rule.schema, rule.name, choice.without_checks())
+            reader = Rule(rule.schema, rule.name, choice.without_checks(), None)
             with suppress(IndexRequired):
                 places = reader.places(Value(entry.key, entry.value, value.codec))
                 if {place.entry for place in places} == has:
-                    return replace(rule, stored=choice)
+                    return Rule(rule.schema, rule.name, choice, rule.own)
         return rule
-    return replace(rule, stored=choices[0], is_certain=False)
+    assumed = Rule(rule.schema, rule.name, choices[0], rule.own)
+    assumed.is_certain = False
+    return assumed

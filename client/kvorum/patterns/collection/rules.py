@@ -7,14 +7,13 @@
 
 from collections.abc import Container, Iterable
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import cached_property
 from typing import Any, Final
 
 from kvorum.codecs import JSON, Codec, decode_value, is_model
 from kvorum.entry import IndexEntry
 from kvorum.errors import DecodeError, IndexRequired, InvalidArgument
-from kvorum.patterns.collection.definitions import Definition
+from kvorum.patterns.collection.definitions import Definition, Source
 from kvorum.patterns.collection.indexes import IndexedValue, Schema, field_of, values_of
 
 _SCALARS: Final = frozenset((str, int, bool, float, type(None)))
@@ -43,55 +42,42 @@ class Value:
         return self.decoded if self.codec is JSON else decode_value(self.data, JSON, self.key)
 
 
-@dataclass(frozen=True)
 class Rule:
-    """One index, as one program writes and searches it."""
+    """One index, as one program writes and searches it.
 
-    schema: Schema
-    name: str
-    stored: Definition
-    """The definition of the catalog. That of the program if the index is not binding."""
-    own: Definition | None = None
-    """What the program declares under this name."""
-    is_certain: bool = True
-    """False if `stored` is an assumption (legacy.py). Trusted entries are then preferred."""
+    `stored` is the definition of the catalog, or that of the program if the index is not binding.
+    `own` is what the program declares under this name.
+    """
 
-    @cached_property
-    def is_defined(self) -> bool:
+    def __init__(
+        self, schema: Schema, name: str, stored: Definition, own: Definition | None
+    ) -> None:
+        self.schema, self.name, self.stored, self.own = schema, name, stored, own
+        self.is_certain = True
+        """False if `stored` is an assumption (legacy.py). Trusted entries are then preferred."""
+        self.is_defined = own is not None and Definition.of(schema.indexes[name]).fits(stored)
         """Whether the `Index` of the program is the stored one. Its model can still differ."""
-        return bool(self.own) and Definition.of(self.schema.indexes[self.name]).fits(self.stored)
-
-    @property
-    def is_unique(self) -> bool:
-        """Whether the program expects unique values."""
-        return self.own is not None and self.own.unique
-
-    @cached_property
-    def definition(self) -> Definition:
-        return self.stored.with_checks_of(self.own) if self.own and self.is_defined else self.stored
-
-    @cached_property
-    def contradiction(self) -> str:
+        self.is_unique = own is not None and own.unique
+        self.definition = stored.with_checks_of(own) if own and self.is_defined else stored
+        self.contradiction = ""
         """The end of an error message, if the program declares something else than the catalog."""
-        if self.own is None or self.own.fits(self.stored):
-            return ""
-        return (
-            f". The catalog has {self.stored}, but this program declares {self.own}: declare the "
-            "same, or give the new index another name and call reindex"
-        )
-
-    @cached_property
-    def _is_overruled(self) -> bool:
-        """Whether the model has other types. The catalog would not find another alias."""
-        keys = self.stored.keys
-        return bool(self.contradiction and keys and self.own and self.own.keys in ((), keys))
+        self._uses_program = self.is_defined
+        if own and not own.fits(stored):
+            self.contradiction = (
+                f". The catalog has {stored}, but this program declares {own}: declare the "
+                "same, or give the new index another name and call reindex"
+            )
+            if stored.keys and own.keys in ((), stored.keys):
+                # The model has other types. The catalog would not find another alias.
+                self._uses_program = False
+        self._needs_codec = stored.codec not in (None, JSON.name)
+        self._sources = stored.json or tuple(map(Source, stored.fields or ()))
 
     def places(
         self, value: Value, kept: Iterable[IndexEntry] = (), trusted: Container[str] | None = ()
     ) -> list[IndexedValue]:
         """Raises `IndexRequired`, or `InvalidArgument` if the program defines the index."""
-        lacks_codec = value.codec is JSON and self.stored.codec not in (None, JSON.name)
-        if self.is_defined and not lacks_codec and not self._is_overruled:
+        if self._uses_program and not (self._needs_codec and value.codec is JSON):
             return self._by_program(value)
         index = self.schema.stored_name(self.name)
         if self.own or not (trusted is None or index in trusted):
@@ -148,9 +134,7 @@ class Rule:
         return list(self.schema.indexes[self.name].values(record))
 
     def _fields(self, record: Any) -> list[Any]:
-        if self.stored.json:
-            return [field_of(record, key, defaults) for key, defaults in self.stored.json]
-        return [field_of(record, name) for name in self.stored.fields or ()]
+        return [field_of(record, one.key, one.defaults) for one in self._sources]
 
     def _encode(self, values: Iterable[Any]) -> list[IndexedValue]:
         return self.schema.places_in(self.name, values, self.stored.unique, self.definition.convert)
