@@ -38,7 +38,7 @@ MIN_REMEMBERED_KEYS: Final = 1_000
 REMEMBERED_COUNTS: Final = 128
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # Not frozen, which would make every list slower.
 class View:
     """The current state."""
 

@@ -52,7 +52,7 @@ _CURSOR: Final = "the cursor (page_token)"
 _REMEDY: Final = "pass the one of the previous page unchanged, or start again without it"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # Not frozen, which would make every list slower.
 class Selection:
     """The selected range and the mode of a list. A token is only valid for the same selection.
 
@@ -80,7 +80,7 @@ class Selection:
         return self.start <= sort_key and (self.end is None or sort_key < self.end)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)  # Not frozen: see Selection.
 class Position:
     """The position of a record in a list."""
 
