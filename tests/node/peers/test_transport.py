@@ -7,6 +7,7 @@ import weakref
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from typing import Any
+from unittest.mock import Mock
 
 import grpc
 import grpc.aio
@@ -278,21 +279,27 @@ async def test_a_returning_peer_is_connected_at_once(
 
 
 async def test_failed_attempts_leave_no_channels_behind(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Such channels would go on dialling. The garbage collector of an idle node rarely runs."""
+    """Such channels would go on dialling. The garbage collector of an idle node rarely runs.
+
+    A cancelled call keeps the native part of its channel alive, so no call may begin on one.
+    """
+    stream_unary = Mock(side_effect=asyncio.CancelledError)
     made: list[weakref.ref[grpc.aio.Channel]] = []
 
     def connect(address: str, *_: object, **options: Any) -> grpc.aio.Channel:
         channel = channels.connect(address, **options)
+        vars(channel)["stream_unary"] = stream_unary
         made.append(weakref.ref(channel))
         return channel
 
     async with peer_and_transport() as (peer, lanes, _):
         await eventually(lambda: is_connected(lanes))
+        await peer.stop()
         monkeypatch.setattr(transport, "connect", connect)
         gc.disable()
         try:
-            await peer.stop()
-            await eventually(lambda: len(made) >= 6)
+            await eventually(lambda: len(made) >= 6 or stream_unary.called)
+            stream_unary.assert_not_called()
             await eventually(lambda: not any(channel() for channel in made[:4]))
         finally:
             gc.enable()
