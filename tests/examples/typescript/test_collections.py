@@ -182,7 +182,9 @@ async def test_writers_without_an_index_keep_the_one_that_typescript_has_created
     record, owner = {"code": stored}, collection("key", code=value)
     async with both(example, node) as (kv, ts):
         await ts(f"{owner}.put('ann', one)", one=record)
-        assert (await kv.list("collection:")).entries[0].version == 1
+        assert (await kv.list("collection:")).entries[0].version == (
+            1 if value == "one.code" else 2
+        )
         # The second catalog is that of 0.5.0, which does not say how the field is read.
         old = {"indexes": {"code": {"unique": True, "fields": ["code"], "complete": True}}}
         for _ in range(2):
@@ -194,6 +196,23 @@ async def test_writers_without_an_index_keep_the_one_that_typescript_has_created
                 await ts(f"{owner}.put('bob', one)", one=record)
             assert len((await ts(f"{owner}.find('code', {value})", one=record))["entries"]) == 1
             await kv.put("collection:key", old)
+
+
+async def test_no_writer_ignores_a_function_on_fields(example: Path, node: SecuredNode) -> None:
+    lower, record = collection("a", v="one.v.toLowerCase()"), {"v": "2030-01-02T09:00:00Z"}
+    async with both(example, node) as (kv, ts):
+        for name in ("ann", "Bob"):  # The first record of the index shows no difference.
+            await ts(f"{lower}.put(v, {{v}})", v=name)
+        with pytest.raises(kvorum.IndexRequired):
+            await Collection(kv, "a").put("3", {"v": "Bob"})
+        typed = lower.replace("'a'", "'b'").replace("unique: true", "types: ['text']")
+        with pytest.raises(Thrown, match="set fields to null"):
+            await ts(f"{typed}.put('1', {{v: 'Bob'}})")
+        timed = collection("c", v="new Date(one.v)")
+        await ts(f"{timed}.put('1', one)", one=record)
+        await kv.delete("c:1")
+        await Collection(kv, "c").put("2", record)
+        assert (await ts(f"{timed}.find('v', new Date(one.v))", one=record))["entries"]
 
 
 async def test_a_date_keeps_the_microseconds_of_its_field(example: Path, node: SecuredNode) -> None:

@@ -231,6 +231,21 @@ async def test_other_writers_maintain_a_time_with_a_serializer(memory: KV, write
     assert await ids(app, NINE) == "123"
 
 
+async def test_scripts_know_the_alias_and_default_of_a_field_with_a_serializer(memory: KV) -> None:
+    text = Annotated[str, PlainSerializer(lambda one: one.strip())]
+    model = create_model("User", v=(text, Field("open", alias="V")))
+    await (app := users(memory, Index("v"), model)).create("1", model(V="closed"))
+    await users(memory).create("2", {})
+    await users(memory, Index("v")).create("3", {})
+    assert await ids(app, "open") == "23"
+
+
+async def test_a_range_can_end_between_two_dates(memory: KV) -> None:
+    await users(memory, Index("v")).create("1", {"v": "2030-01-02"})
+    app = users(memory, Index("v"), create_model("User", v=(date, ...)))
+    assert len(await app.find("i", start="2030", end="2030-02")) == 1
+
+
 class Renamed(BaseModel):
     v: str = Field(validation_alias=AliasChoices("V", "old"), serialization_alias="V")
 

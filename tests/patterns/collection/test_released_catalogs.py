@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 from decimal import Decimal
 from pathlib import Path
 from typing import Any
@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import kvorum
-from kvorum import KV, IndexIncomplete, UniqueViolation
+from kvorum import KV, IndexIncomplete, IndexRequired, UniqueViolation
 from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns import Collection, Unique
 from tests.support import releases
@@ -31,6 +31,8 @@ class Timed(pydantic.BaseModel):
     v: datetime
 class Aliased(pydantic.BaseModel):
     v: int = pydantic.Field(alias="V")
+class Text(pydantic.BaseModel):
+    v: str
 class Computed(pydantic.BaseModel):
     n: int
     v = property(lambda self: self.n)
@@ -42,6 +44,7 @@ FORMS = {
     "searched": ("v", None, lambda n: {"v": n}, int),
     "dotted": ("a.b", None, lambda n: {"a.b": n}, int),
     "single": (("v",), None, lambda n: {"v": str(n)}, lambda n: (str(n),)),
+    "single-model": (("v",), Text, lambda n: Text(v=str(n)), lambda n: (str(n),)),
     "timed": ("v", Timed, lambda n: Timed(v=day(n)), day),
     "untyped": ("v", None, lambda n: Timed(v=day(n)), day),
     "aliased": ("v", Aliased, lambda n: Aliased(V=n), int),
@@ -101,7 +104,8 @@ async def test_each_released_catalog_works_without_reindex(tmp_path: Path, commi
             app, make = program["app"](name), f"FORMS[{name!r}][2]"
             await old(f"app({name!r}).put('1', {make}(1))")
             assert (await app.get_by("i", value(1))).key == "1"
-            if name not in ("function", "single"):
+            is_refused = name in ("function", "single", "single-model")
+            with pytest.raises(IndexRequired) if is_refused else nullcontext():
                 await Collection(kv, name, type=codec).update("1", {})
             await app.update("1", {})
             await app.put("2", record(2))

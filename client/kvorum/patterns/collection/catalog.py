@@ -151,7 +151,7 @@ class Catalog:
         for given in self.rules(version, value.kind):
             rule = given
             if rule.name in version.binding:
-                if rule.stored.is_open:
+                if rule.stored.is_open or rule.stored.codec == value.codec.name:
                     rule = await legacy.resolve(self.kv, rule, value, deadline)
                 indexes[rule.name] = await self._published(rule, indexes[rule.name], deadline)
             rules.append(rule)
@@ -164,8 +164,11 @@ class Catalog:
     async def _published(self, rule: Rule, stored: Definition, deadline: Deadline) -> Definition:
         """The definition that other writers need, now that this program writes."""
         own, has_model = rule.own, isinstance(self.type, type)
-        if own is None or own.is_open or not rule.is_defined:
+        if own is None or not rule.is_defined:
             return stored
+        if own.is_open:
+            is_missing = stored.is_open and not stored.unproven
+            return replace(stored, unproven=own.unproven) if is_missing else stored
         if stored.json and has_model and own.keys != stored.keys:
             # Old and new records store a field in different places, which only models can read.
             return replace(stored, json=None, codec=self.type.__name__)

@@ -48,14 +48,15 @@ def declare(index: Index, value_type: Any, written: type | None = None) -> Defin
     may_stay_open = not is_new and "time" not in own.types
     has_keys = all(one.key for one in fields)
     is_known = (written or not may_stay_open) if is_json else (model and has_keys and not is_opaque)
+    sources = tuple(map(_source, fields, own.fields or ()))
     if isinstance(index.by, tuple) and len(fields) == 1:
         codec = JSON.name  # The catalog cannot say that one field gives a tuple.
     elif fields and is_known:
-        sources = tuple(map(_source, fields, own.fields or ()))
         return replace(own, types=tuple(types), json=sources, is_wrapped=is_new)
     needs_codec = fields and not (may_stay_open and has_keys and codec != "msgpack")
-    codec = codec if needs_codec else None
-    return replace(own, types=tuple(types), codec=codec, is_wrapped=not may_stay_open)
+    own = replace(own, codec=codec) if needs_codec else own
+    unproven = sources if model and own.is_open else None
+    return replace(own, types=tuple(types), unproven=unproven, is_wrapped=not may_stay_open)
 
 
 def _source(field: _Field, name: str) -> Source:

@@ -32,6 +32,8 @@ class Definition:
     json: tuple[Source, ...] | None = None
     codec: str | None = None
     """Instead of `json`: the name of the type without which the fields cannot be read."""
+    unproven: tuple[Source, ...] | None = None
+    """Instead of `json`, if a serializer may change the values. The index is then open."""
     complete: bool = False
     was_complete: bool = False
     """A repair has found conflicts, but programs still rely on the unique values."""
@@ -49,7 +51,7 @@ class Definition:
     def parse(cls, stored: dict[str, Any]) -> Self:
         """Other languages may omit what is null or false. Raises the errors of wrong types."""
         body = stored["codec"] if isinstance(stored.get("codec"), dict) else stored
-        fields, sources = body.get("fields"), body.get("json")
+        fields, sources = body.get("fields"), body.get("json") or body.get("unproven")
         if fields is not None and not (
             isinstance(fields, list) and fields and all(isinstance(one, str) for one in fields)
         ):
@@ -67,7 +69,8 @@ class Definition:
             fields=fields and tuple(fields),
             types=tuple(types),
             ignore_case=bool(body.get("ignore_case")),
-            json=sources,
+            json=sources if body.get("json") else None,
+            unproven=None if body.get("json") else sources,
             codec=body.get("codec"),
             complete=bool(stored.get("complete")),
             was_complete=bool(stored.get("was_complete")),
@@ -80,13 +83,14 @@ class Definition:
         return {"unique": self.unique, "fields": fields}
 
     def dump(self) -> dict[str, Any]:
+        each = zip(self.json or self.unproven or (), self.types, strict=False)
         sources = [
             _present(key=key, time=kind == "time" or None, default=top, inner_defaults=rest or None)
-            for (key, (top, *rest)), kind in zip(self.json or (), self.types, strict=False)
+            for (key, (top, *rest)), kind in each
         ]
         body = _present(
             fields=self.fields and list(self.fields),
-            json=sources or None,
+            **{"json" if self.json else "unproven": sources or None},
             codec=self.codec,
             types=list(self.types) if any(self.types) else None,
             ignore_case=self.ignore_case or None,
@@ -112,10 +116,6 @@ class Definition:
     @property
     def keys(self) -> tuple[str, ...]:
         return tuple(source.key for source in self.json or ())
-
-    def plain(self) -> Self:
-        """The index on the keys of the JSON that have the names of the fields."""
-        return replace(self, json=tuple(map(Source, self.fields or ())), codec=None)
 
     def fits(self, stored: Self) -> bool:
         """Whether this is the stored index. It may omit types, and add those that only check."""

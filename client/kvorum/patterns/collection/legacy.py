@@ -1,4 +1,4 @@
-"""Open indexes, for which the catalog does not say where a record stores the fields.
+"""Indexes without `json`, for which the catalog does not say how a record stores the fields.
 
 Version 0.5.0 has created only such indexes. A program with its own codec or serializer still does.
 A dict does not show that a model has an alias or a time, so a writer could free a unique value.
@@ -13,18 +13,22 @@ from itertools import product
 from kvorum.codecs import JSON
 from kvorum.errors import IndexRequired, PermissionDenied
 from kvorum.kv import KV
+from kvorum.patterns.collection.definitions import Source
 from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.toolkit import Deadline
 
 
 async def resolve(kv: KV, rule: Rule, value: Value, deadline: Deadline) -> Rule:
-    """Return a rule that gives a stored record its entries. Return `rule` if there is none."""
+    """Return a rule that gives a stored record its entries. Otherwise only the owner can write."""
     stored, own = rule.stored, rule.own if rule.is_defined else None
-    if own and own.json is None:
+    if own and (stored.codec or own.json is None):
         return rule
     times = product(*([kind] if kind else [None, "time"] for kind in stored.types))
-    choices = [replace(stored.plain(), types=types) for types in times]
-    if own and not own.is_wrapped:
+    sources = stored.unproven or tuple(map(Source, stored.fields or ()))
+    choices = [replace(stored, json=sources, unproven=None, types=types) for types in times]
+    if stored.codec:
+        choices = [stored]
+    elif own and not (own.is_wrapped or stored.unproven):
         merged = tuple(kind or other for kind, other in zip(stored.types, own.types, strict=True))
         choices.insert(0, replace(stored, json=own.json, types=merged))
     elif value.codec is not JSON:
@@ -42,7 +46,7 @@ async def resolve(kv: KV, rule: Rule, value: Value, deadline: Deadline) -> Rule:
                 places = reader.places(Value(entry.key, entry.value, value.codec))
                 if {place.entry for place in places} == has:
                     return Rule(rule.schema, rule.name, choice, rule.own)
-        return rule
+        return Rule(rule.schema, rule.name, replace(stored, codec=None), rule.own)
     assumed = Rule(rule.schema, rule.name, choices[0], rule.own)
     assumed.is_certain = False
     return assumed

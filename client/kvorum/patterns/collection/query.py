@@ -115,7 +115,9 @@ async def _read(
 def _converted(index: Definition, name: str, bounds: Arguments) -> Arguments:
     converted, kind = {}, next(iter(index.types), None)
     for side, bound in bounds.items():
-        if side != "prefix" or isinstance(bound, tuple):
+        if side in ("start", "end") and (kind, type(bound)) in (("date", str), ("boolean", int)):
+            converted[side] = bound  # A range can end between two values, such as at "2030-02".
+        elif side != "prefix" or isinstance(bound, tuple):
             converted[side] = index.convert(bound, name)
         elif isinstance(bound, str) and (kind in (None, "text", "date", "uuid") or not bound):
             converted[side] = fold(bound) if index.ignore_case or kind == "uuid" else bound

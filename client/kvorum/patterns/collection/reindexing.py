@@ -175,8 +175,8 @@ class Reindexing:
             is_comparable = isinstance(self._catalog.type, type) and own.json and stored.json
             given = own if own.is_wrapped else Definition.of(self._schema.indexes[name])
             if given.fits(stored) and not is_comparable:
-                if own.is_wrapped and stored.is_open:
-                    stored = replace(stored, json=own.json, codec=own.codec)
+                if (own.is_wrapped or own.unproven) and stored.is_open:
+                    stored = replace(stored, json=own.json, codec=own.codec, unproven=own.unproven)
                 is_wrapped = own.is_wrapped or stored.is_wrapped
                 return replace(stored.with_checks_of(own), is_wrapped=is_wrapped)
         if stored.complete and stored.unique:

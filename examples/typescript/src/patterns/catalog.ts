@@ -46,6 +46,7 @@ export class Catalog<T> {
   readonly revision: bigint;
   private readonly content: Content;
   private readonly rules = new Map<string, Rule<T>>();
+  private mayWrite = true;
 
   constructor(
     private readonly kv: Kvorum,
@@ -113,6 +114,7 @@ export class Catalog<T> {
     for (const [index, rule] of this.rules) {
       const { definition, own, contradiction = "" } = rule;
       if (definition.isOpen) rule.resolved ??= await this.resolve(index, rule);
+      if (own?.values) await this.checkValues(index, rule, record);
       try {
         for (const value of valuesOf(rule.resolved ?? definition, record, own)) {
           entries.push({ index: `${this.name}:${index}`, value, unique: definition.unique });
@@ -149,35 +151,52 @@ export class Catalog<T> {
   async removeIfNew(index: string): Promise<void> {
     const rule = this.rules.get(index);
     if (!rule?.definition.isNew || rule.own?.unique) return;
+    await this.store(index, undefined, { reindexing: null });
+  }
+
+  /**
+   * Other programs read `fields`, and cannot call `values`. If that gives other entries,
+   * an open index gets its times or a codec first. With `json`, the write is refused.
+   */
+  private async checkValues(index: string, { definition, own, resolved }: Rule<T>, record: T) {
+    const isDeclared = definition.json && (own!.types || own!.ignoreCase);
+    if (!isDeclared && resolved !== definition) return;
+    const values = valuesOf({ ...definition, json: null }, record, own);
+    if (isDeclared) {
+      if (!values.length || gives(definition, () => record, values, own)) return;
+      throw new TypeError(`the values of "${index}" differ from its fields: set fields to null`);
+    }
+    const types = readings(definition).find((one) => gives(one, () => record, values, own))?.types;
+    if (isDeepStrictEqual(types, definition.types)) return;
+    const change = types ? { types } : { codec: "TypeScript" };
+    await this.store(index, { ...binding(this.content).get(index), ...change });
+  }
+
+  /** Throws CatalogChanged, unless the user may only read the catalog. */
+  private async store(index: string, definition?: StoredDefinition, others: Content = {}) {
+    if (!this.mayWrite) return;
     const key = catalogKey(this.name);
-    const indexes = { ...this.content.indexes, [index]: undefined };
-    const put = { key, value: toJson({ ...this.content, indexes, reindexing: null }) };
+    const indexes = { ...this.content.indexes, [index]: definition };
+    const put = { key, value: toJson({ ...this.content, indexes, ...others }) };
     try {
       await this.kv.txn({ checks: [{ key, revision: this.revision }], operations: [{ put }] });
     } catch (error) {
-      return ignoreDenial(error);
+      ignoreDenial(error);
+      this.mayWrite = false;
+      return;
     }
     throw new CatalogChanged();
   }
 
   /** Returns the first way to read an open index that gives one of its records its entries. */
   private async resolve(name: string, { definition, own }: Rule<T>): Promise<Definition> {
-    const [index, json] = [`${this.name}:${name}`, definition.fields!.map((key) => ({ key }))];
-    const choices: Definition[] = own?.values ? [definition] : [];
-    choices.push(...withTimes(definition.types).map((types) => ({ ...definition, json, types })));
+    const index = `${this.name}:${name}`;
+    const choices = [...(own?.values ? [definition] : []), ...readings(definition)];
     const page = await this.kv.list({ index: { index }, pageSize: 1 }).catch(ignoreDenial);
     const sample = page?.records[0];
     if (!sample) return page || own ? choices[0] : definition;
     const has = sample.indexEntries.filter((one) => one.index === index).map((one) => one.value);
-    const givesEntries = (choice: Definition) => {
-      try {
-        const values = valuesOf(choice, fromJson<T>(sample.value), own);
-        return isDeepStrictEqual(new Set(values), new Set(has));
-      } catch {
-        return false;
-      }
-    };
-    return choices.find(givesEntries) ?? definition;
+    return choices.find((one) => gives(one, () => fromJson(sample.value), has, own)) ?? definition;
   }
 }
 
@@ -194,6 +213,21 @@ function binding({ indexes, reindexing }: Content): Map<string, StoredDefinition
     found.set(index, isSame ? known : { ...building, complete: false });
   }
   return found;
+}
+
+/** Returns the ways to read the fields of an open index. */
+function readings(index: Definition): Definition[] {
+  const json = index.unproven ?? index.fields!.map((key) => ({ key }));
+  return withTimes(index.types).map((types) => ({ ...index, json, types }));
+}
+
+/** Whether the record can be read, and has exactly these values. */
+function gives<T>(index: Definition, read: () => T, values: Buffer[], own: Rule<T>["own"]) {
+  try {
+    return isDeepStrictEqual(new Set(valuesOf(index, read(), own)), new Set(values));
+  } catch {
+    return false;
+  }
 }
 
 /** Returns all ways to replace undeclared types by "time". The first one replaces none. */

@@ -51,6 +51,7 @@ export type StoredDefinition = {
   types?: readonly (IndexType | null)[] | null;
   ignore_case?: boolean;
   json?: Source[] | null;
+  unproven?: Source[] | null;
   codec?: string | StoredDefinition | null;
 };
 
@@ -67,6 +68,7 @@ export function parse(stored: StoredDefinition) {
     types: types.map((type, i): IndexType | null => (body.json?.[i]?.time ? "time" : type)),
     ignoreCase: Boolean(body.ignore_case),
     json: body.json,
+    unproven: body.unproven,
     /** Whether no declaration says where the fields are stored, as in a catalog of 0.5.0. */
     isOpen: Boolean(body.fields && !body.json && !body.codec),
   };
