@@ -17,7 +17,7 @@ from kvorum_node.storage.memory_budget import DEFAULT_WRITE_BUFFER_BYTES, MAX_WR
 
 MIN_BLOB_BYTES: Final = 64 * KIB
 """Larger values are stored in separate blob files, which compactions do not copy repeatedly."""
-COMPACTION_DELETES: Final = 512
+COMPACTION_DELETES: Final = 768
 """RocksDB compacts a file that has this many consecutive deletes of single keys."""
 
 BLOB_AGE_CUTOFF: Final = 0.5
@@ -63,10 +63,10 @@ def database_options(
     options.set_table_cache_num_shard_bits(0)
     options.set_compression_type(DBCompressionType.lz4())
 
-    # Compact a file if half of it, or of any 1,024 consecutive records, are deletes. Without this,
+    # Compact a file if most of it, or of any 1,024 consecutive records, are deletes. Without this,
     # deleted records keep their disk space and slow down scans until other writes cause a
-    # compaction.
-    options.add_compact_on_deletion_collector_factory(1024, COMPACTION_DELETES, 0.5)
+    # compaction. Half would be too little, because overwrites delete a value for each new one.
+    options.add_compact_on_deletion_collector_factory(1024, COMPACTION_DELETES, 0.6)
 
     options.set_enable_blob_files(True)
     options.set_min_blob_size(MIN_BLOB_BYTES)
