@@ -9,7 +9,7 @@ import pytest
 from kvorum.errors import StorageError
 from kvorum_node.machine import Machine, counting
 from kvorum_node.machine.steps import after
-from kvorum_node.storage.engine import Family
+from kvorum_node.storage.engine import COUNTED_ROWS, Family
 from kvorum_node.storage.rocks import RocksEngine, Role
 from kvorumpb.v1.command_pb2 import GrantLeaseOperation, KeyRange, Operation
 from kvorumpb.v1.kv_pb2 import ListRequest, ListResponse
@@ -104,7 +104,7 @@ def test_a_count_fails_if_rocksdb_is_closed_meanwhile(tmp_path: Path) -> None:
     engine = RocksEngine.open(tmp_path / "state", Role.STATE)
     run_one(Machine(engine, GROUP), *(put(key_of(number)) for number in range(1_500)))
     parts = engine.count(Family.DATA, b"", None)
-    assert next(parts) == 1_000
+    assert next(parts) == COUNTED_ROWS
     engine.close()
     with pytest.raises(StorageError, match="closed"):
         next(parts)
