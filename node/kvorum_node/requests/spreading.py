@@ -104,7 +104,7 @@ class Spreader:
         is_voter = raft.node in raft.configuration.voters
         if raft.leader is None or lags or not is_voter or self._is_degraded(raft.node):
             return ""
-        if self._load(raft.leader) <= max(BUSY_LOAD, self._load(raft.node) - _TOLERANCE):
+        if self._load(raft.leader) <= BUSY_LOAD:
             return ""
         return (self._members or raft.configuration).addresses.get(raft.node, "")
 

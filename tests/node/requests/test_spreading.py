@@ -88,7 +88,7 @@ def test_a_healthy_follower_keeps_its_clients_while_the_leader_is_busy(host: Hos
         spreader = Spreader(host.raft, load=loads.get, is_degraded=lambda _: is_degraded)
         return spreader.advise(Client(), 0)
 
-    assert advice(0.5, 0.9) == advice(1.0, 1.0) == "n1"
-    assert advice(0.1, 0.6) == advice(1.0, 0.8) == advice(0.5, 0.9, is_degraded=True) == ""
+    assert advice(0.5, 0.9) == advice(1.0, 1.0) == advice(1.0, 0.8) == "n1"
+    assert advice(0.1, 0.6) == advice(1.0, 0.6) == advice(0.5, 0.9, is_degraded=True) == ""
     host.raft.set_clock(host.raft.clock + 1000)
     assert advice(0.5, 0.9) == "", "this follower lags"
