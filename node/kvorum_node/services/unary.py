@@ -31,6 +31,7 @@ from kvorum_node.node import Node
 from kvorum_node.pacing import Pacer
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
 from kvorum_node.requests.replies import deliver_replies
+from kvorum_node.requests.spreading import BUSY_LOAD
 from kvorum_node.requests.translation import only_reads
 from kvorum_node.services.authentication import FORWARDED, current_caller
 from kvorum_node.services.errors import Context, abort
@@ -63,6 +64,8 @@ METHODS: Final = (
 _CALL_BYTES: Final = 16 * limits.KIB
 """The memory of a unary call besides its request, in gRPC and in Python."""
 
+BATCH_SECONDS: Final = 0.02
+"""The longest time for which a call on a busy node waits for others."""
 _PATIENCE_SECONDS: Final = 5.0
 """How long a call waits for a leader of its namespace."""
 _PAUSE_SECONDS: Final = 0.1
@@ -133,6 +136,8 @@ class UnaryCalls:
         self._forwarder = forwarder
         self._running = running
         self._replies = Pacer()
+        self._waiting: list[Callable[[], None]] = []
+        self._timer: asyncio.TimerHandle | None = None
 
     def handler(self, method: Method) -> Callable[[bytes, Context], Awaitable[bytes]]:
         async def serve(data: bytes, context: Context) -> bytes:
@@ -254,10 +259,31 @@ class UnaryCalls:
                 reply.set_result(replies[0])
 
         emit = partial(deliver_replies, self._replies, resolve)
-        self._node.router.dispatch(
-            DEFAULT_GROUP, [call], emit, known=request.is_known, caller=caller
+        dispatch = self._node.router.dispatch
+        self._start_soon(
+            partial(dispatch, DEFAULT_GROUP, [call], emit, known=request.is_known, caller=caller)
         )
         return reply
+
+    def _start_soon(self, start: Callable[[], None]) -> None:
+        """Start a call. On a busy node, half of the running calls start together.
+
+        gRPC delivers unary calls one by one, however many are queued. Each would otherwise cause
+        its own log entry or read round.
+        """
+        self._waiting.append(start)
+        is_half = 2 * len(self._waiting) >= len(self._running.tasks)
+        if is_half or self._node.load(self._node.id) <= BUSY_LOAD:
+            self._start_waiting()
+        elif self._timer is None:
+            self._timer = asyncio.get_running_loop().call_later(BATCH_SECONDS, self._start_waiting)
+
+    def _start_waiting(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        waiting, self._waiting, self._timer = self._waiting, [], None
+        for start in waiting:
+            start()
 
     def _reserve_for_request(self, method: Method, data: bytes, context: Context) -> Reservation:
         """Reserve memory for a call. Raises Overloaded, but not for the renewal of a lease."""

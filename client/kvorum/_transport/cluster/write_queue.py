@@ -119,7 +119,8 @@ class WriteQueue:
         self._sent.discard(pending)
         if not self._sent:
             self._stream = None  # It must not keep the objects of gRPC alive (forks.py).
-        self.send()
+        if self._new or self._returned or self._renewals:
+            self.send()
 
     def send(self) -> None:
         """Send the waiting writes, up to the first one that has to wait longer."""
