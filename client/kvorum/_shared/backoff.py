@@ -8,6 +8,7 @@ MAX_BACKOFF_SECONDS: Final = 0.2
 """The maximum delay between attempts of one call, if the node does not ask for more."""
 MAX_SPREAD: Final = 0.25
 """The random share by which delays of different clients differ."""
+_RANDOM: Final = SystemRandom()
 
 
 def jitter(seconds: float) -> float:
@@ -27,4 +28,4 @@ def backoff_seconds(attempts: int, asked_seconds: float | None) -> float:
 
 
 def _spread(least: float) -> float:
-    return SystemRandom().uniform(least, 1 + MAX_SPREAD)
+    return _RANDOM.uniform(least, 1 + MAX_SPREAD)
