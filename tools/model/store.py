@@ -109,7 +109,7 @@ class Model:
             result = self._run(command)
             if result.error.reason == OperationError.ENTRY_TOO_LARGE:
                 return result  # The client can retry this.
-            window.results[command.sequence] = _for_retries(result)
+            window.results[command.sequence] = for_retries(result)
             window.acknowledged = max(window.acknowledged, command.acknowledged)
         else:
             result = window.results[command.sequence]
@@ -274,7 +274,7 @@ class Model:
             self.past[self.revision] = dict(cells)
 
 
-def _for_retries(result: TransactionResult) -> TransactionResult:
+def for_retries(result: TransactionResult) -> TransactionResult:
     """The answer to a retry does not confirm a TTL."""
     kept = TransactionResult()
     kept.CopyFrom(result)

@@ -44,7 +44,7 @@ from kvorumpb.v1.command_pb2 import (
 )
 from kvorumpb.v1.kv_pb2 import GetRequest, GetResponse, ListRequest, ListResponse
 from tools.model.cells import Lease
-from tools.model.store import Cell, Cells, Limits, Model, within, without_numbers
+from tools.model.store import Cell, Cells, Limits, Model, for_retries, within, without_numbers
 from tools.sim.actors.calls import APART_BYTES
 
 Report = Callable[[str], None]
@@ -439,10 +439,10 @@ def same_result(first: TransactionResult, second: TransactionResult) -> bool:
         return False
     copies = []
     for result in (first, second):
-        copy = TransactionResult()
-        copy.CopyFrom(result)
+        copy = for_retries(result)
+        results = without_numbers(copy.results)
         del copy.results[:]
-        copy.results.extend(without_numbers(result.results))
+        copy.results.extend(results)
         for each in copy.results:  # A read counts from its own time, not from that of the log.
             for lease in (each.get_lease, *each.list_leases.leases):
                 if lease.remaining_ms:
