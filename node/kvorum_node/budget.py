@@ -50,8 +50,8 @@ class Share:
         self.refusals = 0
         self._limit = limit
         self._limit_bytes: int = getattr(limits, limit)
-        self._budget_bytes = budget_bytes
-        self._least_bytes = min(self._limit_bytes, budget_bytes // 8)
+        self._budget_bytes: int = budget_bytes
+        self._least_bytes: int = min(self._limit_bytes, budget_bytes // 8)
         self._shares = shares
         self._waiting: deque[tuple[int, asyncio.Future[Reservation]]] = deque()
         shares.append(self)

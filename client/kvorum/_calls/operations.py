@@ -311,7 +311,8 @@ def _check_index_entry(entry: object, key: Key) -> bytes:
     """Return the encoded value of a valid entry."""
     if not isinstance(entry, IndexEntry):
         raise InvalidArgument(f"an index of {key!r} is {entry!r}, not an IndexEntry")
-    if not isinstance(entry.index, str) or not entry.index:
+    index: object = entry.index
+    if not isinstance(index, str) or not index:
         raise InvalidArgument(
             f"the name of an index of {key!r} must be text that is not empty, not {entry.index!r}"
         )
