@@ -6,7 +6,7 @@ from kvorum_node.group.feature_level import FeatureLevel
 from kvorum_node.group.log_clock import LogClock
 from kvorum_node.machine import Machine
 from kvorum_node.machine.clients import Clients
-from kvorum_node.machine.steps import Steps, complete
+from kvorum_node.machine.steps import Steps
 from kvorum_node.machine.tables import Tables
 from kvorum_node.machine.transactions import commit as commit_module
 from kvorum_node.machine.transactions.commit import commit
@@ -57,7 +57,9 @@ _install = Machine.install
 # Log time.
 
 
-def sweep_what_the_proposer_has_seen(execution: Execution, sweep: Sweep) -> TransactionResult:
+def sweep_what_the_proposer_has_seen(
+    execution: Execution, sweep: Sweep
+) -> Steps[TransactionResult]:
     """The leader proposes a sweep only if records have expired by its clock."""
     view = execution._view
     view.begin(execution.revision + 1, execution.log_time_ms)
@@ -70,7 +72,7 @@ def sweep_what_the_proposer_has_seen(execution: Execution, sweep: Sweep) -> Tran
         else:
             view.limits[key] = None
     expiry.horizon.first_row = b""
-    execution.events = complete(commit(view))
+    execution.events = yield from commit(view)
     execution.revision += bool(execution.events)
     return execution._empty_result()
 
@@ -112,8 +114,8 @@ _get = Reads._get
 # History and watches.
 
 
-def compact_one_more(execution: Execution, compaction: Compaction) -> TransactionResult:
-    result = _compact(execution, compaction)
+def compact_one_more(execution: Execution, compaction: Compaction) -> Steps[TransactionResult]:
+    result = yield from _compact(execution, compaction)
     tables: Tables = execution._tables
     first = layout.history_key(execution._view.oldest_revision + 1)
     last = layout.history_key(execution._view.oldest_revision + 2)
