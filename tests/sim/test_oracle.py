@@ -14,7 +14,7 @@ from kvorumpb.v1.command_pb2 import (
     TransactionResult,
 )
 from kvorumpb.v1.kv_pb2 import GetRequest, GetResponse, ListRequest, ListResponse
-from tools.sim.checks.oracle import AppliedState, Floor, Identity, Oracle
+from tools.sim.checks.oracle import AppliedState, Floor, Identity, Oracle, same_result
 from tools.support.commands import add, entry_of, get, put, touch, transaction
 
 ALICE = 7
@@ -260,3 +260,12 @@ def test_a_failed_operation_is_an_answer_too(oracle: Oracle) -> None:
 def any_result(result: TransactionResult) -> bool:
     del result
     return True
+
+
+def test_an_answer_may_omit_the_confirmation_of_a_ttl_but_not_invent_it() -> None:
+    confirmed, unconfirmed = TransactionResult(), TransactionResult()
+    confirmed.results.add().add.has_ttl = True
+    unconfirmed.results.add().add.has_ttl = False
+
+    assert same_result(unconfirmed, confirmed)
+    assert not same_result(confirmed, unconfirmed)

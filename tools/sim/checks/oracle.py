@@ -270,7 +270,7 @@ class Oracle:
             for leases in self._leases[at, time_ms]
             for trimmed in {0, sum(len(some) for n, some in model.events.items() if n <= oldest)}
         ]
-        if not any(same_result(candidate, result) for candidate in expected):
+        if not any(same_result(result, candidate) for candidate in expected):
             self.report(
                 f"value: {_text(transaction)} at {at} and {time_ms} was answered with"
                 f" {_text(result)}, not with {' or '.join(map(_text, expected))}"
@@ -430,15 +430,18 @@ def only_reads(transaction: Transaction) -> bool:
     )
 
 
-def same_result(first: TransactionResult, second: TransactionResult) -> bool:
-    """Whether the results are equal, except for numbers that the model does not calculate."""
-    if first == second:
+def same_result(answer: TransactionResult, expected: TransactionResult) -> bool:
+    """Whether the results are equal, except for numbers that the model does not calculate.
+
+    The answer may be that to a retry, which does not confirm a TTL.
+    """
+    if answer == expected or answer == for_retries(expected):
         return True
-    kinds = {result.WhichOneof("result") for result in first.results}
+    kinds = {result.WhichOneof("result") for result in answer.results}
     if not kinds & {"rate_limit", "get_lease", "list_leases"}:
         return False
     copies = []
-    for result in (first, second):
+    for result in (answer, expected):
         copy = for_retries(result)
         results = without_numbers(copy.results)
         del copy.results[:]
