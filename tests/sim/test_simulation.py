@@ -18,7 +18,7 @@ from tools.sim.simulation import Outcome, Simulation
 
 ROOT = Path(__file__).parents[2]
 EVENTS = 3000
-SEEDS = range(64)
+SEEDS = range(68)
 BATCH = 4
 NAMESPACES = [seed for seed in range(150) if Plan(seed, EVENTS).has_namespaces]
 
