@@ -100,6 +100,9 @@ def adapted_patterns(random: Random) -> Iterator[None]:
         mock.patch.object(queue, "datetime", mock.Mock(now=lambda _: _NEW_YEAR)),
         mock.patch.object(records, "_last_time", _NEW_YEAR.replace(year=1970)),
         mock.patch.object(search, "SystemRandom", return_value=random),
+        # Real time must not affect a run, so each round trip of a call gets the whole timeout.
+        mock.patch("kvorum._calls.deadline.monotonic", float),
+        mock.patch("kvorum._calls.deadline.SystemRandom", return_value=random),
     ):
         yield
 
