@@ -7,12 +7,11 @@ them, and the store removes the entries when the record is replaced, deleted or 
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
-from functools import cached_property
 from types import EllipsisType
 from typing import Any, Generic, Literal, TypeVar, overload
 
 from kvorum.atomic import Atomic
-from kvorum.codecs import JSON, Codec, Typed, codec_of, decode_value, encode_value
+from kvorum.codecs import JSON, Typed, codec_of, decode_value, encode_value
 from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry, Page
 from kvorum.errors import Conflict, InvalidArgument, UniqueViolation
@@ -203,7 +202,7 @@ class Collection(Generic[T]):
         key, deadline = self._schema.key_of_any(id), Deadline.of(self._kv, timeout)
         async with take_turn(self._kv, key, deadline.left()):
             while old := await self._kv.get(key, type="bytes", timeout=deadline.left()):
-                new = updated(old, change, self._codec)
+                new = updated(old, change, codec_of(self._type))
                 try:
                     return await self._write(new, old.revision, None, deadline, old=old)
                 except Conflict as error:
@@ -224,7 +223,7 @@ class Collection(Generic[T]):
     async def get(self, id: str, *, timeout: float | None = None) -> Entry[T] | None:
         """Read a record. Return None if the id does not exist."""
         key = self._schema.key_of_any(id)
-        entry: Entry[T] | None = await self._kv.get(key, type=self._codec, timeout=timeout)
+        entry: Entry[T] | None = await self._kv.get(key, type=codec_of(self._type), timeout=timeout)
         return None if entry is None else self._schema.entry(entry)
 
     async def get_by(
@@ -278,7 +277,12 @@ class Collection(Generic[T]):
         Raises `InvalidArgument` for a value that does not have the declared type.
         """
         bounds = _bounds(index, value, start, end, prefix)
-        options = {"limit": limit, "cursor": cursor, "reverse": reverse, "type": self._codec}
+        options = {
+            "limit": limit,
+            "cursor": cursor,
+            "reverse": reverse,
+            "type": codec_of(self._type),
+        }
         page = await search(self._catalog, index, bounds, Deadline.of(self._kv, timeout), options)
         return replace(page, entries=tuple(map(self._schema.entry, page)))
 
@@ -358,7 +362,7 @@ class Collection(Generic[T]):
         """
         if progress is not None:
             check_function("progress", progress)
-        run = Reindexing(self._catalog, self._codec, timeout)
+        run = Reindexing(self._catalog, codec_of(self._type), timeout)
         return await run.run(progress, restart=restart)
 
     async def drop_index(self, index: str, *, timeout: float | None = None) -> bool:
@@ -382,19 +386,16 @@ class Collection(Generic[T]):
         This reads all values. Records of a complete index can only differ if they were written
         without a check of the catalog, as by `KV.put`. `reindex` with `restart` repairs them.
         """
-        async for found in differences(self._catalog, self._codec):
+        async for found in differences(self._catalog, codec_of(self._type)):
             yield found
 
     def __repr__(self) -> str:
         return f"<Collection {self._schema.name!r}, indexes: {', '.join(self._schema.indexes)}>"
 
-    @cached_property
-    def _codec(self) -> Codec[Any]:
-        """Calls that need no values, such as `delete`, also work with an invalid `type`."""
-        return codec_of(self._type)
-
     def _value(self, key: str, value: T) -> Value:
-        return Value(key, encode_value(value, self._codec, key), self._codec, value)
+        return Value(
+            key, encode_value(value, codec_of(self._type), key), codec_of(self._type), value
+        )
 
     async def _write(
         self,
@@ -436,7 +437,7 @@ class Collection(Generic[T]):
                 self._catalog.forget(version)
 
     def _decode(self, entry: Entry[Any]) -> Entry[T]:
-        value = decode_value(entry.value, self._codec, entry.key)
+        value = decode_value(entry.value, codec_of(self._type), entry.key)
         return self._schema.entry(replace(entry, value=value))
 
     def _conflict(self, id: str, error: Conflict) -> Conflict:
