@@ -35,6 +35,7 @@ from kvorum.patterns import (
     batch_put,
 )
 from kvorum_node.group.housekeeping import Housekeeper
+from kvorum_node.machine.past import TURN_EVENTS
 from kvorumpb.v1.kv_pb2 import Call, PutRequest, Reply
 from tests.support.client.backends import node_of
 
@@ -231,10 +232,12 @@ async def cost_of(scenario: Callable[[KV], Awaitable[None]], keys: int, writes: 
     ],
 )
 async def test_a_call_costs_the_same_beside_ten_times_as_much_unrelated_data(scenario) -> None:
+    # A read at a revision also reads the later writes if they are fewer than TURN_EVENTS.
+    writes = TURN_EVENTS if scenario in (pagination, transaction) else WRITES
     # Such a list reads the deleted keys of its range or the later writes, whichever are fewer.
-    more_writes = WRITES if scenario is list_after_deleted_keys else 10 * WRITES
+    more_writes = writes if scenario is list_after_deleted_keys else 10 * writes
     with patch.object(Housekeeper, "run", lambda _: asyncio.Event().wait()):
-        small = await cost_of(scenario, KEYS, WRITES)
+        small = await cost_of(scenario, KEYS, writes)
         large = await cost_of(scenario, 10 * KEYS, more_writes)
     assert small.rows > 0
     assert large == small
