@@ -46,7 +46,7 @@ NODE_LAYERS = (
     "watches",
     "group",
     "requests",
-    "catalogue",
+    "namespaces",
     "health",
     "peers",
     "config",

@@ -364,7 +364,7 @@ _CLIENTS: Final = "tests.node.machine.test_clients.TestForgotten"
 ELSEWHERE: Final = {
     **dict.fromkeys(
         ("MAX_NAMESPACE_NAME_CHARACTERS", "MAX_REPLICAS", "MAX_PARTITIONS", "MAX_GROUPS"),
-        "tests.node.catalogue.test_settings.test_a_namespace_beyond_a_limit_is_refused",
+        "tests.node.namespaces.test_settings.test_a_namespace_beyond_a_limit_is_refused",
     ),
     "MAX_ETCD_OPERATIONS": "tests.etcd.test_services.test_the_number_of_operations_is_limited",
     "MAX_ETCD_RANGE_BYTES": "tests.etcd.test_services.test_the_size_of_a_range_is_limited",
@@ -455,7 +455,7 @@ ELSEWHERE: Final = {
     ),
     "MAX_FIRST_REVISION": "tests.node.test_config.test_bootstrap_settings_that_cannot_work",
     "MAX_NODE_REPLICAS": (
-        "tests.node.catalogue.test_placement.test_replicas_beyond_the_limit_of_the_nodes_are_refused"
+        "tests.node.namespaces.test_placement.test_replicas_beyond_the_limit_of_the_nodes_are_refused"
     ),
     "MAX_CALL_TIMEOUT_MS": (
         "tests.node.requests.test_dispatch.test_a_call_runs_until_its_own_deadline"

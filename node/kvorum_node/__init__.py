@@ -19,7 +19,7 @@ The layers, from the top. Each one imports only from those below it:
     config.py          the settings
     peers/             connections to the other nodes
     health/            notices a slow, hanging or damaged disk, and transfers leadership
-    catalogue/         the namespaces: their placement, their replicas on this node, and routing
+    namespaces/        the namespaces: their placement, their replicas on this node, and routing
     requests/          admission control; translates calls into commands
     group/             one Raft group: queues, membership and snapshots; the driver of all groups
     watches/           sends changes to clients

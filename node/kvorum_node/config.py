@@ -18,7 +18,7 @@ from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, field_valida
 from kvorum import limits
 from kvorum.security.tls import TLS
 from kvorum.units import parse_duration, parse_size
-from kvorum_node.catalogue.nodes import REBUILD_AFTER_SECONDS
+from kvorum_node.namespaces.nodes import REBUILD_AFTER_SECONDS
 from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.raft.types import NodeId
 from kvorum_node.requests.space import MIN_FREE_BYTES

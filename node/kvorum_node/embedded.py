@@ -17,9 +17,9 @@ from kvorum import limits
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum._shared.namespaces import group_reference
 from kvorum.errors import Closed, DataDirectoryMismatch, KvorumError, StorageError
-from kvorum_node.catalogue.view import not_found
 from kvorum_node.group.snapshots.export import refuse_incomplete
 from kvorum_node.group.timing import Timing
+from kvorum_node.namespaces.view import not_found
 from kvorum_node.node import Node
 from kvorum_node.pacing import Pacer
 from kvorum_node.raft.types import GroupId, NodeId
@@ -93,13 +93,13 @@ class EmbeddedGroup:
 
     def when_dropped(self, listener: Callable[[KvorumError], None]) -> Callable[[], None]:
         """Call the listener when the group is dropped. Returns a function that removes it."""
-        catalogue, reference = self._node.catalogue, group_reference(self._replica.group.id)
+        namespace_map, reference = self._node.namespace_map, group_reference(self._replica.group.id)
 
         def check() -> None:
-            if catalogue.current.was_dropped(reference):
+            if namespace_map.current.was_dropped(reference):
                 listener(not_found(reference))
 
-        return catalogue.changes.add(check)
+        return namespace_map.changes.add(check)
 
 
 class EmbeddedNode(EmbeddedGroup):
@@ -148,7 +148,7 @@ class EmbeddedNode(EmbeddedGroup):
         """Wait until this node leads the group. Raises NamespaceNotFound, LimitExceeded, Closed."""
         node, group = self._node, GroupId(group_id)
         while self._closing is None:
-            node.catalogue.current.namespace_of(group)
+            node.namespace_map.current.namespace_of(group)
             replica = node.replicas.get(group)
             if replica is not None and replica.group.leads:
                 return EmbeddedGroup(node, replica, self._replies)
@@ -209,7 +209,7 @@ class EmbeddedNode(EmbeddedGroup):
             await self._node.stop()
 
     def _has_dropped_data(self) -> bool:
-        view = self._node.catalogue.current
+        view = self._node.namespace_map.current
         if not view.message.last_group or self._node.replica.group.is_closed:
             return False
         stored = stored_members(self._node.storage.log)

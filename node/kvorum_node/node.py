@@ -17,17 +17,6 @@ from kvorum.errors import KvorumError, NamespaceNotFound, StorageError
 from kvorum_node.access.audit import Audit
 from kvorum_node.background import BackgroundTasks
 from kvorum_node.budget import DEFAULT_BUDGET_BYTES
-from kvorum_node.catalogue.announcer import Announcer
-from kvorum_node.catalogue.balancer import Balancer
-from kvorum_node.catalogue.gate import Gate
-from kvorum_node.catalogue.hosting import Hosting
-from kvorum_node.catalogue.mover import Mover
-from kvorum_node.catalogue.nodes import PlacementSettings
-from kvorum_node.catalogue.removal import Removal
-from kvorum_node.catalogue.reports import Degradation, Reports
-from kvorum_node.catalogue.restores import Restores
-from kvorum_node.catalogue.router import Router
-from kvorum_node.catalogue.store import CatalogueStore
 from kvorum_node.group.driver import LOG_MAX_ENTRIES, SNAPSHOT_BYTES_PER_SECOND, Driver
 from kvorum_node.group.feature_level import Report
 from kvorum_node.group.members import data_directory_lost, removed_from_cluster
@@ -35,6 +24,17 @@ from kvorum_node.group.sync_timer import Measurement
 from kvorum_node.group.timing import Timing
 from kvorum_node.health.monitor import DiskMonitor
 from kvorum_node.listeners import Listeners
+from kvorum_node.namespaces.announcer import Announcer
+from kvorum_node.namespaces.balancer import Balancer
+from kvorum_node.namespaces.gate import Gate
+from kvorum_node.namespaces.hosting import Hosting
+from kvorum_node.namespaces.mover import Mover
+from kvorum_node.namespaces.nodes import PlacementSettings
+from kvorum_node.namespaces.removal import Removal
+from kvorum_node.namespaces.reports import Degradation, Reports
+from kvorum_node.namespaces.restores import Restores
+from kvorum_node.namespaces.router import Router
+from kvorum_node.namespaces.store import NamespaceMapStore
 from kvorum_node.peers.inbound import Inbound
 from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.peers.transport import Transport
@@ -147,11 +147,11 @@ class Node:
         self.replicas: dict[GroupId, Replica] = {}
         """The open replicas, by their groups."""
         self.routes = Listeners()
-        """Called when the leader of any group, the nodes, the catalogue or the rules change."""
+        """Called when the leader of any group, the nodes, the namespace map or the rules change."""
         self.replica = self._add_replica(DEFAULT_GROUP, addresses)
         """The replica of DEFAULT_GROUP. The members of this group are the nodes of the cluster."""
         self._transport.set_members(self.replica.group.members.nodes_to_connect)
-        self.catalogue = CatalogueStore(
+        self.namespace_map = NamespaceMapStore(
             self.replica.group, self.replica.feature_level, self.cluster_id
         )
         self.reports = Reports(
@@ -163,36 +163,38 @@ class Node:
             room=self.space_monitor.report,
             bulk=self.admission.bulk,
         )
-        self.mover = Mover(self.id, self.driver.groups, self.catalogue, self.reports)
+        self.mover = Mover(self.id, self.driver.groups, self.namespace_map, self.reports)
         self._balancer = Balancer(
-            self.catalogue, self.reports, rebuild_after_seconds=placement.rebuild_after_seconds
+            self.namespace_map, self.reports, rebuild_after_seconds=placement.rebuild_after_seconds
         )
-        self.removal = Removal(self.catalogue, self.reports, self.replica.member_changes)
-        self.catalogue.changes.add(self._configure_replicas)
-        self.catalogue.changes.add(lambda: self.reports.keep_sizes(self.catalogue.current.groups))
+        self.removal = Removal(self.namespace_map, self.reports, self.replica.member_changes)
+        self.namespace_map.changes.add(self._configure_replicas)
+        self.namespace_map.changes.add(
+            lambda: self.reports.keep_sizes(self.namespace_map.current.groups)
+        )
         audit, authorizer = self._shared.audit, self.replica.authorizer
         self.gate = Gate(
-            self.catalogue, self.reports, authorizer, audit, is_secured=self.is_secured
+            self.namespace_map, self.reports, authorizer, audit, is_secured=self.is_secured
         )
-        self._hosting = Hosting(self.storage, self.catalogue, self.driver, self)
+        self._hosting = Hosting(self.storage, self.namespace_map, self.driver, self)
         self.router = Router(
             self.replicas,
-            self.catalogue,
+            self.namespace_map,
             self.reports,
             self.gate,
             audit,
             refusal=self._hosting.refusal,
         )
-        self.announcer = Announcer(self.router, self.catalogue, self.routes, self.storage)
+        self.announcer = Announcer(self.router, self.namespace_map, self.routes, self.storage)
         self.routes.add(self.router.end_stray_watches)
         self.gate.changes.add(self.routes.notify)
-        self.catalogue.changes.add(self.routes.notify)
+        self.namespace_map.changes.add(self.routes.notify)
         self.reports.changes.add(self.routes.notify)
         self.restores = Restores(
             self.storage,
             self.driver,
             self.space_monitor,
-            catalogue=self.catalogue,
+            namespace_map=self.namespace_map,
             reports=self.reports,
             hosting=self._hosting,
         )
@@ -218,7 +220,7 @@ class Node:
         return replica
 
     def _configure_replicas(self, *only: Replica) -> None:
-        view = self.catalogue.current
+        view = self.namespace_map.current
         self.replica.join_heartbeats(has_other_groups=bool(view.groups))
         for replica in only or self.replicas.values():
             with suppress(NamespaceNotFound):  # it is deleted soon
@@ -248,7 +250,7 @@ class Node:
 
     def _start_replica(self, replica: Replica) -> None:
         self._configure_replicas(replica)
-        placed = self.catalogue.current.groups.get(replica.group.id)
+        placed = self.namespace_map.current.groups.get(replica.group.id)
         is_preferred = placed is not None and placed.entry.preferred_leader == self.id
         replica.start(is_first_leader=is_preferred)
 
@@ -256,7 +258,7 @@ class Node:
 
     def open_replica(self, group: GroupId, member: NodeId) -> None:
         replica = self._add_replica(group, member=member)
-        replica.group.logger.namespace = self.catalogue.current.name_of(group)
+        replica.group.logger.namespace = self.namespace_map.current.name_of(group)
         if self._running is not None:
             self._start_replica(replica)
             self.driver.wake()
@@ -288,7 +290,7 @@ class Node:
 
     def on_documents_changed(self) -> None:
         self.gate.reload()
-        self.catalogue.reload()
+        self.namespace_map.reload()
         self.replica.group.raft.hurry_heartbeats()
 
     def on_damage(self, replica: Replica) -> bool:

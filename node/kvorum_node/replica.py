@@ -24,7 +24,6 @@ from kvorum.errors import (
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.authorizer import Authorizer
 from kvorum_node.background import BackgroundTasks
-from kvorum_node.catalogue.reports import Degradation
 from kvorum_node.group import eviction
 from kvorum_node.group.driver import Driver
 from kvorum_node.group.feature_level import FeatureLevel, Report
@@ -40,6 +39,7 @@ from kvorum_node.group.verifier import Verifier
 from kvorum_node.listeners import Listeners
 from kvorum_node.machine import Applied, Machine
 from kvorum_node.machine.machine import Announce
+from kvorum_node.namespaces.reports import Degradation
 from kvorum_node.peers.client import PeerClient
 from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.raft.configuration import Configuration
@@ -119,7 +119,7 @@ class Owner(Protocol):
     def on_leadership_changed(self) -> None: ...
     def on_members_changed(self, replica: "Replica") -> None: ...
     def on_documents_changed(self) -> None:
-        """The access rules or the catalogue may have changed."""
+        """The access rules or the namespace map may have changed."""
 
     def on_damage(self, replica: "Replica") -> bool:
         """The state is damaged. Returns whether another node can serve the reads instead."""
@@ -222,7 +222,7 @@ class Replica:
         """Take part in the group, and start its background work.
 
         Args:
-            is_first_leader: the catalogue prefers this node, in case the group is new.
+            is_first_leader: the namespace map prefers this node, in case the group is new.
         """
         raft = self.group.raft
         if is_first_leader and raft.term == 0:

@@ -43,7 +43,7 @@ def test_what_must_hold_holds_under_faults_and_a_healed_cluster_makes_progress(f
 
 @pytest.mark.slow
 def test_namespaces_keep_their_guarantees_and_reach_their_places() -> None:
-    assert outcome_of(NAMESPACES[0]).counts["catalogue created"] > 0
+    assert outcome_of(NAMESPACES[0]).counts["namespace map created"] > 0
 
 
 @pytest.mark.slow
@@ -51,12 +51,12 @@ def test_the_runs_with_namespaces_are_worth_something() -> None:
     counts = sum((outcome_of(seed).counts for seed in NAMESPACES), Counter[str]())
 
     runs = len(NAMESPACES)
-    assert counts["catalogue created"] > runs
-    assert counts["catalogue dropped"] > runs / 3
-    assert counts["catalogue created again"] > 0
-    assert counts["catalogue conflicts"] > 0
-    assert counts["catalogue members joining to active"] > runs / 2
-    assert counts["catalogue members leaving to gone"] > runs / 2
+    assert counts["namespace map created"] > runs
+    assert counts["namespace map dropped"] > runs / 3
+    assert counts["namespace map created again"] > 0
+    assert counts["namespace map conflicts"] > 0
+    assert counts["namespace map members joining to active"] > runs / 2
+    assert counts["namespace map members leaving to gone"] > runs / 2
     assert counts["change completed"] > 0
     assert counts["removed"] > 0
     assert counts["client NamespaceNotFound"] > runs

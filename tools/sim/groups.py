@@ -1,6 +1,6 @@
-"""All groups of a run. Passes each observation to the checkers of its group, and of the catalogue.
+"""All groups of a run. Passes observations to the checkers of their group and of the namespace map.
 
-A group gets its workload when the catalogue that creates it is committed.
+A group gets its workload when the namespace map that creates it is committed.
 """
 
 from collections import defaultdict
@@ -17,7 +17,7 @@ from kvorum_node.raft.types import DEFAULT_GROUP, Entry, EntryKind, GroupId, Nod
 from kvorum_node.storage import layout
 from kvorum_node.storage.engine import Family
 from kvorumpb.v1.kv_pb2 import Reply
-from tools.sim.namespaces.checkers import Catalogues, Replicas
+from tools.sim.namespaces.checkers import NamespaceMaps, Replicas
 from tools.sim.workload import Surroundings, Workload
 from tools.sim.world.disk import Change
 from tools.sim.world.host import Host
@@ -31,8 +31,8 @@ class Groups(dict[GroupId, Workload]):
     def __init__(self, around: Surroundings, founders: Configuration) -> None:
         """`founders` are those of the default group."""
         super().__init__()
-        self.catalogues = Catalogues(around.failed, founders)
-        self.replicas = Replicas(around.failed, self.catalogues)
+        self.namespace_maps = NamespaceMaps(around.failed, founders)
+        self.replicas = Replicas(around.failed, self.namespace_maps)
         self.at_next_replica: Callable[[Host], None] | None = None
         """Called once, with the next host that creates or deletes a replica."""
         self._around = around
@@ -81,7 +81,7 @@ class Groups(dict[GroupId, Workload]):
             if group.id not in process.node.driver.groups:
                 del process.groups[group.id]
         applied = process.group.machine.applied
-        self.catalogues.holds(host.node, applied, process.node.catalogue._data)
+        self.namespace_maps.holds(host.node, applied, process.node.namespace_map._data)
 
     def sends(self, host: Host, group: GroupId, message: Message) -> None:
         self[group].inspector.sends(host, message)
@@ -145,12 +145,12 @@ class Groups(dict[GroupId, Workload]):
     def _commits(self, group: GroupId, entry: Entry) -> None:
         if entry.kind is EntryKind.CONFIGURATION and group != DEFAULT_GROUP:
             self.replicas.agree(group, Configuration.decode(entry.data))
-        if group == DEFAULT_GROUP and self.catalogues.commits(entry):
-            self._follow_catalogue()
+        if group == DEFAULT_GROUP and self.namespace_maps.commits(entry):
+            self._follow_namespace_map()
 
-    def _follow_catalogue(self) -> None:
-        around, view = self._around, self.catalogues.current
-        around.note("catalogue", view.message)
+    def _follow_namespace_map(self) -> None:
+        around, view = self._around, self.namespace_maps.current
+        around.note("namespace map", view.message)
         for group, placed in view.groups.items():
             if group not in self:
                 founders = {NodeId(founder): "" for founder in placed.entry.founders}

@@ -113,7 +113,7 @@ class Healing:
     def _workloads(self) -> list[Workload]:
         """The groups that must work.
 
-        The catalogue may have placed a group on nodes whose failure was not known yet.
+        The namespace map may have placed a group on nodes whose failure was not known yet.
         """
         simulation = self._simulation
         failed = self._dead | simulation.lost.keys() | simulation.operators.removed_at_once

@@ -18,8 +18,8 @@ from unittest import mock
 from kvorum import limits
 from kvorum.errors import RemovedFromCluster
 from kvorum_node import pacing
-from kvorum_node.catalogue.nodes import PlacementSettings
 from kvorum_node.group.snapshots import transfer
+from kvorum_node.namespaces.nodes import PlacementSettings
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.types import DEFAULT_GROUP, NodeId, Settings
 from kvorum_node.storage import layout
@@ -189,7 +189,9 @@ class Simulation:
         self.counts.update({f"snapshot {kind}": n for kind, n in self.streams.counts.items()})
         self.counts.update({f"change {kind}": n for kind, n in self.operators.counts.items()})
         self.counts.update({f"version {kind}": n for kind, n in self.versions.counts.items()})
-        self.counts.update({f"catalogue {k}": n for k, n in self.groups.catalogues.counts.items()})
+        self.counts.update(
+            {f"namespace map {k}": n for k, n in self.groups.namespace_maps.counts.items()}
+        )
         self.counts["milliseconds"] = self.scheduler.now_us // MILLISECOND
         return Outcome(self.counts, ticks)
 

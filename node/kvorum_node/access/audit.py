@@ -40,7 +40,7 @@ from typing import Final, NamedTuple
 from kvorum._shared.namespaces import DEFAULT
 from kvorum._shared.status import from_status
 from kvorum.errors import KvorumError, PermissionDenied, Unauthenticated
-from kvorum_node.access.audit_fields import call_keys, catalogue_fields, watch_fields
+from kvorum_node.access.audit_fields import call_keys, namespace_fields, watch_fields
 from kvorum_node.access.audit_file import AuditFile
 from kvorum_node.access.authorizer import Caller, Origin
 from kvorumpb.v1.kv_pb2 import Call, Reply
@@ -108,7 +108,7 @@ class Audit:
     def describe(self, call: Call, caller: Caller | None) -> Action:
         origin = Origin() if caller is None else caller.origin_of(call)
         if call.HasField("change_namespaces"):
-            fields = catalogue_fields(call.change_namespaces)
+            fields = namespace_fields(call.change_namespaces)
             return Action(_name(caller), origin, "KV/ChangeNamespaces", fields)
         fields = {**_namespace(caller), "keys": [*call_keys(call)]}
         return Action(_name(caller), origin, f"KV/{call.WhichOneof('request')}", fields)

@@ -53,7 +53,7 @@ def request_fields(request: Message) -> Fields:
     return fields
 
 
-def catalogue_fields(request: ChangeNamespacesRequest) -> Fields:
+def namespace_fields(request: ChangeNamespacesRequest) -> Fields:
     """Describe a change of the namespaces."""
     kind = request.WhichOneof("change") or "nothing"
     change = getattr(request, kind, None)

@@ -118,7 +118,7 @@ class _Within(Caller):
 
     @property
     def is_settled(self) -> bool:
-        """Always True, because catalogue/gate.py ensures current rules for other namespaces."""
+        """Always True, because namespaces/gate.py ensures current rules for other namespaces."""
         return True
 
     @property
@@ -170,7 +170,7 @@ class Authorizer:
         """Return the user with the credentials of the caller, according to the rules of this node.
 
         A follower may have outdated rules. That is safe: its data is just as old, and the leader
-        checks all writes again. For other groups than the default one, see catalogue/gate.py.
+        checks all writes again. For other groups than the default one, see namespaces/gate.py.
 
         Raises Unauthenticated if the credentials are not valid.
         """

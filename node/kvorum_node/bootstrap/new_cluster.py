@@ -10,7 +10,7 @@ join it as they join any cluster.
 2. The state is written and synced. It is then read again and compared with the file. The files of a
    checkpoint also contain rows that belong to the node that has saved them. These rows are deleted.
 3. The log is written and synced. It begins after the state, and has this node as its only member.
-4. The steps 2 and 3 are repeated for each group of the other namespaces. The catalogue then lists
+4. The steps 2 and 3 are repeated for each group of the other namespaces. The namespace map lists
    exactly these groups, with their old IDs and with this node as their only member.
 5. The mark is renamed to the identity file. Only now can a node start from the directory.
 
@@ -34,7 +34,11 @@ from pathlib import Path
 from kvorum._shared.snapshot_file import FILES, Section, SnapshotFile, format_of
 from kvorum.errors import InvalidArgument
 from kvorum_node.bootstrap import clock_reset
-from kvorum_node.group.snapshots.adoption import begin_log, enable_access_control, store_catalogue
+from kvorum_node.group.snapshots.adoption import (
+    begin_log,
+    enable_access_control,
+    store_namespace_map,
+)
 from kvorum_node.group.snapshots.check import (
     Report,
     check_written_files,
@@ -161,9 +165,9 @@ def restore(
                 _write_files(file, storage.databases.receive(database, 0), written, checked)
             adopt(storage.databases.open(database))
             _begin_group(storage, section, node, "")
-        old = Catalogue.FromString(machine.catalogue)
+        old = Catalogue.FromString(machine.namespace_map)
         if old.version:
-            store_catalogue(storage.state, _catalogue_of(file, old, node))
+            store_namespace_map(storage.state, _namespace_map_of(file, old, node))
         rules = AccessRules.FromString(machine.rules)
         if access_control:
             rules = enable_access_control(storage.state)
@@ -196,9 +200,9 @@ def _begin_group(storage: Storage, section: Section, node: NodeId, address: str)
     return last
 
 
-def _catalogue_of(file: SnapshotFile, old: Catalogue, node: NodeId) -> Catalogue:
+def _namespace_map_of(file: SnapshotFile, old: Catalogue, node: NodeId) -> Catalogue:
     """The settings of `default` and the namespaces in the file, without the old placement."""
-    catalogue = Catalogue(
+    namespace_map = Catalogue(
         version=old.version + 1,
         last_group=old.last_group,
         namespaces=[namespace for namespace in old.namespaces if not namespace.groups],
@@ -206,11 +210,13 @@ def _catalogue_of(file: SnapshotFile, old: Catalogue, node: NodeId) -> Catalogue
     for section in file.sections[1:]:
         saved = section.namespace
         if section.partition == 0:
-            catalogue.namespaces.add(
+            namespace_map.namespaces.add(
                 name=saved.name, settings=saved.settings, partitions=saved.partitions
             )
-        catalogue.namespaces[-1].groups.add(id=section.group, active=[node], preferred_leader=node)
-    return catalogue
+        namespace_map.namespaces[-1].groups.add(
+            id=section.group, active=[node], preferred_leader=node
+        )
+    return namespace_map
 
 
 def _write_files(file: SnapshotFile, writer: FileWriter, written: Report, checked: Report) -> None:

@@ -20,9 +20,9 @@ node as its only member.
    only voter has lost no writes, and keeps its history.
 4. Write one batch to the log and sync it: a configuration with this node as the only voter, in a
    new term, and no vote. From now on, this node leads alone. A second entry makes this node the
-   heir of every group that it has (catalogue/recovery.py). The other groups get no member, so they
+   heir of every group that it has (namespaces/recovery.py). The other groups get no member, so they
    are unavailable instead of empty.
-5. With namespaces, apply the log. An older catalogue would make the node delete the copies.
+5. With namespaces, apply the log. An older namespace map would make the node delete the copies.
 
 In the opposite order, an interruption could leave a node that leads alone in the old cluster.
 """
@@ -38,12 +38,12 @@ from kvorum import limits
 from kvorum._shared.network.cluster_identity import are_related
 from kvorum.errors import KvorumError
 from kvorum_node.bootstrap.survivors import Replicas, best_replicas, copy_replica, stored_replicas
-from kvorum_node.catalogue.recovery import name_heir
-from kvorum_node.catalogue.view import View
 from kvorum_node.group.snapshots.reconciliation import reconcile
 from kvorum_node.group.snapshots.revisions import skip_used_revisions
 from kvorum_node.machine import Machine
 from kvorum_node.machine.commands import CATALOGUE_FORMAT
+from kvorum_node.namespaces.recovery import name_heir
+from kvorum_node.namespaces.view import View
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.types import (
     DEFAULT_GROUP,
@@ -90,7 +90,7 @@ class Survivor:
     """The last configuration in the log, which is in effect whether it is committed or not."""
     rules: AccessRules
     """The users, roles and tokens after the last entry."""
-    catalogue: View = field(compare=False)
+    namespace_map: View = field(compare=False)
     """The namespaces after the last entry."""
     replicas: Replicas
 
@@ -135,7 +135,7 @@ def examine(path: Path) -> Survivor:
 
 
 def gather(path: Path, survivor: Survivor, others: Sequence[Path]) -> Replicas:
-    """The best replica of each group of the survivor's catalogue. Lost groups are missing.
+    """The best replica of each group of the survivor's namespace map. Lost groups are missing.
 
     Args:
         path: the directory of the survivor.
@@ -152,7 +152,7 @@ def gather(path: Path, survivor: Survivor, others: Sequence[Path]) -> Replicas:
         with closing(Storage.open(other, identity)) as storage:
             found.append(stored_replicas(other, storage))
     best = best_replicas(found)
-    return {group: best[group] for group in survivor.catalogue.groups if group in best}
+    return {group: best[group] for group in survivor.namespace_map.groups if group in best}
 
 
 def force_new_cluster(path: Path, *, address: str = "", others: Sequence[Path] = ()) -> Survivor:
@@ -192,7 +192,7 @@ def force_new_cluster(path: Path, *, address: str = "", others: Sequence[Path] =
                 storage.state_of(group)  # raises the format of the directory
         if survivor.last.index and not survivor.is_sole_voter:
             _skip_lost_revisions(storage, log)
-        _lead_alone(storage, log, survivor, address, _recovered_catalogue(survivor, best))
+        _lead_alone(storage, log, survivor, address, _recovered_map(survivor, best))
     return examine(path)
 
 
@@ -221,7 +221,7 @@ def _apply_log(storage: Storage, log: RaftLogStore, through: Index) -> Machine:
 
 
 def _lead_alone(
-    storage: Storage, log: RaftLogStore, survivor: Survivor, address: str, catalogue: Catalogue
+    storage: Storage, log: RaftLogStore, survivor: Survivor, address: str, namespace_map: Catalogue
 ) -> None:
     alone = Configuration(
         voters=frozenset({survivor.node}),
@@ -230,11 +230,11 @@ def _lead_alone(
     )
     term = Term(max(survivor.hard_state.term, survivor.last.term) + 1)
     entries = [Entry(Index(survivor.last.index + 1), term, EntryKind.CONFIGURATION, alone.encode())]
-    commit, before = max(survivor.applied, log.hard_state().commit), survivor.catalogue.message
-    if catalogue != before:
-        catalogue.version += 1
+    commit, before = max(survivor.applied, log.hard_state().commit), survivor.namespace_map.message
+    if namespace_map != before:
+        namespace_map.version += 1
         command = SetCatalogue(
-            previous_version=before.version, catalogue=catalogue.SerializeToString()
+            previous_version=before.version, catalogue=namespace_map.SerializeToString()
         )
         commands = CommandBatch(format=CATALOGUE_FORMAT, commands=[Command(set_catalogue=command)])
         commit = Index(survivor.last.index + 2)
@@ -244,17 +244,17 @@ def _lead_alone(
     log.save_hard_state(batch, HardState(term, None, commit))
     storage.log.write(batch)
     storage.log.sync()
-    if survivor.catalogue.groups:
+    if survivor.namespace_map.groups:
         _apply_log(storage, log, commit)
 
 
-def _recovered_catalogue(survivor: Survivor, best: Replicas) -> Catalogue:
-    catalogue = Catalogue()
-    catalogue.CopyFrom(survivor.catalogue.message)
-    del catalogue.nodes[:], catalogue.restores[:]
-    for entry in (entry for namespace in catalogue.namespaces for entry in namespace.groups):
+def _recovered_map(survivor: Survivor, best: Replicas) -> Catalogue:
+    namespace_map = Catalogue()
+    namespace_map.CopyFrom(survivor.namespace_map.message)
+    del namespace_map.nodes[:], namespace_map.restores[:]
+    for entry in (entry for namespace in namespace_map.namespaces for entry in namespace.groups):
         group = GroupId(entry.id)
-        replica, members = best.get(group), survivor.catalogue.groups[group].members
+        replica, members = best.get(group), survivor.namespace_map.groups[group].members
         if replica is None:
             del entry.active[:], entry.joining[:], entry.leaving[:]
             entry.replaced = entry.preferred_leader = 0
@@ -262,7 +262,7 @@ def _recovered_catalogue(survivor: Survivor, best: Replicas) -> Catalogue:
             replica.node == survivor.node and replica.is_alone and members == (replica.member,)
         ):
             name_heir(entry, survivor.node)
-    return catalogue
+    return namespace_map
 
 
 def _identity(path: Path) -> Identity:
@@ -282,7 +282,7 @@ def opened(path: Path) -> Iterator[tuple[Storage, RaftLogStore, Survivor]]:
         machine = Machine(storage.state, DEFAULT_GROUP)
         reconcile(log, machine)
         last = log.last_index()
-        rules, catalogue = _last_documents(log, machine)
+        rules, namespace_map = _last_documents(log, machine)
         survivor = Survivor(
             identity=identity,
             last=Position(last, log.term(last)),
@@ -291,7 +291,7 @@ def opened(path: Path) -> Iterator[tuple[Storage, RaftLogStore, Survivor]]:
             revision=machine.revision,
             configuration=log.configurations()[-1][1],
             rules=rules,
-            catalogue=View(catalogue.SerializeToString()),
+            namespace_map=View(namespace_map.SerializeToString()),
             replicas=stored_replicas(path, storage),
         )
         yield storage, log, survivor
@@ -300,12 +300,12 @@ def opened(path: Path) -> Iterator[tuple[Storage, RaftLogStore, Survivor]]:
 
 
 def _last_documents(log: RaftLogStore, machine: Machine) -> tuple[AccessRules, Catalogue]:
-    """Return the access rules and the catalogue as they are after the last log entry.
+    """Return the access rules and the namespace map as they are after the last log entry.
 
     After a crash, their newest changes are only in the log and not in the state.
     """
     rules = AccessRules.FromString(machine.rules)
-    catalogue = Catalogue.FromString(machine.catalogue)
+    namespace_map = Catalogue.FromString(machine.namespace_map)
     index, end = Index(machine.applied + 1), Index(log.last_index() + 1)
     while index < end:
         entries = log.entries(index, end, limits.MIB)
@@ -319,6 +319,6 @@ def _last_documents(log: RaftLogStore, machine: Machine) -> tuple[AccessRules, C
                     if command.HasField("set_access") and change.previous_version == rules.version:
                         rules = AccessRules.FromString(change.rules)
                     new = command.set_catalogue
-                    if new.catalogue and new.previous_version == catalogue.version:
-                        catalogue = Catalogue.FromString(new.catalogue)
-    return rules, catalogue
+                    if new.catalogue and new.previous_version == namespace_map.version:
+                        namespace_map = Catalogue.FromString(new.catalogue)
+    return rules, namespace_map

@@ -208,7 +208,7 @@ def _show(
 
 def _print_replicas(found: "Survivor", best: "Replicas", output: "Console") -> None:
     """Show the replica with which each group would continue."""
-    if found.catalogue.groups:
+    if found.namespace_map.groups:
         table = console.new_table("namespace", "replica", "last entry", "placed on")
         for group in _describe_groups(found, best):
             replica, last = group["node"] or "LOST", group["last"] or ""
@@ -224,14 +224,16 @@ def _warn_about_others(found: "Survivor", others: Sequence[Path]) -> None:
     from kvorum_node.storage.data_directory import stored_identity  # noqa: PLC0415 - the same
 
     given = {found.node, *(one.node_id for one in map(stored_identity, others) if one)}
-    holders = {node_of(one) for placed in found.catalogue.groups.values() for one in placed.members}
+    holders = {
+        node_of(one) for placed in found.namespace_map.groups.values() for one in placed.members
+    }
     if missing := sorted(holders - given):
         text = NOT_COMPARED.format(nodes=", ".join(map(_name, missing)))
         console.err().print("\n" + text, soft_wrap=True)
 
 
 def _warn_about_lost(found: "Survivor", best: "Replicas") -> None:
-    if lost := [str(one) for group, one in found.catalogue.groups.items() if group not in best]:
+    if lost := [str(one) for group, one in found.namespace_map.groups.items() if group not in best]:
         console.err().print(escape("\n" + LOST.format(names=", ".join(lost))), soft_wrap=True)
 
 
@@ -245,7 +247,7 @@ def _describe_groups(found: "Survivor", best: "Replicas") -> list[dict[str, Any]
             "last": str(best[group].last) if group in best else None,
             "placed_on": [*map(node_name, placed.members)],
         }
-        for group, placed in found.catalogue.groups.items()
+        for group, placed in found.namespace_map.groups.items()
     ]
 
 
@@ -294,7 +296,7 @@ def _describe(found: "Survivor", best: "Replicas") -> dict[str, Any]:
             }
             for member in sorted(kinds)
         ],
-        **({"namespaces": _describe_groups(found, best)} if found.catalogue.groups else {}),
+        **({"namespaces": _describe_groups(found, best)} if found.namespace_map.groups else {}),
     }
 
 

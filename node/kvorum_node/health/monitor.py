@@ -5,12 +5,12 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from kvorum._platform.os_threads import WorkerThread
-from kvorum_node.catalogue.reports import REPORT_SECONDS, Reports
 from kvorum_node.group.group import Group
 from kvorum_node.group.sync_timer import Measurement
 from kvorum_node.health.diagnosis import HANG_SECONDS, Check, Diagnosis
 from kvorum_node.health.probe import begin_probe
 from kvorum_node.health.transfers import LeadershipTransfers
+from kvorum_node.namespaces.reports import REPORT_SECONDS, Reports
 from kvorum_node.problems import Problems
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_name
 from kvorumpb.v1.namespace_pb2 import DiskReport

@@ -1,7 +1,7 @@
 """Transfers the leadership of groups from a degraded node to healthier voters.
 
 The new leader must have a lower `Degradation`, so two degraded nodes never transfer a group back
-and forth. catalogue/mover.py does not return a group to its preferred leader while that node is
+and forth. namespaces/mover.py does not return a group to its preferred leader while that node is
 degraded.
 """
 
@@ -10,10 +10,10 @@ from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
-from kvorum_node.catalogue.mover import has_caught_up, successors_of
-from kvorum_node.catalogue.reports import Degradation, Reports
 from kvorum_node.group.group import Group
 from kvorum_node.health.diagnosis import is_slower
+from kvorum_node.namespaces.mover import has_caught_up, successors_of
+from kvorum_node.namespaces.reports import Degradation, Reports
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import GroupId, NodeId, Term, node_name, node_of
 

@@ -31,7 +31,7 @@ The other modules:
 
     steps.py          lets long work pause
     levels.py         the feature levels
-    documents.py      the stored access rules and the catalogue
+    documents.py      the stored access rules and the namespace map
     usage.py          the size of the records and of the history, if the namespace evicts
     victims.py        the order in which its records are evicted
 

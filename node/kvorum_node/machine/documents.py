@@ -1,6 +1,6 @@
-"""The access rules and the catalogue of a state. Each of them is one row in META.
+"""The access rules and the namespace map of a state. Each of them is one row in META.
 
-The state machine only stores them. kvorum_node/access and kvorum_node/catalogue interpret them.
+The state machine only stores them. kvorum_node/access and kvorum_node/namespaces interpret them.
 """
 
 from kvorum_node.storage import layout
@@ -41,8 +41,10 @@ class Document:
 class Documents:
     def __init__(self, engine: Engine, space: Space) -> None:
         self.rules = Document(engine, layout.meta_key(space, layout.META_ACCESS), AccessRules)
-        self.catalogue = Document(engine, layout.meta_key(space, layout.META_CATALOGUE), Catalogue)
+        self.namespace_map = Document(
+            engine, layout.meta_key(space, layout.META_CATALOGUE), Catalogue
+        )
 
     def save(self, batch: Batch) -> bool:
         """Write those that have changed since the last call. Returns whether there were any."""
-        return self.rules.save(batch) | self.catalogue.save(batch)
+        return self.rules.save(batch) | self.namespace_map.save(batch)

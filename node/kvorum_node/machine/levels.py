@@ -25,7 +25,7 @@ KEY_LEASES: Final = 6
 """Adds leases of keys, and further checks and options in transactions (_shared/operations.py)."""
 
 EVICTION: Final = 7
-"""Adds NamespaceSettings.evict to the catalogue. An older leader would refuse writes instead."""
+"""Adds NamespaceSettings.evict. An older leader would refuse writes instead."""
 
 SHORT_SEARCHES: Final = 8
 """Adds Command.short_searches. With it, unrelated keys do not let a transaction fail."""

@@ -55,7 +55,7 @@ Results: TypeAlias = list[list[TransactionResult]]
 
 Announce: TypeAlias = Callable[[GroupId, Iterable[bytes] | None, int, int], None]
 """Called right before a run becomes visible, with its group, keys, revision and log time. The keys
-are None if the run changes a document, such as the catalogue."""
+are None if the run changes a document, such as the namespace map."""
 
 _NEVER_ROW: Final = layout.expiry_key(NEVER_MS, ExpiryKind.RECORD, b"")
 
@@ -76,7 +76,7 @@ class Applied:
     transitions: Sequence[Transition]
     """The new revisions."""
     has_new_documents: bool
-    """Whether `Machine.rules` or `Machine.catalogue` has changed."""
+    """Whether `Machine.rules` or `Machine.namespace_map` has changed."""
     must_hash: bool
     """Whether the last entry has a Verification. Call `content_hash` before the next run then."""
     verdicts: Sequence[Verdict]
@@ -160,9 +160,9 @@ class Machine:
         return self._documents.rules.data
 
     @property
-    def catalogue(self) -> bytes:
+    def namespace_map(self) -> bytes:
         """The namespaces and their replicas, as a serialized Catalogue message."""
-        return self._documents.catalogue.data
+        return self._documents.namespace_map.data
 
     @property
     def feature_level(self) -> int:

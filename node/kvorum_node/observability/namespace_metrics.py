@@ -1,4 +1,4 @@
-"""The metrics of each group, and of the catalogue. The rules of metrics.py apply.
+"""The metrics of each group, and of the namespace map. The rules of metrics.py apply.
 
 A node has series for its own replicas, so their number does not grow with the cluster. The one
 exception is a group without a leader: all of its nodes may be down, so every node reports it.
@@ -23,7 +23,7 @@ _LABELS: Final = ("kvorum_namespace", "partition")
 class NamespaceCollector(Collector):
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._view = node.catalogue.current
+        self._view = node.namespace_map.current
         self._replicas = {
             group: replica
             for group, replica in node.replicas.items()

@@ -97,7 +97,7 @@ class Readiness:
 
     def _catching_up(self, node: Node) -> list[GroupId]:
         """The groups that have not caught up since the start, and that may have a leader."""
-        now, view = asyncio.get_running_loop().time(), node.catalogue.current
+        now, view = asyncio.get_running_loop().time(), node.namespace_map.current
         if DEFAULT_GROUP in self._caught_up and not self._awaited:
             return []
         voting = {DEFAULT_GROUP} | {
@@ -122,7 +122,7 @@ class Readiness:
         now = asyncio.get_running_loop().time()
         self._damaged = {
             group: now if node.reports.leader_of(group) else self._damaged.get(group, now)
-            for group, placed in node.catalogue.current.groups.items()
+            for group, placed in node.namespace_map.current.groups.items()
             if any(node.has_removed(node_of(member)) for member in placed.members)
         }
         return self._possibly_led(self._damaged, now)
@@ -164,7 +164,7 @@ def _with_one_copy(node: Node) -> list[GroupId]:
     members = node.replica.group.raft.configuration.members - node.missing_members.keys()
     return [
         group
-        for group, placed in node.catalogue.current.groups.items()
+        for group, placed in node.namespace_map.current.groups.items()
         if len(placed.entry.active) == 1 < placed.namespace.settings.replicas
         and node_of(placed.members[0]) in members
     ]
@@ -181,7 +181,7 @@ def _unconnected_voters(node: Node) -> list[NodeId]:
 
 
 def _names(node: Node, groups: list[GroupId]) -> str:
-    names = [node.catalogue.current.name_of(group) for group in groups[:_NAMED_GROUPS]]
+    names = [node.namespace_map.current.name_of(group) for group in groups[:_NAMED_GROUPS]]
     more = f" and {len(groups) - len(names)} more" if len(groups) > len(names) else ""
     return ", ".join(names) + more
 
@@ -199,7 +199,7 @@ def why_not_stoppable(node: Node) -> list[str]:
             absent = [node_name(other) for other in others if not _stays_up(node, other)]
             needed = raft.node in voters and len(others) - len(absent) <= len(voters) // 2
             if needed and len(voters) > 2:
-                name = node.catalogue.current.name_of(group)
+                name = node.namespace_map.current.name_of(group)
                 why.append(f"{name} needs {node} for its majority, without {', '.join(absent)}")
                 break
     return why

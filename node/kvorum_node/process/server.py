@@ -46,10 +46,10 @@ from kvorum_node.access.audit import Audit
 from kvorum_node.background import cancel_tasks
 from kvorum_node.bootstrap.founding import Founding
 from kvorum_node.bootstrap.joining import CannotJoin, identify
-from kvorum_node.catalogue.nodes import PlacementSettings
 from kvorum_node.config import NodeConfig
 from kvorum_node.group.timing import Timing
 from kvorum_node.load import measure_load
+from kvorum_node.namespaces.nodes import PlacementSettings
 from kvorum_node.node import Node
 from kvorum_node.observability import descriptors
 from kvorum_node.observability.admin_port import AdminPort

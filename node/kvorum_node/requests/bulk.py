@@ -5,7 +5,7 @@ other groups. A bulk write therefore waits here, where other calls can overtake 
 
 Rules:
 
-- Nothing waits unless this node or a peer has had single calls recently (catalogue/reports.py).
+- Nothing waits unless this node or a peer has had single calls recently (namespaces/reports.py).
 - All groups of a node share one queue, because they share the event loop and the disk.
 - The queue has *flows*, which take turns, so that a lone write does not wait for all chunks of a
   load. Each client has a flow for each power of two of the weight, because a load and other calls

@@ -99,7 +99,7 @@ _AUDITED: Final = frozenset(
     if level is Level.ADMINISTRATOR and method != "/kvorumpb.v1.KV/ChangeNamespaces"
 )
 """The methods whose calls this module writes to the audit log. Changes of namespaces are logged by
-catalogue/calls.py instead, because they also arrive on sessions."""
+namespaces/calls.py instead, because they also arrive on sessions."""
 
 _caller: ContextVar[Caller | None] = ContextVar("kvorum caller", default=None)
 

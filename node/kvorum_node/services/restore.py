@@ -1,4 +1,4 @@
-"""Cluster/RestoreNamespace: passes the stream of a client to catalogue/restores.py."""
+"""Cluster/RestoreNamespace: passes the stream of a client to namespaces/restores.py."""
 
 import asyncio
 from collections.abc import AsyncGenerator
@@ -12,7 +12,7 @@ import grpc.aio
 from kvorum._shared.status import to_status
 from kvorum.errors import DeadlineExceeded, InvalidArgument, KvorumError
 from kvorum_node import validation
-from kvorum_node.access.audit_fields import catalogue_fields
+from kvorum_node.access.audit_fields import namespace_fields
 from kvorum_node.group.snapshots.export import STALLED_SECONDS
 from kvorum_node.node import Node
 from kvorum_node.services.authentication import current_caller, require_administrator
@@ -38,7 +38,7 @@ async def _restore(node: Node, requests: object, context: Context) -> None:
     try:
         first = await _read(context)
         if (caller := current_caller()) is not None:
-            caller.details = catalogue_fields(ChangeNamespacesRequest(create=first.create))
+            caller.details = namespace_fields(ChangeNamespacesRequest(create=first.create))
             _ = caller.origin  # a relayed connection may be closed when the call ends
         if not first.HasField("create"):
             raise InvalidArgument("the first message of a restore must describe the namespace")

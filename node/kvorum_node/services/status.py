@@ -31,15 +31,15 @@ large and how busy other namespaces are."""
 def status_of(
     node: Node, group: GroupId, security: SecurityStatus, caller: Caller | None
 ) -> Status:
-    """Return the status of the node and of a group, which must be in the node's catalogue."""
+    """Return the status of the node and of a group, which must be in the node's namespace map."""
     replica = node.replicas.get(group)
     if replica is not None and (group == DEFAULT_GROUP or replica.group.raft.configuration.members):
         status = _of_replica(replica)
     else:
-        status = _from_catalogue(node, group)
+        status = _from_namespace_map(node, group)
     status.MergeFrom(_of_node(node, security))
     is_user = caller is not None and not caller.allowed.is_administrator
-    if is_user and node.catalogue.current.has_had_groups:
+    if is_user and node.namespace_map.current.has_had_groups:
         for field in _OF_ALL_NAMESPACES:
             status.ClearField(field)
     return status
@@ -90,10 +90,10 @@ def _of_replica(replica: Replica) -> Status:
     )
 
 
-def _from_catalogue(node: Node, group: GroupId) -> Status:
+def _from_namespace_map(node: Node, group: GroupId) -> Status:
     """What a node without a replica knows about a group: enough to find the nodes that have one."""
     term, leader = node.router.leader_of(group)
-    placed = node.catalogue.current.groups[group]
+    placed = node.namespace_map.current.groups[group]
     addresses = node.replica.group.addresses
     return Status(
         term=term,

@@ -108,7 +108,7 @@ class _Rpc:
         if not node.router.serves(group):
             raise node.router.redirect(group)
         caller = self._caller and self._caller.within(
-            node.catalogue.current.namespace_of(group).name
+            node.namespace_map.current.namespace_of(group).name
         )
         access = _Access(caller, node.replica.authorizer, self._audit)
         hub = node.replicas[group].watches

@@ -8,12 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from kvorum_node.catalogue import reports
 from kvorum_node.group.timing import Timing
+from kvorum_node.namespaces import reports
 from kvorumpb.v1.kv_pb2 import Call, GetRequest, PutRequest
 from tests.support.command_line import Ran, kvorum
 from tests.support.eventually import eventually
-from tests.support.node.moves import catalogue_of, holders, leader_of, result_of, running
+from tests.support.node.moves import holders, leader_of, namespace_map_of, result_of, running
 from tests.support.node.node_group import NEWEST, NodeGroup
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
@@ -73,7 +73,7 @@ async def test_the_advice_of_a_refused_removal_keeps_the_other_partitions(
     monkeypatch.setattr(reports, "DOWN_SECONDS", 1.0)
     async with NodeGroup(3, report=NEWEST, timing=TIMING) as nodes:
         await nodes.create("cache", partitions=3, replicas=1)
-        groups = list(catalogue_of(nodes).groups)
+        groups = list(namespace_map_of(nodes).groups)
         for group in groups:
             await put(nodes, f"@{group}")
         await eventually(lambda: all(holders(nodes, group) for group in groups))

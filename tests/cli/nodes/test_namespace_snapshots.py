@@ -49,10 +49,10 @@ def test_a_directory_is_saved_while_it_is_open_and_restored_as_a_directory(
         assert [kv.namespace(name).get("key").value for name in found] == [*found]
 
     # Converting it to a cluster needs no recovery of its groups.
-    catalogue = examine(copy).catalogue.message
+    namespace_map = examine(copy).namespace_map.message
     convert = ("--force-new-cluster", "--advertise", "h1:7100", "--yes")
     assert kvorum("recover", "--data-dir", str(copy), *convert).status == 0
-    assert examine(copy).catalogue.message == catalogue
+    assert examine(copy).namespace_map.message == namespace_map
 
 
 def test_a_backup_of_default_alone_names_the_namespaces_that_it_lacks(
@@ -67,7 +67,7 @@ def test_a_backup_of_default_alone_names_the_namespaces_that_it_lacks(
     assert kvorum(*save, "default").out.startswith("saved only the namespace default")
     for command in (("verify",), ("restore", "--data-dir", str(copy), "--embedded")):
         assert "not in the file: shop, cache" in kvorum("snapshot", *command, file).err
-    assert not examine(copy).catalogue.groups
+    assert not examine(copy).namespace_map.groups
 
 
 def test_a_client_that_knows_no_namespaces_gets_no_backup(store: Path) -> None:

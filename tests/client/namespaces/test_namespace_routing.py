@@ -155,7 +155,7 @@ async def test_a_namespace_works_without_a_leader_of_default(cluster: NodeGroup)
         info = await kv.namespaces.create("shop", replicas=1)
     [holder] = holders(cluster, info)
     other, *rest = (one for one in cluster.members.values() if one is not holder)
-    await eventually(lambda: "shop" in other.node.catalogue.current.namespaces)
+    await eventually(lambda: "shop" in other.node.namespace_map.current.namespaces)
     for member in rest:
         await member.stop()
     await eventually(lambda: not any(one.node.replica.group.raft.leader for one in (holder, other)))

@@ -34,7 +34,7 @@ Make = Callable[..., list[Nameless]]
 IMPORTS = """
 import asyncio, os, signal, time
 from kvorum_node.bootstrap import new_cluster
-from kvorum_node.catalogue.balancer import Balancer
+from kvorum_node.namespaces.balancer import Balancer
 from kvorum_node.process import server
 from kvorum_node.storage.data_directory import DataDirectory
 """

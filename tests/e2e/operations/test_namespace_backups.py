@@ -15,8 +15,8 @@ import kvorum
 from kvorum import KV
 from kvorum.errors import Compacted, KvorumError
 from kvorum.local_cluster.cluster import LocalCluster
-from kvorum_node.catalogue.store import SKIPPED_GROUPS
 from kvorum_node.group.snapshots.revisions import SKIPPED_REVISIONS
+from kvorum_node.namespaces.store import SKIPPED_GROUPS
 from tests.support import command_line
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.releases import BEFORE_FEATURE_LEVELS, has_commit, python_of

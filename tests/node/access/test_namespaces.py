@@ -23,7 +23,7 @@ from kvorum.access import AccessAdmin
 from kvorum.errors import KvorumError, PermissionDenied, Unauthenticated, Unavailable
 from kvorum.local_cluster.processes import free_ports
 from kvorum.security.connection import Security
-from kvorum_node.catalogue.gate import Gate
+from kvorum_node.namespaces.gate import Gate
 from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
 from kvorumpb.v1 import kv_pb2, watch_pb2
@@ -73,7 +73,7 @@ class Cluster:
         """Also wait for all nodes, because the tests look at their state."""
         group = await self.change(create={"name": name, "settings": {"replicas": 1}})
         nodes = self.nodes.values()
-        await eventually(lambda: all(group in node.catalogue.current.groups for node in nodes))
+        await eventually(lambda: all(group in node.namespace_map.current.groups for node in nodes))
         await eventually(lambda: any(group in node.replicas for node in nodes))
         return group
 
@@ -86,7 +86,7 @@ class Cluster:
         return next(address for address, node in self.nodes.items() if group in node.replicas)
 
     def group(self, name: str) -> GroupId:
-        return self.nodes[min(self.nodes)].catalogue.current.resolve(name)[0]
+        return self.nodes[min(self.nodes)].namespace_map.current.resolve(name)[0]
 
     def audited(self, **wanted: str) -> list[dict[str, Any]]:
         texts = (file.read_text() for file in self.directory.glob("*.audit"))
@@ -272,7 +272,7 @@ async def test_a_revocation_reaches_a_leader_that_gets_no_entries_of_default(
     session, watches = Session(client, in_namespace("shop")), Watches(client, in_namespace("shop"))
     assert (await watches.begin(1, key=b"a:9")).HasField("begun")
     monkeypatch.setattr("kvorum.access.APPLY_TIMEOUT_SECONDS", 0.0)
-    monkeypatch.setattr("kvorum_node.catalogue.gate.CATCH_UP_SECONDS", 0.0)
+    monkeypatch.setattr("kvorum_node.namespaces.gate.CATCH_UP_SECONDS", 0.0)
 
     with monkeypatch.context() as patch:
         isolate(node, DEFAULT_GROUP, patch)
@@ -296,6 +296,6 @@ async def test_a_revocation_reaches_a_leader_that_gets_no_entries_of_default(
 
 async def test_a_node_that_has_started_first_asks_for_the_rules(cluster: Cluster) -> None:
     node = cluster.nodes[min(cluster.nodes)]
-    gate = Gate(node.catalogue, node.reports, node.replica.authorizer, None, is_secured=True)
+    gate = Gate(node.namespace_map, node.reports, node.replica.authorizer, None, is_secured=True)
     assert not gate.is_current
     await asyncio.gather(gate.wait_until_current(), gate.run())

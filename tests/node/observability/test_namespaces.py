@@ -83,7 +83,7 @@ async def test_readiness_during_a_restart_and_without_leaders(
         await eventually(lambda: all(shop in one.node.replicas for one in group.members.values()))
         solo = await group.create("solo", replicas=1)
         holder = group[int(solo.groups[0].replicas[0].node[1:])]
-        preferred = holder.node.catalogue.current.groups[shop].entry.preferred_leader
+        preferred = holder.node.namespace_map.current.groups[shop].entry.preferred_leader
         restarted, other = sorted(
             (one for one in group.members.values() if one is not holder),
             key=lambda one: one.id == preferred,
@@ -111,7 +111,7 @@ async def test_readiness_during_a_restart_and_without_leaders(
         await eventually(lambda: not readiness.why_not(node))
 
         await holder.stop()
-        monkeypatch.setattr("kvorum_node.catalogue.reports.DOWN_SECONDS", 1.0)
+        monkeypatch.setattr("kvorum_node.namespaces.reports.DOWN_SECONDS", 1.0)
         await eventually(
             lambda: "solo" in Reading(render(node)).labels(HAS_LEADER, "kvorum_namespace"),
             pause_seconds=0.1,  # Rendering is expensive.

@@ -21,7 +21,7 @@ async def test_an_administrator_reaches_a_namespace_through_a_node_without_a_rep
             await nodes.call(Call(put=PutRequest(namespace="shop", key=b"k")))
         holders = {replica.node: replica.address for replica in shop.groups[0].replicas}
         [other] = [one for one in nodes.members.values() if str(one.node) not in holders]
-        await eventually(lambda: len(other.node.catalogue.current.groups) == 3)
+        await eventually(lambda: len(other.node.namespace_map.current.groups) == 3)
 
         async with ClusterAdmin([other.address], security=Security()) as admin:
             leader = await admin.find_leader(namespace="shop")

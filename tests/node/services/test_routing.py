@@ -21,7 +21,7 @@ from kvorum.errors import (
     ShuttingDown,
     Unavailable,
 )
-from kvorum_node.catalogue.reports import Leading
+from kvorum_node.namespaces.reports import Leading
 from kvorum_node.raft.types import GroupId, NodeId, node_of
 from kvorum_node.requests import spreading
 from kvorum_node.requests.message import Answer
@@ -57,8 +57,8 @@ class Cluster:
         group = GroupId((await self.nodes.create(name, replicas=replicas)).id)
         await eventually(lambda: len(self.serving(group)) == replicas)
         await eventually(lambda: all(one.node.router.leader_of(group)[1] for one in self.clients))
-        catalogues = [one.node.catalogue for one in self.clients]
-        await eventually(lambda: all(name in one.current.namespaces for one in catalogues))
+        namespace_maps = [one.node.namespace_map for one in self.clients]
+        await eventually(lambda: all(name in one.current.namespaces for one in namespace_maps))
         return group
 
     def serving(self, group: GroupId) -> list[Member]:
@@ -97,7 +97,7 @@ def add(namespace: str, key: bytes = b"n", **more: Any) -> TxnRequest:
 async def test_every_node_takes_unary_calls_as_soon_as_the_namespace_exists(
     cluster: Cluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvorum_node.catalogue.calls._LEADERS_SECONDS", 0.0)
+    monkeypatch.setattr("kvorum_node.namespaces.calls._LEADERS_SECONDS", 0.0)
     await cluster.change(create={"name": "new", "settings": {"replicas": 2}})
     await asyncio.gather(*(unary(client, add("new")) for client in cluster.clients.values()))
     for client in cluster.clients.values():
@@ -134,13 +134,13 @@ async def test_a_forwarded_call_stays_with_the_namespace_that_was_resolved(
 ) -> None:
     """The node that the client calls has not heard of the drop, and the next one has."""
     old = await cluster.create("again", 1)
-    views = {one: one.node.catalogue.current for one in cluster.others(old)}
+    views = {one: one.node.namespace_map.current for one in cluster.others(old)}
     await cluster.change(drop={"name": "again"})
     leader = cluster.leader(await cluster.create("again", 1))
     unaware = next(one for one in views if one is not leader)
     hint = Leading(NodeId(leader.id), GroupReport(id=old, term=1))
-    monkeypatch.setattr(unaware.node.router, "_catalogue", Mock(current=views[unaware]))
-    monkeypatch.setattr(unaware.node.gate, "_catalogue", Mock(current=views[unaware]))
+    monkeypatch.setattr(unaware.node.router, "_map", Mock(current=views[unaware]))
+    monkeypatch.setattr(unaware.node.gate, "_map", Mock(current=views[unaware]))
     monkeypatch.setattr(unaware.node.reports, "leader_of", lambda _group: hint)
     for request, metadata in ((add("again"), ()), (add(""), in_namespace("again"))):
         error = await refusal(unary(cluster.clients[unaware], request, metadata))
@@ -308,7 +308,7 @@ async def test_only_complete_replicas_serve_while_unary_calls_continue(
             assert (await stream.begin(1, namespace="moved", key=b"idle")).HasField("begun")
         with monkeypatch.context() as patch:
             # The replicas that leave stay members, and stay open.
-            patch.setattr("kvorum_node.catalogue.mover._change", lambda *_: False)
+            patch.setattr("kvorum_node.namespaces.mover._change", lambda *_: False)
             await cluster.change(set={"name": "moved", "settings": {"replicas": 1}})
             await eventually(lambda: len(cluster.serving(group)) < 3)
             leaving, *_ = set(cluster.clients) - set(cluster.serving(group))

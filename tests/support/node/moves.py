@@ -7,9 +7,9 @@ from itertools import count
 from typing import TypeVar
 
 from kvorum.errors import KvorumError, OutcomeUnknown, Unavailable
-from kvorum_node.catalogue.placement import nodes_of
-from kvorum_node.catalogue.view import View
 from kvorum_node.machine import Machine
+from kvorum_node.namespaces.placement import nodes_of
+from kvorum_node.namespaces.view import View
 from kvorum_node.raft.types import GroupId, NodeId
 from kvorumpb.v1.kv_pb2 import Call
 from kvorumpb.v1.namespace_pb2 import (
@@ -32,9 +32,9 @@ def running(nodes: NodeGroup) -> list[Member]:
     return [member for member in nodes.members.values() if member.is_up]
 
 
-def catalogue_of(nodes: NodeGroup) -> View:
-    """The newest catalogue of any node."""
-    views = [member.node.catalogue.current for member in running(nodes)]
+def namespace_map_of(nodes: NodeGroup) -> View:
+    """The newest namespace map of any node."""
+    views = [member.node.namespace_map.current for member in running(nodes)]
     return max(views, key=lambda view: view.message.version)
 
 
@@ -47,8 +47,8 @@ def leader_of(nodes: NodeGroup, group: int) -> Member | None:
 
 
 def holders(nodes: NodeGroup, group: int) -> list[int]:
-    """The nodes with a replica. Empty unless the catalogue, the leader and the nodes agree."""
-    entry, leader = catalogue_of(nodes).groups[GroupId(group)].entry, leader_of(nodes, group)
+    """The nodes with a replica. Empty unless the namespace map, the leader and the nodes agree."""
+    entry, leader = namespace_map_of(nodes).groups[GroupId(group)].entry, leader_of(nodes, group)
     if leader is None or entry.joining or entry.leaving:
         return []
     configuration = leader.node.replicas[GroupId(group)].group.raft.committed_configuration
@@ -140,13 +140,15 @@ async def _check(machine: Machine, writes: Writes) -> None:
 async def set_draining(nodes: NodeGroup, *numbers: int) -> None:
     """Mark exactly these nodes, without removing them afterwards."""
 
-    def mark(catalogue: Catalogue) -> None:
-        del catalogue.nodes[:]
-        catalogue.nodes.extend(CatalogueNode(id=number, draining=True) for number in numbers)
+    def mark(namespace_map: Catalogue) -> None:
+        del namespace_map.nodes[:]
+        namespace_map.nodes.extend(CatalogueNode(id=number, draining=True) for number in numbers)
 
     deadline = asyncio.get_running_loop().time() + DEADLINE_SECONDS
     async with asyncio.timeout_at(deadline):
         while True:
             with suppress(Unavailable, OutcomeUnknown):
-                return await (await nodes.leader()).node.catalogue.update(mark, deadline=deadline)
+                return await (await nodes.leader()).node.namespace_map.update(
+                    mark, deadline=deadline
+                )
             await asyncio.sleep(0.01)

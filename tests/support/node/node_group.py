@@ -26,10 +26,10 @@ import pytest
 
 from kvorum.errors import KvorumError, MembershipChangeRefused, Unavailable
 from kvorum.local_cluster.processes import free_ports
-from kvorum_node.catalogue.nodes import PlacementSettings
 from kvorum_node.group.feature_level import Report
 from kvorum_node.group.timing import Timing
 from kvorum_node.machine import ContentHash
+from kvorum_node.namespaces.nodes import PlacementSettings
 from kvorum_node.node import Node
 from kvorum_node.peers.transport import Transport
 from kvorum_node.raft.leader import Leader

@@ -1,6 +1,6 @@
-"""The rules of the catalogue and of replicas. They follow the rules of ../checkers.py.
+"""The rules of the namespace map and of replicas. They follow the rules of ../checkers.py.
 
-Catalogues  a change is based on the version before it. IDs of groups never return. A member
+NamespaceMaps  a change is based on the version before it. IDs of groups never return. A member
             only moves from joining to active to leaving, and a move does not reduce the number
             of active members
 Replicas    only voters are active, only leaving members are removed, and only voters serve
@@ -10,7 +10,7 @@ Replicas    only voters are active, only leaving members are removed, and only v
 from collections import Counter, defaultdict
 from collections.abc import Callable
 
-from kvorum_node.catalogue.view import View
+from kvorum_node.namespaces.view import View
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.types import Entry, EntryKind, GroupId, Index, NodeId, node_name, node_of
 from kvorumpb.v1.command_pb2 import CommandBatch
@@ -21,8 +21,8 @@ Report = Callable[[str], None]
 _STAGES = ("joining", "active", "leaving", "gone")
 
 
-class Catalogues:
-    """A model of the catalogue, which applies the committed log of the default group."""
+class NamespaceMaps:
+    """A model of the namespace map, which applies the committed log of the default group."""
 
     def __init__(self, report: Report, founders: Configuration) -> None:
         self.current = View()
@@ -38,7 +38,7 @@ class Catalogues:
         self._names: set[str] = set()
 
     def commits(self, entry: Entry) -> bool:
-        """Apply the next committed entry. Returns whether it has changed the catalogue."""
+        """Apply the next committed entry. Returns whether it has changed the namespace map."""
         data = before = self._by_index[-1]
         if entry.kind is EntryKind.CONFIGURATION:
             self._nodes = Configuration.decode(entry.data).voters
@@ -56,9 +56,11 @@ class Catalogues:
         return data is not before
 
     def holds(self, node: NodeId, applied: Index, data: bytes) -> None:
-        """A node has this catalogue after the entry."""
+        """A node has this namespace map after the entry."""
         if applied < len(self._by_index) and data != self._by_index[applied]:
-            self._report(f"catalogue: {node_name(node)} has another one after the entry {applied}")
+            self._report(
+                f"namespace map: {node_name(node)} has another one after the entry {applied}"
+            )
 
     def _replace(self, view: View) -> None:
         before, self.current = self.current, view
@@ -98,10 +100,10 @@ class Catalogues:
 
 
 class Replicas:
-    def __init__(self, report: Report, catalogues: Catalogues) -> None:
+    def __init__(self, report: Report, namespace_maps: NamespaceMaps) -> None:
         self._deleted: set[tuple[GroupId, NodeId]] = set()
         self._report = report
-        self._catalogues = catalogues
+        self._maps = namespace_maps
 
     def opens(self, group: GroupId, member: NodeId) -> None:
         if (group, member) in self._deleted:
@@ -113,8 +115,8 @@ class Replicas:
         self.agree(group, committed)
 
     def agree(self, group: GroupId, committed: Configuration) -> None:
-        """The catalogue or the committed configuration of a group has changed."""
-        placed = self._catalogues.current.groups.get(group)
+        """The namespace map or the committed configuration of a group has changed."""
+        placed = self._maps.current.groups.get(group)
         if placed is None:
             return
         for voter in sorted(committed.all_voters):

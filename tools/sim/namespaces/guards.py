@@ -5,17 +5,17 @@ from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, Final
 
-from kvorum_node.catalogue import balancer, changes, reports
-from kvorum_node.catalogue.balancer import Balancer
-from kvorum_node.catalogue.gate import Gate
-from kvorum_node.catalogue.hosting import Hosting
-from kvorum_node.catalogue.placement import Move, Nodes
-from kvorum_node.catalogue.room import Rooms
-from kvorum_node.catalogue.router import Router
 from kvorum_node.group.driver import Driver
 from kvorum_node.group.group import Group
 from kvorum_node.group.snapshots.received_files import ReceivedFiles
 from kvorum_node.machine.documents import Document
+from kvorum_node.namespaces import balancer, changes, reports
+from kvorum_node.namespaces.balancer import Balancer
+from kvorum_node.namespaces.gate import Gate
+from kvorum_node.namespaces.hosting import Hosting
+from kvorum_node.namespaces.placement import Move, Nodes
+from kvorum_node.namespaces.room import Rooms
+from kvorum_node.namespaces.router import Router
 from kvorum_node.raft.messages import Message
 from kvorum_node.raft.types import GroupId
 from kvorumpb.v1.namespace_pb2 import Catalogue, CatalogueGroup, DropNamespace, GroupReport
@@ -54,13 +54,13 @@ def _serve_with_any_replica(router: Router, group: GroupId) -> bool:
     return group in router._replicas
 
 
-# The catalogue.
+# The namespace map.
 
 
-def _drop_and_free_the_ids(catalogue: Catalogue, request: DropNamespace) -> None:
-    _drop(catalogue, request)
-    groups = [group.id for namespace in catalogue.namespaces for group in namespace.groups]
-    catalogue.last_group = max(groups, default=0)
+def _drop_and_free_the_ids(namespace_map: Catalogue, request: DropNamespace) -> None:
+    _drop(namespace_map, request)
+    groups = [group.id for namespace in namespace_map.namespaces for group in namespace.groups]
+    namespace_map.last_group = max(groups, default=0)
 
 
 def _replace_any_version(document: Document, previous_version: int, data: bytes) -> bool:
@@ -123,7 +123,7 @@ def _size_twice(rooms: Rooms, group: int) -> int:
 GUARDS: Final = (
     (
         "host-without-a-flush",
-        "a node acts only on a catalogue that is durable",
+        "a node acts only on a namespace map that is durable",
         Hosting,
         "run",
         _host_without_a_flush,
@@ -150,10 +150,10 @@ GUARDS: Final = (
         _serve_with_any_replica,
     ),
     (
-        "not-found-in-an-old-catalogue",
-        "a node gets the newest catalogue before it says that a namespace does not exist",
+        "not-found-in-an-old-namespace-map",
+        "a node gets the newest namespace map before it says that a namespace does not exist",
         Gate,
-        "_get_newest_catalogue",
+        "_get_newest_map",
         _skip,
     ),
     (
@@ -164,8 +164,8 @@ GUARDS: Final = (
         _drop_and_free_the_ids,
     ),
     (
-        "replace-any-catalogue",
-        "SetCatalogue fails if the catalogue has changed since it was read",
+        "replace-any-namespace-map",
+        "SetCatalogue fails if the namespace map has changed since it was read",
         Document,
         "replace",
         _replace_any_version,

@@ -1,4 +1,4 @@
-"""The placement that a healed cluster must reach. The rules do not use catalogue/placement.py."""
+"""The placement that a healed cluster must reach. The rules do not use namespaces/placement.py."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def misplaced(
     simulation: Simulation, workloads: Iterable[Workload], dead: Container[NodeId]
 ) -> str | None:
     """What is not in its place yet. None if all moves that fit have ended, and no data is left."""
-    view = simulation.groups.catalogues.current
+    view = simulation.groups.namespace_maps.current
     nodes = simulation.groups[DEFAULT_GROUP].inspector.configuration
     running = {node for node in nodes.voters if node in simulation.hosts and node not in dead}
     staying = nodes.voters - {node.id for node in view.message.nodes if node.draining}

@@ -44,7 +44,7 @@ class NamespaceOperators(Operators):
     def __init__(self, simulation: Simulation) -> None:
         super().__init__(simulation)
         self._simulation = simulation
-        self._catalogues = simulation.groups.catalogues
+        self._maps = simulation.groups.namespace_maps
         self._random = simulation.plan.random("namespaces")
         self._mean_gap_us = self._random.choice((10, 20, 40)) * simulation.tick_us
         simulation.scheduler.after(0, self._change_namespaces)
@@ -55,13 +55,13 @@ class NamespaceOperators(Operators):
     def _change_namespaces(self) -> None:
         if self._at_work:
             self._send(self._draw_request())
-            has_groups = bool(self._catalogues.current.groups)
+            has_groups = bool(self._maps.current.groups)
             mean_us = self._mean_gap_us if has_groups else 3 * self._simulation.tick_us
             gap_us = int(self._random.expovariate(1.0) * mean_us * self._random.choice((0, 1, 2)))
             self._simulation.scheduler.after(gap_us, self._change_namespaces)
 
     def _draw_request(self) -> ChangeNamespacesRequest:
-        random, view = self._random, self._catalogues.current
+        random, view = self._random, self._maps.current
         name, draw = random.choice(NAMES), random.random()
         settings = NamespaceSettings(replicas=random.choice(REPLICAS))
         if view.message.moves_paused and draw < 0.6:
@@ -99,9 +99,9 @@ class NamespaceOperators(Operators):
             self._simulation.scheduler.after(0, self._require_done, request)
 
     def _require_done(self, request: ChangeNamespacesRequest) -> None:
-        catalogues = self._catalogues
-        is_lost = request.create.request_id not in {0, *catalogues.requests}
-        if is_lost or request.drop.id in catalogues.current.groups:
+        namespace_maps = self._maps
+        is_lost = request.create.request_id not in {0, *namespace_maps.requests}
+        if is_lost or request.drop.id in namespace_maps.current.groups:
             self._simulation.failed(f"acknowledged change is lost: {request}")
 
     def _leader(self) -> Process | None:
@@ -135,12 +135,12 @@ class NamespaceOperators(Operators):
             self._begin(leader, "removal", removal.remove(node))
 
     def _draining(self) -> list[NodeId]:
-        return [NodeId(node.id) for node in self._catalogues.current.message.nodes if node.draining]
+        return [NodeId(node.id) for node in self._maps.current.message.nodes if node.draining]
 
     def _repeat(self) -> None:
         """Continue removals. After the faults, only let the moves continue."""
         if not self._at_work:
-            if self._catalogues.current.message.moves_paused:
+            if self._maps.current.message.moves_paused:
                 self._send(ChangeNamespacesRequest(pause_moves=False))
         elif (leader := self._leader()) is not None:
             for node in self._draining():

@@ -9,8 +9,8 @@ from random import Random
 from typing import TYPE_CHECKING, Protocol
 
 from kvorum.errors import StorageError
-from kvorum_node.catalogue.nodes import PlacementSettings
 from kvorum_node.group.feature_level import Report
+from kvorum_node.namespaces.nodes import PlacementSettings
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.messages import Heartbeat
 from kvorum_node.raft.types import GroupId, NodeId, Settings, node_name

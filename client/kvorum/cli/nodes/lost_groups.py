@@ -1,6 +1,6 @@
 """Finds the groups of a namespace that have lost their majority, and recovers them.
 
-node/kvorum_node/catalogue/recovery.py explains why the lost nodes are removed from the cluster.
+node/kvorum_node/namespaces/recovery.py explains why the lost nodes are removed from the cluster.
 """
 
 import asyncio

@@ -24,10 +24,10 @@ def begin_log(
     return last
 
 
-def store_catalogue(engine: Engine, catalogue: Catalogue) -> None:
-    """Replace the catalogue of a state that no node uses yet."""
+def store_namespace_map(engine: Engine, namespace_map: Catalogue) -> None:
+    """Replace the namespace map of a state that no node uses yet."""
     key, batch = layout.meta_key(current_space(engine), layout.META_CATALOGUE), Batch()
-    batch.put(Family.META, key, catalogue.SerializeToString())
+    batch.put(Family.META, key, namespace_map.SerializeToString())
     engine.write(batch)
 
 
@@ -48,7 +48,7 @@ def has_had_leases(engine: Engine) -> bool:
 
 
 def forget_cluster(engine: Engine) -> None:
-    """Delete what a state knows about its cluster: users, catalogue, feature level and clients.
+    """Delete what a state knows about its cluster: users, namespace map, feature level and clients.
 
     A state that has had leases keeps its level, so that older versions continue to refuse it.
     """

@@ -206,7 +206,7 @@ class Backups:
                     partitions=namespace.partitions,
                     groups=[GroupInfo(id=entry.id) for entry in namespace.groups],
                 )
-                for namespace in Catalogue.FromString(machine.catalogue).namespaces
+                for namespace in Catalogue.FromString(machine.namespace_map).namespaces
                 if namespace.groups
             ],
         )

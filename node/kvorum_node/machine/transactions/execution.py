@@ -146,8 +146,8 @@ class Execution:
                 return result
             case "set_catalogue":
                 result, change = self._empty_result(), command.set_catalogue
-                catalogue = self._documents.catalogue
-                result.succeeded = catalogue.replace(change.previous_version, change.catalogue)
+                namespace_map = self._documents.namespace_map
+                result.succeeded = namespace_map.replace(change.previous_version, change.catalogue)
                 return result
             case "set_feature_level":
                 level = command.set_feature_level.level

@@ -22,12 +22,12 @@ from kvorum.errors import (
     PermissionDenied,
     QuotaExceeded,
 )
-from kvorum_node.catalogue.recovery import name_heir, take_over
-from kvorum_node.catalogue.store import SKIPPED_GROUPS
-from kvorum_node.catalogue.view import View
 from kvorum_node.group.feature_level import Report
 from kvorum_node.machine import Machine, levels
 from kvorum_node.machine.commands import CATALOGUE_FORMAT
+from kvorum_node.namespaces.recovery import name_heir, take_over
+from kvorum_node.namespaces.store import SKIPPED_GROUPS
+from kvorum_node.namespaces.view import View
 from kvorum_node.node import Node
 from kvorum_node.raft.types import GroupId
 from kvorum_node.requests.space import Bounds
@@ -80,9 +80,9 @@ async def value_in(nodes: NodeGroup, namespace: str) -> bytes:
 
 async def nothing_remains(member: Member, directory: Path) -> None:
     node = member.node
-    await eventually(lambda: not node.catalogue.current.message.restores)
+    await eventually(lambda: not node.namespace_map.current.message.restores)
     await eventually(lambda: not stored_members(node.storage.log))
-    assert not node.catalogue.current.groups
+    assert not node.namespace_map.current.groups
     assert databases_in(directory / f"n{member.id}") == ["state"]
 
 
@@ -112,7 +112,7 @@ async def test_default_becomes_a_namespace_without_what_it_knew_of_its_cluster(
 
         assert await value_in(nodes, "shop") == b"value"
         machine = nodes[1].node.replicas[group].group.machine
-        assert (machine.rules, machine.catalogue, machine.client_count) == (b"", b"", 0)
+        assert (machine.rules, machine.namespace_map, machine.client_count) == (b"", b"", 0)
         assert machine.feature_level == levels.BASIC
         assert machine.oldest_revision > began
         for file in (tmp_path / f"n1/states/{group}/0").glob("*.sst"):
@@ -123,9 +123,9 @@ async def test_default_becomes_a_namespace_without_what_it_knew_of_its_cluster(
 
 
 async def check_that_an_empty_heir_repeats_no_revision(node: Node, group: GroupId) -> None:
-    await eventually(lambda: node.catalogue.current.groups[group].entry.generation)
+    await eventually(lambda: node.namespace_map.current.groups[group].entry.generation)
     heir = CatalogueGroup()
-    heir.CopyFrom(node.catalogue.current.groups[group].entry)
+    heir.CopyFrom(node.namespace_map.current.groups[group].entry)
     name_heir(heir, node.id)
     heir.id, heir.heir_may_be_empty = 99, True  # another ID stands for another node
     assert await take_over(node.storage, node.driver, heir)
@@ -167,7 +167,7 @@ async def test_a_restore_needs_files_for_all_its_partitions_on_one_node(
         async with ClusterAdmin([one.address for one in nodes.members.values()]) as admin:
             with pytest.raises(LimitExceeded, match=r"enough for 4 replicas .* not for 6"):
                 await admin.restore_namespace(create, stream())
-        assert not (await nodes.leader()).node.catalogue.current.message.restores
+        assert not (await nodes.leader()).node.namespace_map.current.message.restores
 
 
 @pytest.mark.slow
@@ -236,8 +236,8 @@ async def test_another_leader_completes_the_restore_of_a_node_that_restarts(
 
         task = asyncio.create_task(restore(nodes, parts, before_last=hand_over))
         other = next(one for one in nodes.members.values() if one is not receiver)
-        await eventually(lambda: "shop" in other.node.catalogue.current.namespaces)
-        assert receiver.node.catalogue.current.message.restores
+        await eventually(lambda: "shop" in other.node.namespace_map.current.namespaces)
+        assert receiver.node.namespace_map.current.message.restores
         await cancel(task)
         await receiver.stop()
         await receiver.start(None)
@@ -270,10 +270,10 @@ async def test_only_an_administrator_restores_and_the_audit_log_has_it(tmp_path:
 async def test_a_restored_cluster_skips_group_ids_only_when_it_assigns_one() -> None:
     """A cluster that has had groups hides its status from users without a permission."""
     async with NodeGroup(1, report=NEWEST) as nodes:
-        catalogue = nodes[1].node.catalogue
-        catalogue._cluster_id = successor("test")
+        namespace_map = nodes[1].node.namespace_map
+        namespace_map._cluster_id = successor("test")
         await nodes.call(Call(change_namespaces={"pause_moves": True}))
-        assert not catalogue.current.has_had_groups
+        assert not namespace_map.current.has_had_groups
         first = await nodes.create("shop")
         assert first.id > SKIPPED_GROUPS
         assert (await nodes.create("cache")).id == first.id + 1
@@ -281,8 +281,8 @@ async def test_a_restored_cluster_skips_group_ids_only_when_it_assigns_one() -> 
 
 def test_a_reserved_group_does_not_count_as_dropped() -> None:
     """A client can know the restored namespace before a follower does, which must then wait."""
-    catalogue = Catalogue(last_group=3)
-    catalogue.restores.add(name="shop").groups.add(id=3)
-    view = View(catalogue.SerializeToString())
+    namespace_map = Catalogue(last_group=3)
+    namespace_map.restores.add(name="shop").groups.add(id=3)
+    view = View(namespace_map.SerializeToString())
     assert view.was_dropped("@2")
     assert not view.was_dropped("@3")

@@ -1,4 +1,4 @@
-"""One version of the catalogue, with lookups. Nothing may change its messages."""
+"""One version of the namespace map, with lookups. Nothing may change its messages."""
 
 import re
 from collections.abc import Mapping
@@ -30,7 +30,7 @@ class Placed(NamedTuple):
 
 
 class View:
-    """The namespaces and groups of a catalogue."""
+    """The namespaces and groups of a namespace map."""
 
     def __init__(self, data: bytes = b"") -> None:
         """`data` is the serialized message."""

@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
-from kvorum_node.catalogue.placement import REMOVED, Nodes, nodes_of
+from kvorum_node.namespaces.placement import REMOVED, Nodes, nodes_of
 from kvorum_node.raft.types import NodeId
 from kvorumpb.v1.namespace_pb2 import Catalogue, CatalogueGroup
 
@@ -31,22 +31,24 @@ _Chain = list[tuple[_Group, NodeId]]
 """The changes along a chain: each group, with the node that should lead it next."""
 
 
-def choose_leaders(catalogue: Catalogue, nodes: Nodes) -> None:
+def choose_leaders(namespace_map: Catalogue, nodes: Nodes) -> None:
     """Set `preferred_leader` in all groups. A node that is down only briefly stays preferred."""
     totals = Counter[NodeId]()
-    _spread(list(_load(catalogue, nodes, totals).values()), nodes, totals)
+    _spread(list(_load(namespace_map, nodes, totals).values()), nodes, totals)
 
 
-def choose_first_leaders(catalogue: Catalogue, namespace: str, nodes: Nodes) -> None:
+def choose_first_leaders(namespace_map: Catalogue, namespace: str, nodes: Nodes) -> None:
     """Like `choose_leaders`, but change only the groups of this new namespace."""
     totals = Counter[NodeId]()
-    _spread([_load(catalogue, nodes, totals)[namespace]], nodes, totals)
+    _spread([_load(namespace_map, nodes, totals)[namespace]], nodes, totals)
 
 
-def _load(catalogue: Catalogue, nodes: Nodes, totals: Counter[NodeId]) -> dict[str, list[_Group]]:
+def _load(
+    namespace_map: Catalogue, nodes: Nodes, totals: Counter[NodeId]
+) -> dict[str, list[_Group]]:
     """Return the groups of each namespace, and add their leaders to `totals`."""
     namespaces: dict[str, list[_Group]] = {}
-    for namespace in catalogue.namespaces:
+    for namespace in namespace_map.namespaces:
         shares, groups = Counter[NodeId](), list[_Group]()
         for entry in namespace.groups:
             active = nodes_of(entry.active)

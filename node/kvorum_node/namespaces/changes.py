@@ -1,4 +1,4 @@
-"""Creates, changes and drops namespaces in a catalogue. The functions are pure.
+"""Creates, changes and drops namespaces in a namespace map. The functions are pure.
 
 Each one raises InvalidArgument, or one of its subclasses, if it refuses the request. A request that
 is repeated because its answer was lost changes nothing.
@@ -10,9 +10,9 @@ from collections.abc import Iterable
 from kvorum import limits
 from kvorum._shared import namespaces
 from kvorum.errors import InvalidArgument, KvorumError, NamespaceExists, Overloaded, QuotaExceeded
-from kvorum_node.catalogue.leaders import choose_first_leaders
-from kvorum_node.catalogue.placement import Layout, Nodes, wanted_replicas
-from kvorum_node.catalogue.view import groups_of, not_found
+from kvorum_node.namespaces.leaders import choose_first_leaders
+from kvorum_node.namespaces.placement import Layout, Nodes, wanted_replicas
+from kvorum_node.namespaces.view import groups_of, not_found
 from kvorum_node.raft.types import DEFAULT_GROUP
 from kvorumpb.v1.namespace_pb2 import (
     Catalogue,
@@ -24,7 +24,7 @@ from kvorumpb.v1.namespace_pb2 import (
 )
 
 
-def create(catalogue: Catalogue, request: CreateNamespace, nodes: Nodes) -> None:
+def create(namespace_map: Catalogue, request: CreateNamespace, nodes: Nodes) -> None:
     """Add a namespace, with its replicas on some of the nodes.
 
     Raises:
@@ -32,40 +32,40 @@ def create(catalogue: Catalogue, request: CreateNamespace, nodes: Nodes) -> None
         Overloaded: the nodes that have room for the replicas are down.
     """
     name = namespaces.check_name(request.name)
-    existing = _find(catalogue, name)
+    existing = _find(namespace_map, name)
     if existing is not None and existing.request_id == request.request_id != 0:
         return
     if existing is not None or name == namespaces.DEFAULT:
         its_id = DEFAULT_GROUP if existing is None else groups_of(existing)[0]
         raise NamespaceExists(f"the namespace {name!r} exists already", namespace=name, id=its_id)
-    if any(restore.name == name for restore in catalogue.restores):
+    if any(restore.name == name for restore in namespace_map.restores):
         raise NamespaceExists(f"the namespace {name!r} is being restored", namespace=name)
     check_settings(request.settings)
     namespaces.check_limit("partitions", request.partitions, "MAX_PARTITIONS")
     count = max(1, request.partitions)
-    before = sum(len(one.groups) for one in (*catalogue.namespaces, *catalogue.restores))
+    before = sum(len(one.groups) for one in (*namespace_map.namespaces, *namespace_map.restores))
     namespaces.check_limit("namespaces and partitions", before + count, "MAX_GROUPS")
-    namespace = catalogue.namespaces.add(
+    namespace = namespace_map.namespaces.add(
         name=name, partitions=request.partitions, request_id=request.request_id
     )
     namespace.settings.replicas = limits.DEFAULT_REPLICAS
     namespace.settings.MergeFrom(request.settings)
-    layout = Layout(catalogue, nodes, sizes={})
+    layout = Layout(namespace_map, nodes, sizes={})
     replicas = wanted_replicas(namespace.settings.replicas, nodes)
-    check_room(catalogue, nodes, further=[replicas] * count)
+    check_room(namespace_map, nodes, further=[replicas] * count)
     for _ in range(count):
         chosen = layout.place_new(name, replicas)
         if not chosen:
             raise _no_room(nodes)
-        catalogue.last_group = max(catalogue.last_group, DEFAULT_GROUP) + 1
-        namespace.groups.add(id=catalogue.last_group, founders=chosen, active=chosen)
-    choose_first_leaders(catalogue, name, nodes)
+        namespace_map.last_group = max(namespace_map.last_group, DEFAULT_GROUP) + 1
+        namespace.groups.add(id=namespace_map.last_group, founders=chosen, active=chosen)
+    choose_first_leaders(namespace_map, name, nodes)
 
 
-def set_settings(catalogue: Catalogue, request: SetNamespace, nodes: Nodes) -> None:
+def set_settings(namespace_map: Catalogue, request: SetNamespace, nodes: Nodes) -> None:
     """Change the settings that are present in the request."""
     name = request.name or namespaces.DEFAULT
-    namespace = _find(catalogue, name)
+    namespace = _find(namespace_map, name)
     if name == namespaces.DEFAULT and request.settings.HasField("replicas"):
         raise InvalidArgument(
             "the namespace 'default' has a replica on every node, because it also describes the"
@@ -76,33 +76,33 @@ def set_settings(catalogue: Catalogue, request: SetNamespace, nodes: Nodes) -> N
     if request.settings.HasField("evict"):
         raise InvalidArgument("whether a namespace evicts can only be chosen when it is created")
     if namespace is None:
-        namespace = catalogue.namespaces.add(name=name)
+        namespace = namespace_map.namespaces.add(name=name)
     grows = request.settings.replicas > namespace.settings.replicas
     namespace.settings.MergeFrom(request.settings)
     check_settings(namespace.settings)
     if grows:
-        check_room(catalogue, nodes)
+        check_room(namespace_map, nodes)
 
 
-def drop(catalogue: Catalogue, request: DropNamespace) -> None:
+def drop(namespace_map: Catalogue, request: DropNamespace) -> None:
     """Remove a namespace. The nodes then delete its replicas."""
     if request.name in ("", namespaces.DEFAULT):
         raise InvalidArgument("the namespace 'default' cannot be dropped")
-    namespace = _find(catalogue, request.name)
+    namespace = _find(namespace_map, request.name)
     if namespace is not None and request.id in (0, namespace.groups[0].id):
-        catalogue.namespaces.remove(namespace)
+        namespace_map.namespaces.remove(namespace)
     elif not request.id:
         raise not_found(request.name)
 
 
-def check_room(catalogue: Catalogue, nodes: Nodes, *, further: Iterable[int] = ()) -> None:
+def check_room(namespace_map: Catalogue, nodes: Nodes, *, further: Iterable[int] = ()) -> None:
     """Raise LimitExceeded unless the nodes have room for all replicas.
 
     `further` has the number of replicas of each group that is about to be added.
     """
     staying = wanted_replicas(len(nodes), nodes)
     wanted = [*further]
-    for namespace in (*catalogue.namespaces, *catalogue.restores):
+    for namespace in (*namespace_map.namespaces, *namespace_map.restores):
         wanted += [min(namespace.settings.replicas, staying)] * len(namespace.groups)
     each = math.ceil(sum(wanted) / staying)
     namespaces.check_limit("replicas on each node", each, "MAX_NODE_REPLICAS")
@@ -132,8 +132,8 @@ def _no_room(nodes: Nodes) -> KvorumError:
     return Overloaded("no running node can take further replicas: see `kvorum status`")
 
 
-def _find(catalogue: Catalogue, name: str) -> CatalogueNamespace | None:
-    return next((found for found in catalogue.namespaces if found.name == name), None)
+def _find(namespace_map: Catalogue, name: str) -> CatalogueNamespace | None:
+    return next((found for found in namespace_map.namespaces if found.name == name), None)
 
 
 def check_settings(settings: NamespaceSettings) -> None:

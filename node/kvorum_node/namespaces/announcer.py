@@ -12,9 +12,9 @@ from zlib import crc32
 from kvorum.errors import NamespaceNotFound
 from kvorum_node.access.authorizer import Caller
 from kvorum_node.access.rules import Rules
-from kvorum_node.catalogue.router import Router
-from kvorum_node.catalogue.store import CatalogueStore
 from kvorum_node.listeners import Listeners
+from kvorum_node.namespaces.router import Router
+from kvorum_node.namespaces.store import NamespaceMapStore
 from kvorum_node.raft.types import GroupId, NodeId, node_name
 from kvorum_node.storage.data_directory import Storage
 from kvorumpb.v1.kv_pb2 import Leadership
@@ -32,11 +32,11 @@ class _Audience:
 
 class Announcer:
     def __init__(
-        self, router: Router, catalogue: CatalogueStore, routes: Listeners, storage: Storage
+        self, router: Router, namespace_map: NamespaceMapStore, routes: Listeners, storage: Storage
     ) -> None:
-        """`routes` reports each change of a leader, the nodes, the catalogue or the rules."""
+        """`routes` reports each change of a leader, the nodes, the namespace map or the rules."""
         self._router = router
-        self._catalogue = catalogue
+        self._map = namespace_map
         self._storage = storage
         self._audiences: dict[GroupId, _Audience] = {}
         self._is_due = False
@@ -63,19 +63,19 @@ class Announcer:
         For a caller that may not see the group, this node is the leader in the term 0. The client
         then sends its calls here, and learns at once that they are denied.
         """
-        name = self._catalogue.current.namespace_of(group).name
+        name = self._map.current.namespace_of(group).name
         leadership = self._audiences[group].leadership
         if leadership is not None and self._router.gate.admits(caller, name):
             return leadership
-        return self._describe(group, 0, self._catalogue.group.raft.node)
+        return self._describe(group, 0, self._map.group.raft.node)
 
     def directories(self) -> dict[str, int]:
         """Return a checksum of each member's data directory ID, for `Leadership.directories`.
 
         It is empty before the first term, because the node may be a member with a lost disk.
         """
-        own, members = self._storage.identity, self._catalogue.group.addresses
-        if len(members) > 1 and not self._catalogue.group.raft.term:
+        own, members = self._storage.identity, self._map.group.addresses
+        if len(members) > 1 and not self._map.group.raft.term:
             return {}
         known = {node: self._storage.known_peers.directory_of(node) for node in members}
         known[own.node_id] = own.directory_id
@@ -100,13 +100,13 @@ class Announcer:
 
     def _current(self, group: GroupId) -> Leadership | None:
         try:
-            self._catalogue.current.namespace_of(group)
+            self._map.current.namespace_of(group)
         except NamespaceNotFound:
             return None
         return self._describe(group, *self._router.leader_of(group))
 
     def _describe(self, group: GroupId, term: int, leader: NodeId | None) -> Leadership:
-        addresses = self._catalogue.group.addresses
+        addresses = self._map.group.addresses
         leadership = Leadership(
             term=term,
             group=group,

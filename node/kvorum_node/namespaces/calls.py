@@ -11,12 +11,12 @@ from kvorum.errors import InvalidArgument, KvorumError, PermissionDenied
 from kvorum_node import validation
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.authorizer import Caller
-from kvorum_node.catalogue import changes, recovery
-from kvorum_node.catalogue.gate import Gate
-from kvorum_node.catalogue.nodes import node_state, node_states, wait_for_reports
-from kvorum_node.catalogue.reports import REPORT_SECONDS, Reports
-from kvorum_node.catalogue.store import CatalogueStore
-from kvorum_node.catalogue.view import groups_of
+from kvorum_node.namespaces import changes, recovery
+from kvorum_node.namespaces.gate import Gate
+from kvorum_node.namespaces.nodes import node_state, node_states, wait_for_reports
+from kvorum_node.namespaces.reports import REPORT_SECONDS, Reports
+from kvorum_node.namespaces.store import NamespaceMapStore
+from kvorum_node.namespaces.view import groups_of
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_name, node_of
 from kvorumpb.v1 import namespace_pb2 as pb
 from kvorumpb.v1.kv_pb2 import Call, Reply
@@ -25,20 +25,20 @@ _LEADERS_SECONDS: Final = 5.0
 """How long the creation of a namespace waits for the leaders. Later calls wait if they are late."""
 
 
-class CatalogueCalls:
+class NamespaceCalls:
     def __init__(
-        self, catalogue: CatalogueStore, reports: Reports, gate: Gate, audit: Audit | None
+        self, namespace_map: NamespaceMapStore, reports: Reports, gate: Gate, audit: Audit | None
     ) -> None:
-        self._catalogue = catalogue
+        self._map = namespace_map
         self._reports = reports
         self._gate = gate
         self._audit = audit
-        self._default = catalogue.group
+        self._default = namespace_map.group
 
     async def answer(self, call: Call, caller: Caller | None) -> Reply:
         """Answer a call about namespaces.
 
-        Raises the errors of Gate.resolve, of changes.py and of CatalogueStore.update.
+        Raises the errors of Gate.resolve, of changes.py and of NamespaceMapStore.update.
         """
         validation.validate_known(call, "the call")
         timeout_ms = min(max(call.timeout_ms, 0), limits.MAX_CALL_TIMEOUT_MS)
@@ -79,7 +79,7 @@ class CatalogueCalls:
         elif caller is not None:
             await gate.wait_until_current()
         is_administrator = caller is None or caller.allowed.is_administrator
-        view = self._catalogue.current
+        view = self._map.current
         names = [request.name] if request.name else sorted(view.namespaces)
         response = pb.GetNamespacesResponse(
             namespaces=[
@@ -95,36 +95,39 @@ class CatalogueCalls:
     async def change(
         self, request: pb.ChangeNamespacesRequest, caller: Caller | None, *, deadline: float
     ) -> pb.ChangeNamespacesResponse:
-        """Change the catalogue. Raises the errors of changes.py and of CatalogueStore.update."""
+        """Change the map. Raises the errors of changes.py and of NamespaceMapStore.update."""
         _require_administrator(caller)
         if request.HasField("create") or request.HasField("recover"):
-            await self._catalogue.require_level_of(request.create, deadline=deadline)
+            await self._map.require_level_of(request.create, deadline=deadline)
             await wait_for_reports(self._default, self._reports)
-        await self._catalogue.update(partial(self._apply, request, caller), deadline=deadline)
+        await self._map.update(partial(self._apply, request, caller), deadline=deadline)
         if not (request.HasField("create") or request.HasField("set")):
             return pb.ChangeNamespacesResponse()
-        namespace = self._catalogue.current.namespace(request.create.name or request.set.name)
+        namespace = self._map.current.namespace(request.create.name or request.set.name)
         if request.HasField("create"):
             await self._wait_for_leaders(groups_of(namespace), deadline)
         return pb.ChangeNamespacesResponse(namespace=self._describe(namespace))
 
     def _apply(
-        self, request: pb.ChangeNamespacesRequest, caller: Caller | None, catalogue: pb.Catalogue
+        self,
+        request: pb.ChangeNamespacesRequest,
+        caller: Caller | None,
+        namespace_map: pb.Catalogue,
     ) -> None:
         _require_administrator(caller)  # another change may have removed the caller's role
-        nodes = node_states(catalogue, self._default, self._reports)
+        nodes = node_states(namespace_map, self._default, self._reports)
         match request.WhichOneof("change"):
             case "create":
-                changes.create(catalogue, request.create, nodes)
+                changes.create(namespace_map, request.create, nodes)
             case "set":
-                changes.set_settings(catalogue, request.set, nodes)
+                changes.set_settings(namespace_map, request.set, nodes)
             case "drop":
-                changes.drop(catalogue, request.drop)
+                changes.drop(namespace_map, request.drop)
             case "recover":
-                led = [*filter(self._reports.any_leader_of, self._catalogue.current.groups)]
-                recovery.recover(catalogue, request.recover, nodes, led)
+                led = [*filter(self._reports.any_leader_of, self._map.current.groups)]
+                recovery.recover(namespace_map, request.recover, nodes, led)
             case "pause_moves":
-                catalogue.moves_paused = request.pause_moves
+                namespace_map.moves_paused = request.pause_moves
             case _:
                 raise InvalidArgument("the request has no change that this version knows")
 
@@ -150,7 +153,7 @@ class CatalogueCalls:
             info.revision, info.size_bytes = leading.report.revision, leading.report.size_bytes
             info.evicted_records = leading.report.evicted_records
         entry = pb.CatalogueGroup(active=sorted(self._default.addresses))
-        if group != DEFAULT_GROUP and (placed := self._catalogue.current.groups.get(group)):
+        if group != DEFAULT_GROUP and (placed := self._map.current.groups.get(group)):
             entry = placed.entry
         for members, state in (
             (entry.active, pb.ReplicaInfo.ACTIVE),
@@ -163,7 +166,7 @@ class CatalogueCalls:
         return info
 
     def _describe_node(self, node: NodeId) -> pb.NodeInfo:
-        state = node_state(self._catalogue.current.message, self._reports, node)
+        state = node_state(self._map.current.message, self._reports, node)
         return pb.NodeInfo(
             name=node_name(node),
             address=self._default.addresses[node],

@@ -1,12 +1,12 @@
-"""The state of each node for the placement, from the catalogue, the members and the reports."""
+"""The state of each node for the placement, from the namespace map, the members and the reports."""
 
 from dataclasses import dataclass
 from typing import Final
 
-from kvorum_node.catalogue.placement import NodeState
-from kvorum_node.catalogue.reports import REPORT_SECONDS, Reports
-from kvorum_node.catalogue.room import Room
 from kvorum_node.group.group import Group
+from kvorum_node.namespaces.placement import NodeState
+from kvorum_node.namespaces.reports import REPORT_SECONDS, Reports
+from kvorum_node.namespaces.room import Room
 from kvorum_node.raft.types import NodeId
 from kvorumpb.v1.namespace_pb2 import Catalogue, CatalogueNode
 
@@ -23,12 +23,12 @@ class PlacementSettings:
     rebuild_after_seconds: float = REBUILD_AFTER_SECONDS
 
 
-def node_state(catalogue: Catalogue, reports: Reports, node: NodeId) -> NodeState:
+def node_state(namespace_map: Catalogue, reports: Reports, node: NodeId) -> NodeState:
     """Return what the placement needs to know about a node.
 
-    The host and the zone are those of the last report, or else those in the catalogue.
+    The host and the zone are those of the last report, or else those in the namespace map.
     """
-    stored = next((one for one in catalogue.nodes if one.id == node), CatalogueNode())
+    stored = next((one for one in namespace_map.nodes if one.id == node), CatalogueNode())
     heard = reports.heard.get(node)
     place = stored if heard is None else heard.report
     is_up, room = reports.is_available(node), _room(reports, node)
@@ -47,14 +47,16 @@ def _room(reports: Reports, node: NodeId) -> Room:
     return space._replace(max_open_files=room.max_open_files, max_replicas=room.max_replicas)
 
 
-def node_states(catalogue: Catalogue, default: Group, reports: Reports) -> dict[NodeId, NodeState]:
+def node_states(
+    namespace_map: Catalogue, default: Group, reports: Reports
+) -> dict[NodeId, NodeState]:
     """The states of the voters of the default group. Only the balancer knows which are lost.
 
     A node that does not answer the leader is down, even if it sends reports: its disk may hang, or
     it may receive nothing.
     """
     voters = sorted(default.raft.configuration.voters)
-    states = {node: node_state(catalogue, reports, node) for node in voters}
+    states = {node: node_state(namespace_map, reports, node) for node in voters}
     for node, peer in default.raft.followers.items():
         if node in states and not peer.recently_active:
             states[node] = states[node]._replace(up=False)

@@ -10,9 +10,9 @@
 
 Rules:
 
-- Only the catalogue decides. The node keeps the groups while they are reserved, and hosting.py
+- Only the namespace map decides. The node keeps the groups while they are reserved, and hosting.py
   opens or deletes them afterwards. A report from before a restart therefore does no harm.
-- The catalogue lists no *founders* for these groups. A founder starts its group with an empty log.
+- The map lists no *founders* for these groups. A founder starts its group with an empty log.
   If the node had lost the restored data, it would then serve an empty namespace.
 """
 
@@ -24,16 +24,16 @@ from shutil import disk_usage
 from typing import Final
 
 from kvorum.errors import KvorumError, OutcomeUnknown, Overloaded, QuotaExceeded, Unavailable
-from kvorum_node.catalogue import changes
-from kvorum_node.catalogue.hosting import Hosting
-from kvorum_node.catalogue.nodes import node_states, wait_for_reports
-from kvorum_node.catalogue.placement import REMOVED, rooms_of
-from kvorum_node.catalogue.reports import Reports
-from kvorum_node.catalogue.store import CatalogueStore
 from kvorum_node.group.driver import Driver
 from kvorum_node.group.snapshots.adoption import begin_log
 from kvorum_node.group.snapshots.incoming import IncomingState
 from kvorum_node.machine import levels
+from kvorum_node.namespaces import changes
+from kvorum_node.namespaces.hosting import Hosting
+from kvorum_node.namespaces.nodes import node_states, wait_for_reports
+from kvorum_node.namespaces.placement import REMOVED, rooms_of
+from kvorum_node.namespaces.reports import Reports
+from kvorum_node.namespaces.store import NamespaceMapStore
 from kvorum_node.raft.types import GroupId, NodeId, node_name
 from kvorum_node.requests.space import SpaceMonitor
 from kvorum_node.storage.data_directory import Storage
@@ -46,7 +46,7 @@ _DECISION_SECONDS: Final = 60.0
 """How long the caller waits for the decision, which may need a new leader."""
 
 _POLL_SECONDS: Final = 0.05
-"""How often a node looks at the reports and the catalogue while there is a reservation."""
+"""How often a node looks at the reports and the namespace map while there is a reservation."""
 
 
 class Restores:
@@ -58,7 +58,7 @@ class Restores:
         driver: Driver,
         space: SpaceMonitor,
         *,
-        catalogue: CatalogueStore,
+        namespace_map: NamespaceMapStore,
         reports: Reports,
         hosting: Hosting,
     ) -> None:
@@ -66,7 +66,7 @@ class Restores:
         self._storage = storage
         self._driver = driver
         self._space = space
-        self._catalogue = catalogue
+        self._map = namespace_map
         self._reports = reports
         self._hosting = hosting
         self._running: int | None = None
@@ -94,9 +94,9 @@ class Restores:
         self._running, self._store_bytes = 0, self._space.space.store_bytes
         now = asyncio.get_running_loop().time
         try:
-            await self._catalogue.require_level_of(request)
-            await wait_for_reports(self._catalogue.group, self._reports)
-            await self._catalogue.update(partial(self._reserve, request))
+            await self._map.require_level_of(request)
+            await wait_for_reports(self._map.group, self._reports)
+            await self._map.update(partial(self._reserve, request))
             first = self._running
             await accepted()
             for group in range(first, first + max(1, request.partitions)):
@@ -107,13 +107,13 @@ class Restores:
             self._report()
         deadline = now() + _DECISION_SECONDS
         while self._is_reserved(first):
-            if now() >= deadline or self._catalogue.group.is_closed:
+            if now() >= deadline or self._map.group.is_closed:
                 raise OutcomeUnknown(
                     f"the data of {request.name!r} is complete, but the cluster has not confirmed"
                     " it yet: `kvorum namespace list` shows whether the namespace appears"
                 )
-            await self._catalogue.changes.wait(_POLL_SECONDS)
-        if first not in self._catalogue.current.groups:
+            await self._map.changes.wait(_POLL_SECONDS)
+        if first not in self._map.current.groups:
             raise self._given_up()
         return first
 
@@ -121,27 +121,29 @@ class Restores:
         """Report this node's restores, and decide all restores as the leader, until cancelled."""
         while True:
             self._report()
-            catalogue = self._catalogue.current.message
-            if catalogue.restores and self._catalogue.group.leads:
-                await wait_for_reports(self._catalogue.group, self._reports)
-                if any(self._decision(catalogue, one) is not None for one in catalogue.restores):
+            namespace_map = self._map.current.message
+            if namespace_map.restores and self._map.group.leads:
+                await wait_for_reports(self._map.group, self._reports)
+                if any(
+                    self._decision(namespace_map, one) is not None for one in namespace_map.restores
+                ):
                     with suppress(KvorumError):  # leadership was lost, or the node is overloaded
-                        await self._catalogue.update(self._decide)
-            await self._catalogue.changes.wait(_POLL_SECONDS if catalogue.restores else None)
+                        await self._map.update(self._decide)
+            await self._map.changes.wait(_POLL_SECONDS if namespace_map.restores else None)
 
-    def _reserve(self, request: CreateNamespace, catalogue: Catalogue) -> None:
-        nodes = node_states(catalogue, self._catalogue.group, self._reports)
+    def _reserve(self, request: CreateNamespace, namespace_map: Catalogue) -> None:
+        nodes = node_states(namespace_map, self._map.group, self._reports)
         if not nodes.get(self._node, REMOVED).keeps_replicas:
             raise Overloaded(f"{node_name(self._node)} is being removed: retry afterwards")
         # Without an ID, the request is never mistaken for a retry of an earlier creation.
         request.request_id = 0
-        changes.create(catalogue, request, nodes)
-        namespace = catalogue.namespaces.pop()
+        changes.create(namespace_map, request, nodes)
+        namespace = namespace_map.namespaces.pop()
         for entry in namespace.groups:
             alone = CatalogueGroup(id=entry.id, active=[self._node], preferred_leader=self._node)
             entry.CopyFrom(alone)
-        catalogue.restores.append(namespace)
-        replicas = rooms_of(catalogue, nodes, sizes={}).count(self._node)
+        namespace_map.restores.append(namespace)
+        replicas = rooms_of(namespace_map, nodes, sizes={}).count(self._node)
         nodes[self._node].room.require_files(self._node, replicas)
         self._running = _id_of(namespace)
 
@@ -152,7 +154,7 @@ class Restores:
         state = IncomingState(group, self._storage.databases, self._driver.files, self._admit)
         await state.receive(parts)
         if state.has_had_leases:
-            await self._catalogue.require_level(levels.KEY_LEASES, "a backup with leases")
+            await self._map.require_level(levels.KEY_LEASES, "a backup with leases")
         self._store_bytes += state.trailer.content_bytes
         batch = Batch()
         begin_log(batch, RaftLogStore(self._storage.log, group), state.header, self._node)
@@ -160,8 +162,8 @@ class Restores:
 
     def _admit(self, size: int) -> None:
         """Raise an error unless the restore may continue, and `size` further bytes fit."""
-        if self._catalogue.group.is_closed:
-            raise self._catalogue.group.not_leader()
+        if self._map.group.is_closed:
+            raise self._map.group.not_leader()
         if not self._is_reserved(self._running or 0):
             raise self._given_up()
         bounds, path, name = self._space.bounds, self._storage.path, node_name(self._node)
@@ -187,10 +189,10 @@ class Restores:
         )
 
     def _is_reserved(self, first: int) -> bool:
-        return first in map(_id_of, self._catalogue.current.message.restores)
+        return first in map(_id_of, self._map.current.message.restores)
 
     def _report(self) -> None:
-        reserved = self._catalogue.current.message.restores
+        reserved = self._map.current.message.restores
         own = {_id_of(one) for one in reserved if _node_of(one) == self._node}
         self._complete &= own
         self._reports.announce_restores(
@@ -198,18 +200,18 @@ class Restores:
             abandoned=sorted(own - self._complete - {self._running or 0}),
         )
 
-    def _decide(self, catalogue: Catalogue) -> None:
-        for namespace in tuple(catalogue.restores):
-            is_complete = self._decision(catalogue, namespace)
+    def _decide(self, namespace_map: Catalogue) -> None:
+        for namespace in tuple(namespace_map.restores):
+            is_complete = self._decision(namespace_map, namespace)
             if is_complete:
-                catalogue.namespaces.append(namespace)
+                namespace_map.namespaces.append(namespace)
             if is_complete is not None:
-                catalogue.restores.remove(namespace)
+                namespace_map.restores.remove(namespace)
 
-    def _decision(self, catalogue: Catalogue, namespace: CatalogueNamespace) -> bool | None:
+    def _decision(self, namespace_map: Catalogue, namespace: CatalogueNamespace) -> bool | None:
         """Whether the namespace becomes usable. None while its node is receiving it."""
         node = _node_of(namespace)
-        state = node_states(catalogue, self._catalogue.group, self._reports).get(node, REMOVED)
+        state = node_states(namespace_map, self._map.group, self._reports).get(node, REMOVED)
         heard = self._reports.heard.get(node)
         if heard is None or not (state.keeps_replicas and self._reports.is_up(node)):
             return False

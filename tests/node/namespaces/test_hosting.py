@@ -1,4 +1,4 @@
-"""Tests that nodes open and delete the replicas of namespaces as the catalogue says."""
+"""Tests that nodes open and delete the replicas of namespaces as the namespace map says."""
 
 from pathlib import Path
 from unittest import mock
@@ -6,9 +6,9 @@ from unittest import mock
 import pytest
 
 from kvorum.errors import FeatureUnavailable, NamespaceNotFound
-from kvorum_node.catalogue.mover import Mover
 from kvorum_node.group.feature_level import Report
 from kvorum_node.group.timing import Timing
+from kvorum_node.namespaces.mover import Mover
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage.raft_log import stored_members
 from kvorumpb.v1.kv_pb2 import Call, GetRequest, PutRequest
@@ -98,7 +98,7 @@ async def test_the_next_start_completes_a_deletion_that_has_failed(tmp_path: Pat
         await eventually(lambda: not (tmp_path / "n1/states/2").exists())
 
 
-async def test_a_leader_with_an_old_catalogue_removes_no_member_that_it_lacks() -> None:
+async def test_a_leader_with_an_old_namespace_map_removes_no_member_that_it_lacks() -> None:
     async with NodeGroup(3, report=NEWEST) as nodes:
         shop = GroupId((await nodes.create("shop")).id)
         await put(nodes, "shop", b"a")
@@ -107,7 +107,10 @@ async def test_a_leader_with_an_old_catalogue_removes_no_member_that_it_lacks() 
             for one in nodes.members.values()
             if one.node.router.leader_of(shop)[1] == one.id
         ]
-        group, mover = node.replicas[shop].group, Mover(node.id, {}, node.catalogue, node.reports)
+        group, mover = (
+            node.replicas[shop].group,
+            Mover(node.id, {}, node.namespace_map, node.reports),
+        )
         with mock.patch.object(mover, "_pass_on", return_value=False):
             mover._step(group, group.raft.role, CatalogueGroup(active=[node.id]))
         assert group.raft.configuration.voters == {1, 2, 3}

@@ -26,12 +26,12 @@ from kvorum.errors import (
 )
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.authorizer import Caller
-from kvorum_node.catalogue.calls import CatalogueCalls
-from kvorum_node.catalogue.gate import Gate
-from kvorum_node.catalogue.reports import Reports
-from kvorum_node.catalogue.store import CatalogueStore
-from kvorum_node.catalogue.view import not_found
 from kvorum_node.group.group import Group
+from kvorum_node.namespaces.calls import NamespaceCalls
+from kvorum_node.namespaces.gate import Gate
+from kvorum_node.namespaces.reports import Reports
+from kvorum_node.namespaces.store import NamespaceMapStore
+from kvorum_node.namespaces.view import not_found
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_name, node_of
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.message import Emit
@@ -55,7 +55,7 @@ class Router:
     def __init__(
         self,
         replicas: Mapping[GroupId, Served],
-        catalogue: CatalogueStore,
+        namespace_map: NamespaceMapStore,
         reports: Reports,
         gate: Gate,
         audit: Audit | None,
@@ -70,10 +70,10 @@ class Router:
         self.gate: Final = gate
         self.is_draining = False
         self._replicas = replicas
-        self._catalogue = catalogue
+        self._map = namespace_map
         self._reports = reports
-        self._calls = CatalogueCalls(catalogue, reports, gate, audit)
-        self._default = catalogue.group
+        self._calls = NamespaceCalls(namespace_map, reports, gate, audit)
+        self._default = namespace_map.group
         self._name = node_name(self._default.raft.node)
         self._tasks: dict[asyncio.Task[None], None] = {}
 
@@ -102,7 +102,7 @@ class Router:
         """
         if group == DEFAULT_GROUP:
             return True
-        replica, placed = self._replicas.get(group), self._catalogue.current.groups.get(group)
+        replica, placed = self._replicas.get(group), self._map.current.groups.get(group)
         if replica is None or placed is None:
             return False
         raft, entry = replica.group.raft, placed.entry
@@ -127,7 +127,7 @@ class Router:
 
     def other_replicas(self, group: GroupId) -> list[str]:
         """The addresses of the other nodes that are up and should have a replica of the group."""
-        placed, addresses = self._catalogue.current.groups.get(group), self._default.addresses
+        placed, addresses = self._map.current.groups.get(group), self._default.addresses
         return [
             addresses[node]
             for node in map(node_of, () if placed is None else placed.members)
@@ -136,7 +136,7 @@ class Router:
 
     def redirect(self, group: GroupId) -> KvorumError:
         """The error for a call to a group that this node does not serve."""
-        reference, view = namespaces.group_reference(group), self._catalogue.current
+        reference, view = namespaces.group_reference(group), self._map.current
         if view.was_dropped(reference):
             return not_found(reference)
         if (refusal := self.refusal(group)) is not None and not self.other_replicas(group):
@@ -168,7 +168,7 @@ class Router:
             if request in OF_THE_CATALOGUE or (request and getattr(call, request).namespace):
                 self._sort(group, calls, emit, known, caller)
                 return
-        if caller is None or not self._catalogue.current.has_had_groups:
+        if caller is None or not self._map.current.has_had_groups:
             self._pass_on(group, calls, emit, known, caller)
         else:
             self._admit(group, calls, emit, known, caller)
@@ -204,7 +204,7 @@ class Router:
         if group == DEFAULT_GROUP:
             is_admitted = self.gate.admits(caller, namespaces.DEFAULT)
         else:
-            placed = self._catalogue.current.groups.get(group)
+            placed = self._map.current.groups.get(group)
             is_admitted = placed is not None and self.gate.admits(caller, placed.namespace.name)
             is_admitted &= caller is None or self.gate.is_current
         if is_admitted:
@@ -246,7 +246,7 @@ class Router:
                 emit(refusals([call.id for call in calls], error))
                 return
             if caller is not None:
-                caller = caller.within(self._catalogue.current.groups[group].namespace.name)
+                caller = caller.within(self._map.current.groups[group].namespace.name)
         self._replicas[group].dispatcher.dispatch(calls, emit, known=known, caller=caller)
 
     async def _answer(self, call: Call, emit: Emit, caller: Caller | None) -> None:
@@ -264,7 +264,7 @@ class Router:
             except KvorumError as error:
                 emit(refusals(ids, error))
 
-        task = asyncio.create_task(run(), name="kvorum call that waits for the catalogue")
+        task = asyncio.create_task(run(), name="kvorum call that waits for the namespace map")
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 

@@ -1,7 +1,7 @@
 """Lets a group that has lost its majority continue from one replica.
 
-    1. `recover` replaces all members in the catalogue by a new one on the node of that replica: the
-       *heir*. The other nodes delete their replicas.
+    1. `recover` replaces all members in the namespace map by a new one on the node of that replica:
+       the *heir*. The other nodes delete their replicas.
     2. That node closes its replica, calls `take_over`, and opens it as the heir (hosting.py).
     3. The balancer adds further members.
 
@@ -21,12 +21,12 @@ from typing import Final
 
 from kvorum import limits
 from kvorum.errors import InvalidArgument, MembershipChangeRefused
-from kvorum_node.catalogue.placement import REMOVED, Nodes, nodes_of
-from kvorum_node.catalogue.view import Placed, not_found
 from kvorum_node.group.driver import Driver
 from kvorum_node.group.snapshots.reconciliation import reconcile
 from kvorum_node.group.snapshots.revisions import SKIPPED_REVISIONS, skip_used_revisions
 from kvorum_node.machine import Machine
+from kvorum_node.namespaces.placement import REMOVED, Nodes, nodes_of
+from kvorum_node.namespaces.view import Placed, not_found
 from kvorum_node.pacing import begin_slice
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.types import (
@@ -54,7 +54,7 @@ term of the heir must exceed all others."""
 
 
 def recover(
-    catalogue: Catalogue, request: RecoverGroup, nodes: Nodes, led: Collection[GroupId]
+    namespace_map: Catalogue, request: RecoverGroup, nodes: Nodes, led: Collection[GroupId]
 ) -> None:
     """Name an heir, unless the group can still have a leader. This function is pure.
 
@@ -64,12 +64,12 @@ def recover(
     Raises:
         InvalidArgument, MembershipChangeRefused: the message says why.
     """
-    placed = _find(catalogue, request.group)
+    placed = _find(namespace_map, request.group)
     entry, holders = placed.entry, sorted(map(node_of, placed.members))
     if entry.id in led:
         raise MembershipChangeRefused(f"{placed} has a leader, and needs no recovery")
     down = [node_name(node) for node in holders if node in nodes and not nodes[node].up]
-    # The node with the only copy cannot be removed while the catalogue lists that copy.
+    # The node with the only copy cannot be removed while the namespace map lists that copy.
     if down and not request.empty:
         raise MembershipChangeRefused(
             f"{placed} has replicas on {', '.join(down)}, which could return: start these nodes, or"
@@ -106,10 +106,10 @@ def count_skips(report: GroupReport) -> int:
     return min(skips, 2**31)  # A generation has 32 bits, and must be able to grow.
 
 
-def _find(catalogue: Catalogue, group: int) -> Placed:
+def _find(namespace_map: Catalogue, group: int) -> Placed:
     if group == DEFAULT_GROUP:
         raise InvalidArgument("use `kvorum recover` for the namespace 'default'")
-    for namespace in catalogue.namespaces:
+    for namespace in namespace_map.namespaces:
         for partition, entry in enumerate(namespace.groups):
             if entry.id == group:
                 return Placed(namespace, partition, entry)

@@ -26,7 +26,7 @@ from itertools import chain, islice
 from typing import Final, NamedTuple
 
 from kvorum import limits
-from kvorum_node.catalogue.room import Room, Rooms, Sizes
+from kvorum_node.namespaces.room import Room, Rooms, Sizes
 from kvorum_node.raft.types import GroupId, NodeId, node_of
 from kvorumpb.v1.namespace_pb2 import Catalogue, CatalogueGroup
 
@@ -102,9 +102,11 @@ class _Group:
     """Where its replicas are when its current move is complete."""
 
 
-def next_moves(catalogue: Catalogue, nodes: Nodes, sizes: Sizes, led: Container[GroupId]) -> Plan:
+def next_moves(
+    namespace_map: Catalogue, nodes: Nodes, sizes: Sizes, led: Container[GroupId]
+) -> Plan:
     """Plan the next moves. Only the groups in `led`, which have a leader, can move."""
-    layout = Layout(catalogue, nodes, sizes)
+    layout = Layout(namespace_map, nodes, sizes)
     groups = [group for group in layout.groups if GroupId(group.entry.id) in led]
     idle = {group.entry.id: group for group in groups if not group.entry.joining}
     copying = [group for group in groups if group.entry.joining]
@@ -123,14 +125,14 @@ def needs_repair(entry: CatalogueGroup, wanted: int, nodes: Nodes) -> bool:
     return sum(nodes.get(node, REMOVED).keeps_replicas for node in nodes_of(entry.active)) < wanted
 
 
-def rooms_of(catalogue: Catalogue, nodes: Nodes, sizes: Sizes) -> Rooms:
+def rooms_of(namespace_map: Catalogue, nodes: Nodes, sizes: Sizes) -> Rooms:
     """Return the room that each node has left.
 
     A replica that is being moved needs room on both nodes. Its old node regains that room only when
     it has deleted the replica and has measured again.
     """
     groups = defaultdict[NodeId, list[int]](list)
-    for namespace in (*catalogue.namespaces, *catalogue.restores):
+    for namespace in (*namespace_map.namespaces, *namespace_map.restores):
         for entry in namespace.groups:
             group = entry.id
             for node in nodes_of((*entry.active, *entry.joining)):
@@ -153,9 +155,9 @@ class Layout:
     The methods that return moves add each one to the layout, and take its group out of `idle`.
     """
 
-    def __init__(self, catalogue: Catalogue, nodes: Nodes, sizes: Sizes) -> None:
+    def __init__(self, namespace_map: Catalogue, nodes: Nodes, sizes: Sizes) -> None:
         self.groups: Final[list[_Group]] = []
-        self._rooms = rooms_of(catalogue, nodes, sizes)
+        self._rooms = rooms_of(namespace_map, nodes, sizes)
         self._refusals = defaultdict[int, dict[NodeId, str]](dict)
         """For each group, why the nodes that it would have moved to have no room."""
         self._nodes = nodes
@@ -163,7 +165,7 @@ class Layout:
         self._shares = defaultdict[str, Counter[NodeId]](Counter)
         """How many replicas each node has, by namespace."""
         most = wanted_replicas(limits.MAX_REPLICAS, nodes)
-        for namespace in catalogue.namespaces:
+        for namespace in namespace_map.namespaces:
             wanted, placed = min(namespace.settings.replicas, most), list[NodeId]()
             for entry in namespace.groups:
                 members = [one for one in (*entry.active, *entry.joining) if one != entry.replaced]

@@ -11,12 +11,12 @@ import pytest
 
 from kvorum._calls.namespace_info import decode_overview
 from kvorum.errors import StorageError
-from kvorum_node.catalogue import balancer, mover, reports
-from kvorum_node.catalogue.nodes import PlacementSettings
-from kvorum_node.catalogue.placement import nodes_of
 from kvorum_node.group.driver import Driver
 from kvorum_node.group.group import Group
 from kvorum_node.group.timing import Timing
+from kvorum_node.namespaces import balancer, mover, reports
+from kvorum_node.namespaces.nodes import PlacementSettings
+from kvorum_node.namespaces.placement import nodes_of
 from kvorum_node.process import server
 from kvorum_node.raft.messages import Message
 from kvorum_node.raft.types import GroupId, NodeId, member_id
@@ -24,10 +24,10 @@ from kvorumpb.v1.kv_pb2 import Call, PutRequest
 from kvorumpb.v1.namespace_pb2 import Catalogue, GetNamespacesRequest
 from tests.support.eventually import eventually
 from tests.support.node.moves import (
-    catalogue_of,
     holders,
     join,
     leader_of,
+    namespace_map_of,
     pause_moves,
     result_of,
     running,
@@ -63,12 +63,12 @@ async def test_no_write_fails_while_a_group_grows_shrinks_and_returns_to_a_node(
 async def test_a_member_that_leaves_before_it_was_added_can_never_be_added() -> None:
     abandoned = member_id(NodeId(2), 1)
 
-    def abandon(catalogue: Catalogue) -> None:
-        catalogue.namespaces[0].groups[0].leaving.append(abandoned)
+    def abandon(namespace_map: Catalogue) -> None:
+        namespace_map.namespaces[0].groups[0].leaving.append(abandoned)
 
     async with NodeGroup(1, report=NEWEST) as nodes:
         shop, node = GroupId((await nodes.create("shop")).id), nodes[1].node
-        await node.catalogue.update(abandon, deadline=math.inf)
+        await node.namespace_map.update(abandon, deadline=math.inf)
         await eventually(lambda: holders(nodes, shop))
         assert node.replicas[shop].group.raft.committed_configuration.has_removed(abandoned)
 
@@ -143,7 +143,7 @@ async def test_the_replicas_of_a_node_that_stays_down_are_rebuilt_on_another_hos
     async with NodeGroup(5, report=NEWEST, timing=QUICK, placement=placement) as nodes:
         shop = (await nodes.create("shop")).id
         await eventually(lambda: holders(nodes, shop) == [1, 2, 3])
-        await eventually(lambda: len(catalogue_of(nodes).message.nodes) == 5)
+        await eventually(lambda: len(namespace_map_of(nodes).message.nodes) == 5)
         async with writing(nodes, shop):
             await nodes[3].stop()
             await eventually(lambda: holders(nodes, shop) == [1, 2, 5])
@@ -188,7 +188,7 @@ async def test_a_stuck_move_is_abandoned_and_repeated_after_longer_and_longer_pa
         new = await join(nodes, 2)
 
         def waits_after(generation: int) -> bool:
-            [entry] = catalogue_of(nodes).message.namespaces[0].groups
+            [entry] = namespace_map_of(nodes).message.namespaces[0].groups
             is_idle = entry.generation == generation and not (entry.joining or entry.leaving)
             return is_idle and any(shop in one.groups for one in node.reports.waiting_moves())
 
@@ -213,7 +213,7 @@ async def test_a_node_that_is_down_gets_no_replica_and_keeps_its_own() -> None:
         shop = GroupId((await nodes.create("shop")).id)
         vars(nodes[4].node)["open_replica"] = Mock()  # a move to it cannot end
         await set_draining(nodes, 3)
-        await eventually(lambda: 4 in nodes_of(catalogue_of(nodes).groups[shop].entry.joining))
+        await eventually(lambda: 4 in nodes_of(namespace_map_of(nodes).groups[shop].entry.joining))
         await nodes[4].stop()
         await eventually(lambda: holders(nodes, shop) == [1, 2, 5])
 
@@ -227,7 +227,7 @@ async def test_a_node_that_is_down_gets_no_replica_and_keeps_its_own() -> None:
         await nodes.create("later", replicas=1)
         await set_replicas(nodes, "later", 2)
         await eventually(lambda: len(holders(nodes, shop + 1)) == 2)  # the balancer has planned
-        assert catalogue_of(nodes).groups[shop].entry.generation == 2
+        assert namespace_map_of(nodes).groups[shop].entry.generation == 2
 
 
 @pytest.mark.slow
@@ -267,7 +267,7 @@ def crash_at(
     failing = victim.node.driver
 
     def check() -> None:
-        entry = catalogue_of(nodes).groups[group].entry
+        entry = namespace_map_of(nodes).groups[group].entry
         replicas = [one.node.replicas.get(group) for one in running(nodes)]
         known = [one.group.raft.configuration for one in replicas if one is not None]
         joining, is_leaving = {*entry.joining}, source.id in nodes_of(entry.leaving)

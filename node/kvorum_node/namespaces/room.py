@@ -5,7 +5,7 @@ therefore wait rather than cause an alarm, even if it would restore a missing co
 
 A node measures its room, and its report arrives later. In the meantime, a copy may have begun or
 ended. The report therefore names the replicas that were complete before the measurement. All other
-replicas that the catalogue places on the node count with the full size of their groups.
+replicas that the namespace map places on the node count with the full size of their groups.
 """
 
 from collections.abc import Container, Iterable, Mapping
@@ -48,7 +48,7 @@ class Rooms:
     def __init__(
         self, rooms: Mapping[NodeId, Room], sizes: Sizes, groups: Mapping[NodeId, Iterable[int]]
     ) -> None:
-        """`groups` has, for each node, the groups that the catalogue places on it."""
+        """`groups` has, for each node, the groups that the namespace map places on it."""
         self._rooms = rooms
         self._sizes = sizes
         self._groups = {node: [*groups.get(node, ())] for node in rooms}

@@ -1,13 +1,16 @@
 """The namespaces of a cluster, and their replicas. docs/architecture/namespaces.md has the design.
 
-view.py        one version of the catalogue, with lookups
+The *namespace map* lists the namespaces and the nodes of their replicas. The protocol and the
+stored data call it `Catalogue`.
+
+view.py        one version of the namespace map, with lookups
 store.py       the newest version on this node, and how the leader replaces it
-changes.py     creates, changes and drops namespaces in a catalogue
+changes.py     creates, changes and drops namespaces in a namespace map
 nodes.py       the hosts, zones and states of the nodes
 room.py        decides whether a replica fits on a node
 placement.py   chooses the nodes for replicas
 leaders.py     chooses the leaders
-balancer.py    writes the steps of moves into the catalogue
+balancer.py    writes the steps of moves into the namespace map
 mover.py       carries them out in the groups that this node leads
 removal.py     removes a node after its replicas have moved
 restores.py    creates a namespace from a backup

@@ -5,11 +5,11 @@ from pathlib import Path
 import pytest
 
 from kvorum.errors import InvalidArgument, MembershipChangeRefused
-from kvorum_node.catalogue.placement import NodeState
-from kvorum_node.catalogue.recovery import count_skips, name_heir, recover, take_over
-from kvorum_node.catalogue.reports import DOWN_SECONDS, Leading, Reports
 from kvorum_node.group.snapshots.revisions import SKIPPED_REVISIONS
 from kvorum_node.machine import Machine
+from kvorum_node.namespaces.placement import NodeState
+from kvorum_node.namespaces.recovery import count_skips, name_heir, recover, take_over
+from kvorum_node.namespaces.reports import DOWN_SECONDS, Leading, Reports
 from kvorum_node.raft.types import GroupId, NodeId, member_id
 from kvorum_node.storage.engine import Batch
 from kvorum_node.storage.raft_log import RaftLogStore, stored_members
@@ -32,10 +32,10 @@ def recovered(
 ) -> CatalogueGroup:
     """The entry of a group on n1 to n3, after its recovery. Other nodes were removed."""
     entry = CatalogueGroup(id=SHOP, founders=[1, 2, 3], active=[1, 2, 3])
-    catalogue = Catalogue(namespaces=[{"name": "shop", "groups": [entry]}])
+    namespace_map = Catalogue(namespaces=[{"name": "shop", "groups": [entry]}])
     nodes = {NodeId(node): NodeState(up=node in up) for node in (*up, *down)}
-    recover(catalogue, RecoverGroup(group=SHOP, **request), nodes, [SHOP] if led else [])
-    return catalogue.namespaces[0].groups[0]
+    recover(namespace_map, RecoverGroup(group=SHOP, **request), nodes, [SHOP] if led else [])
+    return namespace_map.namespaces[0].groups[0]
 
 
 def test_only_a_group_that_can_never_elect_a_leader_is_recovered() -> None:
@@ -70,8 +70,8 @@ async def test_an_interrupted_takeover_is_repeated_and_needs_data(
             node.storage.log.write(batch)
 
         monkeypatch.setattr(node.driver, "write_outside_turns", fail_at_the_end)
-        await node.catalogue.update(
-            lambda catalogue: name_heir(catalogue.namespaces[0].groups[0], node.id),
+        await node.namespace_map.update(
+            lambda namespace_map: name_heir(namespace_map.namespaces[0].groups[0], node.id),
             deadline=float("inf"),
         )
         with pytest.raises(Exception, match="the process ends here"):
@@ -109,8 +109,8 @@ async def test_a_replaced_leader_does_not_add_its_heir_to_the_old_group() -> Non
         await nodes.call(Call(put=PutRequest(namespace="shop", key=b"key")))
         node = nodes[1].node
         old = node.replicas[SHOP].group
-        await node.catalogue.update(
-            lambda catalogue: name_heir(catalogue.namespaces[0].groups[0], NodeId(2)),
+        await node.namespace_map.update(
+            lambda namespace_map: name_heir(namespace_map.namespaces[0].groups[0], NodeId(2)),
             deadline=float("inf"),
         )
         await eventually(lambda: old.is_closed)

@@ -1,8 +1,8 @@
-"""Opens the replicas that the catalogue places on this node, and deletes all others.
+"""Opens the replicas that the namespace map places on this node, and deletes all others.
 
 Rules:
 
-- The catalogue is durable before the node acts on it. Otherwise, a crash could bring back a version
+- The map is durable before the node acts on it. Otherwise, a crash could bring back a version
   with a replica that was deleted. That replica would begin again without its log and its vote.
 - The log names the member ID of each replica before its database is created, and until the database
   is deleted. A start therefore finds everything that a crash has left.
@@ -19,10 +19,10 @@ from typing import Protocol
 
 from kvorum import limits
 from kvorum.errors import LimitExceeded
-from kvorum_node.catalogue.recovery import take_over
-from kvorum_node.catalogue.store import CatalogueStore
-from kvorum_node.catalogue.view import View
 from kvorum_node.group.driver import Driver
+from kvorum_node.namespaces.recovery import take_over
+from kvorum_node.namespaces.store import NamespaceMapStore
+from kvorum_node.namespaces.view import View
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.types import GroupId, NodeId, node_name, node_of
 from kvorum_node.storage.data_directory import Storage
@@ -45,12 +45,12 @@ class Host(Protocol):
 
 class Hosting:
     def __init__(
-        self, storage: Storage, catalogue: CatalogueStore, driver: Driver, host: Host
+        self, storage: Storage, namespace_map: NamespaceMapStore, driver: Driver, host: Host
     ) -> None:
         """Read from the log which replicas are stored. Raise `StorageError` if it is damaged."""
         self._node = storage.identity.node_id
         self._storage = storage
-        self._catalogue = catalogue
+        self._map = namespace_map
         self._driver = driver
         self._host = host
         self._stored = stored_members(storage.log)
@@ -67,7 +67,7 @@ class Hosting:
         """Return the error that says why the replica remains closed, or None if it will open."""
         if group not in self._without_files:
             return None
-        wanted = self._catalogue.current.replicas_on(self._node)
+        wanted = self._map.current.replicas_on(self._node)
         # Another replica is about to close, so this one may get its share of open files.
         if not self._open <= wanted.keys():
             return None
@@ -75,21 +75,21 @@ class Hosting:
 
     def open_stored(self) -> None:
         """Open the replicas that this node had before its start. Raises StorageError."""
-        wanted = self._catalogue.current.replicas_on(self._node)
+        wanted = self._map.current.replicas_on(self._node)
         for group in self._next_to_open(wanted):
             self._open_replica(group)
 
     async def run(self) -> None:
-        """Follow the catalogue until this task is cancelled. Raises StorageError."""
+        """Follow the namespace map until this task is cancelled. Raises StorageError."""
         while True:
-            view = self._catalogue.current
+            view = self._map.current
             wanted = view.replicas_on(self._node)
             kept = wanted | self._reserved(view)
             if kept == self._stored and wanted.keys() == self._open | self._without_files:
-                await self._catalogue.changes.wait()
+                await self._map.changes.wait()
                 continue
             self._without_files.clear()  # a deleted replica may free its files
-            await self._driver.flush_state(self._catalogue.group)
+            await self._driver.flush_state(self._map.group)
             for group, member in tuple(self._stored.items()):
                 if kept.get(group) != member:
                     await self._replace(view, group, kept.get(group))

@@ -27,7 +27,7 @@ async def lagging(cluster, monkeypatch):
     """The only node that still knows the dropped namespace `shop`."""
     await cluster.create("shop")
     member, _ = await cluster.followers()
-    await eventually(lambda: "shop" in member.node.catalogue.current.namespaces)
+    await eventually(lambda: "shop" in member.node.namespace_map.current.namespaces)
     isolate(member.node, DEFAULT_GROUP, monkeypatch)
     await cluster.call(Call(change_namespaces={"drop": {"name": "shop"}}))
     others = [one.node for one in cluster.members.values() if one is not member]
@@ -53,7 +53,7 @@ async def kv(cluster, lagging, monkeypatch):
 
 @pytest.fixture(autouse=True)
 def _do_not_wait_for_leaders(monkeypatch):
-    monkeypatch.setattr("kvorum_node.catalogue.calls._LEADERS_SECONDS", 0.0)
+    monkeypatch.setattr("kvorum_node.namespaces.calls._LEADERS_SECONDS", 0.0)
 
 
 @pytest.mark.parametrize("exists", [False, True])
@@ -85,7 +85,7 @@ async def test_a_drop_through_the_lagging_node_deletes_the_new_namespace(cluster
     await cluster.create("shop")
     async with kvorum.open(f"kvorum://{lagging.address}", timeout=30) as kv:
         await kv.namespaces.drop("shop")
-    assert "shop" not in (await cluster.leader()).node.catalogue.current.namespaces
+    assert "shop" not in (await cluster.leader()).node.namespace_map.current.namespaces
     with pytest.raises(kvorum.errors.NoLeader):
         await lagging.call(Call(get_namespaces={"name": "shop", "linearizable": True}))
 

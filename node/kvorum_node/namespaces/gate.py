@@ -26,10 +26,10 @@ from kvorum.errors import (
 )
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.authorizer import Authorizer, Caller
-from kvorum_node.catalogue.reports import Reports
-from kvorum_node.catalogue.store import CatalogueStore
 from kvorum_node.group.newest_state import CATCH_UP_SECONDS, wait_for_newest_state
 from kvorum_node.listeners import Listeners
+from kvorum_node.namespaces.reports import Reports
+from kvorum_node.namespaces.store import NamespaceMapStore
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_name
 from kvorumpb.v1.kv_pb2 import Call
 
@@ -40,7 +40,7 @@ _POLL_SECONDS: Final = 0.02
 class Gate:
     def __init__(
         self,
-        catalogue: CatalogueStore,
+        namespace_map: NamespaceMapStore,
         reports: Reports,
         authorizer: Authorizer,
         audit: Audit | None,
@@ -51,12 +51,12 @@ class Gate:
         self.changes: Final = Listeners()
         """Called after `rules` have changed."""
         self.rules = authorizer.rules
-        self._catalogue = catalogue
-        self._default = catalogue.group
+        self._map = namespace_map
+        self._default = namespace_map.group
         self._reports = reports
         self._authorizer = authorizer
         self._audit = audit
-        self._name = node_name(catalogue.group.raft.node)
+        self._name = node_name(namespace_map.group.raft.node)
         self._has_started = not is_secured
         reports.rules_version = self.rules.version
 
@@ -93,7 +93,7 @@ class Gate:
             )
 
     async def refresh(self) -> None:
-        """Get the newest rules and catalogue, if the default group has a leader that answers."""
+        """Get the newest rules and namespace map, if the default group has a reachable leader."""
         if self._default.raft.leader is not None:
             with suppress(Unavailable, TimeoutError):
                 async with asyncio.timeout(_REFRESH_SECONDS):
@@ -109,7 +109,7 @@ class Gate:
 
         Raises:
             NamespaceNotFound, PermissionDenied, Unauthenticated
-            Unavailable: this node cannot get the newest catalogue or rules.
+            Unavailable: this node cannot get the newest namespace map or rules.
         """
         try:
             return await self._resolve(reference, caller)
@@ -117,7 +117,7 @@ class Gate:
             if self._audit is not None and caller is not None:
                 name = reference
                 with suppress(NamespaceNotFound):
-                    name = self._catalogue.current.name_in(reference)
+                    name = self._map.current.name_in(reference)
                 for one in asked:
                     self._audit.deny(one, caller.within(name[:80]), denial)
             raise
@@ -128,9 +128,9 @@ class Gate:
         except PermissionDenied:
             await self.refresh()  # the permission may be new
         except NamespaceNotFound:
-            if self._catalogue.current.was_dropped(reference):
+            if self._map.current.was_dropped(reference):
                 raise
-            await self._get_newest_catalogue(reference)
+            await self._get_newest_map(reference)
         else:
             if groups[0] == DEFAULT_GROUP or caller is None or self.is_current:
                 return groups
@@ -140,11 +140,11 @@ class Gate:
 
     def look_up(self, reference: str, caller: Caller | None) -> tuple[GroupId, ...]:
         """Like `resolve`, but only with the state of this node."""
-        view = self._catalogue.current
+        view = self._map.current
         self.require(caller, view.name_in(reference), reference)
         return view.resolve(reference)
 
-    async def _get_newest_catalogue(self, reference: str) -> None:
+    async def _get_newest_map(self, reference: str) -> None:
         try:
             await wait_for_newest_state(self._default)
         except (Unavailable, DeadlineExceeded) as error:
@@ -160,7 +160,7 @@ class Gate:
         """
         if caller is None or not self.rules.enabled:
             return
-        if name == namespaces.DEFAULT and not self._catalogue.current.has_had_groups:
+        if name == namespaces.DEFAULT and not self._map.current.has_had_groups:
             return  # users without roles can read the status of a cluster that has one store
         if not caller.user.allowed_in(name).may_read_something:
             raise PermissionDenied(

@@ -1,16 +1,16 @@
-"""Makes the members and the leader of each group that this node leads follow the catalogue.
+"""Makes the members and the leader of each group that this node leads follow the namespace map.
 
 Rules:
 
 - Every listed member is added as a learner, even if it is already leaving. Its removal is then a
-  fact in the configuration (`has_removed`), and no leader with an older catalogue can add it again.
-- Only members that are listed as leaving are removed. An older catalogue lacks the newest members.
+  fact in the configuration (`has_removed`), and no leader with an older map can add it again.
+- Only members that are listed as leaving are removed. An older map lacks the newest members.
 - A leader that is not listed changes nothing. An heir has replaced it (recovery.py).
 - No change is forced, so the core refuses one that would leave no majority of running voters.
 - A leader does not remove itself, because the outcome of its last writes would be unknown. It
   transfers its leadership, and the next leader removes it.
 
-One task serves all groups. It has no timer while they agree with the catalogue.
+One task serves all groups. It has no timer while they agree with the namespace map.
 """
 
 import asyncio
@@ -22,10 +22,10 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.errors import KvorumError
-from kvorum_node.catalogue.reports import Reports
-from kvorum_node.catalogue.store import CatalogueStore
 from kvorum_node.group.group import Group
 from kvorum_node.listeners import Listeners
+from kvorum_node.namespaces.reports import Reports
+from kvorum_node.namespaces.store import NamespaceMapStore
 from kvorum_node.raft.configuration import AddLearner, Change, Remove
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.progress import ProgressState
@@ -59,23 +59,23 @@ class Mover:
         self,
         node: NodeId,
         groups: Mapping[GroupId, Group],
-        catalogue: CatalogueStore,
+        namespace_map: NamespaceMapStore,
         reports: Reports,
     ) -> None:
         """The caller keeps `groups` up to date with the groups of this node."""
         self._node = node
         self._groups = groups
-        self._catalogue = catalogue
+        self._map = namespace_map
         self._reports = reports
         self._leaderships: dict[GroupId, _Leadership] = {}
         self._events = Listeners()
-        catalogue.changes.add(self._events.notify)
+        namespace_map.changes.add(self._events.notify)
         reports.changes.add(self._events.notify)  # also for the groups of this node
 
     async def run(self) -> None:
-        """Change the groups that this node leads to match the catalogue, until cancelled."""
+        """Change the groups that this node leads to match the namespace map, until cancelled."""
         while True:
-            placed = self._catalogue.current.groups
+            placed = self._map.current.groups
             before, self._leaderships, is_waiting = self._leaderships, {}, False
             for group in self._groups.values():
                 if group.id in placed and isinstance(role := group.raft.role, Leader):
@@ -150,7 +150,7 @@ class Mover:
         elif (
             entry.preferred_leader == self._node
             or is_degraded
-            or self._catalogue.current.message.moves_paused
+            or self._map.current.message.moves_paused
             or entry.joining  # a new leader would begin the snapshot again
             or not self._reports.is_available(NodeId(entry.preferred_leader))
         ):

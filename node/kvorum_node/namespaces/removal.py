@@ -20,14 +20,14 @@ from functools import partial
 from typing import Final
 
 from kvorum.errors import KvorumError, LimitExceeded, MembershipChangeRefused
-from kvorum_node.catalogue.changes import check_room
-from kvorum_node.catalogue.nodes import node_state, node_states, wait_for_reports
-from kvorum_node.catalogue.placement import Nodes, nodes_of, wanted_replicas
-from kvorum_node.catalogue.reports import Reports
-from kvorum_node.catalogue.store import CatalogueStore
-from kvorum_node.catalogue.view import Placed
 from kvorum_node.group.member_changes import CHANGE_TIMEOUT_SECONDS, MemberChanges
 from kvorum_node.machine import levels
+from kvorum_node.namespaces.changes import check_room
+from kvorum_node.namespaces.nodes import node_state, node_states, wait_for_reports
+from kvorum_node.namespaces.placement import Nodes, nodes_of, wanted_replicas
+from kvorum_node.namespaces.reports import Reports
+from kvorum_node.namespaces.store import NamespaceMapStore
+from kvorum_node.namespaces.view import Placed
 from kvorum_node.raft.types import GroupId, NodeId, node_name
 from kvorumpb.v1.namespace_pb2 import Catalogue
 
@@ -38,10 +38,12 @@ _WAIT_SECONDS: Final = 2.0
 class Removal:
     """Removes nodes from the cluster. Every method raises the errors of `MemberChanges`."""
 
-    def __init__(self, catalogue: CatalogueStore, reports: Reports, members: MemberChanges) -> None:
+    def __init__(
+        self, namespace_map: NamespaceMapStore, reports: Reports, members: MemberChanges
+    ) -> None:
         """`members` changes the default group."""
-        self._catalogue = catalogue
-        self._default = catalogue.group
+        self._map = namespace_map
+        self._default = namespace_map.group
         self._reports = reports
         self._members = members
 
@@ -52,14 +54,14 @@ class Removal:
         if self._default.feature_level < levels.NAMESPACES or not is_voter:
             return await remove()
         await self._members.check_removal(node, force=force, if_silent_at=if_silent_at)
-        if self._catalogue.current.groups:
+        if self._map.current.groups:
             await wait_for_reports(self._default, self._reports)
         needing = partial(self._needing, node, waits=not (force or if_silent_at))
 
-        def begin(catalogue: Catalogue) -> None:
-            _mark(catalogue, node, draining=True)
+        def begin(namespace_map: Catalogue) -> None:
+            _mark(namespace_map, node, draining=True)
             if groups := needing():
-                self._require_movable(catalogue, node, groups)
+                self._require_movable(namespace_map, node, groups)
 
         def require_drained() -> None:
             if groups := needing():
@@ -68,8 +70,8 @@ class Removal:
                 raise MembershipChangeRefused(f"the removal of {node_name(node)} was cancelled")
 
         was_draining = self._is_draining(node)
-        await self._catalogue.update(begin)
-        await self._catalogue.changes.wait_until(lambda: not needing(), _WAIT_SECONDS)
+        await self._map.update(begin)
+        await self._map.changes.wait_until(lambda: not needing(), _WAIT_SECONDS)
         require_drained()
         try:
             return await remove(require=require_drained)
@@ -89,10 +91,10 @@ class Removal:
             await self._members.promote(node, force=force)
 
     async def _cancel(self, node: NodeId) -> None:
-        await self._catalogue.update(partial(_mark, node=node, draining=False))
+        await self._map.update(partial(_mark, node=node, draining=False))
 
     def _is_draining(self, node: NodeId) -> bool:
-        return node_state(self._catalogue.current.message, self._reports, node).draining
+        return node_state(self._map.current.message, self._reports, node).draining
 
     def _needing(self, node: NodeId, *, waits: bool) -> list[Placed]:
         """The groups that must move before the node leaves. Refuses if one of them cannot move."""
@@ -100,7 +102,7 @@ class Removal:
         def is_up(other: NodeId) -> bool:
             return self._reports.is_up(other) and not self._reports.hangs(other)
 
-        view = self._catalogue.current
+        view = self._map.current
         needing: list[Placed] = []
         for placed in map(view.groups.__getitem__, view.replicas_on(node)):
             others = [other for other in nodes_of(placed.members) if other != node]
@@ -126,21 +128,23 @@ class Removal:
                 )
         return needing
 
-    def _require_movable(self, catalogue: Catalogue, node: NodeId, groups: list[Placed]) -> None:
+    def _require_movable(
+        self, namespace_map: Catalogue, node: NodeId, groups: list[Placed]
+    ) -> None:
         """Refuse the removal if waiting would not help."""
-        nodes = node_states(catalogue, self._default, self._reports)
+        nodes = node_states(namespace_map, self._default, self._reports)
         unmoved = [
             placed
             for placed in groups
             if node in nodes_of(placed.entry.active) and not placed.entry.joining
         ]
-        if unmoved and catalogue.moves_paused:
+        if unmoved and namespace_map.moves_paused:
             raise _cannot_move(node, "moves are paused. Run `kvorum namespace resume` first")
         if stuck := [placed for placed in unmoved if not _has_target(placed, nodes)]:
             why = f"no other running node can take {_names(stuck)}. Start or add a node first"
             raise _cannot_move(node, why)
         try:
-            check_room(catalogue, nodes)
+            check_room(namespace_map, nodes)
         except LimitExceeded as error:
             raise _cannot_move(node, f"{error}. Add a node first") from None
 
@@ -155,9 +159,9 @@ def _has_target(placed: Placed, nodes: Nodes) -> bool:
     )
 
 
-def _mark(catalogue: Catalogue, node: NodeId, *, draining: bool) -> None:
-    stored = next((one for one in catalogue.nodes if one.id == node), None)
-    (stored or catalogue.nodes.add(id=node)).draining = draining
+def _mark(namespace_map: Catalogue, node: NodeId, *, draining: bool) -> None:
+    stored = next((one for one in namespace_map.nodes if one.id == node), None)
+    (stored or namespace_map.nodes.add(id=node)).draining = draining
 
 
 def _names(groups: Sequence[Placed]) -> str:

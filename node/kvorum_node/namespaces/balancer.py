@@ -1,4 +1,4 @@
-"""Writes each step of a move into the catalogue. Only the leader of the default group does this.
+"""Writes each step of a move into the namespace map. Only the leader of the default group does so.
 
     begin      the new member is `joining`, and `replaced` names the old one
     promoted   a report shows the new member as a voter: it is `active`, the old one `leaving`
@@ -9,7 +9,7 @@
 mover.py carries out the steps. The balancer has no state that a new leader would need. It does
 nothing for a group without a leader.
 
-A move that cannot proceed is not in the catalogue, where it would block its group and other moves.
+A move that cannot proceed is not in the map, where it would block its group and other moves.
 The reports of the leader say why it waits.
 """
 
@@ -20,9 +20,10 @@ from functools import cache
 from typing import Final, NamedTuple
 
 from kvorum.errors import KvorumError
-from kvorum_node.catalogue.leaders import choose_leaders
-from kvorum_node.catalogue.nodes import REBUILD_AFTER_SECONDS, node_states, wait_for_reports
-from kvorum_node.catalogue.placement import (
+from kvorum_node.listeners import Listeners
+from kvorum_node.namespaces.leaders import choose_leaders
+from kvorum_node.namespaces.nodes import REBUILD_AFTER_SECONDS, node_states, wait_for_reports
+from kvorum_node.namespaces.placement import (
     REMOVED,
     Move,
     Nodes,
@@ -33,11 +34,10 @@ from kvorum_node.catalogue.placement import (
     rooms_of,
     wanted_replicas,
 )
-from kvorum_node.catalogue.recovery import count_skips
-from kvorum_node.catalogue.reports import REPORT_SECONDS, Reports
-from kvorum_node.catalogue.room import Room, Rooms, Sizes
-from kvorum_node.catalogue.store import CatalogueStore
-from kvorum_node.listeners import Listeners
+from kvorum_node.namespaces.recovery import count_skips
+from kvorum_node.namespaces.reports import REPORT_SECONDS, Reports
+from kvorum_node.namespaces.room import Room, Rooms, Sizes
+from kvorum_node.namespaces.store import NamespaceMapStore
 from kvorum_node.raft.types import GroupId, NodeId, member_id, node_name, node_of
 from kvorumpb.v1.namespace_pb2 import (
     Catalogue,
@@ -67,14 +67,14 @@ class _Retry(NamedTuple):
 class Balancer:
     def __init__(
         self,
-        catalogue: CatalogueStore,
+        namespace_map: NamespaceMapStore,
         reports: Reports,
         *,
         rebuild_after_seconds: float = REBUILD_AFTER_SECONDS,
     ) -> None:
         """A node is lost after it has been down for `rebuild_after_seconds`; never if that is 0."""
-        self._catalogue = catalogue
-        self._default = catalogue.group
+        self._map = namespace_map
+        self._default = namespace_map.group
         self._reports = reports
         self._rebuild_after_seconds = rebuild_after_seconds
         self._down_since: dict[NodeId, float] = {}
@@ -90,13 +90,13 @@ class Balancer:
         self._needs_room = False
         """Whether moves wait or are under way. Only then does the room of the nodes matter."""
         self._events = Listeners()
-        catalogue.changes.add(self._on_change)
+        namespace_map.changes.add(self._on_change)
         reports.changes.add(self._on_change)
 
     async def run(self) -> None:
         """Plan and advance moves whenever this node leads `default`, until cancelled."""
         while True:
-            current = self._catalogue.current
+            current = self._map.current
             if not (self._default.leads and (current.groups or current.message.nodes)):
                 self._reports.announce_waiting(())
                 await self._events.wait()
@@ -122,20 +122,22 @@ class Balancer:
         arrived: list[tuple[GroupId, NodeId]] = []
         failed: list[tuple[GroupId, NodeId]] = []
 
-        def change(catalogue: Catalogue) -> None:
+        def change(namespace_map: Catalogue) -> None:
             nonlocal plan
-            leading = map(self._reports.leader_of, self._catalogue.current.groups)
+            leading = map(self._reports.leader_of, self._map.current.groups)
             reports = {GroupId(one.report.id): one.report for one in leading if one is not None}
             failed[:] = abandon_failed(
-                catalogue, self._nodes(catalogue), reports, self._stuck(reports)
+                namespace_map, self._nodes(namespace_map), reports, self._stuck(reports)
             )
             for _, node in failed:
                 self._pause(node)
-            nodes = self._nodes(catalogue)
-            self._store_nodes(catalogue, nodes)
-            entries = [entry for namespace in catalogue.namespaces for entry in namespace.groups]
+            nodes = self._nodes(namespace_map)
+            self._store_nodes(namespace_map, nodes)
+            entries = [
+                entry for namespace in namespace_map.namespaces for entry in namespace.groups
+            ]
             joining = [(entry, member) for entry in entries for member in entry.joining]
-            plan = advance(catalogue, nodes, reports, self._reports.sizes)
+            plan = advance(namespace_map, nodes, reports, self._reports.sizes)
             arrived[:] = [
                 (GroupId(entry.id), node_of(NodeId(member)))
                 for entry, member in joining
@@ -145,8 +147,8 @@ class Balancer:
             self._needs_room = bool(plan.waiting) or any(entry.joining for entry in entries)
 
         with suppress(KvorumError):  # leadership was lost, or the node is overloaded
-            await self._catalogue.update(change)
-            logger, name_of = self._default.logger, self._catalogue.current.name_of
+            await self._map.update(change)
+            logger, name_of = self._default.logger, self._map.current.name_of
             for group, node in arrived:
                 self._retries.pop(node, None)
                 logger.info("has moved a replica of %s to %s", name_of(group), node_name(node))
@@ -161,9 +163,9 @@ class Balancer:
             return
         self._planned_for = None
 
-    def _nodes(self, catalogue: Catalogue) -> Nodes:
+    def _nodes(self, namespace_map: Catalogue) -> Nodes:
         now = asyncio.get_running_loop().time()
-        nodes = node_states(catalogue, self._default, self._reports)
+        nodes = node_states(namespace_map, self._default, self._reports)
         self._down_since = {
             node: self._down_since.get(node, now) for node in nodes if not nodes[node].up
         }
@@ -195,11 +197,11 @@ class Balancer:
             seconds = first if before is None else min(2 * before.after_seconds, longest)
             self._retries[node] = _Retry(seconds, now + seconds)
 
-    def _store_nodes(self, catalogue: Catalogue, nodes: Nodes) -> None:
+    def _store_nodes(self, namespace_map: Catalogue, nodes: Nodes) -> None:
         """Store hosts and zones, which a later leader needs if their nodes are down then."""
-        has_groups = any(namespace.groups for namespace in catalogue.namespaces)
-        del catalogue.nodes[:]
-        catalogue.nodes.extend(
+        has_groups = any(namespace.groups for namespace in namespace_map.namespaces)
+        del namespace_map.nodes[:]
+        namespace_map.nodes.extend(
             CatalogueNode(id=node, host=state.host, zone=state.zone, draining=state.draining)
             for node, state in nodes.items()
             if state.draining or (has_groups and (state.host or state.zone))
@@ -207,7 +209,7 @@ class Balancer:
 
     def _log(self, move: Move) -> None:
         source, target = (node and node_name(node) for node in (move.source, move.target))
-        name = self._catalogue.current.name_of(move.group)
+        name = self._map.current.name_of(move.group)
         if source and target:
             self._default.logger.info("moves a replica of %s from %s to %s", name, source, target)
         elif target:
@@ -217,7 +219,7 @@ class Balancer:
 
 
 def abandon_failed(
-    catalogue: Catalogue,
+    namespace_map: Catalogue,
     nodes: Nodes,
     led: Container[GroupId],
     stuck: Container[tuple[GroupId, int]],
@@ -228,7 +230,7 @@ def abandon_failed(
     ID of each new member whose copy makes no progress.
     """
     failed: list[tuple[GroupId, NodeId]] = []
-    for namespace in catalogue.namespaces:
+    for namespace in namespace_map.namespaces:
         for entry in namespace.groups:
             for member in tuple(entry.joining) if entry.id in led else ():
                 group, node = GroupId(entry.id), node_of(NodeId(member))
@@ -239,15 +241,15 @@ def abandon_failed(
 
 
 def advance(
-    catalogue: Catalogue, nodes: Nodes, reports: Mapping[GroupId, GroupReport], sizes: Sizes
+    namespace_map: Catalogue, nodes: Nodes, reports: Mapping[GroupId, GroupReport], sizes: Sizes
 ) -> Plan:
-    """Continue the moves in the catalogue, and begin further ones, which are returned.
+    """Continue the moves in the namespace map, and begin further ones, which are returned.
 
     This function is pure. `reports` has the groups with a leader, and may be outdated.
     """
     entries: dict[int, CatalogueGroup] = {}
-    rooms = cache(lambda: rooms_of(catalogue, nodes, sizes))
-    for namespace in catalogue.namespaces:
+    rooms = cache(lambda: rooms_of(namespace_map, nodes, sizes))
+    for namespace in namespace_map.namespaces:
         for entry in namespace.groups:
             entries[entry.id] = entry
             if (report := reports.get(GroupId(entry.id))) is None:
@@ -258,12 +260,12 @@ def advance(
                 _prefer_repair(entry, wanted_replicas(namespace.settings.replicas, nodes), nodes)
             if (entry.joining or entry.leaving) and not _awaits_measurement(entry, nodes, rooms):
                 _continue(entry, report, nodes)
-    if catalogue.moves_paused:
+    if namespace_map.moves_paused:
         return Plan([], {})
-    plan = next_moves(catalogue, nodes, sizes, reports)
+    plan = next_moves(namespace_map, nodes, sizes, reports)
     for move in plan.moves:
         _begin(entries[move.group], move)
-    choose_leaders(catalogue, nodes)
+    choose_leaders(namespace_map, nodes)
     return plan
 
 

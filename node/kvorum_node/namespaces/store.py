@@ -1,4 +1,4 @@
-"""The catalogue in the state of the default group: its newest version, and how it is replaced."""
+"""The namespace map in the state of the default group: its newest version, and how it changes."""
 
 import asyncio
 from collections.abc import Callable
@@ -6,14 +6,14 @@ from typing import Final
 from zlib import crc32
 
 from kvorum.errors import Overloaded
-from kvorum_node.catalogue.changes import check_settings
-from kvorum_node.catalogue.view import View
 from kvorum_node.group.feature_level import FeatureLevel
 from kvorum_node.group.group import Group
 from kvorum_node.group.member_changes import CHANGE_TIMEOUT_SECONDS
 from kvorum_node.listeners import Listeners
 from kvorum_node.machine import levels
 from kvorum_node.machine.commands import CATALOGUE_FORMAT
+from kvorum_node.namespaces.changes import check_settings
+from kvorum_node.namespaces.view import View
 from kvorum_node.storage.data_directory import is_successor
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, SetCatalogue
 from kvorumpb.v1.namespace_pb2 import Catalogue, CreateNamespace
@@ -27,7 +27,7 @@ SKIPPED_GROUPS: Final = 1_000_000
 know later IDs of the old cluster, or those of another cluster that was restored from the backup."""
 
 
-class CatalogueStore:
+class NamespaceMapStore:
     def __init__(self, group: Group, level: FeatureLevel, cluster_id: str) -> None:
         """`group` is the default group."""
         self.group: Final = group
@@ -35,13 +35,13 @@ class CatalogueStore:
         """Called after `current` has changed."""
         self._level = level
         self._cluster_id = cluster_id
-        self._data = group.machine.catalogue
+        self._data = group.machine.namespace_map
         self.current = View(self._data)
 
     def reload(self) -> None:
-        """Take the catalogue from the state, if it has changed."""
-        if self._data != self.group.machine.catalogue:
-            self._data = self.group.machine.catalogue
+        """Take the namespace map from the state, if it has changed."""
+        if self._data != self.group.machine.namespace_map:
+            self._data = self.group.machine.namespace_map
             self.current = View(self._data)
             self.changes.notify()
 
@@ -69,9 +69,9 @@ class CatalogueStore:
     async def update(
         self, change: Callable[[Catalogue], None], *, deadline: float | None = None
     ) -> None:
-        """Let `change` modify a copy of the newest catalogue, and commit the result.
+        """Let `change` modify a copy of the newest namespace map, and commit the result.
 
-        `change` may be called again with a newer catalogue. If it modifies nothing, nothing is
+        `change` may be called again with a newer namespace map. If it modifies nothing, nothing is
         written.
 
         Raises:
@@ -102,13 +102,13 @@ class CatalogueStore:
         raise Overloaded("other changes of the namespaces are in progress: try again")
 
     def _skipping(self, stored: Catalogue) -> Catalogue:
-        """A copy of the catalogue that assigns no group ID of a previous cluster."""
-        catalogue, cluster_id = Catalogue(), self._cluster_id
-        catalogue.CopyFrom(stored)
-        if is_successor(cluster_id) and catalogue.cluster_id != cluster_id:
-            catalogue.cluster_id = cluster_id
-            catalogue.last_group += SKIPPED_GROUPS + crc32(cluster_id.encode()) % SKIPPED_GROUPS
-        return catalogue
+        """A copy of the namespace map that assigns no group ID of a previous cluster."""
+        namespace_map, cluster_id = Catalogue(), self._cluster_id
+        namespace_map.CopyFrom(stored)
+        if is_successor(cluster_id) and namespace_map.cluster_id != cluster_id:
+            namespace_map.cluster_id = cluster_id
+            namespace_map.last_group += SKIPPED_GROUPS + crc32(cluster_id.encode()) % SKIPPED_GROUPS
+        return namespace_map
 
 
 def _or_usual(deadline: float | None) -> float:

@@ -5,17 +5,17 @@ import pytest
 from kvorum.admin import ClusterAdmin
 from kvorum.errors import MembershipChangeRefused, RemovedFromCluster
 from kvorum.security.connection import Security
-from kvorum_node.catalogue import removal, reports
-from kvorum_node.catalogue.placement import nodes_of
 from kvorum_node.group.timing import Timing
+from kvorum_node.namespaces import removal, reports
+from kvorum_node.namespaces.placement import nodes_of
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import GroupId
 from tests.support.eventually import eventually
 from tests.support.node.moves import (
-    catalogue_of,
     drop,
     holders,
     join,
+    namespace_map_of,
     pause_moves,
     result_of,
     writing,
@@ -39,7 +39,7 @@ def admin_of(nodes: NodeGroup) -> ClusterAdmin:
 
 
 def draining(nodes: NodeGroup) -> list[int]:
-    return [node.id for node in catalogue_of(nodes).message.nodes if node.draining]
+    return [node.id for node in namespace_map_of(nodes).message.nodes if node.draining]
 
 
 @pytest.fixture(autouse=True)
@@ -119,4 +119,4 @@ async def test_the_removal_of_dead_nodes(monkeypatch: pytest.MonkeyPatch) -> Non
             await eventually(lambda: 5 in nodes[5].node.replica.group.raft.configuration.voters)
             await nodes[4].stop()
             await admin.remove_member("n4")
-            assert {*nodes_of(catalogue_of(nodes).groups[GroupId(shop)].members)} == {2, 3, 5}
+            assert {*nodes_of(namespace_map_of(nodes).groups[GroupId(shop)].members)} == {2, 3, 5}

@@ -9,11 +9,11 @@ import pytest
 
 from kvorum import limits
 from kvorum.errors import LimitExceeded, QuotaExceeded
-from kvorum_node.catalogue import changes
-from kvorum_node.catalogue.balancer import abandon_failed, advance
-from kvorum_node.catalogue.leaders import choose_leaders
-from kvorum_node.catalogue.placement import MAX_MOVES, Layout, Move, NodeState, Plan, nodes_of
-from kvorum_node.catalogue.room import Room
+from kvorum_node.namespaces import changes
+from kvorum_node.namespaces.balancer import abandon_failed, advance
+from kvorum_node.namespaces.leaders import choose_leaders
+from kvorum_node.namespaces.placement import MAX_MOVES, Layout, Move, NodeState, Plan, nodes_of
+from kvorum_node.namespaces.room import Room
 from kvorum_node.raft.types import GroupId, NodeId, member_id
 from kvorumpb.v1.namespace_pb2 import (
     Catalogue,
@@ -31,7 +31,7 @@ FULL = NodeState(room=Room(alarm="the disk is full"))
 class Cluster:
     def __init__(self, nodes: Iterable[NodeState]) -> None:
         self.nodes = {NodeId(number): state for number, state in enumerate(nodes, 1)}
-        self.catalogue = Catalogue()
+        self.namespace_map = Catalogue()
         self.sizes: dict[GroupId, int] = {}
 
     def __setitem__(self, node: int, state: NodeState) -> None:
@@ -40,30 +40,30 @@ class Cluster:
     def create(self, name: str, partitions: int = 0, replicas: int = 3) -> None:
         settings = NamespaceSettings(replicas=replicas)
         request = CreateNamespace(name=name, partitions=partitions, settings=settings)
-        changes.create(self.catalogue, request, self.nodes)
+        changes.create(self.namespace_map, request, self.nodes)
 
     def set(self, name: str, replicas: int) -> None:
         request = SetNamespace(name=name, settings=NamespaceSettings(replicas=replicas))
-        changes.set_settings(self.catalogue, request, self.nodes)
+        changes.set_settings(self.namespace_map, request, self.nodes)
 
     def groups(self, name: str = "") -> list[CatalogueGroup]:
-        namespaces = [one for one in self.catalogue.namespaces if name in ("", one.name)]
+        namespaces = [one for one in self.namespace_map.namespaces if name in ("", one.name)]
         return [entry for namespace in namespaces for entry in namespace.groups]
 
     def step(self) -> list[Move]:
-        """Report that all groups have followed the catalogue, and let the balancer continue."""
+        """Report that all groups have followed the namespace map, and let the balancer continue."""
         reports: dict[GroupId, GroupReport] = {}
         for entry in self.groups():
             voters = [*entry.active, *entry.joining]
             reports[GroupId(entry.id)] = GroupReport(
                 members=voters, voters=voters, last_member=max(*voters, *entry.leaving, 0)
             )
-        return advance(self.catalogue, self.nodes, reports, self.sizes).moves
+        return advance(self.namespace_map, self.nodes, reports, self.sizes).moves
 
     def plan(self) -> Plan:
-        """Let the balancer continue, although no group has followed the catalogue."""
+        """Let the balancer continue, although no group has followed the namespace map."""
         reports = {GroupId(entry.id): GroupReport() for entry in self.groups()}
-        return advance(self.catalogue, self.nodes, reports, self.sizes)
+        return advance(self.namespace_map, self.nodes, reports, self.sizes)
 
     def fill(self, name: str, size_bytes: int) -> None:
         self.sizes |= {GroupId(entry.id): size_bytes for entry in self.groups(name)}
@@ -76,10 +76,10 @@ class Cluster:
     def settle(self) -> list[Move]:
         moves: list[Move] = []
         for _ in range(500):
-            before = deepcopy(self.catalogue)
+            before = deepcopy(self.namespace_map)
             moves += self.step()
             assert sum(len(entry.joining) for entry in self.groups()) <= MAX_MOVES
-            if self.catalogue == before:
+            if self.namespace_map == before:
                 return moves
         raise AssertionError(f"the moves do not end: {moves[-10:]}")
 
@@ -123,10 +123,10 @@ def test_the_leader_of_default_is_the_last_to_get_a_further_group() -> None:
 
 def test_leadership_reaches_a_node_that_shares_no_group_with_the_busiest_one() -> None:
     cluster = Cluster([UP] * 3)
-    groups = cluster.catalogue.namespaces.add(name="cache").groups
+    groups = cluster.namespace_map.namespaces.add(name="cache").groups
     for active in ([1, 2], [1, 2], [2, 3]):
         groups.add(active=active, preferred_leader=active[0])
-    choose_leaders(cluster.catalogue, cluster.nodes)
+    choose_leaders(cluster.namespace_map, cluster.nodes)
     assert cluster.leaders() == [1, 1, 1]
 
 
@@ -186,15 +186,15 @@ def test_a_move_continues_only_on_committed_facts_and_also_during_a_pause() -> N
 
     def report(members: list[int], voters: list[int], last: int) -> list[list[int]]:
         led = GroupReport(members=members, voters=voters, last_member=last)
-        advance(cluster.catalogue, cluster.nodes, {GroupId(entry.id): led}, {})
+        advance(cluster.namespace_map, cluster.nodes, {GroupId(entry.id): led}, {})
         return [list(entry.joining), list(entry.active), list(entry.leaving)]
 
-    assert advance(cluster.catalogue, cluster.nodes, {}, {}).moves == []  # it has no leader
-    cluster.catalogue.moves_paused = True
+    assert advance(cluster.namespace_map, cluster.nodes, {}, {}).moves == []  # it has no leader
+    cluster.namespace_map.moves_paused = True
     assert cluster.step() == []
-    cluster.catalogue.moves_paused = False
+    cluster.namespace_map.moves_paused = False
     assert cluster.step() == [Move(GroupId(entry.id), NodeId(3), NodeId(4))]
-    cluster.catalogue.moves_paused = True
+    cluster.namespace_map.moves_paused = True
     assert report([1, 2, 3, new], [1, 2, 3], new) == [[new], [1, 2, 3], []]
     assert report([1, 2, 3, new], [1, 2, 3, new], new) == [[], [1, 2, new], [3]]
     assert report([1, 2, 3, new], [1, 2, new], new) == [[], [1, 2, new], [3]]  # joint
@@ -209,8 +209,8 @@ def test_a_move_to_a_node_that_goes_down_is_abandoned() -> None:
     cluster.step()
     cluster[4] = DOWN
     not_added = {GroupId(entry.id): GroupReport(members=[1, 2, 3], voters=[1, 2, 3], last_member=3)}
-    for _ in range(2):  # a leader with an older catalogue could still add it
-        advance(cluster.catalogue, cluster.nodes, not_added, {})
+    for _ in range(2):  # a leader with an older namespace map could still add it
+        advance(cluster.namespace_map, cluster.nodes, not_added, {})
         assert ([*entry.joining], [*entry.active], [*entry.leaving]) == ([], [1, 2, 3], [new])
     cluster[4] = UP
     cluster.settle()
@@ -293,7 +293,7 @@ def test_a_move_is_abandoned_if_its_replica_has_outgrown_the_room() -> None:
     assert entry.joining == [new]  # it votes, but n4 has not measured it
     cluster[4] = FULL
     led = [GroupId(entry.id)]
-    assert abandon_failed(cluster.catalogue, cluster.nodes, led, ()) == [(entry.id, 4)]
+    assert abandon_failed(cluster.namespace_map, cluster.nodes, led, ()) == [(entry.id, 4)]
     assert ([*entry.joining], [*entry.active], [*entry.leaving]) == ([], [1, 2, 3], [new])
 
 
@@ -349,13 +349,13 @@ def test_a_thousand_nodes_with_ten_thousand_groups() -> None:
     """`pytest -s` shows the figures."""
     random = Random(1)
     cluster = Cluster(NodeState(f"h{number // 4}", f"z{number // 4 % 5}") for number in range(1000))
-    layout, left = Layout(cluster.catalogue, cluster.nodes, {}), 10_000
+    layout, left = Layout(cluster.namespace_map, cluster.nodes, {}), 10_000
     while left:  # `create` would refuse more than MAX_GROUPS
-        namespace = cluster.catalogue.namespaces.add(name=f"n{left}", settings={"replicas": 3})
+        namespace = cluster.namespace_map.namespaces.add(name=f"n{left}", settings={"replicas": 3})
         for _ in range(min(left, random.choice([1, 1, 1, 12, 64]))):
             namespace.groups.add(id=left, active=layout.place_new(namespace.name, 3))
             left -= 1
-    choose_leaders(cluster.catalogue, cluster.nodes)
+    choose_leaders(cluster.namespace_map, cluster.nodes)
 
     def settle(after: str) -> int:
         leaders = [entry.preferred_leader for entry in cluster.groups()]
