@@ -11,6 +11,6 @@ The code is in _calls/transaction.py.
 from kvorum._blocking.attempts import SyncAttempts
 from kvorum._blocking.generated.transaction import SyncTransaction
 from kvorum._blocking.wrapper import Run
-from kvorum._calls.transaction import Attempts, T, Transaction
+from kvorum._calls.transaction import Attempts, Transaction
 
-__all__ = ["Attempts", "Run", "SyncAttempts", "SyncTransaction", "T", "Transaction"]
+__all__ = ["Attempts", "Run", "SyncAttempts", "SyncTransaction", "Transaction"]

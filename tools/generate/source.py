@@ -117,6 +117,14 @@ class Source:
         names = [target.id for target in targets if isinstance(target, ast.Name)]
         return [name for name in names if name != "__all__"]
 
+    def type_variables(self) -> dict[str, ast.Assign]:
+        """The definitions of the type variables, which a package does not export."""
+        return {
+            ast.unparse(node.targets[0]): node
+            for node in self.tree.body
+            if isinstance(node, ast.Assign) and mentions(node.value, "TypeVar", "ParamSpec")
+        }
+
     def imports(self) -> Iterator[str]:
         """All imports, including those for type checkers only."""
         for node in self.tree.body:

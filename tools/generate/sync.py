@@ -296,7 +296,11 @@ def pattern_module(source: Source, exported: list[str]) -> str:
         for node in source.classes().values()
         if node.name in converted
     ] + [pattern_function(node) for node in source.functions() if node.name in converted]
-    shared = {*source.classes(), *source.assigned()} - converted
+    variables = source.type_variables()
+    shared = {*source.classes(), *source.assigned()} - converted - set(variables)
+    used = [
+        node for variable, node in variables.items() if any(mentions(one, variable) for one in body)
+    ]
     header = [
         "from __future__ import annotations",
         "from typing import Any",
@@ -307,7 +311,7 @@ def pattern_module(source: Source, exported: list[str]) -> str:
         *(f"from {source.name} import {shared_name}" for shared_name in sorted(shared)),
     ]
     exports = ast.parse(f"__all__ = {sorted(exported)!r}").body
-    return module_text(f"`{source.name}` for threads.", source, header, [*exports, *body])
+    return module_text(f"`{source.name}` for threads.", source, header, [*exports, *used, *body])
 
 
 def find_converted(source: Source, exported: Iterable[str]) -> set[str]:

@@ -7,13 +7,13 @@ from kvorum.entry import IndexEntry
 from kvorum.errors import UniqueViolation
 from kvorum.patterns.collection import indexes as _indexes
 from kvorum.patterns.collection.definitions import Definition
-from kvorum.patterns.collection.indexes import CATALOG, Index, IndexedValue, T, Unique
+from kvorum.patterns.collection.indexes import CATALOG, Index, IndexedValue, Unique
 from kvorum.patterns.collection.values import encode
 
 Place = IndexedValue
 """An earlier name of the class."""
 
-__all__ = ["CATALOG", "Index", "Place", "Schema", "T", "Unique", "encode"]
+__all__ = ["CATALOG", "Index", "Place", "Schema", "Unique", "encode"]
 
 
 class Schema(_indexes.Schema):
@@ -24,9 +24,9 @@ class Schema(_indexes.Schema):
 
     def places(self, value: Any) -> list[IndexedValue]:
         return [
-            place
+            indexed
             for name, index in self.indexes.items()
-            for place in self.places_in(
+            for indexed in self.index_entries_in(
                 name, index.values(value), index.unique, Definition.of(index).convert
             )
         ]

@@ -58,8 +58,8 @@ def test_a_bool_is_the_integer_that_it_equals() -> None:
     assert encode(True, "done") == encode(1, "done")
     assert stored(("ann", False)) < stored(("ann", True))
     schema = Schema("todo", {"done": Index("done")})
-    [place] = schema.places_in("done", [False], unique=False)
-    assert place.entry.value == schema.selection("done", False)["value"]
+    [indexed] = schema.index_entries_in("done", [False], unique=False)
+    assert indexed.entry.value == schema.selection("done", False)["value"]
 
 
 def test_text_is_stored_so_that_it_can_be_read() -> None:
@@ -97,9 +97,9 @@ class Person:
     city: str | None = None
 
 
-def places(index: Index, value: object) -> list[IndexValue]:
-    found = Schema("a", {}).places_in("i", index.values(value), index.unique)
-    return [place.value for place in found]
+def indexed_values(index: Index, value: object) -> list[IndexValue]:
+    found = Schema("a", {}).index_entries_in("i", index.values(value), index.unique)
+    return [indexed.value for indexed in found]
 
 
 def test_the_released_methods_of_a_schema() -> None:
@@ -113,22 +113,22 @@ def test_the_released_methods_of_a_schema() -> None:
 
 def test_index_entries_of_a_record() -> None:
     for value in ({"name": "ann", "city": None}, Person("ann")):
-        assert places(Index("name"), value) == ["ann"]
-        assert places(Index("city"), value) == []
-        assert places(Index(("city", "name")), value) == []
+        assert indexed_values(Index("name"), value) == ["ann"]
+        assert indexed_values(Index("city"), value) == []
+        assert indexed_values(Index(("city", "name")), value) == []
     both = {"name": "ann", "city": "Rome"}
-    assert places(Index(("city", "name")), both) == [("Rome", "ann")]
-    assert places(Index(lambda one: len(one["name"])), both) == [3]
-    assert places(Index(lambda one: ["a", "b", "a"]), both) == ["a", "b"]
-    assert places(Index(lambda one: ("a", "b")), both) == [("a", "b")]
-    assert places(Index("tags"), {"tags": ["x", "y"]}) == ["x", "y"]
-    assert places(Index("tags"), {}) == []
+    assert indexed_values(Index(("city", "name")), both) == [("Rome", "ann")]
+    assert indexed_values(Index(lambda one: len(one["name"])), both) == [3]
+    assert indexed_values(Index(lambda one: ["a", "b", "a"]), both) == ["a", "b"]
+    assert indexed_values(Index(lambda one: ("a", "b")), both) == [("a", "b")]
+    assert indexed_values(Index("tags"), {"tags": ["x", "y"]}) == ["x", "y"]
+    assert indexed_values(Index("tags"), {}) == []
 
 
 def test_an_object_without_the_field_is_an_error() -> None:
     for value in (Person("ann"), "text", None, 5):
         with pytest.raises(InvalidArgument, match="no field 'mail'"):
-            places(Unique("mail"), value)
+            indexed_values(Unique("mail"), value)
 
 
 @pytest.mark.parametrize("by", ["", (), ("a", ""), 5, None])

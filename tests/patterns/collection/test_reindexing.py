@@ -373,15 +373,15 @@ async def test_writers_can_continue_during_a_run(kv: KV) -> None:
 
 async def test_a_write_during_reindexing_is_not_reverted(kv: KV) -> None:
     await fill(old(kv), 1)
-    users, places = new(kv), module._places
+    users, compute = new(kv), module._index_entries
     changes = [{"city": "newer"}]
 
     async def late(*arguments: Any) -> Any:
         if changes:
             await old(kv).update("0000", changes.pop())
-        return await places(*arguments)
+        return await compute(*arguments)
 
-    with patch.object(module, "_places", late):
+    with patch.object(module, "_index_entries", late):
         await users.reindex()
     assert [entry.value["city"] for entry in await users.find("city")] == ["newer"]
 

@@ -10,10 +10,6 @@ from kvorum.patterns.cache.cache import (
     DEFAULT_MAX_TTL_SECONDS,
     Cache,
     CacheStatistics,
-    D,
-    P,
-    R,
-    T,
 )
 
 __all__ = [
@@ -21,8 +17,4 @@ __all__ = [
     "DEFAULT_MAX_TTL_SECONDS",
     "Cache",
     "CacheStatistics",
-    "D",
-    "P",
-    "R",
-    "T",
 ]

@@ -36,10 +36,8 @@ These modules do not use the store:
     updates.py      changes some fields of a value, and keeps the others
 """
 
-from typing import TYPE_CHECKING  # noqa: F401 - released versions have this name here
-
 from kvorum.limits import DEFAULT_PAGE_RECORDS
-from kvorum.patterns.collection.collection import Bound, Collection, T
+from kvorum.patterns.collection.collection import Bound, Collection
 from kvorum.patterns.collection.writer import Catalogs, Demand, IndexedField
 
-__all__ = ["DEFAULT_PAGE_RECORDS", "Bound", "Catalogs", "Collection", "Demand", "IndexedField", "T"]
+__all__ = ["DEFAULT_PAGE_RECORDS", "Bound", "Catalogs", "Collection", "Demand", "IndexedField"]

@@ -115,7 +115,7 @@ class Catalog:
         kept: Iterable[IndexEntry] = (),
         trusted: Container[str] | None = (),
     ) -> tuple[Version, list[IndexedValue]]:
-        """Return a version, and the places that it demands for a value. Usually needs no call.
+        """Return a version, and its index entries for a value. Usually needs no call.
 
         `kept` and `trusted` are as in `Catalogs.demand`.
         """
@@ -125,10 +125,14 @@ class Catalog:
             try:
                 if version is None or version is not planned:
                     version, rules = await self._plan(version, value, deadline)
-                places = [place for rule in rules for place in rule.places(value, kept, trusted)]
-                taken = version.building and await self._taken(rules, value, places, deadline)
+                computed = [
+                    indexed
+                    for rule in rules
+                    for indexed in rule.index_entries(value, kept, trusted)
+                ]
+                taken = version.building and await self._taken(rules, value, computed, deadline)
                 if not (taken and await self._give_up(version, taken, deadline)):
-                    return version, places
+                    return version, computed
             except Conflict:
                 pass
             except (IndexRequired, InvalidArgument) as error:
@@ -182,18 +186,18 @@ class Catalog:
         return stored
 
     async def _taken(
-        self, rules: list[Rule], value: Value, places: list[IndexedValue], deadline: Deadline
+        self, rules: list[Rule], value: Value, computed: list[IndexedValue], deadline: Deadline
     ) -> str | None:
         """A new unique index that this program lacks, and that would refuse the value."""
         new = {r.name for r in rules if r.stored.is_new and not (r.is_defined and r.is_unique)}
-        for place in places:
-            if place.index in new and (entry := place.entry).unique and self.may_write:
+        for indexed in computed:
+            if indexed.index in new and (entry := indexed.entry).unique and self.may_write:
                 with suppress(PermissionDenied):
                     owners = await self.kv.list(
                         index=entry.index, value=entry.value, type="bytes", timeout=deadline.left()
                     )
                     if any(owner.key != value.key for owner in owners):
-                        return place.index
+                        return indexed.index
         return None
 
     async def _give_up(self, version: Version, name: str, deadline: Deadline) -> bool:

@@ -117,7 +117,7 @@ class Collection(Generic[T]):
         except InvalidArgument:  # The program stores the value with another type.
             record, version = Value(self._schema.prefix, b"", JSON, value), None
         rules = self._catalog.rules(version or Version(), record.kind)
-        return [place.entry for rule in rules for place in rule.places(record)]
+        return [indexed.entry for rule in rules for indexed in rule.index_entries(record)]
 
     async def put_to(
         self,
@@ -145,10 +145,10 @@ class Collection(Generic[T]):
                     catalog.forget(catalog.version)
             else:
                 await catalog.open(deadline, record.kind)
-        version, places = await catalog.prepare(record, deadline)
+        version, computed = await catalog.prepare(record, deadline)
         if isinstance(atomic, Atomic):
             atomic.check(catalog.key, revision=version.revision)
-        entries = self._schema.entries_of(places)
+        entries = self._schema.entries_of(computed)
         atomic.put(
             record.key, record.data, ttl=ttl, keep_ttl=keep_ttl, index_entries=entries, type="bytes"
         )
@@ -411,7 +411,7 @@ class Collection(Generic[T]):
         """Put a record with its entries. Repeat that if the catalog has changed."""
         kept, metadata = ((), None) if old is None else (old.index_entries, old.metadata)
         while True:
-            version, places = await self._catalog.prepare(value, deadline)
+            version, computed = await self._catalog.prepare(value, deadline)
             atomic = self._kv.atomic()
             if has_condition := revision is not None or exists is not None:
                 atomic.check(value.key, revision=revision, exists=exists)
@@ -424,13 +424,13 @@ class Collection(Generic[T]):
                 ttl=ttl,
                 keep_ttl=keep_ttl,
                 metadata=metadata,
-                index_entries=self._schema.entries_of(places, kept),
+                index_entries=self._schema.entries_of(computed, kept),
                 type="bytes",
             )
             try:
                 return (await atomic.commit(timeout=deadline.left())).revision
             except UniqueViolation as error:
-                raise self._schema.violation_of(error, places) from None
+                raise self._schema.violation_of(error, computed) from None
             except Conflict as error:
                 if has_condition and error.check == 0:
                     raise

@@ -136,14 +136,14 @@ class Schema:
         """The name of an index in the store. It differs between collections."""
         return self.prefix + index
 
-    def places_in(
+    def index_entries_in(
         self,
         index: str,
         values: Iterable[IndexValue],
         unique: bool,
         convert: Callable[[Any, str], Any] = lambda value, _: value,
     ) -> list[IndexedValue]:
-        """The places of a record in one index, without duplicates."""
+        """The entries of a record in one index, without duplicates."""
         found: dict[str, IndexedValue] = {}
         for value in values:
             text = encode(convert(value, index), index)
@@ -153,7 +153,7 @@ class Schema:
     def entries_of(
         self, places: Iterable[IndexedValue], kept: Iterable[IndexEntry] = ()
     ) -> list[IndexEntry]:
-        """The entries of the places, and those of `kept` that do not belong to the collection."""
+        """The given index entries, and those of `kept` that do not belong to the collection."""
         others = [entry for entry in kept if not entry.index.startswith(self.prefix)]
         return others + [indexed.entry for indexed in places]
 

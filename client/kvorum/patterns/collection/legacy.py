@@ -43,8 +43,8 @@ async def resolve(kv: KV, rule: Rule, value: Value, deadline: Deadline) -> Rule:
         for choice in choices:
             reader = Rule(rule.schema, rule.name, choice.without_checks(), None)
             with suppress(IndexRequired):
-                places = reader.places(Value(entry.key, entry.value, value.codec))
-                if {place.entry for place in places} == has:
+                computed = reader.index_entries(Value(entry.key, entry.value, value.codec))
+                if {indexed.entry for indexed in computed} == has:
                     return Rule(rule.schema, rule.name, choice, rule.own)
         return Rule(rule.schema, rule.name, replace(stored, codec=None), rule.own)
     assumed = Rule(rule.schema, rule.name, choices[0], rule.own)

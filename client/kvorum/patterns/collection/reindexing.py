@@ -239,9 +239,11 @@ class Reindexing:
         younger: dict[IndexEntry, str] = {}
         entry = listed or await self._get(key)
         while entry is not None and self._schema.is_record(entry):
-            version, places = await _places(self._catalog, entry, self._codec, self._timeout)
+            version, computed = await _index_entries(
+                self._catalog, entry, self._codec, self._timeout
+            )
             self._require_own(version)
-            wanted = self._schema.entries_of(places, entry.index_entries)
+            wanted = self._schema.entries_of(computed, entry.index_entries)
             entries = [one for one in wanted if one not in taken]
             differs = set(entries) != set(entry.index_entries)
             if not differs and entries == wanted and listed is not None:
@@ -254,7 +256,7 @@ class Reindexing:
             try:
                 await atomic.check(key, revision=entry.revision).commit(timeout=self._timeout)
             except UniqueViolation as error:
-                if (indexed := self._schema.taken_of(error, places)) is None:
+                if (indexed := self._schema.taken_of(error, computed)) is None:
                     raise
                 if await self._is_older(entry, error.owner, indexed):
                     younger[indexed.entry] = error.owner
@@ -337,10 +339,10 @@ def _put_with(atomic: Atomic, stored: Entry[bytes], entries: list[IndexEntry]) -
     )
 
 
-async def _places(
+async def _index_entries(
     catalog: Catalog, entry: Entry[bytes], codec: Codec[Any], timeout: float | None
 ) -> tuple[Version, list[IndexedValue]]:
-    """The places of a stored record. It keeps those that this program cannot compute."""
+    """The index entries of a stored record. It keeps those that this program cannot compute."""
     value, schema = Value(entry.key, entry.value, codec), catalog.schema
     try:
         deadline = Deadline.of(catalog.kv, timeout)
@@ -359,8 +361,8 @@ async def differences(known: Catalog, codec: Codec[Any]) -> AsyncIterator[Differ
     except PermissionDenied:
         catalog.adopt(None)
     async for entry in catalog.records.scan(PAGE_RECORDS):
-        _, places = await _places(catalog, entry, codec, None)
-        wanted = schema.entries_of(places, entry.index_entries)
+        _, computed = await _index_entries(catalog, entry, codec, None)
+        wanted = schema.entries_of(computed, entry.index_entries)
         missing = [indexed for indexed in wanted if indexed not in entry.index_entries]
         surplus = [indexed for indexed in entry.index_entries if indexed not in wanted]
         if missing or surplus:

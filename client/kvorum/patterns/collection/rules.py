@@ -73,7 +73,7 @@ class Rule:
         self._needs_codec = stored.codec not in (None, JSON.name)
         self._sources = stored.json or tuple(map(Source, stored.fields or ()))
 
-    def places(
+    def index_entries(
         self, value: Value, kept: Iterable[IndexEntry] = (), trusted: Container[str] | None = ()
     ) -> list[IndexedValue]:
         """Raises `IndexRequired`, or `InvalidArgument` if the program defines the index."""
@@ -113,15 +113,15 @@ class Rule:
             fields = self._fields(value.given)
             if _SCALARS.issuperset(map(type, fields)):  # JSON returns them unchanged.
                 return self._encode(values_of(fields))
-        places = self._encode(values := self._values(value.given))
+        computed = self._encode(values := self._values(value.given))
         if value.codec is not JSON and self.own and self.own.json:
-            return places  # The codec of a model has already compared the fields.
+            return computed  # The codec of a model has already compared the fields.
         try:
             again = self._values(value.decoded)
-            if again == values or _entries(self._encode(again)) == _entries(places):
-                return places
+            if again == values or _entries(self._encode(again)) == _entries(computed):
+                return computed
         except Exception:  # noqa: BLE001 - an update then fails too, and loses nothing
-            return places
+            return computed
         raise InvalidArgument(
             f"{value.key!r} would have other entries in the index {self.name!r} after it is read "
             "back: pass the model as the type of the collection, or let a function compute the "
@@ -137,7 +137,9 @@ class Rule:
         return [field_of(record, one.key, one.defaults) for one in self._sources]
 
     def _encode(self, values: Iterable[Any]) -> list[IndexedValue]:
-        return self.schema.places_in(self.name, values, self.stored.unique, self.definition.convert)
+        return self.schema.index_entries_in(
+            self.name, values, self.stored.unique, self.definition.convert
+        )
 
     def _required(self, reason: str) -> IndexRequired:
         return IndexRequired(
@@ -150,5 +152,5 @@ class Rule:
         )
 
 
-def _entries(places: Iterable[IndexedValue]) -> set[IndexEntry]:
-    return {place.entry for place in places}
+def _entries(computed: Iterable[IndexedValue]) -> set[IndexEntry]:
+    return {indexed.entry for indexed in computed}

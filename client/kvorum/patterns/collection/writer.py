@@ -98,8 +98,8 @@ class Catalogs:
         catalog = await self._catalog_of(name, deadline)
         if catalog is None or (name.count(keys.SEPARATOR) > 1 and not catalog.schema.own(kept)):
             return Demand(kept)
-        version, places = await catalog.prepare(Value(name, value, JSON), deadline, kept, trusted)
-        entries = tuple(catalog.schema.entries_of(places, kept)) if version.binding else kept
+        version, computed = await catalog.prepare(Value(name, value, JSON), deadline, kept, trusted)
+        entries = tuple(catalog.schema.entries_of(computed, kept)) if version.binding else kept
         return Demand(entries, catalog.key, version.revision)
 
     async def fields(self, key: Key, *, timeout: float | None = None) -> tuple[IndexedField, ...]:

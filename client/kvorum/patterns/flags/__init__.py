@@ -12,6 +12,6 @@ Rule of this package: evaluating a flag never waits for the store. If the store 
 last copy is used, and the result tells how old it is. The age never changes the value of a flag.
 """
 
-from kvorum.patterns.flags.flags import DEFAULT_STALE_SECONDS, Asking, Explanation, FeatureFlags, T
+from kvorum.patterns.flags.flags import DEFAULT_STALE_SECONDS, Asking, Explanation, FeatureFlags
 
-__all__ = ["DEFAULT_STALE_SECONDS", "Asking", "Explanation", "FeatureFlags", "T"]
+__all__ = ["DEFAULT_STALE_SECONDS", "Asking", "Explanation", "FeatureFlags"]

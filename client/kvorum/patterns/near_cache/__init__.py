@@ -10,7 +10,6 @@ from kvorum.patterns.near_cache.near_cache import (
     NearCache,
     NearCacheOptions,
     NearCacheStatistics,
-    T,
     near_cache_options,
 )
 
@@ -19,6 +18,5 @@ __all__ = [
     "NearCache",
     "NearCacheOptions",
     "NearCacheStatistics",
-    "T",
     "near_cache_options",
 ]

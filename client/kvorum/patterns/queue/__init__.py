@@ -24,12 +24,10 @@ Modules:
     taken_job.py       what becomes of a job that a worker has taken
 """
 
-from datetime import UTC  # noqa: F401 - released versions have this name here
-
 from kvorum.patterns.queue.failures import FinalError, Postpone, RetryLater
 from kvorum.patterns.queue.job import Job, Outcome
 from kvorum.patterns.queue.listing import queue_names
-from kvorum.patterns.queue.queue import Queue, T
+from kvorum.patterns.queue.queue import Queue
 from kvorum.patterns.queue.reports import (
     DeadJob,
     JobInfo,
@@ -54,6 +52,5 @@ __all__ = [
     "QueueStatistics",
     "RetriedJobs",
     "RetryLater",
-    "T",
     "queue_names",
 ]

@@ -7,13 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from functools import cache, wraps
-from typing import Any, Generic, Literal, Self, cast, overload
+from typing import Any, Generic, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from kvorum import toolkit
 from kvorum.codecs import Codec, Typed, ValueType
 from kvorum.durations import Duration
 from kvorum.patterns import cache as asynchronous
-from kvorum.patterns.cache import DEFAULT_LEASE_SECONDS, CacheStatistics, D, P, R, T
+from kvorum.patterns.cache import DEFAULT_LEASE_SECONDS, CacheStatistics
 from kvorum.patterns.cache.records import Writes, check_tags
 from kvorum.patterns.cache.result_types import result_type
 from kvorum.patterns.near_cache import NearCacheOptions
@@ -22,6 +22,14 @@ from kvorum.sync import SyncKV
 from kvorum.toolkit import DECLINED, StrongConsistency
 
 __all__ = ["Cache", "CacheStatistics"]
+
+T = TypeVar("T")
+
+R = TypeVar("R")
+
+D = TypeVar("D")
+
+P = ParamSpec("P")
 
 
 class Cache(Generic[T]):

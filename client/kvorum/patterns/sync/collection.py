@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from types import EllipsisType
-from typing import Any, Generic, Literal, overload
+from typing import Any, Generic, Literal, TypeVar, overload
 
 from kvorum import toolkit
 from kvorum.atomic import SyncAtomic
@@ -16,7 +16,7 @@ from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry, Page
 from kvorum.limits import DEFAULT_PAGE_RECORDS
 from kvorum.patterns import collection as asynchronous
-from kvorum.patterns.collection import Bound, T
+from kvorum.patterns.collection import Bound
 from kvorum.patterns.collection.indexes import Index, IndexValue
 from kvorum.patterns.collection.reindexing import Difference, Reindexed
 from kvorum.patterns.shared import threads
@@ -24,6 +24,8 @@ from kvorum.sync import SyncKV
 from kvorum.transaction import SyncTransaction
 
 __all__ = ["Collection"]
+
+T = TypeVar("T")
 
 
 class Collection(Generic[T]):

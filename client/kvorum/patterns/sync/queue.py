@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, tzinfo
 from types import TracebackType
-from typing import Any, Generic, Literal, Self, overload
+from typing import Any, Generic, Literal, Self, TypeVar, overload
 
 from kvorum import toolkit
 from kvorum.atomic import SyncAtomic
@@ -28,7 +28,6 @@ from kvorum.patterns.queue import (
     QueueStatistics,
     RetriedJobs,
     RetryLater,
-    T,
 )
 from kvorum.patterns.queue.worker.runners import Handler
 from kvorum.patterns.shared import threads
@@ -52,6 +51,8 @@ __all__ = [
     "RetryLater",
     "queue_names",
 ]
+
+T = TypeVar("T")
 
 
 class Job(Generic[T]):
