@@ -141,7 +141,24 @@ nav:
       - reference/settings.md
       - reference/metrics.md
       - reference/store.md
-      - reference/patterns.md
+      - Patterns:
+          - reference/patterns.md
+          - reference/patterns/collection.md
+          - reference/patterns/counter.md
+          - reference/patterns/expiring.md
+          - reference/patterns/pagination.md
+          - reference/patterns/rate_limiter.md
+          - reference/patterns/cache.md
+          - reference/patterns/near_cache.md
+          - reference/patterns/batch.md
+          - reference/patterns/sessions.md
+          - reference/patterns/flags.md
+          - reference/patterns/lock.md
+          - reference/patterns/election.md
+          - reference/patterns/queue.md
+          - reference/patterns/chunked.md
+          - reference/patterns/permissions.md
+          - reference/patterns/toolkit.md
       - reference/integrations.md
       - reference/results.md
       - reference/keys.md
