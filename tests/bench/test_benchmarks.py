@@ -48,6 +48,7 @@ BENCHMARKS = {
     "mass-expiry --records 200 --ttl 0.5": {"phase", "seconds", "call", "p99_ms"},
     "cold-reads --megabytes 4 --seconds 0.05": {"reads_per_get", "per_second", "load"},
     "stalls --scale 0.005": {"case", "longest_ms", "total_ms", "errors"},
+    "soak --minutes 0.02 --megabytes 1 --clients 2 --rate 10": {"open_files", "visits"},
 }
 
 

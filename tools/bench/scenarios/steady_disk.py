@@ -38,6 +38,8 @@ BATCH_RECORDS: Final = 50
 ROWS: Final = 4
 QUIET_SECONDS: Final = 0.2
 QUIET_BYTES: Final = 50_000
+ETCD_CALL_SECONDS: Final = 900
+"""A compaction of etcd reads all records."""
 
 
 @dataclass
@@ -84,7 +86,7 @@ class Etcd:
 
     async def _call(self, name: str, request: Any) -> Any:
         method: Any = self.channel.unary_unary(f"/etcdserverpb.{name}")
-        return await method(request.SerializeToString(), timeout=stores.PATIENCE_SECONDS)
+        return await method(request.SerializeToString(), timeout=ETCD_CALL_SECONDS)
 
 
 class Workload:
