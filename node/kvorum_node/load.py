@@ -17,8 +17,8 @@ import asyncio
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator
-from contextlib import suppress
+from collections.abc import Callable, Sequence
+from functools import cache
 from pathlib import Path, PurePosixPath
 from typing import Final
 
@@ -88,22 +88,26 @@ def cpu_limit(root: Path = Path("/")) -> float:
         lines = (root / "proc/self/cgroup").read_text("utf-8", "replace").splitlines()
     except OSError:
         return math.inf
-    found = (limit for line in lines for limit in _limits(root / "sys/fs/cgroup", line))
+    found = (_read_limit(files) for line in lines for files in _limit_files(root, line))
     return min(found, default=math.inf)
 
 
-def _limits(mount: Path, line: str) -> Iterator[float]:
-    """The limits of a control group and its parents. A container sees its own one as the root."""
+@cache
+def _limit_files(root: Path, line: str) -> Sequence[Sequence[Path]]:
+    """The files of a control group and its parents. A container sees its own one as the root."""
     _, controllers, name = line.split(":", 2)
-    files = ["cpu.max"]
+    mount, files = root / "sys/fs/cgroup", ["cpu.max"]
     if "cpu" in controllers.split(","):  # version 1
         mount, files = mount / "cpu", ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
     elif controllers:
-        return
+        return ()
     group = PurePosixPath(name.lstrip("/"))
-    for folder in (group, *group.parents):
-        with suppress(OSError, ValueError):  # Without a limit, the quota is "max" or -1.
-            text = b" ".join((mount / folder / file).read_bytes() for file in files)
-            quota, period = map(int, text.split())
-            if quota > 0:
-                yield quota / period
+    return [[mount / folder / file for file in files] for folder in (group, *group.parents)]
+
+
+def _read_limit(files: Sequence[Path]) -> float:
+    try:  # Without a limit, the quota is "max" or -1.
+        quota, period = map(int, b" ".join(map(Path.read_bytes, files)).split())
+    except (OSError, ValueError):
+        return math.inf
+    return quota / period if quota > 0 else math.inf
