@@ -156,6 +156,11 @@ class Outbox(Generic[C]):
         homes = self._large, self._renewals, self._writes.unsent, self._reads.unsent
         return tuple(pending for home in homes for pending in home.values())
 
+    def __contains__(self, pending: C) -> bool:
+        """Return whether the call waits for a batch or for its answer here."""
+        lane = self._writes if pending.is_write else self._reads
+        return pending.home is lane.unsent or pending.home is lane.in_flight
+
     def submit(self, pending: C) -> bool:
         """Add a call. Returns whether `due` may have become earlier."""
         lane = self._writes if pending.is_write else self._reads

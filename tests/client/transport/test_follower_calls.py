@@ -92,6 +92,21 @@ async def test_the_leader_answers_for_a_follower_that_fails(
     assert backend_of(kv).advice.address() == ""
 
 
+async def test_the_leader_is_checked_only_while_a_call_needs_it(
+    nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    n1, n2, n3 = nodes
+    monkeypatch.setattr(follower_calls, "PATIENCE_SECONDS", 3600)
+    await spread(kv, n1, n2)
+    n1.script = n2.script = silent
+    reading = asyncio.create_task(kv.get("k", timeout=3600))
+    await eventually(lambda: n2.calls and not n3.open_streams and backend_of(kv)._pace is None)
+    await n2.stop()
+    await eventually(lambda: n1.calls and n3.open_streams)  # The silence of n1 was noticed.
+    n1.answer(n1.calls[0])
+    assert await reading is not None
+
+
 async def test_a_pause_of_the_client_is_no_failure_of_the_follower(
     nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:

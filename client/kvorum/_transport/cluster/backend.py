@@ -158,7 +158,7 @@ class ClusterBackend(RootBackend):
         if not self._uses_data:
             self._uses_data = pending.request not in OF_THE_CATALOGUE
         self._send(pending)
-        if self._pace is None:
+        if self._pace is None and self._needs_leader(pending):
             self._on_pace_timer()
         try:
             return await pending.future
@@ -362,9 +362,16 @@ class ClusterBackend(RootBackend):
         else:
             self._retries.add(pending, pause_seconds)
             self._writes.release(pending)
+        if self._pace is None and not self._closed:
+            self._pace = self._loop.call_later(0, self._on_pace_timer)
+
+    def _needs_leader(self, pending: PendingCall) -> bool:
+        """A follower's stream has its own timer, and returns its calls through `_retry`."""
+        follower = self._followers.session
+        return follower is None or pending not in follower.calls
 
     def _on_pace_timer(self) -> None:
-        if self._deadlines.calls:
+        if any(map(self._needs_leader, self._deadlines.calls)):
             self._pace = self._loop.call_later(jitter(PACE_SECONDS), self._on_pace_timer)
             self._reconcile()
             self._retries.send()

@@ -2,7 +2,7 @@
 
 `reconcile` makes all decisions: it adapts the streams and the waiting calls to what is known about
 the cluster. It runs after each event (a call, an answer, a message about the leader, the end of a
-stream) and every PACE_SECONDS while there are unanswered calls. While the leader answers, there is
+stream) and every PACE_SECONDS while calls wait for the leader. While the leader answers, there is
 only a stream to the leader. Otherwise there is a stream to every node, because each node reports a
 new leader as soon as it knows one. If the address of the leader does not work, another node relays
 the stream (_shared/network/relaying.py).
