@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.access import AccessAdmin
+from kvorum.patterns import Cache, RateLimiter, SessionStore, permissions
 from tests.support.node.secured import SecuredNode, secured_node
 
 pytestmark = pytest.mark.slow
@@ -65,3 +67,24 @@ async def test_the_permissions_of_a_prefix_are_enough_to_undo_its_deletion(tmp_p
             assert ran.returncode == 0, ran.stderr
         assert await kv.exists("a:x")
         assert "grant --read" in (await asyncio.to_thread(run_as, "writer", node, "usage")).stderr
+
+
+async def test_the_permissions_of_a_pattern_are_enough_for_its_commands(tmp_path: Path) -> None:
+    async with secured_node(tmp_path) as node, node.store("administrator") as kv:
+        patterns = ("rate_limiter:api", "sessions", "cache:pages")
+        prefixes = [prefix for pattern in patterns for prefix in permissions.prefixes(pattern)]
+        async with AccessAdmin([node.address], security=node.security("administrator")) as admin:
+            await admin.put_role("writer", write=prefixes)
+        await RateLimiter(kv, "api", limit=1, window=3600).check("ann")
+        await SessionStore(kv, ttl=3600).create("ann")
+        await Cache(kv, "pages", ttl=3600).set("home", 1)
+        for line in (
+            "rate-limit reset api ann --limit 1 --window 1h",
+            "session list ann",
+            "session end ann",
+            "cache invalidate pages news",
+        ):
+            ran = await asyncio.to_thread(run_as, "writer", node, *line.split())
+            assert (ran.returncode, ran.stderr) == (0, "")
+        denied = await asyncio.to_thread(run_as, "reader", node, "session", "list", "ann")
+        assert "allows to read" in denied.stderr

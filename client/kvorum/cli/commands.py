@@ -37,6 +37,9 @@ _PANELS: Final = {
         "queue": "patterns.work:app",
         "flag": "patterns.flag:app",
         "lock": "patterns.lock:app",
+        "rate-limit": "patterns.rate_limit:app",
+        "session": "patterns.session:app",
+        "cache": "patterns.cache:app",
     },
     "Running nodes": {
         "node": "nodes.node_commands:node",

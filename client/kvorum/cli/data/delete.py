@@ -94,6 +94,8 @@ def delete(
         console.err().print(escape(missing), soft_wrap=True)
     if not deleted:
         entry_view.hint_if_pattern(prefix or "")
+        if (key or prefix or "").startswith("rate_limit:"):
+            console.hint("a rate limit is not a record: use `kvorum rate-limit reset`")
         raise typer.Exit(FAILED)
 
 
