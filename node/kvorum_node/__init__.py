@@ -12,8 +12,8 @@ The layers, from the top. Each one imports only from those below it:
     bootstrap/         gives a new data directory its identity; recovers and restores clusters
     sharing/           lets several processes use one embedded node
     services/          the gRPC services
-    observability/     probes, metrics and the admin port
     embedded.py        embedded mode: a node without a network, in the process of its client
+    observability/     probes, metrics and the admin port
     node.py            the parts that a process has once: storage, transport and driver
     replica.py         the parts that a node has for each group
     config.py          the settings

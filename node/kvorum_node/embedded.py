@@ -21,6 +21,7 @@ from kvorum_node.group.snapshots.export import refuse_incomplete
 from kvorum_node.group.timing import Timing
 from kvorum_node.namespaces.view import not_found
 from kvorum_node.node import Node
+from kvorum_node.observability.clocks import ClockWarning
 from kvorum_node.pacing import Pacer
 from kvorum_node.raft.types import GroupId, NodeId
 from kvorum_node.replica import Replica, format_members
@@ -109,6 +110,7 @@ class EmbeddedNode(EmbeddedGroup):
         super().__init__(node, node.replica, Pacer())
         self._closing: asyncio.Task[None] | None = None
         self._leaving = asyncio.create_task(self._leave_if_displaced(), name="kvorum directory")
+        self._clock_warning = ClockWarning(node)
 
     @classmethod
     async def open(
@@ -199,6 +201,7 @@ class EmbeddedNode(EmbeddedGroup):
         return self._closing
 
     async def _close(self) -> None:
+        self._clock_warning.close()
         await self.reads.close()
         try:
             with suppress(TimeoutError, KvorumError):

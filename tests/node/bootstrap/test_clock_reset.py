@@ -1,6 +1,8 @@
 """A clock that was wrong at the start is reported, and a restore returns to the real time."""
 
 import asyncio
+import re
+import shlex
 import time
 from contextlib import aclosing
 from pathlib import Path
@@ -83,6 +85,42 @@ async def test_a_namespace_returns_to_the_real_time(
             pass
         [job] = await Queue(kv, "jobs").schedules()
         assert job.due_at.timestamp() == about(time.time())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("hours", "report"), [(-14, "14h behind"), (14, "14h ahead of")])
+async def test_an_embedded_store_warns_and_its_remedy_works(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    hours: int,
+    report: str,
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(clocks, "CHECK_SECONDS", 0.01)
+    directory, real_ns = tmp_path / "my data", time.time_ns
+
+    async def has_warned() -> bool:
+        return report in caplog.text
+
+    monkeypatch.setattr(time, "time_ns", lambda: real_ns() + hours * (HOUR + 1) * 10**9)
+    async with kvorum.open(directory) as kv:
+        await kv.put("ttl", 1, ttl=HOUR)
+        assert "log time" not in caplog.text
+        monkeypatch.setattr(time, "time_ns", real_ns)
+        await until(has_warned)
+    async with kvorum.open(directory):
+        [_, at_opening] = [message for message in caplog.messages if report in message]
+
+    for command in re.findall("`kvorum (.*?)`", at_opening):
+        await run(*shlex.split(command))
+    directory.rename("old")
+    (tmp_path / "NEW").rename(directory)
+    caplog.clear()
+    async with kvorum.open(directory) as kv:
+        assert (await log_time(kv)).timestamp() == about(time.time())
+        assert await kv.ttl("ttl") == about(HOUR)
+    assert "log time" not in caplog.text
 
 
 @pytest.mark.parametrize(
