@@ -105,6 +105,7 @@ nav:
       - operations/automatic-joining.md
       - operations/namespaces.md
       - operations/monitoring.md
+      - operations/troubleshooting.md
       - operations/disk-space.md
       - operations/latency.md
       - operations/clocks.md

@@ -212,6 +212,12 @@ def test_only_the_namespace_with_problems_is_reported(tmp_path: Path) -> None:
     [
         ("KvorumNodeProblem", 'kvorum_server_problems{member="%s"}', "1x15", "_x15 1"),
         (
+            "KvorumNodeOverloaded",
+            'kvorum_server_load_ratio{member="%s"}',
+            "1x10 0.7 stale 1x2",
+            "0.8x10 1x4",
+        ),
+        (
             "KvorumDeclarationNotApplied",
             'kube_deployment_status_replicas_available{deployment="kvorum-apply", member="%s"}',
             "1 0x14",

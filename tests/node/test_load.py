@@ -1,6 +1,7 @@
 """The load is the used part of the CPU time that a node can get, whatever limits this time."""
 
 import asyncio
+import json
 import math
 from pathlib import Path
 from types import SimpleNamespace
@@ -8,10 +9,14 @@ from types import SimpleNamespace
 import pytest
 
 import kvorum
+from kvorum.admin import ClusterAdmin
+from kvorum.monitoring import node_status
 from kvorum_node import load
 from kvorum_node.load import cpu_limit
 from kvorum_node.machine.tables import Table
-from tests.support.node.node_group import NodeGroup
+from tests.support import command_line
+from tests.support.cluster.workload import until
+from tests.support.node.node_group import NEWEST, NodeGroup
 
 
 @pytest.mark.parametrize(
@@ -92,6 +97,29 @@ async def test_the_disk_reads_of_calls_are_stalls(monkeypatch: pytest.MonkeyPatc
         monkeypatch.setattr("kvorum_node.requests.reads.begin_slice", lambda *_: lambda: True)
         await kv.list(index="i")
         assert load.stalls.seconds == clocks.now >= 7
+
+
+@pytest.mark.slow
+async def test_status_warns_of_a_high_load_that_the_peers_also_report() -> None:
+    """An overloaded node may not answer. A high load is no problem, so scripts see no failure."""
+    async with (
+        NodeGroup(2, report=NEWEST) as group,
+        ClusterAdmin([peer := group[2].address]) as admin,
+    ):
+        await group.leader()
+        group[1].node.reports.announce_load(0.97)
+        group[2].node.reports.announce_load(0.85)
+
+        async def is_reported() -> bool:
+            return node_status.loads([await admin.status(peer)]) == {"n1": 0.97, "n2": 0.85}
+
+        await until(is_reported)
+        status = (command_line.kvorum, "status", "--target", peer, "--timeout", "30")
+        ran = await asyncio.to_thread(*status)
+        facts = json.loads((await asyncio.to_thread(*status, "--json")).out)
+    assert (ran.status, "n1 has a load of 97%" in ran.err, "n2" in ran.err) == (0, True, False)
+    assert facts["loads"] == {"n1": 0.97, "n2": 0.85}
+    assert "load" not in ran.out + str(facts["nodes"])
 
 
 @pytest.mark.parametrize(

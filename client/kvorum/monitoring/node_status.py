@@ -1,6 +1,6 @@
 """Roles, lag, alarms and warnings in the status of nodes. None is a node that does not answer."""
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import TYPE_CHECKING, Any, Final
 
 if TYPE_CHECKING:
@@ -59,6 +59,19 @@ def problems(statuses: "Iterable[cluster_pb2.GetStatusResponse | None]") -> list
         for one in status.problems
     }
     return [{"node": node, "kind": kind, "message": text} for node, kind, text in sorted(found)]
+
+
+def loads(statuses: "Collection[cluster_pb2.GetStatusResponse]") -> dict[str, float]:
+    """Return the load of each node, from 0 to 1.
+
+    An overloaded node may not answer in time. Its load is then taken from the status of a peer.
+    """
+    found: dict[str, float] = {}
+    for status in statuses:
+        for name, load in status.activity.node_loads.items():
+            if name == status.name or name not in found:
+                found[name] = round(load, 2)
+    return dict(sorted(found.items()))
 
 
 def security_warnings(

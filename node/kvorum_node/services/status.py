@@ -11,7 +11,7 @@ from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_name, node_of
 from kvorum_node.replica import Replica
-from kvorum_node.stats import Histogram, Stats
+from kvorum_node.stats import Histogram
 from kvorum_node.storage.file_budget import FileBudget
 from kvorumpb.v1 import cluster_pb2
 
@@ -55,7 +55,7 @@ def _of_node(node: Node, security: SecurityStatus) -> Status:
         quota_bytes=monitor.bounds.quota_bytes,
         free_bytes=monitor.space.free_bytes,
         min_free_bytes=monitor.bounds.min_free_bytes,
-        activity=_activity(node.stats),
+        activity=_activity(node),
         open_files=descriptors.open_files(),
         max_open_files=FileBudget.current().limit,
         max_connections=node.max_connections,
@@ -138,7 +138,8 @@ def _member(replica: Replica, member: NodeId) -> cluster_pb2.Member:
     return described
 
 
-def _activity(stats: Stats) -> cluster_pb2.Activity:
+def _activity(node: Node) -> cluster_pb2.Activity:
+    stats, reports = node.stats, node.reports
     reads, writes = stats.reads, stats.writes
     return cluster_pb2.Activity(
         uptime_ms=round(stats.uptime_seconds * 1000),
@@ -150,6 +151,7 @@ def _activity(stats: Stats) -> cluster_pb2.Activity:
         write_latency=_latencies(writes.seconds),
         sync_latency=_latencies(stats.sync),
         apply_latency=_latencies(stats.apply),
+        node_loads={node_name(one): node.load(one) for one in reports.heard if reports.is_up(one)},
     )
 
 

@@ -12,6 +12,9 @@ from kvorum.units import format_size
 if TYPE_CHECKING:
     from kvorumpb.v1 import cluster_pb2
 
+_HIGH_LOAD: Final = 0.9
+"""The threshold of the alert KvorumNodeOverloaded."""
+
 COUNTER_HEADINGS: Final = ("term", "last", "commit", "applied", "revision")
 
 SPACE_HEADINGS: Final = (
@@ -79,6 +82,16 @@ def print_problems(statuses: "Collection[cluster_pb2.GetStatusResponse | None]")
             " removed: docs/operations/replacing-a-node.md",
             soft_wrap=True,
         )
+
+
+def print_high_loads(statuses: "Collection[cluster_pb2.GetStatusResponse]") -> None:
+    """Warn of nodes without spare capacity. This is no problem if it is brief, as in an import."""
+    for name, load in node_status.loads(statuses).items():
+        if load > _HIGH_LOAD:
+            console.warn(
+                f"{name} has a load of {load:.0%}. If this lasts, it is overloaded, and calls wait"
+                " or fail. See docs/operations/troubleshooting.md"
+            )
 
 
 def space_row(status: "cluster_pb2.GetStatusResponse") -> list[str]:

@@ -60,7 +60,8 @@ def status(
     survey = look.survey
     if as_json:
         rows = [_status_row(address, outcome) for address, outcome in survey.outcomes.items()]
-        print(json.dumps({"nodes": rows, **namespace_view.describe_summary(look)}, indent=2))
+        facts = {"nodes": rows, "loads": node_status.loads(survey.answers.values())}
+        print(json.dumps({**facts, **namespace_view.describe_summary(look)}, indent=2))
     else:
         if look.group:
             console.out().print(f"roles and positions in {look.group}:")
@@ -127,5 +128,6 @@ def _print_survey(survey: "Survey") -> None:
     node_view.print_alarms(survey.answers.values())
     node_view.print_security_warnings(survey.answers.values())
     node_view.print_problems(survey.answers.values())
+    node_view.print_high_loads(survey.answers.values())
     for problem in problems:
         console.err().print(escape(problem), soft_wrap=True)

@@ -74,6 +74,15 @@ spec:
       annotations:
         summary: A node runs, but has a problem.
         description: '{{ $labels.pod }} in {{ $labels.namespace }} reports {{ $labels.kind }} for {{ $labels.member }}. `kvorum status` shows the details.'
+    - alert: KvorumNodeOverloaded
+      expr: avg_over_time(kvorum_server_load_ratio{namespace="<namespace>",job="<name>-peers"}[5m]) > 0.9
+      for: 5m
+      labels:
+        severity: warning
+        kvorum_cluster: <name>
+      annotations:
+        summary: A node has no capacity left.
+        description: '{{ $labels.pod }} in {{ $labels.namespace }} is overloaded, so calls wait or fail. `kvorum top` shows the source of the load.'
     - alert: KvorumLeaderChanges
       expr: max by (namespace) (increase(kvorum_server_leader_changes_seen_total{namespace="<namespace>",job="<name>-peers"}[15m])) >= 4
       for: 5m

@@ -332,6 +332,26 @@ class Activity(_message.Message):
 
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class NodeLoadsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     UPTIME_MS_FIELD_NUMBER: _builtins.int
     READS_FIELD_NUMBER: _builtins.int
     WRITES_FIELD_NUMBER: _builtins.int
@@ -341,6 +361,7 @@ class Activity(_message.Message):
     WRITE_LATENCY_FIELD_NUMBER: _builtins.int
     SYNC_LATENCY_FIELD_NUMBER: _builtins.int
     APPLY_LATENCY_FIELD_NUMBER: _builtins.int
+    NODE_LOADS_FIELD_NUMBER: _builtins.int
     uptime_ms: _builtins.int
     reads: _builtins.int
     """Answered calls. Every call in a message of a Session counts."""
@@ -363,6 +384,12 @@ class Activity(_message.Message):
     def apply_latency(self) -> Global___Latencies:
         """Of applying committed entries to the state, once for each batch."""
 
+    @_builtins.property
+    def node_loads(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """The current load of this node and of the peers that it hears, from 0 to 1, by their names. The
+        peers are included because an overloaded node may not answer in time.
+        """
+
     def __init__(
         self,
         *,
@@ -375,10 +402,11 @@ class Activity(_message.Message):
         write_latency: Global___Latencies | None = ...,
         sync_latency: Global___Latencies | None = ...,
         apply_latency: Global___Latencies | None = ...,
+        node_loads: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["apply_latency", b"apply_latency", "read_latency", b"read_latency", "sync_latency", b"sync_latency", "write_latency", b"write_latency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["apply_latency", b"apply_latency", "changes_told", b"changes_told", "failures", b"failures", "read_latency", b"read_latency", "reads", b"reads", "sync_latency", b"sync_latency", "uptime_ms", b"uptime_ms", "write_latency", b"write_latency", "writes", b"writes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["apply_latency", b"apply_latency", "changes_told", b"changes_told", "failures", b"failures", "node_loads", b"node_loads", "read_latency", b"read_latency", "reads", b"reads", "sync_latency", b"sync_latency", "uptime_ms", b"uptime_ms", "write_latency", b"write_latency", "writes", b"writes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
