@@ -118,6 +118,7 @@ async def test_tokens_are_replaced_and_move_to_a_renamed_user(operator: Operator
     audit = operator.folder / "audit"
     await eventually(lambda: "FAILED_PRECONDITION" in audit.read_text())
     printed += audit.read_text()
+    assert f'"details": "revoke_token {token_id(old[0])}"' in printed
     assert not any(token[:12] in printed for token in (*old, new))
 
 
@@ -129,6 +130,9 @@ async def test_an_administrator_declares_and_replaces_its_own_token(operator: Op
     same_id = operator.token("t", old[:-43] + secrets.token_urlsafe(32))
     await operator.apply(token=old, users={"administrator": user})
     assert [await operator.user_of(token) for token in (old, same_id)] == ["", "administrator"]
+    for name in ("administrator", "renamed"):
+        await operator.apply(token=same_id, owner="ops", users={name: user})
+        assert await operator.user_of(same_id) == name
 
 
 WEB = {"web": {"namespaces": {"default": {"write": [""]}}}}
@@ -156,8 +160,7 @@ async def test_no_mistake_delays_a_revocation_or_ends_other_access(operator: Ope
         fresh = operator.token("shop")
         content = mistake | {"users": users | mistake.get("users", {})}
         printed = await operator.apply("--nodes=2", "--wait=0", error=error, owner="ops", **content)
-        changes = [line.split()[0] for line in printed.splitlines()[:3]]
-        assert sorted(changes) == ["removed", "removed", "revoked"], printed
+        assert {"removed user gone", "removed role web"} <= {*printed.splitlines()}
         holders = [await operator.user_of(token) for token in (leaked, fresh, kept)]
         assert holders == ["", "shop", "a"]
 
@@ -167,9 +170,12 @@ async def test_an_unusable_file_ends_its_token_on_request(
     operator: Operator, content: bytes | None
 ) -> None:
     tokens, users = [*map(operator.token, "ab")], {"shop": {"token_files": ["a", "b"]}}
-    await operator.apply(users=users)
+    await operator.apply(owner="ops", users=users)
     file = operator.folder / "a"
     file.unlink() if content is None else file.write_bytes(content)
+    options = ("--revoke-unusable", "--grace=5m")
+    await operator.apply(*options, error="users.shop: token_files[0]", owner="ops", users=users)
+    assert await operator.user_of(tokens[0]) == ("" if content else "shop")
     await operator.apply("--revoke-unusable", error="users.shop: token_files[0]", users=users)
     assert [await operator.user_of(token) for token in tokens] == ["", "shop"]
 
@@ -215,7 +221,7 @@ async def test_a_revision_applies_each_version_of_an_entry_once(operator: Operat
     assert all(text in printed for text in ("set namespace shop", "set role web", "of b"))
 
     await operator.apply("--revision=2", error="declare the role", **file | {"roles": {}})
-    assert "set user a" in await operator.apply("--revision=2", **file)
+    assert await operator.apply("--revision=2", **file) == "the file is applied\n"
     await operator.apply("--revision=2", error="needs a file with an owner")
 
 

@@ -27,6 +27,13 @@ class Release:
     def until_applied(self) -> None:
         self.plane.must(f"kubectl rollout status deployment/{self.name}-apply --timeout 5m")
 
+    def until_mistake(self, place: str) -> None:
+        """Wait until a run has failed for this entry, and the condition of the alert is true."""
+        apply = f"deployment/{self.name}-apply"
+        wait_for(lambda: f"except for {place}" in self.plane.run(f"kubectl logs {apply}").stdout)
+        available = f"kubectl get {apply} --output jsonpath={{.status.availableReplicas}}"
+        wait_for(lambda: not self.plane.must(available))
+
     def new_token(self, secret: str) -> str:
         """Create or overwrite a Secret, and return its token."""
         token = secrets.token_hex(32)

@@ -26,7 +26,7 @@ from tests.kubernetes.control_plane import ControlPlane
 from tests.support.deploy.manifests import documented, program
 from tests.support.deploy.sandbox import ROOT
 from tests.support.page_commands import commands_below
-from tests.support.polling import wait_for
+from tests.support.polling import WAIT_SECONDS, wait_for
 from tests.support.releases import BEFORE_BATCHED_FORWARDING, PREVIOUS, has_commit
 
 pytestmark = pytest.mark.timeout(3600)
@@ -193,20 +193,33 @@ def test_a_token_is_revoked_while_another_secret_is_missing(
 
     plane.must("kubectl delete secret retired")
     fresh = release.new_token("leaky")
-    wait_for(lambda: not application.accepts(deleted))
     wait_for(lambda: application.accepts(fresh))
-    assert not application.accepts(leaked)
-    assert "users.retired" in plane.must("kubectl logs deployment/kvorum-apply")
-    available = "deployment/kvorum-apply --output jsonpath={.status.availableReplicas}"
-    wait_for(lambda: not plane.must(f"kubectl get {available}"))  # The alert depends on it.
+    release.until_mistake("users.retired")
+    assert [*map(application.accepts, (deleted, leaked))] == [True, False]
+    restart = documented("kubectl rollout restart --namespace kvorum deployment/kvorum-apply")
+    plane.must(restart)  # The new pod has never seen the Secret.
+    wait_for(lambda: not application.accepts(deleted), seconds=300 + WAIT_SECONDS)
 
     returned = release.new_token("retired")
-    plane.must(documented("kubectl rollout restart --namespace kvorum deployment/kvorum-apply"))
+    plane.must(restart)
     release.until_applied()
     assert application.accepts(returned)
     assert "7 GiB" in release.execute("kvorum namespace list")
     release.upgrade(WAIT)
     assert "7 GiB" not in release.execute("kvorum namespace list")
+
+
+@pytest.mark.slow
+def test_a_mistyped_secret_fails_the_upgrade_and_revokes_nothing(
+    plane: ControlPlane, release: Release, application: Application
+) -> None:
+    token = release.new_token("reports")
+    secret = "--set users.reports.roles[0]=web,users.reports.tokenSecrets[0].name"
+    release.upgrade(f"{secret}=reports {WAIT}")
+    plane.must_fail(f"helm upgrade kvorum {CHART} --reuse-values {secret}=typo --wait --timeout 1m")
+    release.until_mistake("users.reports")
+    assert application.accepts(token)
+    release.upgrade(f"{secret}=reports {WAIT}")
 
 
 @pytest.mark.slow

@@ -93,7 +93,7 @@ def test_a_pod_applies_only_its_own_declaration_and_is_ready_afterward(
     assert apply.called == (content == "own")
     for call in apply.call_args_list:
         variables = {"KVORUM_APPLY_REVISION": "1", "KVORUM_APPLY_REVOKE_UNUSABLE": "true"}
-        assert call.kwargs["env"] == os.environ | variables
+        assert call.kwargs["env"] == os.environ | variables | {"KVORUM_APPLY_GRACE": "5m"}
     assert applied.exists() == (apply.called and status == 0)
 
 

@@ -8,10 +8,10 @@ WAIT_SECONDS: Final = 120
 """Long enough for a busy machine. Only a failing test waits until then."""
 
 
-def wait_for(condition: Callable[[], Any]) -> Any:
+def wait_for(condition: Callable[[], Any], seconds: float = WAIT_SECONDS) -> Any:
     """Poll until the result of the condition is true, and return this result."""
-    deadline = time.monotonic() + WAIT_SECONDS
+    deadline = time.monotonic() + seconds
     while not (result := condition()):
-        assert time.monotonic() < deadline, f"the condition is still false after {WAIT_SECONDS} s"
+        assert time.monotonic() < deadline, f"the condition is still false after {seconds} s"
         time.sleep(0.2)
     return result

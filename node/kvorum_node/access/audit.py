@@ -78,8 +78,10 @@ class Audit:
         """The number of lines that went to the log of the node since the file has failed."""
 
     def administration(self, method: str, caller: Caller, code: str) -> None:
-        """Log the end of an administrative call."""
-        self._write(Action(caller.name or "anonymous", caller.origin, method, caller.details), code)
+        """Log the end of an administrative call. Each change of a batch gets its own line."""
+        batch = caller.details.get("batch")
+        for fields in batch if isinstance(batch, list) else [caller.details]:
+            self._write(Action(caller.name or "anonymous", caller.origin, method, fields), code)
 
     def reject(self, method: str, caller: Caller, error: KvorumError) -> None:
         """Log a rejected caller, up to a maximum number per second."""

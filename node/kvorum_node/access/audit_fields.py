@@ -10,7 +10,13 @@ from kvorum._shared.namespaces import DEFAULT
 from kvorum._shared.operations import ON_LEASES, ON_REVISIONS
 from kvorum.security.tokens import token_id, without_secrets
 from kvorum_node.validation import shown
-from kvorumpb.v1.access_pb2 import AccessRole, AccessToken, ChangeAccessRequest, Permission
+from kvorumpb.v1.access_pb2 import (
+    AccessChange,
+    AccessRole,
+    AccessToken,
+    ChangeAccessRequest,
+    Permission,
+)
 from kvorumpb.v1.command_pb2 import KeyRange, Transaction
 from kvorumpb.v1.kv_pb2 import Call
 from kvorumpb.v1.namespace_pb2 import ChangeNamespacesRequest
@@ -35,9 +41,14 @@ def request_fields(request: Message) -> Fields:
         named = {"namespace": values.pop("namespace")[:_MAX_NAME]} if "namespace" in values else {}
         details = " ".join(str(value) for value in values.values() if isinstance(value, str | int))
         return {**named, "details": details} if details else named
-    change = request.change
+    if steps := request.change.batch.changes:
+        return {"batch": [*map(_access_fields, steps)]}
+    return _access_fields(request.change)
+
+
+def _access_fields(change: AccessChange) -> Fields:
     kind = change.WhichOneof("change") or "nothing"
-    value = getattr(change, kind, "")
+    value = "" if kind == "batch" else getattr(change, kind, "")
     # An administrator may give a complete token instead of its ID.
     value = token_id(change.revoke_token.strip()) or value
     fields: Fields = {"details": without_secrets(f"{kind} {getattr(value, 'name', value)}")}

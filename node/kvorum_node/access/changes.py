@@ -1,8 +1,7 @@
 """Computes changes of users and roles. Pure: the leader calls this, and the log has the result."""
 
 import re
-from collections.abc import Callable, Iterable, MutableSequence
-from typing import Final, TypeVar
+from typing import Final
 
 from kvorum import limits
 from kvorum._shared import namespaces
@@ -20,8 +19,6 @@ from kvorumpb.v1.access_pb2 import (
 _TOKEN_ID: Final = re.compile(r"[0-9a-f]{12}")
 _HASH_BYTES: Final = 32
 
-T = TypeVar("T")
-
 
 def change_rules(
     rules: AccessRules, change: AccessChange, *, now_ms: int, is_certified: bool = False
@@ -37,27 +34,25 @@ def change_rules(
         InvalidArgument, LimitExceeded: the change is malformed.
         AccessChangeRefused: the change contradicts the rules, or would leave no administrator.
     """
-    changed = AccessRules()
-    changed.CopyFrom(rules)
-    changed.version += 1
+    draft, enabled = _Draft(rules, now_ms), rules.enabled
     match change.WhichOneof("change"):
-        case "put_role":
-            _put_role(changed, _new_role(rules, change))
-        case "remove_role":
-            _remove_role(changed, change.remove_role)
-        case "put_user":
-            _put_user(changed, change.put_user)
-        case "remove_user":
-            user = _user(changed, change.remove_user)
-            changed.users.remove(user)
-        case "add_tokens":
-            _add_tokens(changed, change.add_tokens, now_ms)
-        case "revoke_token":
-            _revoke_token(changed, change.revoke_token)
         case "enabled":
-            changed.enabled = change.enabled
+            enabled = change.enabled
+        case "batch":
+            if change.batch.version != rules.version:
+                raise AccessChangeRefused("the users and roles have changed: read them again")
+            for step in change.batch.changes:
+                draft.apply(step)
         case _:
-            raise InvalidArgument("the change is empty, or newer than this node")
+            draft.apply(change)
+    changed = AccessRules(
+        version=rules.version + 1,
+        enabled=enabled,
+        roles=draft.roles.values(),
+        users=draft.users.values(),
+    )
+    _check_count(len(changed.roles), "MAX_ROLES", limits.MAX_ROLES)
+    _check_count(len(changed.users), "MAX_USERS", limits.MAX_USERS)
     _check_count(changed.ByteSize(), "MAX_ACCESS_BYTES", limits.MAX_ACCESS_BYTES)
     # A caller with an administrator certificate keeps its access, so it may remove the last
     # administrator with a token. A user who is an administrator can also use a certificate instead
@@ -74,10 +69,88 @@ def change_rules(
 
 def names_a_namespace(change: AccessChange) -> bool:
     """Whether the change grants something outside `default`. Older nodes would grant it there."""
-    return any(_stored_name(grant.namespace) for grant in change.put_role.permissions)
+    roles = (step.put_role for step in (change, *change.batch.changes))
+    return any(_stored_name(grant.namespace) for role in roles for grant in role.permissions)
 
 
-def _new_role(rules: AccessRules, change: AccessChange) -> AccessRole:
+class _Draft:
+    """A copy of the roles and users. Its indexes keep a large batch from blocking the leader."""
+
+    def __init__(self, rules: AccessRules, now_ms: int) -> None:
+        copy = AccessRules()
+        copy.CopyFrom(rules)
+        self.roles = {role.name: role for role in copy.roles}
+        self.users = {user.name: user for user in copy.users}
+        self._holders = {token.id: user for user in copy.users for token in user.tokens}
+        self._now_ms = now_ms
+
+    def apply(self, change: AccessChange) -> None:
+        match change.WhichOneof("change"):
+            case "put_role":
+                previous = self.roles.pop(change.put_role.name, AccessRole())
+                self.roles[change.put_role.name] = _new_role(previous, change)
+            case "remove_role":
+                self._remove_role(change.remove_role)
+            case "put_user":
+                self._put_user(change.put_user)
+            case "remove_user":
+                for token in self._user(change.remove_user).tokens:
+                    del self._holders[token.id]
+                del self.users[change.remove_user]
+            case "add_tokens":
+                self._add_tokens(change.add_tokens)
+            case "revoke_token":
+                self._revoke_token(change.revoke_token)
+            case "enabled" | "batch" as kind:
+                raise InvalidArgument(f"a batch cannot contain `{kind}`")
+            case _:
+                raise InvalidArgument("the change is empty, or newer than this node")
+
+    def _remove_role(self, name: str) -> None:
+        if self.roles.pop(name, None) is None:
+            raise AccessChangeRefused(f"there is no role {name!r}")
+        for user in self.users.values():
+            if name in user.roles:
+                user.roles.remove(name)
+
+    def _put_user(self, new: AccessUser) -> None:
+        check_name(new.name, "user")
+        if new.tokens:
+            raise InvalidArgument("tokens are added by add_tokens")
+        if missing := [name for name in new.roles if name not in self.roles]:
+            raise AccessChangeRefused(f"there is no role {missing[0]!r}")
+        user = self.users[new.name] = self.users.pop(new.name, AccessUser(name=new.name))
+        user.roles[:] = [*dict.fromkeys(new.roles)]
+
+    def _add_tokens(self, added: AccessUser) -> None:
+        user = self._user(added.name)
+        for token in added.tokens:
+            if _TOKEN_ID.fullmatch(token.id) is None or len(token.hash) != _HASH_BYTES:
+                raise InvalidArgument(
+                    "a token needs an ID of 12 hexadecimal digits and a SHA-256 hash"
+                )
+            if not _is_valid(token, self._now_ms):
+                raise InvalidArgument("the token has expired already")
+            if token.id in self._holders:
+                raise AccessChangeRefused(f"there is a token {token.id!r} already")
+            user.tokens.append(token)
+            self._holders[token.id] = user
+        for expired in [token.id for token in user.tokens if not _is_valid(token, self._now_ms)]:
+            self._revoke_token(expired)
+        _check_count(len(user.tokens), "MAX_USER_TOKENS", limits.MAX_USER_TOKENS)
+
+    def _revoke_token(self, token_id: str) -> None:
+        if (user := self._holders.pop(token_id, None)) is None:
+            raise AccessChangeRefused(f"there is no token {token_id!r}")
+        user.tokens.remove(next(token for token in user.tokens if token.id == token_id))
+
+    def _user(self, name: str) -> AccessUser:
+        if name not in self.users:
+            raise AccessChangeRefused(f"there is no user {name!r}")
+        return self.users[name]
+
+
+def _new_role(previous: AccessRole, change: AccessChange) -> AccessRole:
     """Return the role as `put_role` leaves it."""
     role = AccessRole()
     role.CopyFrom(change.put_role)
@@ -87,8 +160,8 @@ def _new_role(rules: AccessRules, change: AccessChange) -> AccessRole:
         only = _stored_name(change.only_namespace)
         if any(permission.namespace != only for permission in role.permissions):
             raise InvalidArgument("a permission belongs to another namespace than only_namespace")
-        previous = _find(rules.roles, lambda other: other.name == role.name) or AccessRole()
         role.permissions.extend(kept for kept in previous.permissions if kept.namespace != only)
+    _check_role(role)
     return role
 
 
@@ -97,66 +170,13 @@ def _stored_name(namespace: str) -> str:
     return "" if namespace in ("", namespaces.DEFAULT) else namespaces.check_name(namespace)
 
 
-def _put_role(rules: AccessRules, role: AccessRole) -> None:
+def _check_role(role: AccessRole) -> None:
     check_name(role.name, "role")
     _check_count(len(role.permissions), "MAX_ROLE_PERMISSIONS", limits.MAX_ROLE_PERMISSIONS)
     for permission in role.permissions:
         if permission.level not in (Permission.READ, Permission.WRITE):
             raise InvalidArgument(f"a permission of the role {role.name!r} has no level")
         _check_count(len(permission.prefix), "MAX_KEY_BYTES", limits.MAX_KEY_BYTES)
-    _replace(rules.roles, role, lambda other: other.name == role.name)
-    _check_count(len(rules.roles), "MAX_ROLES", limits.MAX_ROLES)
-
-
-def _remove_role(rules: AccessRules, name: str) -> None:
-    role = _find(rules.roles, lambda other: other.name == name)
-    if role is None:
-        raise AccessChangeRefused(f"there is no role {name!r}")
-    rules.roles.remove(role)
-    for user in rules.users:
-        if name in user.roles:
-            user.roles.remove(name)
-
-
-def _put_user(rules: AccessRules, user: AccessUser) -> None:
-    check_name(user.name, "user")
-    if user.tokens:
-        raise InvalidArgument("tokens are added by add_tokens")
-    known = {role.name for role in rules.roles}
-    missing = [name for name in user.roles if name not in known]
-    if missing:
-        raise AccessChangeRefused(f"there is no role {missing[0]!r}")
-    previous = _find(rules.users, lambda other: other.name == user.name)
-    new = AccessUser(name=user.name, roles=dict.fromkeys(user.roles))
-    if previous is not None:
-        new.tokens.extend(previous.tokens)
-    _replace(rules.users, new, lambda other: other.name == user.name)
-    _check_count(len(rules.users), "MAX_USERS", limits.MAX_USERS)
-
-
-def _add_tokens(rules: AccessRules, added: AccessUser, now_ms: int) -> None:
-    user = _user(rules, added.name)
-    for token in added.tokens:
-        if _TOKEN_ID.fullmatch(token.id) is None or len(token.hash) != _HASH_BYTES:
-            raise InvalidArgument("a token needs an ID of 12 hexadecimal digits and a SHA-256 hash")
-        if 0 < token.expire_time_ms <= now_ms:
-            raise InvalidArgument("the token has expired already")
-        if any(token.id == known.id for other in rules.users for known in other.tokens):
-            raise AccessChangeRefused(f"there is a token {token.id!r} already")
-        user.tokens.append(token)
-    valid = [token for token in user.tokens if _is_valid(token, now_ms)]
-    del user.tokens[:]
-    user.tokens.extend(valid)
-    _check_count(len(user.tokens), "MAX_USER_TOKENS", limits.MAX_USER_TOKENS)
-
-
-def _revoke_token(rules: AccessRules, token_id: str) -> None:
-    for user in rules.users:
-        token = _find(user.tokens, lambda other: other.id == token_id)
-        if token is not None:
-            user.tokens.remove(token)
-            return
-    raise AccessChangeRefused(f"there is no token {token_id!r}")
 
 
 def _has_administrator(rules: AccessRules, now_ms: int) -> bool:
@@ -170,24 +190,6 @@ def _has_administrator(rules: AccessRules, now_ms: int) -> bool:
 
 def _is_valid(token: AccessToken, now_ms: int) -> bool:
     return not 0 < token.expire_time_ms <= now_ms
-
-
-def _user(rules: AccessRules, name: str) -> AccessUser:
-    user = _find(rules.users, lambda other: other.name == name)
-    if user is None:
-        raise AccessChangeRefused(f"there is no user {name!r}")
-    return user
-
-
-def _find(items: Iterable[T], matches: Callable[[T], bool]) -> T | None:
-    return next((item for item in items if matches(item)), None)
-
-
-def _replace(items: "MutableSequence[T]", new: T, matches: Callable[[T], bool]) -> None:
-    """Remove the matching items, and append the new one."""
-    kept = [item for item in items if not matches(item)]
-    del items[:]
-    items.extend([*kept, new])
 
 
 def _check_count(actual: int, limit: str, maximum: int) -> None:

@@ -163,3 +163,23 @@ def test_a_role_is_replaced_completely_or_in_one_namespace() -> None:
     for wrong in (put("cache/3"), put("@2"), put("", only="shop"), put(only="A B")):
         with pytest.raises(InvalidArgument):
             stored(wrong)
+
+
+def test_a_batch_is_one_change_of_the_version_that_it_names(rules: AccessRules) -> None:
+    rules = changed(rules, {"enabled": True})
+    rename = [
+        {"remove_user": "ann"},
+        {"put_user": {"name": "anna", "roles": ["boss"]}},
+        {"add_tokens": {"name": "anna", "tokens": rules.users[0].tokens}},
+    ]
+    after = changed(rules, {"batch": {"version": rules.version, "changes": rename}})
+    assert [user.name for user in after.users] == ["web", "anna"]
+    assert after.version == rules.version + 1
+    for version, changes, refusal in (
+        (rules.version - 1, rename, "have changed"),
+        (rules.version, rename[:2], "no administrator would be left"),
+        (rules.version, [{"enabled": False}], "cannot contain"),
+        (rules.version, [{"batch": {}}], "cannot contain"),
+    ):
+        with pytest.raises((AccessChangeRefused, InvalidArgument), match=refusal):
+            changed(rules, {"batch": {"version": version, "changes": changes}})

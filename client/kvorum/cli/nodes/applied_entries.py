@@ -1,59 +1,66 @@
-"""Records in the cluster which entries of a declaration `kvorum apply --revision` has applied.
+"""Records in the cluster what earlier runs of `kvorum apply` have applied.
 
-The record is a role without users, which lists a digest of each entry. As part of the access rules,
-it survives the caller, can be written when a quota is full, and only administrators can change it.
-It has the mark of the owner, so version 0.5, which would leave it outdated, deletes it.
+The record is a role without users. As part of the access rules, it survives the caller, changes
+atomically with the tokens, can be written when a quota is full, and only administrators can change
+it. It has the mark of the owner, so version 0.5, which would leave it outdated, deletes it.
+
+Each other prefix of the role has one of these forms:
+
+    DIGESTDIGEST...                     the entries that `--revision` skips
+    files DIGEST:TOKEN_ID:SECONDS ...   the token files
 """
 
+import re
+from dataclasses import dataclass, field
 from hashlib import sha256
 from textwrap import wrap
-from typing import Final
+from typing import Final, NamedTuple, Self
 
 from kvorum import limits
-from kvorum.cli.nodes.declaration import MANAGED_BY, Declaration, Owner, User
-from kvorumpb.v1.access_pb2 import AccessChange, AccessRole, AccessRules, Permission
+from kvorum.cli.nodes.declaration import MANAGED_BY, Owner
+from kvorumpb.v1.access_pb2 import AccessRole, Permission
 
 _DIGITS: Final = 16
+_WIDTH: Final = limits.MAX_KEY_BYTES // _DIGITS * _DIGITS
+_FILES: Final = "files "
 
 
-def role_name(owner: Owner) -> str:
-    return f"applied-by-{owner.name}"
+def digest(*parts: object) -> str:
+    return sha256(repr(parts).encode()).hexdigest()[:_DIGITS]
 
 
-class AppliedEntries:
-    def __init__(self, owner: Owner, declared: Declaration, rules: AccessRules, epoch: str) -> None:
-        """With another `epoch`, no entry counts as applied."""
-        self._owner = owner
-        self._digests: dict[str, str] = {}
-        for place, entry in declared.entries().items():
-            # A user loses a role that leaves the file, and must get it again when it returns.
-            roles = sorted(declared.roles.keys() & entry.roles) if isinstance(entry, User) else []
-            text = repr((epoch, place, entry, roles))
-            self._digests[place] = sha256(text.encode()).hexdigest()[:_DIGITS]
-        self._stored = {
-            digest
-            for role in rules.roles
-            if role.name == role_name(owner)
-            for permission in role.permissions
-            if permission != owner.permission
-            for digest in wrap(permission.prefix.decode(errors="replace"), _DIGITS)
-        }
+class KnownFile(NamedTuple):
+    token: str
+    """The ID of the last token that the file has contained."""
+    missing_since: int = 0
+    """The Unix time in seconds at which the grace period began, or 0."""
 
-    def places(self) -> set[str]:
-        """Return the entries that have been applied as they are declared now."""
-        return {place for place, digest in self._digests.items() if digest in self._stored}
 
-    def replace(self, places: set[str]) -> AccessChange | None:
-        """Return the change after which only these entries count as applied, if one is needed."""
-        digests = {self._digests[place] for place in places}
-        if digests == self._stored:
-            return None
-        self._stored = digests
+@dataclass(frozen=True, slots=True)
+class Record:
+    entries: set[str] = field(default_factory=set)
+    """The digests of the applied entries."""
+    files: dict[str, KnownFile] = field(default_factory=dict)
+    """By the digest of the user's name and the path."""
+
+    @classmethod
+    def from_role(cls, owner: Owner, role: AccessRole) -> Self:
+        record = cls()
+        for permission in role.permissions:
+            text = permission.prefix.decode(errors="replace")
+            if text.startswith(_FILES):
+                for key, token, since in re.findall(r"(\w+):(\w+):(\d+)", text):
+                    record.files[key] = KnownFile(token, int(since))
+            elif permission != owner.permission:
+                record.entries.update(wrap(text, _DIGITS))
+        return record
+
+    def to_role(self, owner: Owner) -> AccessRole:
+        files = sorted(f"{key}:{token}:{since}" for key, (token, since) in self.files.items())
+        texts = wrap("".join(sorted(self.entries)), _WIDTH)
+        texts += wrap(" ".join(files), _WIDTH, initial_indent=_FILES, subsequent_indent=_FILES)
         permissions = [
-            Permission(namespace=MANAGED_BY, prefix=part.encode(), level=Permission.READ)
-            for part in wrap("".join(sorted(digests)), limits.MAX_KEY_BYTES // _DIGITS * _DIGITS)
+            Permission(namespace=MANAGED_BY, prefix=text.encode(), level=Permission.READ)
+            for text in texts
         ]
-        permissions.append(self._owner.permission)
-        return AccessChange(
-            put_role=AccessRole(name=role_name(self._owner), permissions=permissions)
-        )
+        return AccessRole(name=owner.record, permissions=[*permissions, owner.permission])

@@ -49,16 +49,28 @@ def apply(
             help="Revoke the token of a file that is missing or invalid.",
         ),
     ] = False,
+    grace: Annotated[
+        float,
+        typer.Option(
+            envvar="KVORUM_APPLY_GRACE",
+            parser=seconds(),
+            metavar=METAVAR,
+            help="With --revoke-unusable: keep a token until its file has been missing or empty for"
+            " this long. A file that has never had a token then revokes nothing.",
+        ),
+    ] = 0,
     target: ClusterOption = None,
 ) -> None:
     """Create or update the namespaces, roles and users that a file declares.
 
-    The command revokes first, and prints each change. A mistake in one entry does not stop the
-    others. It is idempotent: running it again changes nothing. It never drops a namespace.
+    The command prints each change. A mistake in one entry does not stop the others. The command is
+    idempotent: running it again changes nothing. It never drops a namespace.
     docs/operations/apply.md describes the file.
     """
     from kvorum.cli.nodes import declaration, reconciliation  # noqa: PLC0415 - imports grpc
 
+    if grace and not revoke_unusable:
+        raise InvalidArgument("--grace needs --revoke-unusable")
     first = declaration.read(file)
     warn_once = cache(console.warn)
 
@@ -76,7 +88,7 @@ def apply(
 
     read()  # Show the mistakes even if there is no cluster.
     cluster = with_path(choose_target(target), "")
-    options = reconciliation.Options(wait, nodes, revision, revoke_unusable)
+    options = reconciliation.Options(wait, nodes, revision, grace if revoke_unusable else None)
     if failed := asyncio.run(reconciliation.reconcile(cluster, read, report, options)):
         raise InvalidArgument(f"the file is applied except for {', '.join(sorted(failed))}")
     print("the file is applied" if revision else "the cluster matches the file")

@@ -4,7 +4,8 @@ An *entry* is one namespace, role or user. Its place, such as `users.shop`, name
 
 Rules of this module:
 
-* A mistake in one entry does not affect the others, so that it cannot delay their revocations.
+* A mistake makes only its own part of a role or user *unclear*, so that the other parts can still
+  grant and withdraw rights. access_plan.py decides what an unclear part means.
 * An error names its place in the file. It shows neither a token nor the path of a token file, which
   could be a token by mistake.
 """
@@ -12,9 +13,9 @@ Rules of this module:
 import json
 import tomllib
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import chain
 from pathlib import Path
@@ -70,14 +71,37 @@ class Namespace:
 
 
 @dataclass(frozen=True, slots=True)
+class Role:
+    valid: AccessRole
+    """The rights that the parts without a mistake grant."""
+    may_be_admin: bool
+    """`admin` is unclear."""
+    unclear: set[str] | None
+    """The stored names of the namespaces whose permissions are unclear. None means all."""
+
+
+class TokenFile(NamedTuple):
+    path: str
+    token: str = ""
+    """The ID under which its token is stored. Empty if the file is unusable."""
+    is_missing: bool = False
+    """The file cannot be opened, or is empty."""
+
+
+@dataclass(frozen=True, slots=True)
 class User:
-    roles: list[str]
+    """`--revision` stores a digest of the `repr`, which must therefore stay the same."""
+
+    roles: list[str] | None
+    """None if they are unclear."""
     tokens: dict[str | None, AccessToken]
     """By `token_id`, which differs from the stored ID for a token of `kvorum token add`."""
     placeholders: list[int]
     """The positions of the token files whose content looks like a placeholder."""
     is_complete: bool
-    """False if a token file is unusable. Any stored token of the user could be from that file."""
+    """False if a token file is unusable."""
+    files: list[TokenFile] | None = field(repr=False)
+    """None if they are unclear."""
     shared: tuple[str, ...] = ()
     """The IDs of tokens that another user declares too. Only their present holder keeps them."""
 
@@ -98,6 +122,11 @@ class Owner:
         return f"{MANAGED_BY}-{self.name}"
 
     @property
+    def record(self) -> str:
+        """The name of the role that applied_entries.py describes."""
+        return f"applied-by-{self.name}"
+
+    @property
     def permission(self) -> Permission:
         """The mark of a role, which is a permission in a namespace that does not exist."""
         return Permission(namespace=MANAGED_BY, prefix=self.name.encode(), level=Permission.READ)
@@ -105,52 +134,22 @@ class Owner:
 
 @dataclass(frozen=True, slots=True)
 class Declaration:
-    """The content of a file. The roles and users include the marks of the owner.
-
-    An entry is None if it is declared, but must be left as it is, for example because of a mistake.
-    """
+    """The content of a file. The roles and users include the marks of the owner."""
 
     owner: Owner | None
     namespaces: dict[str, Namespace | None]
-    roles: dict[str, AccessRole | None]
-    users: dict[str, User | None]
+    """None for a namespace with a mistake."""
+    roles: dict[str, Role]
+    users: dict[str, User]
     mistakes: list[Mistake]
-
-    def entries(self) -> dict[str, object]:
-        """Return the entries that are to be applied, by their places."""
-        tables: dict[str, Mapping[str, object]] = {
-            "namespaces": self.namespaces,
-            "roles": self.roles,
-            "users": self.users,
-        }
-        return {
-            f"{key}.{name}": entry
-            for key, table in tables.items()
-            for name, entry in table.items()
-            if entry
-        }
-
-    def without(self, places: set[str]) -> "Declaration":
-        """Return a copy that leaves these entries as they are."""
-
-        def rest(key: str, table: dict[str, T | None]) -> dict[str, T | None]:
-            return {name: None if f"{key}.{name}" in places else table[name] for name in table}
-
-        return replace(
-            self,
-            namespaces=rest("namespaces", self.namespaces),
-            roles=rest("roles", self.roles),
-            users=rest("users", self.users),
-        )
 
     def warnings(self) -> Iterator[str]:
         """Describe the parts that are valid, but are probably mistakes."""
         for name, role in self.roles.items():
-            permissions = role.permissions if role else ()
-            for warning in prefix_warnings(one.prefix.decode() for one in permissions):
+            for warning in prefix_warnings(one.prefix.decode() for one in role.valid.permissions):
                 yield f"roles.{name}: {warning}"
         for name, user in self.users.items():
-            for number in user.placeholders if user else ():
+            for number in user.placeholders:
                 yield (
                     f"users.{name}: token_files[{number}]: the token looks like a placeholder, but"
                     " is used as it is, so it could be guessed: put a random token into the file,"
@@ -169,21 +168,21 @@ def read(file: str) -> Declaration:
         table = _table(document, owner=str, namespaces=dict, roles=dict, users=dict)
         owner = Owner(table["owner"]) if table.get("owner") else None
         mistakes: list[Mistake] = []
-        spaces = _entries(table, "namespaces", _namespace, mistakes)
+        valid = _entries(table, "namespaces", lambda name, one, _: _namespace(name, one), mistakes)
+        spaces = {name: valid.get(name) for name in sorted(table.get("namespaces", ()))}
         roles = _entries(table, "roles", partial(_role, owner), mistakes)
-        read_user = partial(_user, owner, Path(file).parent, mistakes)
-        users = _entries(table, "users", read_user, mistakes)
+        users = _entries(table, "users", partial(_user, owner, Path(file).parent), mistakes)
         if owner and users:
             with _at("owner"):
-                roles[owner.role] = _role(owner, owner.role, {})
+                roles[owner.role] = _role(owner, owner.role, {}, [])
         _mark_shared_tokens(users, mistakes)
         return Declaration(owner, spaces, roles, users, mistakes)
 
 
-def _mark_shared_tokens(users: dict[str, User | None], mistakes: list[Mistake]) -> None:
-    counts = Counter(one.id for user in users.values() if user for one in user.tokens.values())
+def _mark_shared_tokens(users: dict[str, User], mistakes: list[Mistake]) -> None:
+    counts = Counter(one.id for user in users.values() for one in user.tokens.values())
     for name, user in users.items():
-        if user and (shared := [one.id for one in user.tokens.values() if counts[one.id] > 1]):
+        if shared := [one.id for one in user.tokens.values() if counts[one.id] > 1]:
             users[name] = replace(user, shared=tuple(shared))
             mistakes.append(
                 Mistake(f"users.{name}", f"another user has the same token {shared[0]}")
@@ -214,18 +213,25 @@ def _namespace(name: str, value: object) -> Namespace:
     return Namespace(replicas, partitions, history, quota, table.get("evict", False))
 
 
-def _role(owner: Owner | None, name: str, value: object) -> AccessRole:
+def _role(owner: Owner | None, name: str, value: object, reasons: list[str]) -> Role:
     check_name(name, "role")
-    table = _table(value, admin=bool, namespaces=dict)
+    table = _clear_parts(value, reasons, admin=bool, namespaces=dict)
+    admin, spaces = table.get("admin", False), table.get("namespaces", {})
     permissions: list[Permission] = []
-    for namespace, granted in sorted(table.get("namespaces", {}).items()):
-        with _at(_place("namespaces", namespace)):
+    unclear = set()
+    for namespace, granted in sorted((spaces or {}).items()):
+        try:
             permissions += _permissions(namespace, granted)
-    if table.get("admin") and permissions:
-        raise InvalidArgument("admin allows everything everywhere: remove admin or namespaces")
+        except ValueError as error:
+            reasons.append(f"{_place('namespaces', namespace)}: {error}")
+            unclear.add("" if namespace == namespaces.DEFAULT else namespace)
+    if admin and (permissions or unclear):
+        reasons.append("admin allows everything everywhere: remove admin or namespaces")
+    if admin and reasons:
+        admin = None
     permissions += [owner.permission] if owner else []
-    namespaces.check_limit("permissions", len(permissions), "MAX_ROLE_PERMISSIONS")
-    return AccessRole(name=name, administrator=table.get("admin", False), permissions=permissions)
+    valid = AccessRole(name=name, administrator=bool(admin), permissions=permissions)
+    return Role(valid, admin is None, None if spaces is None else unclear)
 
 
 def _permissions(namespace: str, value: object) -> list[Permission]:
@@ -244,60 +250,78 @@ def _permissions(namespace: str, value: object) -> list[Permission]:
     return permissions
 
 
-def _user(
-    owner: Owner | None, folder: Path, mistakes: list[Mistake], name: str, value: object
-) -> User:
+def _user(owner: Owner | None, folder: Path, name: str, value: object, reasons: list[str]) -> User:
     check_name(name, "user")
-    table = _table(value, roles=list, token_files=list)
-    tokens, placeholders, is_complete = {}, [], True
-    for number, path in enumerate(table.get("token_files", ())):
+    table = _clear_parts(value, reasons, roles=list, token_files=list)
+    roles, paths = table.get("roles", []), table.get("token_files", [])
+    tokens, placeholders, files = {}, [], []
+    for number, path in enumerate(paths or ()):
+        token = None
         try:
-            token = _read_token(folder / path)
-            tokens[token_id(token)] = imported_token(token)
-        except ValueError as error:
-            mistakes.append(Mistake(f"users.{name}", f"token_files[{number}]: {error}"))
-            is_complete = False
+            token = read_token_file(folder / path)
+            stored = tokens[token_id(token)] = imported_token(token)
+        except (OSError, ValueError) as error:
+            cause = getattr(error, "strerror", None) or "it is not a text file"
+            reason = f"cannot read the file: {cause}" if token is None else error
+            reasons.append(f"token_files[{number}]: {reason}")
+            files.append(TokenFile(path, is_missing=isinstance(error, OSError) or token == ""))
         else:
             placeholders += [number] if has_placeholder(token) else []
-    namespaces.check_limit("tokens", len(tokens), "MAX_USER_TOKENS")
-    roles = table.get("roles", []) + ([owner.role] if owner else [])
-    return User(roles, tokens, placeholders, is_complete)
-
-
-def _read_token(path: Path) -> str:
-    try:
-        return read_token_file(path)
-    except (OSError, UnicodeDecodeError) as error:
-        reason = getattr(error, "strerror", None) or "it is not a text file"
-        raise InvalidArgument(f"cannot read the file: {reason}") from None
+            files.append(TokenFile(path, stored.id))
+    if owner and roles is not None:
+        roles = [*roles, owner.role]
+    is_complete = all(file.token for file in files)
+    return User(roles, tokens, placeholders, is_complete, None if paths is None else files)
 
 
 def _table(value: object, **types: type | tuple[type, ...]) -> dict[str, Any]:
-    """Check the keys and types of a table. As in the values of Helm, null means absent."""
+    """Like `_clear_parts`, but raises InvalidArgument for a mistake."""
+    reasons: list[str] = []
+    table = _clear_parts(value, reasons, **types)
+    if reasons:
+        raise InvalidArgument(reasons[0])
+    return table
+
+
+def _clear_parts(
+    value: object, reasons: list[str], **types: type | tuple[type, ...]
+) -> dict[str, Any]:
+    """Check the keys and types of a table. As in the values of Helm, null means absent.
+
+    The result has None for each key that is unclear. The mistakes are added to `reasons`.
+    """
     if not isinstance(value, dict | None):
-        raise InvalidArgument(f"expected a table with {', '.join(types)}")
-    table = value or {}
-    for key, item in table.items():
+        reasons.append(f"expected a table with {', '.join(types)}")
+        return dict.fromkeys(types)
+    table: dict[str, Any] = {}
+    for key, item in (value or {}).items():
         if (wanted := types.get(key)) is None:
-            raise InvalidArgument(f"unknown key {key!r}: use {', '.join(types)}")
-        fits = isinstance(item, wanted) and isinstance(item, bool) == (wanted is bool)
-        if fits and wanted is list:
-            fits = all(isinstance(element, str) for element in item)
-        if not fits and item is not None:
-            raise InvalidArgument(f"{key} must be {_TYPE_NAMES[wanted]}")
-    return {key: item for key, item in table.items() if item is not None}
+            reasons.append(f"unknown key {key!r}: use {', '.join(types)}")
+            table = dict.fromkeys(types) | table  # It may be a misspelling of any absent key.
+        elif item is not None:
+            fits = isinstance(item, wanted) and isinstance(item, bool) == (wanted is bool)
+            if fits and wanted is list:
+                fits = all(isinstance(element, str) for element in item)
+            if not fits:
+                reasons.append(f"{key} must be {_TYPE_NAMES[wanted]}")
+            table[key] = item if fits else None
+    return table
 
 
 def _entries(
-    table: dict[str, Any], key: str, parse: Callable[[str, object], T], mistakes: list[Mistake]
-) -> dict[str, T | None]:
-    parsed: dict[str, T | None] = {}
+    table: dict[str, Any],
+    key: str,
+    parse: Callable[[str, object, list[str]], T],
+    mistakes: list[Mistake],
+) -> dict[str, T]:
+    parsed: dict[str, T] = {}
     for name, value in sorted(table.get(key, {}).items()):
+        reasons: list[str] = []
         try:
-            parsed[name] = parse(name, value)
+            parsed[name] = parse(name, value, reasons)
         except (ValueError, typer.BadParameter) as error:
-            parsed[name] = None
-            mistakes.append(Mistake(_place(key, name), str(error)))
+            reasons.append(str(error))
+        mistakes += [Mistake(_place(key, name), reason) for reason in reasons]
     return parsed
 
 

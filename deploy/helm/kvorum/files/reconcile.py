@@ -24,6 +24,11 @@ APPLIED = Path("/dev/shm/applied")  # noqa: S108 - no other pod sees it
 FILES_SECONDS = 1
 CLUSTER_SECONDS = 60
 RETRY_SECONDS = 10
+GRACE = "5m"
+"""How long a token outlives its Secret, which tools such as Argo CD delete and create again.
+
+Each attempt fails while a Secret is missing, so one of the retries ends the token.
+"""
 
 
 def read_files(file: Path) -> dict[Path, bytes]:
@@ -54,7 +59,11 @@ def reconcile(file: Path, checksum: str, revision: str, *options: str) -> None:
     APPLIED.unlink(missing_ok=True)
     files = read_files(file)
     # The values may select an older image, which ignores these variables, but would refuse options.
-    variables = {"KVORUM_APPLY_REVISION": revision, "KVORUM_APPLY_REVOKE_UNUSABLE": "true"}
+    variables = {
+        "KVORUM_APPLY_REVISION": revision,
+        "KVORUM_APPLY_REVOKE_UNUSABLE": "true",
+        "KVORUM_APPLY_GRACE": GRACE,
+    }
     if hashlib.sha256(files.get(file, b"")).hexdigest() != checksum:
         print("waiting: the ConfigMap has the declaration of another revision")
     elif subprocess.call(["kvorum", "apply", file, *options], env=os.environ | variables) == 0:

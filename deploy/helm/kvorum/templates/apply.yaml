@@ -79,7 +79,7 @@ spec:
           {{- $key := .key | default "token" }}
           - secret:
               name: {{ quote .name }}
-              # A missing Secret must end its token, and must not stop the pod or the updates of other files.
+              # A missing Secret must not stop the pod or the updates of other files.
               optional: true
               items:
                 - {key: {{ quote $key }}, path: {{ printf "tokens/%s/%s/%s" $name .name $key | quote }}}

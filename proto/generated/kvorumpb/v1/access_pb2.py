@@ -24,7 +24,7 @@ _sym_db = _symbol_database.Default()
 
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18kvorumpb/v1/access.proto\x12\x0bkvorumpb.v1\"\x12\n\x10GetCallerRequest\"X\n\x11GetCallerResponse\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\x12\x15\n\radministrator\x18\x03 \x01(\x08\x12\x0f\n\x07\x65nabled\x18\x04 \x01(\x08\"\x12\n\x10GetAccessRequest\"<\n\x11GetAccessResponse\x12\'\n\x05rules\x18\x01 \x01(\x0b\x32\x18.kvorumpb.v1.AccessRules\"@\n\x13\x43hangeAccessRequest\x12)\n\x06\x63hange\x18\x01 \x01(\x0b\x32\x19.kvorumpb.v1.AccessChange\"%\n\x14\x43hangeAccessResponse\x12\r\n\x05index\x18\x01 \x01(\x04\"\x92\x02\n\x0c\x41\x63\x63\x65ssChange\x12+\n\x08put_role\x18\x01 \x01(\x0b\x32\x17.kvorumpb.v1.AccessRoleH\x00\x12\x15\n\x0bremove_role\x18\x02 \x01(\tH\x00\x12+\n\x08put_user\x18\x03 \x01(\x0b\x32\x17.kvorumpb.v1.AccessUserH\x00\x12\x15\n\x0bremove_user\x18\x04 \x01(\tH\x00\x12-\n\nadd_tokens\x18\x05 \x01(\x0b\x32\x17.kvorumpb.v1.AccessUserH\x00\x12\x16\n\x0crevoke_token\x18\x06 \x01(\tH\x00\x12\x11\n\x07\x65nabled\x18\x07 \x01(\x08H\x00\x12\x16\n\x0eonly_namespace\x18\x08 \x01(\tB\x08\n\x06\x63hange\"\x7f\n\x0b\x41\x63\x63\x65ssRules\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x0f\n\x07\x65nabled\x18\x02 \x01(\x08\x12&\n\x05roles\x18\x03 \x03(\x0b\x32\x17.kvorumpb.v1.AccessRole\x12&\n\x05users\x18\x04 \x03(\x0b\x32\x17.kvorumpb.v1.AccessUser\"_\n\nAccessRole\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\radministrator\x18\x02 \x01(\x08\x12,\n\x0bpermissions\x18\x03 \x03(\x0b\x32\x17.kvorumpb.v1.Permission\"\x92\x01\n\nPermission\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12,\n\x05level\x18\x02 \x01(\x0e\x32\x1d.kvorumpb.v1.Permission.Level\x12\x11\n\tnamespace\x18\x03 \x01(\t\"3\n\x05Level\x12\x15\n\x11LEVEL_UNSPECIFIED\x10\x00\x12\x08\n\x04READ\x10\x01\x12\t\n\x05WRITE\x10\x02\"S\n\nAccessUser\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\x12(\n\x06tokens\x18\x03 \x03(\x0b\x32\x18.kvorumpb.v1.AccessToken\"?\n\x0b\x41\x63\x63\x65ssToken\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\x0c\x12\x16\n\x0e\x65xpire_time_ms\x18\x03 \x01(\x03\x32\xf5\x01\n\x06\x41\x63\x63\x65ss\x12J\n\tGetCaller\x12\x1d.kvorumpb.v1.GetCallerRequest\x1a\x1e.kvorumpb.v1.GetCallerResponse\x12J\n\tGetAccess\x12\x1d.kvorumpb.v1.GetAccessRequest\x1a\x1e.kvorumpb.v1.GetAccessResponse\x12S\n\x0c\x43hangeAccess\x12 .kvorumpb.v1.ChangeAccessRequest\x1a!.kvorumpb.v1.ChangeAccessResponseB2\n\x0bkvorumpb.v1B\x0b\x41\x63\x63\x65ssProtoP\x01Z\x14kvorumpb/v1;kvorumpbb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18kvorumpb/v1/access.proto\x12\x0bkvorumpb.v1\"\x12\n\x10GetCallerRequest\"X\n\x11GetCallerResponse\x12\x0c\n\x04user\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\x12\x15\n\radministrator\x18\x03 \x01(\x08\x12\x0f\n\x07\x65nabled\x18\x04 \x01(\x08\"\x12\n\x10GetAccessRequest\"<\n\x11GetAccessResponse\x12\'\n\x05rules\x18\x01 \x01(\x0b\x32\x18.kvorumpb.v1.AccessRules\"@\n\x13\x43hangeAccessRequest\x12)\n\x06\x63hange\x18\x01 \x01(\x0b\x32\x19.kvorumpb.v1.AccessChange\"%\n\x14\x43hangeAccessResponse\x12\r\n\x05index\x18\x01 \x01(\x04\"\xbd\x02\n\x0c\x41\x63\x63\x65ssChange\x12+\n\x08put_role\x18\x01 \x01(\x0b\x32\x17.kvorumpb.v1.AccessRoleH\x00\x12\x15\n\x0bremove_role\x18\x02 \x01(\tH\x00\x12+\n\x08put_user\x18\x03 \x01(\x0b\x32\x17.kvorumpb.v1.AccessUserH\x00\x12\x15\n\x0bremove_user\x18\x04 \x01(\tH\x00\x12-\n\nadd_tokens\x18\x05 \x01(\x0b\x32\x17.kvorumpb.v1.AccessUserH\x00\x12\x16\n\x0crevoke_token\x18\x06 \x01(\tH\x00\x12\x11\n\x07\x65nabled\x18\x07 \x01(\x08H\x00\x12)\n\x05\x62\x61tch\x18\t \x01(\x0b\x32\x18.kvorumpb.v1.AccessBatchH\x00\x12\x16\n\x0eonly_namespace\x18\x08 \x01(\tB\x08\n\x06\x63hange\"J\n\x0b\x41\x63\x63\x65ssBatch\x12*\n\x07\x63hanges\x18\x01 \x03(\x0b\x32\x19.kvorumpb.v1.AccessChange\x12\x0f\n\x07version\x18\x02 \x01(\x04\"\x7f\n\x0b\x41\x63\x63\x65ssRules\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x0f\n\x07\x65nabled\x18\x02 \x01(\x08\x12&\n\x05roles\x18\x03 \x03(\x0b\x32\x17.kvorumpb.v1.AccessRole\x12&\n\x05users\x18\x04 \x03(\x0b\x32\x17.kvorumpb.v1.AccessUser\"_\n\nAccessRole\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x15\n\radministrator\x18\x02 \x01(\x08\x12,\n\x0bpermissions\x18\x03 \x03(\x0b\x32\x17.kvorumpb.v1.Permission\"\x92\x01\n\nPermission\x12\x0e\n\x06prefix\x18\x01 \x01(\x0c\x12,\n\x05level\x18\x02 \x01(\x0e\x32\x1d.kvorumpb.v1.Permission.Level\x12\x11\n\tnamespace\x18\x03 \x01(\t\"3\n\x05Level\x12\x15\n\x11LEVEL_UNSPECIFIED\x10\x00\x12\x08\n\x04READ\x10\x01\x12\t\n\x05WRITE\x10\x02\"S\n\nAccessUser\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05roles\x18\x02 \x03(\t\x12(\n\x06tokens\x18\x03 \x03(\x0b\x32\x18.kvorumpb.v1.AccessToken\"?\n\x0b\x41\x63\x63\x65ssToken\x12\n\n\x02id\x18\x01 \x01(\t\x12\x0c\n\x04hash\x18\x02 \x01(\x0c\x12\x16\n\x0e\x65xpire_time_ms\x18\x03 \x01(\x03\x32\xf5\x01\n\x06\x41\x63\x63\x65ss\x12J\n\tGetCaller\x12\x1d.kvorumpb.v1.GetCallerRequest\x1a\x1e.kvorumpb.v1.GetCallerResponse\x12J\n\tGetAccess\x12\x1d.kvorumpb.v1.GetAccessRequest\x1a\x1e.kvorumpb.v1.GetAccessResponse\x12S\n\x0c\x43hangeAccess\x12 .kvorumpb.v1.ChangeAccessRequest\x1a!.kvorumpb.v1.ChangeAccessResponseB2\n\x0bkvorumpb.v1B\x0b\x41\x63\x63\x65ssProtoP\x01Z\x14kvorumpb/v1;kvorumpbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -45,19 +45,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CHANGEACCESSRESPONSE']._serialized_start=299
   _globals['_CHANGEACCESSRESPONSE']._serialized_end=336
   _globals['_ACCESSCHANGE']._serialized_start=339
-  _globals['_ACCESSCHANGE']._serialized_end=613
-  _globals['_ACCESSRULES']._serialized_start=615
-  _globals['_ACCESSRULES']._serialized_end=742
-  _globals['_ACCESSROLE']._serialized_start=744
-  _globals['_ACCESSROLE']._serialized_end=839
-  _globals['_PERMISSION']._serialized_start=842
-  _globals['_PERMISSION']._serialized_end=988
-  _globals['_PERMISSION_LEVEL']._serialized_start=937
-  _globals['_PERMISSION_LEVEL']._serialized_end=988
-  _globals['_ACCESSUSER']._serialized_start=990
-  _globals['_ACCESSUSER']._serialized_end=1073
-  _globals['_ACCESSTOKEN']._serialized_start=1075
-  _globals['_ACCESSTOKEN']._serialized_end=1138
-  _globals['_ACCESS']._serialized_start=1141
-  _globals['_ACCESS']._serialized_end=1386
+  _globals['_ACCESSCHANGE']._serialized_end=656
+  _globals['_ACCESSBATCH']._serialized_start=658
+  _globals['_ACCESSBATCH']._serialized_end=732
+  _globals['_ACCESSRULES']._serialized_start=734
+  _globals['_ACCESSRULES']._serialized_end=861
+  _globals['_ACCESSROLE']._serialized_start=863
+  _globals['_ACCESSROLE']._serialized_end=958
+  _globals['_PERMISSION']._serialized_start=961
+  _globals['_PERMISSION']._serialized_end=1107
+  _globals['_PERMISSION_LEVEL']._serialized_start=1056
+  _globals['_PERMISSION_LEVEL']._serialized_end=1107
+  _globals['_ACCESSUSER']._serialized_start=1109
+  _globals['_ACCESSUSER']._serialized_end=1192
+  _globals['_ACCESSTOKEN']._serialized_start=1194
+  _globals['_ACCESSTOKEN']._serialized_end=1257
+  _globals['_ACCESS']._serialized_start=1260
+  _globals['_ACCESS']._serialized_end=1505
 # @@protoc_insertion_point(module_scope)

@@ -170,6 +170,7 @@ class AccessChange(_message.Message):
     ADD_TOKENS_FIELD_NUMBER: _builtins.int
     REVOKE_TOKEN_FIELD_NUMBER: _builtins.int
     ENABLED_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
     ONLY_NAMESPACE_FIELD_NUMBER: _builtins.int
     remove_role: _builtins.str
     """Deletes a role and takes it from its users."""
@@ -195,6 +196,10 @@ class AccessChange(_message.Message):
     def add_tokens(self) -> Global___AccessUser:
         """Adds the tokens to an existing user."""
 
+    @_builtins.property
+    def batch(self) -> Global___AccessBatch:
+        """Makes several changes atomically. A leader before version 0.7 answers INVALID_ARGUMENT."""
+
     def __init__(
         self,
         *,
@@ -205,17 +210,44 @@ class AccessChange(_message.Message):
         add_tokens: Global___AccessUser | None = ...,
         revoke_token: _builtins.str = ...,
         enabled: _builtins.bool = ...,
+        batch: Global___AccessBatch | None = ...,
         only_namespace: _builtins.str = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["add_tokens", b"add_tokens", "change", b"change", "enabled", b"enabled", "put_role", b"put_role", "put_user", b"put_user", "remove_role", b"remove_role", "remove_user", b"remove_user", "revoke_token", b"revoke_token"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["add_tokens", b"add_tokens", "batch", b"batch", "change", b"change", "enabled", b"enabled", "put_role", b"put_role", "put_user", b"put_user", "remove_role", b"remove_role", "remove_user", b"remove_user", "revoke_token", b"revoke_token"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_tokens", b"add_tokens", "change", b"change", "enabled", b"enabled", "only_namespace", b"only_namespace", "put_role", b"put_role", "put_user", b"put_user", "remove_role", b"remove_role", "remove_user", b"remove_user", "revoke_token", b"revoke_token"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["add_tokens", b"add_tokens", "batch", b"batch", "change", b"change", "enabled", b"enabled", "only_namespace", b"only_namespace", "put_role", b"put_role", "put_user", b"put_user", "remove_role", b"remove_role", "remove_user", b"remove_user", "revoke_token", b"revoke_token"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["put_role", "remove_role", "put_user", "remove_user", "add_tokens", "revoke_token", "enabled"]  # noqa: Y015
+    _WhichOneofReturnType_change: _TypeAlias = _typing.Literal["put_role", "remove_role", "put_user", "remove_user", "add_tokens", "revoke_token", "enabled", "batch"]  # noqa: Y015
     _WhichOneofArgType_change: _TypeAlias = _typing.Literal["change", b"change"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType_change) -> _WhichOneofReturnType_change | None: ...
 
 Global___AccessChange: _TypeAlias = AccessChange  # noqa: Y015
+
+@_typing.final
+class AccessBatch(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHANGES_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    version: _builtins.int
+    """The batch is refused unless AccessRules.version has this value."""
+    @_builtins.property
+    def changes(self) -> _containers.RepeatedCompositeFieldContainer[Global___AccessChange]:
+        """They are applied in this order, and count as one change. `enabled` and `batch` are not allowed."""
+
+    def __init__(
+        self,
+        *,
+        changes: _abc.Iterable[Global___AccessChange] | None = ...,
+        version: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "version", b"version"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AccessBatch: _TypeAlias = AccessBatch  # noqa: Y015
 
 @_typing.final
 class AccessRules(_message.Message):
