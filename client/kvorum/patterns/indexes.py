@@ -19,6 +19,8 @@ __all__ = ["CATALOG", "Index", "Place", "Schema", "Unique", "encode"]
 class Schema(_indexes.Schema):
     """Adds the methods of released versions. They use the given indexes, and not the catalog."""
 
+    places_in = _indexes.Schema.index_entries_in
+
     def definition(self) -> dict[str, Any]:
         return {name: Definition.of(index).brief() for name, index in self.indexes.items()}
 
