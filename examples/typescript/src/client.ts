@@ -1,13 +1,14 @@
 // Reads and writes one namespace. Calls can run concurrently, and each write is applied once.
 import { randomBytes } from "node:crypto";
+import { checkChoice, checkOptions, optionsOf } from "./arguments.js";
 import { Connection, KvorumError } from "./connection.js";
 import {
   checkName,
-  checkOptions,
   type Entry,
   entryOf,
   type Expiry,
   expiry,
+  fromUtf8,
   type Paging,
   paging,
   prefixRange,
@@ -45,10 +46,9 @@ export type ListOptions = Paging & { prefix?: string } & (
 
 const LIST_FIELDS = Object.keys(ListRequest.create());
 
-/** Throws if a call without options has got some. A number is the index that `map` passes. */
-function checkNoOptions([, options]: IArguments): void {
-  if (options != null && typeof options !== "number") checkOptions(options, []);
-}
+/** As in Python, "text" is the stored UTF-8 itself, without the quotation marks of JSON. */
+type ValueType = "json" | "text";
+const isText = (type: ValueType = "json") => checkChoice("type", type, ["json", "text"]) === "text";
 
 export class Kvorum {
   private clientId?: Promise<bigint>;
@@ -85,26 +85,37 @@ export class Kvorum {
     this.connection.close();
   }
 
+  /** Returns the stored text without parsing it. */
+  get(key: string, type: "text" | { type: "text" }): Promise<string | undefined>;
+  /** Returns the value in the given encoding. The default is "json". */
+  get<T = unknown>(key: string, type: ValueType | { type?: ValueType }): Promise<T | undefined>;
   /** Returns the value of a key, or undefined if the key is absent. */
   get<T = unknown>(key: string): Promise<T | undefined>;
   /** Returns the whole record, with its value as bytes. */
   get(key: Buffer): Promise<StoredRecord | undefined>;
-  async get(key: string | Buffer) {
-    checkNoOptions(arguments);
-    if (!(key instanceof Uint8Array)) return this.getJson(key);
+  async get(key: string | Buffer, given?: ValueType | { type?: ValueType }): Promise<unknown> {
+    const options = typeof given === "string" ? { type: given } : optionsOf(given);
+    if (!(key instanceof Uint8Array)) {
+      if (!isText(checkOptions(options, ["type"]).type)) return this.getJson(key);
+      const record = await this.get(utf8(key));
+      return record && fromUtf8(record.value);
+    }
+    checkOptions(options, []);
     const request = GetRequest.create({ namespace: this.namespace, key });
     return (await this.connection.call(KVService.get, () => request)).record;
   }
 
   /** Creates or replaces a record, and returns its revision. */
-  async put(key: string, value: unknown, options: Expiry = {}): Promise<bigint> {
-    const put = { key: utf8(key), value: toJson(value), ...expiry(options) };
+  async put(key: string, value: unknown, options: Expiry & { type?: ValueType } = {}) {
+    const ttl = expiry(options, "type");
+    const data = isText(options.type) ? utf8(value as string) : toJson(value);
+    const put = { key: utf8(key), value: data, ...ttl };
     return (await this.txn({ operations: [{ put }] })).revision;
   }
 
   /** Returns whether the key existed. */
   async delete(key: string): Promise<boolean> {
-    checkNoOptions(arguments);
+    checkOptions(optionsOf(arguments[1]), []);
     const { results } = await this.txn({ operations: [{ delete: { key: utf8(key) } }] });
     return results[0].delete!.deleted;
   }

@@ -11,6 +11,7 @@ export { Expiring } from "./patterns/expiring.js";
 export { deleteFlag, evaluate, type Flag, readFlag, setFlag } from "./patterns/flags.js";
 export type { FieldIndex } from "./patterns/index-definitions.js";
 export type { IndexType } from "./patterns/index-types.js";
+export { range } from "./patterns/index-values.js";
 export { page } from "./patterns/pagination.js";
 export { RateLimiter } from "./patterns/rate-limiter.js";
 export { SessionStore } from "./patterns/sessions.js";

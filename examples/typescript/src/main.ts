@@ -20,6 +20,7 @@ const members = await Collection.open<{ email: string }>(kv, "member", {
 });
 await members.put("ann", { email: "ann@example.org" });
 await members.put("bob", { email: "ann@example.org" }).catch((error) => console.log(error.reason));
+console.log(`owner: ${(await members.getBy("email", "ann@example.org"))?.id}`);
 
 const views = new Counter(kv, "views");
 await Promise.all([views.add(), views.add(), views.add()]);

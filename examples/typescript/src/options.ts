@@ -1,7 +1,7 @@
 // The options of `Kvorum.connect`, and the environment variables that it shares with Python.
 import { readFileSync } from "node:fs";
+import { checkOptions } from "./arguments.js";
 import type { ConnectionOptions } from "./connection.js";
-import { checkOptions } from "./encoding.js";
 
 export interface Options extends Partial<ConnectionOptions> {
   /** Such as "kvorum://h1:7100,h2:7100/shop". The default is the variable KVORUM_TARGET. */

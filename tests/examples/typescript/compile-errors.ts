@@ -26,3 +26,6 @@ kv.list({ prefix: "a:", pageSize: 10 });
 kv.list({ limit: 1 }).then(({ entries, cursor }) => kv.list({ prefix: entries[0].key, cursor }));
 kv.list({}).then(({ records }) => kv.get(records[0].key).then((record) => record?.revision));
 kv.list({ reverse: true }).then(({ nextPageToken }) => nextPageToken);
+kv.get("a", "text").then((text) => text?.length);
+kv.get<number>("a", { type: "json" }).then((number) => number?.toFixed());
+[key].map(kv.get.bind(kv));

@@ -6,7 +6,9 @@ import { Kvorum } from "../client.js";
 const options = JSON.parse(process.argv[2]);
 for (const name in options.tls) options.tls[name] = readFileSync(options.tls[name]);
 const kv = await Kvorum.connect({ serverName: options.tls && "localhost", ...options });
-Object.assign(globalThis, { kv });
+const warnings: string[] = [];
+process.on("warning", ({ name, message }) => name === "KvorumWarning" && warnings.push(message));
+Object.assign(globalThis, { kv, warnings });
 for (const file of readdirSync(new URL("../patterns", import.meta.url))) {
   Object.assign(globalThis, await import(`../patterns/${file}`));
 }

@@ -357,6 +357,31 @@ async def test_a_new_lifetime_ends_a_session_while_nobody_writes(
         assert await ts(f"{brief}.refresh(token)", token=token) is None
 
 
+async def test_both_peek_and_reset_the_same_limits(example: Path, node: SecuredNode) -> None:
+    """All limiters have the same name, so a call with a wrong algorithm finds another count."""
+    rules: list[dict[str, Any]] = [
+        {"limit": 5},
+        {"limit": 5, "algorithm": "sliding_counter"},
+        {"limit": 9, "algorithm": "gcra", "burst": 5},
+    ]
+    theirs = "new RateLimiter(kv, 'api', {windowMs: 86_400_000, ...rule})"
+    async with both(example, node) as (kv, ts):
+        for rule in rules:
+            ours, call = (
+                RateLimiter(kv, "api", window=86_400, **rule),
+                partial(ts, rule=rule, id=TEXT),
+            )
+            before = await ours.check(TEXT, 2)
+            seen, after = await call(f"{theirs}.peek(id)"), await ours.peek(TEXT)
+            assert seen["remaining"] == after.remaining == 3
+            assert before.reset_after >= seen["resetAfterMs"] / 1000 >= after.reset_after
+            assert before.more_after >= seen["moreAfterMs"] / 1000 >= after.more_after
+            await call(f"{theirs}.reset(id)")
+            assert (await ours.check(TEXT)).remaining == 4
+            await ours.reset(TEXT)
+            assert (await call(f"{theirs}.check(id)"))["remaining"] == 4
+
+
 async def test_the_sessions_of_a_user(example: Path, node: SecuredNode) -> None:
     async with both(example, node) as (kv, ts):
         ours = SessionStore(kv, ttl=900, lifetime=1800, name="{session}")
@@ -449,7 +474,21 @@ async def test_mistakes_are_refused(example: Path, node: SecuredNode) -> None:
             "new Counter(kv, 'a').add(-1n, {min: 0n})": "OUT_OF_BOUNDS, mayBeApplied: false",
             "kv.put('a', 1, {ttl: 60})": 'unknown option "ttl"',
             "kv.put('a', 1, 60)": "must be an object",
-            "kv.get('a', {type: 'text'})": 'unknown option "type"',
+            "kv.get('a', {cacheTtl: 60})": 'unknown option "cacheTtl"',
+            "kv.get('a', 'stream')": 'unknown type "stream"',
+            "kv.put('a', {}, {type: 'text'})": "expected text",
+            f"{USERS}.get(0)": "as an ID or a name, not Number: use String",
+            f"{SESSIONS}.create(7)": "as an ID or a name, not Number: use String",
+            f"{SESSIONS}.destroy()": "as a token, not Undefined",
+            f"{CACHE}.getOrCompute('a', () => 1)": "an array of tags, not Function",
+            f"{USERS}.getBy('place', ['a', 1])": "not unique",
+            "batchPut(kv, [{key: 'a', value: 1}])": "must be a pair",
+            "batchPut(kv, Promise.resolve({a: 1}))": "await it",
+            "batchPut(kv, (async function* () {})())": "not AsyncGenerator",
+            "evaluate(await readFlag(kv, 'absent'))": "expected a flag",
+            "new Counter(kv, 'a').addNumber(0.5)": "expected an integer",
+            "new RateLimiter(kv, 'a', {limit: 2, windowMs: 9, algorithm: 'x'}).peek('')": "gcra",
+            "new RateLimiter(kv, 'a', {limit: 2, windowMs: 9, burst: 1}).peek('')": "burst",
             "kv.get(1)": "expected text",
             "kv.delete('a', {revision: 1n})": 'unknown option "revision"',
             "kv.list({prefix: 'a', start: 'b'})": 'unknown option "start"',

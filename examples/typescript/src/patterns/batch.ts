@@ -1,7 +1,8 @@
 // Reads, writes or deletes many keys. A batch that fits into one transaction is atomic. A larger
 // one is divided into chunks, which are sent one after the other.
+import { checkOptions, type Items, listOf, pairsOf } from "../arguments.js";
 import type { Kvorum } from "../client.js";
-import { checkOptions, type Expiry, expiry, fromJson, toJson, utf8 } from "../encoding.js";
+import { type Expiry, expiry, fromJson, toJson, utf8 } from "../encoding.js";
 
 type Item = { key: Buffer; value?: Buffer };
 /** With `atomic`, a batch that is too large for one transaction fails with LIMIT_EXCEEDED. */
@@ -27,7 +28,7 @@ export class BatchInterrupted extends Error {
 
 /** Returns the values in the order of the keys, with undefined for an absent key. */
 export async function batchGet<T>(kv: Kvorum, keys: string[], options: BatchOptions = {}) {
-  const items = keys.map((key) => ({ key: utf8(key) }));
+  const items = listOf(keys, "key").map((key) => ({ key: utf8(key) }));
   const values: (T | undefined)[] = [];
   for (const chunk of chunks(items, options)) {
     const { results } = await kv.txn({ operations: chunk.map((get) => ({ get })) });
@@ -36,20 +37,20 @@ export async function batchGet<T>(kv: Kvorum, keys: string[], options: BatchOpti
   return values;
 }
 
-/** Nothing is written if one of the values is not valid as JSON. */
+/** Writes all items, or throws. Nothing is written if one of the values is not valid as JSON. */
 export async function batchPut(
   kv: Kvorum,
-  items: Record<string, unknown> | Map<string, unknown>,
+  items: Items,
   options: BatchOptions & Expiry = {},
 ): Promise<void> {
-  const pairs = items instanceof Map ? [...items] : Object.entries(items);
+  const pairs = pairsOf(items);
   const ttl = expiry(options, "atomic");
   const puts = pairs.map(([key, value]) => ({ key: utf8(key), value: toJson(value), ...ttl }));
   await write(kv, "put", chunks(puts, { atomic: options.atomic }));
 }
 
 export async function batchDelete(kv: Kvorum, keys: string[], options: BatchOptions = {}) {
-  const items = [...new Set(keys)].map((key) => ({ key: utf8(key) }));
+  const items = [...new Set(listOf(keys ?? [], "key"))].map((key) => ({ key: utf8(key) }));
   await write(kv, "delete", chunks(items, options));
 }
 

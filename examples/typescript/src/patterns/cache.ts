@@ -1,7 +1,8 @@
 // A cache with tags. After an invalidation, no program gets a value that was computed before it.
 import { setTimeout as sleep } from "node:timers/promises";
+import { checkOptions, checkText, listOf, positive } from "../arguments.js";
 import type { Kvorum } from "../client.js";
-import { below, checkOptions, fromJson, positive, sha256, toJson } from "../encoding.js";
+import { below, fromJson, sha256, toJson } from "../encoding.js";
 import { TransactionResult } from "../generated/kvorumpb/v1/command.js";
 
 type Metadata = { tags?: Record<string, number> | null; at?: number | null; stale?: boolean };
@@ -15,7 +16,7 @@ const REMEMBERED_TAGS = 10_000;
 
 /** Returns the tag, or its hash if it would not fit into the metadata as JSON in ASCII. */
 export function storedTag(tag: string): string {
-  const size = JSON.stringify(tag).replace(/[^ -~]/g, "\\u0000").length;
+  const size = JSON.stringify(checkText(tag, "a tag")).replace(/[^ -~]/g, "\\u0000").length;
   return size <= MAX_TAG_BYTES ? tag : sha256(tag).toString("hex");
 }
 
@@ -60,7 +61,7 @@ export class Cache<T> {
    */
   async getOrCompute(id: string, tags: string[], compute: () => T | Promise<T>): Promise<T> {
     const [entry, lease] = [this.key("e", id), this.key("l", id)];
-    const names = [...new Set(tags.map(storedTag))];
+    const names = [...new Set(listOf(tags, "tag").map(storedTag))];
     const keys = names.map((tag) => this.key("t", tag));
     const awaited = new Set<bigint>();
     for (; ; await sleep(100)) {
@@ -108,7 +109,7 @@ export class Cache<T> {
    */
   async set(id: string, value: T, tags: string[] = []): Promise<boolean> {
     const [entry, lease] = [this.key("e", id), this.key("l", id)];
-    const names = [...new Set(tags.map(storedTag))];
+    const names = [...new Set(listOf(tags, "tag").map(storedTag))];
     const keys = names.map((tag) => this.key("t", tag));
     const read = keys.length ? await this.capture(keys) : TransactionResult.create();
     const { checks, operations } = this.putEntry(entry, value, names, read);

@@ -1,5 +1,6 @@
 // Records with secondary indexes. Each write and search checks the version of the catalog.
 import { isDeepStrictEqual } from "node:util";
+import { warn, wrongType } from "../arguments.js";
 import type { Kvorum } from "../client.js";
 import { KvorumError } from "../connection.js";
 import {
@@ -10,6 +11,7 @@ import {
   fromJson,
   type Paging,
   paging,
+  serializable,
   toJson,
   unescapePart,
   utf8,
@@ -21,6 +23,7 @@ import type { FieldIndex, Index, Indexes } from "./index-definitions.js";
 import {
   checkComparable,
   distinct,
+  ExplicitRange,
   type IndexRange,
   type IndexValue,
   indexValue,
@@ -92,18 +95,37 @@ export class Collection<T> {
     await this.kv.txn({ operations: [{ delete: { key: below(`${this.name}:`, id) } }] });
   }
 
+  /** Returns the record with this value of a unique index. The value may come from a request. */
+  async getBy(name: string, value: IndexValue) {
+    if (!this.declaredIndex(name).unique)
+      throw new Error(`the index "${name}" is not unique: use findBy`);
+    return (await this.findBy(name, value)).entries.at(0);
+  }
+
+  /** Like `find`, but never selects a range, so the value may come from a request. */
+  async findBy(name: string, value: IndexValue, options: Paging | string = {}) {
+    if (value == null || typeOf(value) === "Object") throw wrongType(`a value of "${name}"`, value);
+    return this.find(name, value, options);
+  }
+
   /**
-   * Returns a page of the records with a value or in a range, in the order of the index. A record
-   * is returned once for each selected value. Only the last page has an empty cursor.
+   * Returns a page of the records with a value or in a `range()`, in the order of the index. A
+   * record is returned once for each selected value. Only the last page has an empty cursor.
+   * Any other object is a range too, with a warning. Pass values from requests to `findBy`.
    */
   async find(
     name: string,
     wanted: IndexValue | (IndexRange & Paging),
     options: Paging | string = {},
   ) {
-    if (!Object.hasOwn(this.indexes, name))
-      throw new Error(`"${this.name}" has no index "${name}"`);
+    this.declaredIndex(name);
     const given = typeOf(wanted) === "Object" ? (wanted as IndexRange & Paging) : undefined;
+    if (given && !(given instanceof ExplicitRange)) {
+      warn(
+        `find("${name}") takes a plain object as a range, so JSON from a request can select the ` +
+          "records of others: use getBy or findBy for a value, and range({ ... }) for a range",
+      );
+    }
     const page = given
       ? paging({ ...given, ...pagingOf(options) }, "start", "end", "prefix")
       : paging(pagingOf(options));
@@ -128,6 +150,12 @@ export class Collection<T> {
         indexEntries.some(({ index }) => index.startsWith(prefix)),
     );
     return { entries: records.map((one) => this.entry(one)), cursor: found.nextPageToken };
+  }
+
+  /** Throws unless this program has declared the index. */
+  private declaredIndex(name: string) {
+    if (Object.hasOwn(this.indexes, name)) return this.indexes[name];
+    throw new Error(`"${this.name}" has no index "${name}"`);
   }
 
   /** Reads a page and the catalog at the same time. Throws if the page may lack a record. */
@@ -208,6 +236,6 @@ export class Collection<T> {
 
   private entry({ key, value, revision }: { key: Buffer; value: Buffer; revision: bigint }) {
     const id = unescapePart(key.toString().slice(this.name.length + 1));
-    return { id, value: fromJson<T>(value), revision };
+    return serializable({ id, value: fromJson<T>(value), revision });
   }
 }

@@ -1,7 +1,13 @@
 // An exact counter of 64 bits.
+import { checkOptions, integer, positive } from "../arguments.js";
 import type { Kvorum } from "../client.js";
 import { KvorumError } from "../connection.js";
-import { below, checkName, checkOptions, positive, utf8 } from "../encoding.js";
+import { below, checkName, utf8 } from "../encoding.js";
+
+function exact(count: bigint): number {
+  if (Number.isSafeInteger(Number(count))) return Number(count);
+  throw new RangeError(`the count is now ${count}, which is beyond 2^53: use add and get`);
+}
 
 export class Counter {
   private readonly key: Buffer;
@@ -38,6 +44,18 @@ export class Counter {
 
   async get(): Promise<bigint> {
     return BigInt((await this.kv.get(this.key))?.value.toString() ?? 0);
+  }
+
+  /** Like `add`, but with numbers, which JSON has. A sum beyond 2^53 is stored, and then throws. */
+  async addNumber(amount = 1, options: { min?: number; max?: number } = {}): Promise<number> {
+    checkOptions(options, ["min", "max"]);
+    const [min, max] = [options.min, options.max].map((n) => (n === undefined ? n : integer(n)));
+    return exact(await this.add(integer(amount), { min, max }));
+  }
+
+  /** Like `get`, but returns a number. Throws for a count beyond 2^53. */
+  async getNumber(): Promise<number> {
+    return exact(await this.get());
   }
 
   /** An error must not hide the outcome of the addition. The next addition tries again. */

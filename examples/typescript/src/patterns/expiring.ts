@@ -1,15 +1,7 @@
 // Values that expire by the clock of the cluster.
+import { checkOptions, positive } from "../arguments.js";
 import type { Kvorum } from "../client.js";
-import {
-  below,
-  checkName,
-  checkOptions,
-  escapePart,
-  fromJson,
-  positive,
-  toJson,
-  utf8,
-} from "../encoding.js";
+import { below, checkName, escapePart, fromJson, toJson, utf8 } from "../encoding.js";
 
 export class Expiring<T> {
   private readonly prefix: string;

@@ -1,4 +1,5 @@
 // Feature flags. The cluster stores their rules, and each program evaluates them itself.
+import { userIdOf, warn, wrongType } from "../arguments.js";
 import type { Kvorum } from "../client.js";
 import { checkName, fromJson, sha256, toJson, utf8 } from "../encoding.js";
 import { typeOf } from "../json.js";
@@ -43,7 +44,15 @@ export async function setFlag(kv: Kvorum, name: string, rules: Partial<Flag>, se
     description: "",
   };
   const given = fromJson<Partial<Flag>>(toJson(rules)); // This leaves out undefined fields.
-  return kv.put(keyOf(kv, name, set), decode(name, toJson({ ...defaults, ...given })));
+  const flag = decode(name, toJson({ ...defaults, ...given }));
+  const isMeantOn = typeOf(given) === "Object" ? given.enabled && !("percentage" in given) : given;
+  if (isMeantOn && !flag.users.length && !Object.keys(flag.where).length) {
+    warn(
+      `the feature flag "${name}" is off for all users, because it has no percentage, users or ` +
+        "where: pass { percentage: 100 }, or { percentage: 0 } if this is intended",
+    );
+  }
+  return kv.put(keyOf(kv, name, set), flag);
 }
 
 /** Returns whether the flag existed. */
@@ -88,8 +97,10 @@ function checkRules({ percentage, salt, users, where, variants, weights }: Flag)
   if (!shares.some(Boolean)) throw new Error("at least one weight must be above 0");
 }
 
-/** Decides for a user, who is unknown if the ID is empty. Pass a numeric ID as decimal text. */
-export function evaluate(flag: Flag, user = "", attributes: Record<string, Scalar> = {}) {
+/** Decides for a user, who is unknown if the ID is empty. */
+export function evaluate(flag: Flag, userId = "", attributes: Record<string, Scalar> = {}) {
+  if (typeOf(flag) !== "Object") throw wrongType("a flag that readFlag has found", flag);
+  const user = userIdOf(userId);
   const hash = user ? sha256(`${flag.salt}\0${user}`) : undefined;
   const bucket = hash && Number(hash.readBigUInt64BE(0) % 1_000_000n);
   const rules = Object.entries(flag.where);

@@ -1,6 +1,6 @@
 // The definition of an index, its stored form, and the entries and bounds that follow from it.
 import { isDeepStrictEqual } from "node:util";
-import { checkOptions } from "../encoding.js";
+import { checkOptions } from "../arguments.js";
 import { typeOf } from "../json.js";
 import { checkType, convert, fold, type IndexType, isPlain } from "./index-types.js";
 import {

@@ -1,4 +1,5 @@
 // The values of index entries, whose bytes have the order of the values.
+import { checkOptions } from "../arguments.js";
 import { prefixRange, utf8 } from "../encoding.js";
 
 export type Part = string | number | bigint | boolean | Date;
@@ -6,6 +7,14 @@ export type Part = string | number | bigint | boolean | Date;
 export type IndexValue = Part | Part[];
 /** From `start` (included) to `end` (excluded), or the beginning of a text or of a tuple. */
 export type IndexRange = { start?: IndexValue; end?: IndexValue; prefix?: string | Part[] };
+
+/** Parsed JSON never contains an instance of a class, so a request cannot forge this range. */
+export class ExplicitRange {}
+
+/** Returns a range for `Collection.find`. Without bounds, it selects the whole index. */
+export function range(bounds: IndexRange = {}): IndexRange {
+  return Object.assign(new ExplicitRange(), checkOptions(bounds, ["start", "end", "prefix"]));
+}
 
 export const RFC_3339 = /^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d+))?(Z|[+-]\d\d:\d\d)$/;
 const PART = /s(?:[^\0]|\0\xff)*\0|c[A-Za-z]\d+|d[^Z]+Z/g;

@@ -1,6 +1,6 @@
 // Pages of the keys with a prefix.
+import { checkOptions } from "../arguments.js";
 import type { Kvorum } from "../client.js";
-import { checkOptions } from "../encoding.js";
 
 const MAX_PAGE_SIZE = 100;
 

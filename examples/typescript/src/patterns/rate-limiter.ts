@@ -1,28 +1,68 @@
-// Allows each identifier at most `limit` events in any window, for all programs together.
+// Allows each identifier `limit` events in a window, for all programs together.
+import { checkChoice, checkOptions, positive } from "../arguments.js";
 import type { Kvorum } from "../client.js";
-import { below, checkName, checkOptions, positive } from "../encoding.js";
+import { below, checkName } from "../encoding.js";
 import { RateLimit_Algorithm } from "../generated/kvorumpb/v1/command.js";
 
+const ALGORITHMS = {
+  sliding_log: RateLimit_Algorithm.SLIDING_LOG,
+  sliding_counter: RateLimit_Algorithm.SLIDING_COUNTER,
+  gcra: RateLimit_Algorithm.GCRA,
+};
+
+type Options = {
+  limit: number;
+  windowMs: number;
+  /** The default is "sliding_log", which is exact. */
+  algorithm?: keyof typeof ALGORITHMS;
+  /** How many events "gcra" allows at once. The default is `limit`. */
+  burst?: number;
+};
+
+/** Limiters share their events if they have the same name, window and algorithm. */
 export class RateLimiter {
   constructor(
     private readonly kv: Kvorum,
     private readonly name: string,
-    private readonly options: { limit: number; windowMs: number },
+    private readonly options: Options,
   ) {
     checkName(name);
-    checkOptions(options, ["limit", "windowMs"]);
+    checkOptions(options, ["limit", "windowMs", "algorithm", "burst"]);
   }
 
+  /** Takes `cost` for the identifier if there is room. */
   async check(identifier: string, cost = 1) {
-    const limit = {
-      key: below(`rate_limit:${this.name}:`, identifier),
-      algorithm: RateLimit_Algorithm.SLIDING_LOG,
-      limit: positive(this.options.limit),
-      windowMs: positive(this.options.windowMs),
-      cost: positive(cost),
-    };
-    const { results } = await this.kv.txn({ operations: [{ rateLimit: { limits: [limit] } }] });
-    const [{ allowed, remaining, retryAfterMs }] = results[0].rateLimit!.states;
+    const { allowed, remaining, retryAfterMs } = await this.send(identifier, positive(cost));
     return { allowed, remaining: Number(remaining), retryAfterMs: Number(retryAfterMs) };
+  }
+
+  /** Takes nothing. The full limit is available after `resetAfterMs`, more after `moreAfterMs`. */
+  async peek(identifier: string) {
+    const state = await this.send(identifier, 0n);
+    return {
+      remaining: Number(state.remaining),
+      resetAfterMs: Number(state.resetAfterMs),
+      moreAfterMs: Number(state.moreAfterMs),
+    };
+  }
+
+  /** Forgets the events of the identifier. */
+  async reset(identifier: string): Promise<void> {
+    await this.send(identifier, 0n, { reset: true });
+  }
+
+  private async send(identifier: string, cost: bigint, { reset = false } = {}) {
+    const { limit, windowMs, algorithm = "sliding_log", burst } = this.options;
+    const rule = {
+      key: below(`rate_limit:${this.name}:`, identifier),
+      algorithm: ALGORITHMS[checkChoice("algorithm", algorithm, Object.keys(ALGORITHMS))],
+      limit: positive(limit),
+      windowMs: positive(windowMs),
+      burst: burst === undefined ? 0n : positive(burst),
+      cost,
+      reset,
+    };
+    const { results } = await this.kv.txn({ operations: [{ rateLimit: { limits: [rule] } }] });
+    return results[0].rateLimit!.states[0];
   }
 }

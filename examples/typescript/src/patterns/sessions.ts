@@ -1,17 +1,9 @@
 // Login sessions. Every write checks that its session exists, so no late request can restore one.
 import { randomBytes } from "node:crypto";
 import { crc32 } from "node:zlib";
+import { checkOptions, checkText, positive } from "../arguments.js";
 import type { Kvorum } from "../client.js";
-import {
-  checkOptions,
-  escapePart,
-  fromJson,
-  positive,
-  prefixRange,
-  sha256,
-  toJson,
-  utf8,
-} from "../encoding.js";
+import { escapePart, fromJson, prefixRange, sha256, toJson, utf8 } from "../encoding.js";
 
 type Data = Record<string, unknown>;
 type Session = { id: string; user: string | null; data: Data };
@@ -30,7 +22,7 @@ export function tokenOf(random: Buffer): string {
 
 /** The cookie of Python's SessionMiddleware can have a tilde before the token. */
 export function keysOf(name: string, cookie: string) {
-  const token = cookie.replace(/^~/, "");
+  const token = checkText(cookie, "a token").replace(/^~/, "");
   const id = token.slice(0, 16);
   const parts = [`life:${sha256(token).toString("hex")}`, "data", "end", "refreshed"];
   const [life, data, end, refreshed] = parts.map((part) => utf8(`${name}:${id}:${part}`));
