@@ -89,6 +89,25 @@ class ClusterAdmin(ClusterClient):
             timeout=timeout,
         )
 
+    async def sample_calls(self, address: str, seconds: float) -> cluster_pb2.SampleCallsResponse:
+        """Return the busiest keys, prefixes and clients of a node in the next 60 `seconds` or less.
+
+        Raises `FeatureUnavailable` for a node before version 0.7.
+        """
+        try:
+            return await self._call(
+                address,
+                "SampleCalls",
+                cluster_pb2.SampleCallsRequest(duration_ms=round(seconds * 1000)),
+                cluster_pb2.SampleCallsResponse,
+                timeout=seconds + OVERVIEW_TIMEOUT_SECONDS,
+            )
+        except KvorumError as error:
+            cause, unknown = error.__cause__, grpc.StatusCode.UNIMPLEMENTED
+            if isinstance(cause, grpc.aio.AioRpcError) and cause.code() is unknown:
+                raise FeatureUnavailable(f"{address} cannot sample calls: update it") from cause
+            raise
+
     async def overview(
         self, address: str, *, timeout: float = OVERVIEW_TIMEOUT_SECONDS
     ) -> Overview:

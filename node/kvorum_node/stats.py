@@ -151,6 +151,21 @@ class Peer:
         self.round_trip = Histogram(SECONDS)
 
 
+class Slowest:
+    """The slow calls, or the stalls, that are not in the log yet."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.seconds = 0.0
+        self.details = ""
+
+    def add(self, seconds: float, count: int = 1) -> bool:
+        """Returns True if this is the longest duration. The caller then sets `details`."""
+        self.count += count
+        self.seconds = max(self.seconds, seconds)
+        return seconds == self.seconds
+
+
 class Stats:
     """All counters and histograms of a node."""
 
@@ -160,6 +175,7 @@ class Stats:
         self.groups: defaultdict[GroupId, GroupStats] = defaultdict(GroupStats)
         self._closed = GroupStats()
         """The calls of replicas that were closed. The sums of the node must never decrease."""
+        self.slow_calls = Slowest()
         self.rpcs: dict[tuple[str, str], Rpc] = {}
         """By service and method."""
         self.peers: defaultdict[NodeId, Peer] = defaultdict(Peer)

@@ -108,7 +108,7 @@ class Audit:
                 self._end(Action(_name(caller), caller.origin, asked, _namespace(caller)), error)
 
     def describe(self, call: Call, caller: Caller | None) -> Action:
-        origin = Origin() if caller is None else caller.origin_of(call)
+        origin = Origin() if caller is None else caller.origin_of(call.source)
         if call.HasField("change_namespaces"):
             fields = namespace_fields(call.change_namespaces)
             return Action(_name(caller), origin, "KV/ChangeNamespaces", fields)
@@ -144,11 +144,12 @@ class Audit:
             self._write(action, "OK" if error is None else error.reason)
 
     def _write(self, action: Action, result: str, **more: str) -> None:
+        addresses = action.origin._replace(port="")._asdict()
         fields = {
             "time": datetime.now(UTC).isoformat(timespec="milliseconds"),
             "node": self._node,
             "user": action.user,
-            **{name: address for name, address in action.origin._asdict().items() if address},
+            **{name: address for name, address in addresses.items() if address},
             "operation": action.operation.removeprefix("/kvorumpb.v1."),
             "result": result,
             **action.fields,

@@ -4,12 +4,12 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import cached_property
 from types import MappingProxyType
 from typing import Final, NamedTuple
+from urllib.parse import unquote
 
 from kvorum._shared.namespaces import DEFAULT
 from kvorum.errors import KvorumError, Unauthenticated
 from kvorum_node.access.permissions import EVERYTHING, NOTHING, Permissions
 from kvorum_node.access.rules import Certificate, Rules, User
-from kvorumpb.v1.kv_pb2 import Call
 
 SEVERAL_SOURCES: Final = "several"
 """The source that a node states for a stream with the calls of several clients."""
@@ -39,6 +39,8 @@ class Origin(NamedTuple):
     """The address of the node that has forwarded the call, if it has a node certificate."""
     forwarded_for: str = ""
     """If `source` has no node certificate: the address for which it claims to forward the call."""
+    port: str = ""
+    """The port of the caller, unless the call was forwarded."""
 
 
 class Caller:
@@ -70,13 +72,13 @@ class Caller:
     def origin(self) -> Origin:
         return self._locate()
 
-    def origin_of(self, call: Call) -> Origin:
-        """Return where one call on data comes from.
+    def origin_of(self, source: str) -> Origin:
+        """Return where a call on data comes from, given its field `source`.
 
         `Call.source` is believed only on the stream of a forwarding node. A client can set it too,
         and a node that relays the stream of this client passes it on unchanged.
         """
-        origin, claimed = self.origin, call.source[:MAX_SOURCE_LENGTH]
+        origin, claimed = self.origin, source[:MAX_SOURCE_LENGTH]
         if origin.source == SEVERAL_SOURCES:
             return origin._replace(source=claimed)
         return (
@@ -106,6 +108,16 @@ class Caller:
     def within(self, namespace: str) -> "Caller":
         """Return this caller with its permissions in a namespace."""
         return self if namespace == DEFAULT else _Within(self._authorizer, self, namespace)
+
+
+def client_name(caller: Caller | None, source: str = "") -> str:
+    """Return a text such as `10.0.0.7:41234 (web)`, which is safe to print. See `origin_of`."""
+    if caller is None:
+        return "unknown"
+    origin = caller.origin_of(source)
+    name = unquote(origin.forwarded_for or origin.source).removeprefix("ipv4:")
+    name += (origin.port and f":{origin.port}") + (caller.name and f" ({caller.name})")
+    return name.removeprefix("ipv6:") if name.isprintable() else ascii(name)
 
 
 class _Within(Caller):

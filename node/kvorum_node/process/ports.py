@@ -83,7 +83,7 @@ class Ports:
         clients = [
             self._kv.handler(),
             watch.WatchService(node, self._audit).handler(),
-            cluster.ClusterService(node, self.security_status).handler(),
+            cluster.ClusterService(node, self._kv.samples, self.security_status).handler(),
             access.AccessService(node).handler(),
         ]
         raft = peers.RaftService(node).handler()

@@ -57,6 +57,7 @@ from kvorum_node.observability.clocks import monitor_clocks
 from kvorum_node.observability.links import LinkMonitor
 from kvorum_node.observability.probes import Probes
 from kvorum_node.observability.security_status import SecurityStatus
+from kvorum_node.observability.slow_log import log_slowness
 from kvorum_node.process import logs
 from kvorum_node.process.copies import CopyGuard
 from kvorum_node.process.empty_port import EmptyPort
@@ -329,6 +330,7 @@ async def _wait_for_stop(
         _warn_without_leader(node),
         measure_load(node.reports.announce_load),
         monitor_clocks(node),
+        log_slowness(str(node), node.stats.slow_calls),
         LinkMonitor(node, probes.behind_seconds).run(),
     )
     termination.start_time_limit()

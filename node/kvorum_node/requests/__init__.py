@@ -16,5 +16,7 @@ admission.py       the resources that the calls of all groups share
 bulk.py            lets single calls overtake bulk writes
 space.py           refuses writes when the quota or the disk is nearly exhausted
 auditing.py        logs calls with their replies
+slow_calls.py      describes slow calls for the log
+subjects.py        the keys and prefixes that a call uses
 spreading.py       decides when a busy leader sends clients to its followers
 """

@@ -6,7 +6,8 @@ from collections.abc import Iterable, Sequence
 from kvorum.errors import PermissionDenied
 from kvorum_node.access.audit import Action, Audit
 from kvorum_node.access.authorizer import Caller
-from kvorum_node.requests.message import Answer, Emit
+from kvorum_node.requests.message import Emit
+from kvorum_node.requests.replies import observed
 from kvorum_node.requests.translation import PendingWrite
 from kvorumpb.v1.command_pb2 import OperationError, TransactionResult
 from kvorumpb.v1.kv_pb2 import Call, Reply
@@ -19,26 +20,11 @@ def audited(audit: Audit, calls: Iterable[Call], caller: Caller | None, emit: Em
     for call in calls:  # a client can use an ID twice
         asked[call.id].append(audit.describe(call, caller))
 
-    def log(reply: Reply | None) -> Reply | None:
-        if reply is not None and asked[reply.id]:
+    def log(reply: Reply) -> None:
+        if asked[reply.id]:
             audit.data(asked[reply.id].pop(), reply)
-        return reply
 
-    def follow(answer: Answer) -> Answer:
-        if isinstance(answer, Reply):
-            log(answer)
-            return answer
-        return lambda: log(answer())
-
-    def follow_all(answers: Iterable[Answer]) -> None:
-        # The replies to writes are in a list. Log them even if the client does not receive them.
-        emit(
-            [follow(answer) for answer in answers]
-            if isinstance(answers, list)
-            else map(follow, answers)
-        )
-
-    return follow_all
+    return observed(emit, log)
 
 
 def audit_denials(

@@ -52,6 +52,7 @@ from kvorum_node.requests.limiter_reads import result_without_change
 from kvorum_node.requests.message import Emit, Message, timeout_seconds, too_late
 from kvorum_node.requests.reads import Reads
 from kvorum_node.requests.replies import refusals, result_reply
+from kvorum_node.requests.slow_calls import SLOW_SECONDS, SlowCalls
 from kvorum_node.requests.space import takes_space
 from kvorum_node.requests.translation import PendingRead, PendingWrite, only_reads, validated_read
 from kvorum_node.requests.writes import Writes
@@ -86,15 +87,24 @@ class Dispatcher:
         """
         self._group = group
         self._admission = admission or Admission()
-        self._stats = (stats or Stats()).groups[group.id]
+        stats = stats or Stats()
+        self._stats = stats.groups[group.id]
+        self._slow = SlowCalls(group, stats.slow_calls)
         self._shortage = shortage
         self._audit = audit
         self._gate = gate
         self._limiter_keys = LimiterKeys(group)
         self._on_damage = on_damage
         self._draining = False
-        self._reads = Reads(group, self._admission, self._stats.reads, self._refusal)
-        self._writes = Writes(group, self._admission, self._stats.writes, audit, self._limiter_keys)
+        self._reads = Reads(group, self._admission, self._stats.reads, self._slow, self._refusal)
+        self._writes = Writes(
+            group,
+            self._admission,
+            self._stats.writes,
+            self._slow,
+            audit,
+            limiter_keys=self._limiter_keys,
+        )
         self._calls = Pacer()
         self._backlog = Backlog(self._calls, partial(self._write, has_waited=True))
         self.replies = Pacer()
@@ -198,7 +208,9 @@ class Dispatcher:
                 self._reads.start([validated_read(call, "txn")], message.copy())
             elif result := result_without_change(self._group, call.txn):
                 answered.append(result_reply(call.id, "txn", result, self._stats.reads))
-                self._stats.reads.seconds.observe(clock() - message.began)
+                self._stats.reads.seconds.observe(seconds := clock() - message.began)
+                if seconds > SLOW_SECONDS:
+                    self._slow.add_reads(seconds, 1, call, message.caller)
             else:
                 writes.append(call)
             yield

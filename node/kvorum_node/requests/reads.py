@@ -35,6 +35,7 @@ from kvorum_node.requests.replies import (
     refusals,
     result_reply,
 )
+from kvorum_node.requests.slow_calls import SLOW_SECONDS, SlowCalls
 from kvorum_node.requests.translation import (
     PendingRead,
 )
@@ -68,11 +69,13 @@ class Reads:
         group: Group,
         admission: Admission,
         stats: Calls,
+        slow: SlowCalls,
         refusal: Callable[[Call, Caller | None, KvorumError], Status],
     ) -> None:
         """`refusal` returns the error for the reply to a read that has failed."""
         self._group = group
         self._stats = stats
+        self._slow = slow
         self._refusal = refusal
         self._long_reads = LongReads(admission)
 
@@ -120,7 +123,9 @@ class Reads:
                 message.queued_at = future.get_loop().time()
                 message.emit(self._answers(reads, message, self._current_reply))
             else:
-                stats.seconds.observe(clock() - message.began, len(reads))
+                stats.seconds.observe(seconds := clock() - message.began, len(reads))
+                if seconds > SLOW_SECONDS:
+                    self._slow.add_reads(seconds, len(reads), reads[0].call, message.caller)
                 message.emit(refusals([read.call.id for read in reads], error, stats))
 
         if future.done():
@@ -142,7 +147,9 @@ class Reads:
             else:
                 yield from refusals([read.call.id], too_late(), self._stats)
         count, message.answered_separately = len(reads) - message.answered_separately, 0
-        self._stats.seconds.observe(clock() - message.began, count)
+        self._stats.seconds.observe(seconds := clock() - message.began, count)
+        if seconds > SLOW_SECONDS and count > 0:
+            self._slow.add_reads(seconds, count, reads[0].call, message.caller)
 
     def _current_reply(self, read: PendingRead, message: Message) -> Reply | None:
         """Like `_read_reply`, but never with a record that had expired when the read arrived.
@@ -277,7 +284,9 @@ class Reads:
             reply = Reply(id=read.call.id, error=self._refusal(read.call, message.caller, error))
         finally:
             steps.close()
-        self._stats.seconds.observe(clock() - message.began)
+        self._stats.seconds.observe(seconds := clock() - message.began)
+        if seconds > SLOW_SECONDS:
+            self._slow.add_reads(seconds, 1, read.call, message.caller)
         message.emit([reply])
 
     def _require_wanted(self, read: PendingRead, message: Message, began: float = math.inf) -> None:

@@ -27,7 +27,7 @@ from kvorum_node import validation
 from kvorum_node.access.permissions import EVERYTHING, Permissions
 from kvorum_node.machine.steps import Steps
 from kvorum_node.pacing import SLICE_SECONDS, Pacer
-from kvorum_node.requests.message import Answer
+from kvorum_node.requests.message import Answer, Emit
 from kvorum_node.stats import Calls, clock
 from kvorumpb.v1.command_pb2 import LeaseResult, OperationError, TransactionResult
 from kvorumpb.v1.kv_pb2 import Reply
@@ -148,6 +148,28 @@ def refusals(calls: list[int], error: BaseException, stats: Calls | None = None)
         stats.errors[known.code] += len(calls)
     status = to_status(known)
     return [Reply(id=call, error=status) for call in calls]
+
+
+def observed(emit: Emit, observe: Callable[[Reply], None]) -> Emit:
+    """Wrap `emit` so that `observe` gets each reply. A read can create its reply several times."""
+
+    def note(reply: Reply | None) -> Reply | None:
+        if reply is not None:
+            observe(reply)
+        return reply
+
+    def follow(answer: Answer) -> Answer:
+        if isinstance(answer, Reply):
+            observe(answer)
+            return answer
+        return lambda: note(answer())
+
+    def follow_all(answers: Iterable[Answer]) -> None:
+        # The replies to writes are in a list. They count even if the client does not receive them.
+        followed = map(follow, answers)
+        emit(list(followed) if isinstance(answers, list) else followed)
+
+    return follow_all
 
 
 def deliver_replies(

@@ -37,6 +37,8 @@ class PendingWrite:
     """Whether it may return records."""
     changes: int
     """See `changes_of`."""
+    source: str = ""
+    """The client of a forwarded write, for the log of slow calls."""
     action: Action | None = None
     """For the audit log, if the state machine can deny the write."""
     weight: int = 0

@@ -30,6 +30,7 @@ from kvorum_node.requests.bulk import weight_of
 from kvorum_node.requests.limiter_keys import LimiterKeys
 from kvorum_node.requests.message import Message
 from kvorum_node.requests.replies import refusals, result_reply
+from kvorum_node.requests.slow_calls import SLOW_SECONDS, SlowCalls, first_write
 from kvorum_node.requests.translation import (
     PendingWrite,
     add_command,
@@ -55,12 +56,15 @@ class Writes:
         group: Group,
         admission: Admission,
         stats: Calls,
+        slow: SlowCalls,
         audit: Audit | None,
+        *,
         limiter_keys: LimiterKeys,
     ) -> None:
         self._group = group
         self._admission = admission
         self._stats = stats
+        self._slow = slow
         self._audit = audit
         self._limiter_keys = limiter_keys
         self._unmeasured = 0
@@ -79,10 +83,12 @@ class Writes:
         """Add the command of a write. If this raises KvorumError, nothing was added."""
         if request != "txn":
             add_command(call, request, commands)
-            return PendingWrite(call.id, request, reading=False, changes=1)
+            return PendingWrite(call.id, request, reading=False, changes=1, source=call.source)
         transaction = call.txn.transaction
         operations = transaction.operations[:] + transaction.otherwise[:]
-        write = PendingWrite(call.id, request, returns_records(operations), changes_of(operations))
+        write = PendingWrite(
+            call.id, request, returns_records(operations), changes_of(operations), call.source
+        )
         add_command(call, request, commands)
         command = commands.commands[-1]
         if level_of(transaction) >= KEY_LEASES:
@@ -203,11 +209,15 @@ class Writes:
             self._stats.refuse(error.code, len(writes))
             message.emit(refusals([write.call for write in writes], error))
             return None
+        # Keeping small data is cheaper than looking for its key. Large data must be freed.
+        first = data if (size_bytes := len(data)) <= SMALL_BYTES else first_write(commands)
 
         def answer(future: asyncio.Future[list[TransactionResult]]) -> None:
             del self._submitted[future]
             stats, error = self._stats, future.exception()
-            stats.seconds.observe(clock() - message.began, len(writes))
+            stats.seconds.observe(seconds := clock() - message.began, len(writes))
+            if seconds > SLOW_SECONDS:
+                self._slow.add_writes(seconds, len(writes), first, message.caller, writes[0].source)
             if error is None:
                 if self._audit is not None and not message.allowed.is_administrator:
                     audit_denials(self._audit, writes, future.result())
@@ -221,7 +231,7 @@ class Writes:
                 message.emit(refusals([write.call for write in writes], error, stats))
             self._release(writes)  # A session has reserved memory for the replies by now.
 
-        self._submitted[future] = len(data)
+        self._submitted[future] = size_bytes
         future.add_done_callback(answer)
         return future
 

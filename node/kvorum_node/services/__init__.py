@@ -14,6 +14,7 @@ watch.py             watches
 cluster.py           administration
 restore.py           the stream that restores a namespace
 status.py            the status of a node and of one group on it
+sampling.py          finds the busiest keys and clients
 access.py            users and roles
 peers.py             messages and snapshots from other nodes
 guests.py            the server of a directory that several processes share

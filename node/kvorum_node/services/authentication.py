@@ -71,6 +71,7 @@ METHODS: Final = {
     "/kvorumpb.v1.Cluster/PromoteMember": Level.ADMINISTRATOR,
     "/kvorumpb.v1.Cluster/RemoveMember": Level.ADMINISTRATOR,
     "/kvorumpb.v1.Cluster/RestoreNamespace": Level.ADMINISTRATOR,
+    "/kvorumpb.v1.Cluster/SampleCalls": Level.ADMINISTRATOR,
     "/kvorumpb.v1.Cluster/SaveSnapshot": Level.ADMINISTRATOR,
     "/kvorumpb.v1.Cluster/TransferLeadership": Level.ADMINISTRATOR,
     "/kvorumpb.v1.Cluster/Verify": Level.ADMINISTRATOR,
@@ -219,11 +220,11 @@ class Authenticator:
     def _locate(self, context: Context) -> Origin:
         """Return the origin of the call. Only a node can state the address of another caller."""
         peer = context.peer()
-        address = self._relayed.get(peer, peer).rpartition(":")[0]  # without the port
+        address, _, port = self._relayed.get(peer, peer).rpartition(":")
         metadata = dict(context.invocation_metadata() or ())
         claimed = _text(metadata.get(_SOURCE))[:MAX_SOURCE_LENGTH] if FORWARDED in metadata else ""
         if not claimed:
-            return Origin(address)
+            return Origin(address, port=port)
         certificate = _certificate(context)
         if certificate is not None and certificate.is_node:
             return Origin(claimed, via=address)

@@ -22,6 +22,7 @@ from kvorum_node.services.authentication import current_caller, namespace_of, re
 from kvorum_node.services.errors import Context, abort
 from kvorum_node.services.restore import restore_handler
 from kvorum_node.services.routing import one_group
+from kvorum_node.services.sampling import Sample
 from kvorum_node.services.status import status_of
 from kvorumpb.v1 import cluster_pb2
 
@@ -35,7 +36,10 @@ T = TypeVar("T")
 
 
 class ClusterService:
-    def __init__(self, node: Node, security: SecurityStatus = NO_WARNINGS) -> None:
+    def __init__(
+        self, node: Node, samples: list[Sample], security: SecurityStatus = NO_WARNINGS
+    ) -> None:
+        self._samples = samples
         self._node = node
         self._replica = node.replica
         self._security = security
@@ -45,6 +49,7 @@ class ClusterService:
             SERVICE,
             {
                 "GetStatus": _method(self._get_status, cluster_pb2.GetStatusRequest),
+                "SampleCalls": _method(self._sample_calls, cluster_pb2.SampleCallsRequest),
                 "GetContentHash": _method(
                     self._get_content_hash, cluster_pb2.GetContentHashRequest
                 ),
@@ -73,6 +78,17 @@ class ClusterService:
     ) -> cluster_pb2.GetStatusResponse:
         group = await one_group(self._node, request.namespace, context, "Cluster/GetStatus")
         return status_of(self._node, group, self._security, current_caller())
+
+    async def _sample_calls(
+        self, request: cluster_pb2.SampleCallsRequest, context: Context
+    ) -> cluster_pb2.SampleCallsResponse:
+        sample = Sample(self._node.namespace_map.current.name_in)
+        try:
+            response = await sample.take(self._samples, request.duration_ms)
+            require_administrator(current_caller())
+        except KvorumError as error:
+            await abort(context, to_status(error))
+        return response
 
     async def _get_content_hash(
         self, request: cluster_pb2.GetContentHashRequest, context: Context

@@ -18,6 +18,7 @@ from kvorum_node.services.errors import Context, abort
 from kvorum_node.services.forwarder import Forwarder
 from kvorum_node.services.routing import group_of_stream
 from kvorum_node.services.running_calls import RunningCalls
+from kvorum_node.services.sampling import Sample
 from kvorum_node.services.session import ServerSession
 from kvorum_node.services.unary import METHODS, UnaryCalls
 
@@ -31,8 +32,10 @@ class KvService:
     def __init__(self, node: Node) -> None:
         self._node = node
         self.running: Final = RunningCalls()
+        self.samples: Final[list[Sample]] = []
+        """The running samples, which the Cluster service adds and removes."""
         self._forwarder = Forwarder(node)
-        self._unary = UnaryCalls(node, self._forwarder, self.running)
+        self._unary = UnaryCalls(node, self._forwarder, self.running, self.samples)
 
     def handler(self) -> grpc.GenericRpcHandler:
         methods: dict[str, grpc.RpcMethodHandler[Any, Any]] = {
@@ -53,7 +56,12 @@ class KvService:
         is_of_peer = FORWARDED in metadata
         forwards = WANTS_FORWARDING in metadata.items() and not is_of_peer
         session = ServerSession(
-            self._node, context, caller, group, self._forwarder if forwards else None
+            self._node,
+            context,
+            caller,
+            group,
+            self._forwarder if forwards else None,
+            samples=self.samples,
         )
 
         def announce() -> None:

@@ -19,6 +19,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 
 from kvorum import limits
+from kvorum._shared.namespaces import group_reference
 from kvorum._shared.operations import is_renewal
 from kvorum._shared.status import to_status
 from kvorum.errors import KvorumError, Overloaded
@@ -32,6 +33,7 @@ from kvorum_node.services.assembly import Assembly
 from kvorum_node.services.errors import Context
 from kvorum_node.services.forwarder import Forwarder
 from kvorum_node.services.replies import MAX_WAIT_SECONDS, Replies
+from kvorum_node.services.sampling import Sample
 from kvorum_node.unknown_fields import is_all_known
 from kvorumpb.v1.kv_pb2 import Call, Leadership, Reply, SessionRequest, SessionResponse
 
@@ -55,9 +57,12 @@ class ServerSession:
         caller: Caller | None = None,
         group: GroupId = DEFAULT_GROUP,
         forwarder: Forwarder | None = None,
+        *,
+        samples: Sequence[Sample] = (),
     ) -> None:
         """The stream belongs to `group`. Without a `forwarder`, a follower refuses all writes."""
         self._forwarder = forwarder
+        self._samples = samples
         self._group = group
         self._node = node
         self._client = Client()
@@ -238,6 +243,9 @@ class ServerSession:
     ) -> None:
         emit = self._emit_and_release(reservation, len(calls))
         self._pending += len(calls)
+        if self._samples and not calls[0].source:
+            for sample in self._samples:
+                emit = sample.follow(calls, group_reference(self._group), self._caller, emit)
         if known and self._forwarder is not None:
             calls = self._forwarder.forward_writes(self._group, calls, emit, self._caller)
         if calls:

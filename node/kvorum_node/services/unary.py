@@ -37,6 +37,7 @@ from kvorum_node.services.authentication import FORWARDED, current_caller
 from kvorum_node.services.errors import Context, abort
 from kvorum_node.services.forwarder import Forwarder
 from kvorum_node.services.running_calls import RunningCalls
+from kvorum_node.services.sampling import AddBytes, Sample
 from kvorum_node.unknown_fields import is_all_known
 from kvorumpb.v1 import kv_pb2
 from kvorumpb.v1.kv_pb2 import Call, Reply
@@ -131,7 +132,14 @@ class _Request:
 
 
 class UnaryCalls:
-    def __init__(self, node: Node, forwarder: Forwarder, running: RunningCalls) -> None:
+    def __init__(
+        self,
+        node: Node,
+        forwarder: Forwarder,
+        running: RunningCalls,
+        samples: Sequence[Sample] = (),
+    ) -> None:
+        self._samples = samples
         self._node = node
         self._forwarder = forwarder
         self._running = running
@@ -158,6 +166,7 @@ class UnaryCalls:
     async def _execute(self, request: _Request) -> bytes | Status:
         """Return the response or the error, before the ports close. Raises KvorumError."""
         self._running.is_called_by_peers |= not request.may_forward
+        sampled = self._sample(request) if self._samples and request.may_forward else ()
         task = asyncio.current_task()
         assert task is not None  # noqa: S101 - every handler runs in a task
         self._running.tasks.add(task)
@@ -177,7 +186,13 @@ class UnaryCalls:
             self._reserve_for_response(
                 len(outcome), request.context, may_be_refused=not request.writes
             )
+        for add_bytes in sampled:
+            add_bytes(len(outcome) if isinstance(outcome, bytes) else outcome.ByteSize())
         return outcome
+
+    def _sample(self, request: _Request) -> list[AddBytes]:
+        asked = [request.call], request.reference, current_caller()
+        return [one for sample in self._samples for one in sample.count(*asked).values()]
 
     async def _call_namespace(self, request: _Request) -> bytes | Status:
         groups = await self._node.gate.resolve(request.reference, current_caller(), [request.call])

@@ -18,8 +18,9 @@ from kvorum import NoNodeReachable
 from kvorum import admin as admin_module
 from kvorum.admin import Status, Survey
 from kvorum.cli.nodes import top as top_module
-from kvorum.errors import KvorumError
+from kvorum.errors import KvorumError, PermissionDenied
 from kvorum.local_cluster.processes import free_ports
+from kvorum.monitoring.busiest import Busiest
 from kvorum.monitoring.placement import ClusterState
 from kvorum.monitoring.readings import HistogramPair, Reading, read
 from kvorumpb.v1 import cluster_pb2
@@ -182,7 +183,7 @@ def test_nodes_are_in_the_order_of_their_numbers_and_keep_their_names() -> None:
 def drawn(reading: Reading, width: int) -> list[str]:
     out = StringIO()
     Console(file=out, width=width, highlight=False).print(
-        top_module._frame(reading, ClusterState(Survey({})), width)
+        top_module._frame(reading, ClusterState(Survey({})), Busiest(), width)
     )
     return out.getvalue().splitlines()
 
@@ -256,7 +257,8 @@ class FakeAdmin:
 
     def __init__(self) -> None:
         self.surveys: list[Survey] = []
-        self.asked = 0
+        self.asked = self.sampled = 0
+        self.samples: dict[str, list[cluster_pb2.Traffic] | KvorumError] = {}
         self.before_answer: Callable[[int], None] = lambda _: None
 
     def __call__(self, addresses: tuple[str, ...]) -> Self:
@@ -273,6 +275,13 @@ class FakeAdmin:
         self.asked += 1
         self.before_answer(self.asked)
         return self.surveys[min(self.asked, len(self.surveys)) - 1]
+
+    async def sample_calls(self, address: str, seconds: float) -> cluster_pb2.SampleCallsResponse:
+        assert seconds > 0
+        self.sampled += 1
+        if isinstance(sample := self.samples.get(address), KvorumError):
+            raise sample
+        return cluster_pb2.SampleCallsResponse(seconds=2, keys=sample)
 
 
 @pytest.fixture
@@ -296,6 +305,37 @@ def test_once_is_one_pair_of_readings(admin: FakeAdmin) -> None:
     assert "2 of 3 nodes answer" in ran.out
     assert ["n1", "100", "0", "0", "0"] in [line.split()[:5] for line in ran.out.splitlines()]
     assert "\x1b" not in ran.out
+
+
+def traffic(name: bytes, calls: int = 2, size_bytes: int = 2) -> cluster_pb2.Traffic:
+    return cluster_pb2.Traffic(
+        name=name, calls=calls, size_bytes=size_bytes, main_client="web", main_client_calls=calls
+    )
+
+
+def test_the_samples_are_added_and_ranked_by_calls_and_by_bytes(admin: FakeAdmin) -> None:
+    admin.samples["h1:7100"] = [traffic(b"other", 70), traffic(b"often", 60)]
+    admin.samples["h2:7100"] = [traffic(b"often", 20), traffic(b"large", 2, 2048)]
+    rows = top("--once", "--busiest", "2").out.partition("main client")[2]
+    assert " ".join(rows.split()) == "often 40 2 B web 75% large 1.0 1 KiB web 100%"
+
+
+def test_keys_show_no_tokens_and_do_not_control_the_terminal(admin: FakeAdmin) -> None:
+    names = b"login:k3j5h2g7f9d8s1a0q4w6e8r2:data", b"product_recommendations_17", b"\x1b[/]\n\xff"
+    admin.samples = {"h1:7100": list(map(traffic, names)), "h2:7100": KvorumError("too old")}
+    out = top("--once").out
+    assert {"login:k3j5h2...:data", names[1].decode(), r"\x1b[/]\n\xff"} <= set(out.split())
+    assert "the clients of n2 are missing: too old" in out
+    assert names[0].decode() not in top("--once", "--json").out
+    assert names[0].decode() in top("--once", "--full-keys").out
+
+
+def test_no_samples_are_asked_for_without_rows_or_after_a_denial(admin: FakeAdmin) -> None:
+    top("--once", "--busiest", "0")
+    admin.samples["h1:7100"] = PermissionDenied("no")
+    admin.before_answer = lambda asked: os.kill(os.getpid(), signal.SIGINT) if asked == 5 else None
+    assert "only administrators see" in top().out
+    assert admin.sampled == 2
 
 
 def test_once_is_status_1_if_no_node_answers(admin: FakeAdmin) -> None:

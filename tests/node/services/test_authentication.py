@@ -50,6 +50,7 @@ TABLE: dict[str, dict[str, str]] = {
     "kvorumpb.v1.Cluster/PromoteMember": ADMINISTRATORS,
     "kvorumpb.v1.Cluster/RemoveMember": ADMINISTRATORS,
     "kvorumpb.v1.Cluster/RestoreNamespace": ADMINISTRATORS,
+    "kvorumpb.v1.Cluster/SampleCalls": ADMINISTRATORS,
     "kvorumpb.v1.Cluster/SaveSnapshot": ADMINISTRATORS,
     "kvorumpb.v1.Cluster/TransferLeadership": ADMINISTRATORS,
     "kvorumpb.v1.Cluster/Verify": ADMINISTRATORS,

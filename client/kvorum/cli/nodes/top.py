@@ -11,6 +11,7 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import contextmanager
+from dataclasses import asdict
 from datetime import datetime
 from typing import Annotated, Any, Final
 
@@ -28,12 +29,16 @@ from kvorum.cli.common.namespace_option import NamespaceOption
 from kvorum.cli.common.options import FAILED, ClusterOption, JsonOption
 from kvorum.cli.common.store import choose_namespace, choose_target, cluster_addresses
 from kvorum.monitoring import node_status, placement
+from kvorum.monitoring.busiest import TABLES, Busiest, Row, find_busiest
 from kvorum.monitoring.placement import ClusterState
 from kvorum.monitoring.readings import LATENCIES, RATES, Node, Reading, problems, read
 from kvorum.units import format_size
 
 STATUS_TIMEOUT_SECONDS: Final = 1.0
 """The timeout for each node. Nodes that do not answer can delay a reading by twice this time."""
+
+MAX_SAMPLE_SECONDS: Final = 10.0
+"""The nodes sample their calls only in this last part of a longer interval."""
 
 WIDE: Final = 100
 """The minimum terminal width for the table with all quantiles."""
@@ -49,6 +54,8 @@ NARROW_LATENCIES: Final = (
 WIDE_LATENCIES: Final = tuple((kind, share) for kind in LATENCIES for share in (0.5, 0.99))
 HEADINGS: Final = {"read": "read", "write": "write", "sync": "fsync", "apply": "apply"}
 
+_Update = tuple[Reading, ClusterState, Busiest]
+
 
 def top(
     *,
@@ -63,38 +70,52 @@ def top(
     once: Annotated[
         bool, typer.Option("--once", help="Print the activity of one interval, and exit.")
     ] = False,
+    busiest: Annotated[
+        int,
+        typer.Option(
+            min=0,
+            max=100,
+            metavar="N",
+            help="How many keys, prefixes and clients to show. With 0, the nodes sample nothing.",
+        ),
+    ] = 5,
+    full_keys: Annotated[
+        bool,
+        typer.Option("--full-keys", help="Do not shorten the parts of keys that look like tokens."),
+    ] = False,
     as_json: JsonOption = False,
     target: ClusterOption = None,
     namespace: NamespaceOption = None,
 ) -> None:
     """Show the roles, rates, latencies and disk usage of all nodes continuously.
 
-    Rates and latencies include all namespaces. Roles and log positions are those of `default`, or
-    of the group that --namespace names.
+    Administrators also see the busiest keys, prefixes and clients, by calls and by bytes.
+
+    Rates, latencies and keys include all namespaces. Roles and log positions are those of
+    `default`, or of the group that --namespace names.
 
     Press q or Ctrl-C to exit. With --once, the exit status is 1 if no node answers.
     """
     addresses = cluster_addresses(choose_target(target))
     name = choose_namespace(choose_target(target), namespace)
+    updates = _readings(addresses, name, interval, once=once, rows=busiest, full_keys=full_keys)
     try:
-        reading = asyncio.run(_run(addresses, name, interval, once=once, as_json=as_json))
+        reading = asyncio.run(_run(updates, once=once, as_json=as_json))
     except KeyboardInterrupt:
         return  # Ctrl-C before the event loop has started
     if once and (reading is None or not reading.answers):
         raise typer.Exit(FAILED)
 
 
-async def _run(
-    addresses: tuple[str, ...], namespace: str, interval: float, *, once: bool, as_json: bool
-) -> Reading | None:
+async def _run(updates: AsyncIterator[_Update], *, once: bool, as_json: bool) -> Reading | None:
     """Show readings until the user ends the command. Returns the last reading."""
     last: Reading | None = None
 
     async def show_all() -> None:
         nonlocal last
         with _display(once=once, as_json=as_json) as show:
-            async for last, look in _readings(addresses, namespace, interval, once=once):
-                show(last, look)
+            async for last, look, busiest in updates:
+                show((last, look, busiest))
 
     with _end_requested() as ended:
         showing, ending = asyncio.ensure_future(show_all()), asyncio.ensure_future(ended.wait())
@@ -108,23 +129,38 @@ async def _run(
 
 
 async def _readings(
-    addresses: tuple[str, ...], namespace: str, interval: float, *, once: bool
-) -> AsyncIterator[tuple[Reading, ClusterState]]:
+    addresses: tuple[str, ...],
+    namespace: str,
+    interval: float,
+    *,
+    once: bool,
+    rows: int,
+    full_keys: bool,
+) -> AsyncIterator[_Update]:
     """Yield readings in a loop. With `once`, yield only the second one, because rates need two."""
     from kvorum.admin import ClusterAdmin  # noqa: PLC0415 - imports grpc
 
     loop = asyncio.get_running_loop()
     before: Reading | None = None
+    busiest = Busiest()
     async with ClusterAdmin(addresses) as admin:
         while True:
             began = loop.time()
             look = await placement.look(admin, namespace, timeout=STATUS_TIMEOUT_SECONDS)
             reading = read(look.survey, before)
             if before is not None or not once:
-                yield reading, look
+                yield reading, look, busiest
             if before is not None and once:
                 return
             before = reading
+            if rows and not busiest.is_denied:  # Each denial is a line in the audit log.
+                # Nodes that do not answer can use up the interval.
+                rest = max(interval / 2, began + interval - loop.time())
+                sampled = min(rest, MAX_SAMPLE_SECONDS)
+                await asyncio.sleep(rest - sampled)
+                busiest = await find_busiest(
+                    admin, look.survey, sampled, rows=rows, full_keys=full_keys
+                )
             await asyncio.sleep(max(0.0, began + interval - loop.time()))
 
 
@@ -140,29 +176,34 @@ def _end_requested() -> Iterator[asyncio.Event]:
 
 
 @contextmanager
-def _display(*, once: bool, as_json: bool) -> Iterator[Callable[[Reading, ClusterState], None]]:
+def _display(*, once: bool, as_json: bool) -> Iterator[Callable[[_Update], None]]:
     """Return the function that shows a reading."""
     out = console.out()
     if as_json:
-        yield lambda reading, look: print(json.dumps(_describe(reading, look)), flush=True)
+        yield lambda update: print(json.dumps(_describe(*update)), flush=True)
     elif once or not out.is_terminal:
 
-        def print_frame(reading: Reading, look: ClusterState) -> None:
-            out.print(_frame(reading, look, out.width))
+        def print_frame(update: _Update) -> None:
+            out.print(_frame(*update, out.width))
             sys.stdout.flush()
 
         yield print_frame
     else:
         with Live(console=out, screen=True, auto_refresh=False) as live:
-            yield lambda reading, look: live.update(_frame(reading, look, out.width), refresh=True)
+            yield lambda update: live.update(_frame(*update, out.width), refresh=True)
 
 
-def _describe(reading: Reading, look: ClusterState) -> dict[str, Any]:
+def _describe(reading: Reading, look: ClusterState, busiest: Busiest) -> dict[str, Any]:
     return {
         "at": _now().isoformat(timespec="milliseconds"),
         "leader": reading.leader,
         "term": reading.term,
         "nodes": [node.describe() for node in reading.nodes],
+        "busiest": {
+            **{table: list(map(asdict, busiest.tables.get(table, ()))) for table in TABLES},
+            "problems": busiest.problems,
+            "denied": busiest.is_denied,
+        },
         **namespace_view.describe_summary(look),
     }
 
@@ -171,7 +212,7 @@ def _now() -> datetime:
     return datetime.now().astimezone()
 
 
-def _frame(reading: Reading, look: ClusterState, width: int) -> RenderableType:
+def _frame(reading: Reading, look: ClusterState, busiest: Busiest, width: int) -> RenderableType:
     nodes = reading.nodes
     leader = f"leader {reading.leader}" if reading.leader else "no leader"
     title = Text.assemble(
@@ -199,6 +240,7 @@ def _frame(reading: Reading, look: ClusterState, width: int) -> RenderableType:
     parts += [Text(problem, style="red") for problem in problems(nodes)]
     warnings = node_status.security_warnings(reading.answers)
     parts += [Text(f"security: {warning}", style="yellow") for warning in warnings]
+    parts += _busiest(busiest, has_namespaces=look.overview is not None)
     for part in parts:
         if isinstance(part, Text):
             part.no_wrap, part.overflow = True, "ellipsis"
@@ -246,6 +288,28 @@ def _activity(nodes: tuple[Node, ...], latencies: tuple[tuple[str, float], ...])
                 *(_rate(node.rate(counter)) for counter in RATES),
                 *(_milliseconds(node.latency_ms(kind, share)) for kind, share in latencies),
             )
+    return table
+
+
+def _busiest(busiest: Busiest, *, has_namespaces: bool) -> Iterator[RenderableType]:
+    if busiest.is_denied:
+        yield Text("only administrators see the busiest keys and clients", style="dim")
+    for node, problem in sorted(busiest.problems.items()):
+        yield console.line(f"the clients of {node} are missing: {problem}", "yellow")
+    for name, rows in busiest.tables.items():
+        if rows:
+            yield _traffic(name, rows, has_namespaces=has_namespaces)
+            yield ""
+
+
+def _traffic(name: str, rows: list[Row], *, has_namespaces: bool) -> Table:
+    title, numbers = f"busiest {name}", ("calls/s", "bytes/s")
+    more = [] if name == "clients" else ["main client", *["namespace"] * has_namespaces]
+    table = console.new_table(title, *numbers, *more, numbers=numbers, cut=[title])
+    for row in rows:
+        rates = _rate(row.calls_per_second), format_size(round(row.bytes_per_second))
+        details = f"{row.main_client} {row.main_client_share:.0%}", row.namespace or ""
+        table.add_row(*map(console.line, (row.name, *rates, *details[: len(more)])))
     return table
 
 

@@ -4,7 +4,7 @@ isort:skip_file
 Operating a cluster: status, members, verification and backups. kv.proto explains the terms
 and the errors.
 
-The Get methods and SaveSnapshot are answered by the node that is asked, about its own state,
+The node that is asked answers the Get methods, SampleCalls and SaveSnapshot about its own state,
 even if it is not the leader or the cluster has none. The other methods need the leader: other
 nodes answer NOT_LEADER, with the address of the leader if they know it.
 
@@ -891,6 +891,100 @@ class CompactResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___CompactResponse: _TypeAlias = CompactResponse  # noqa: Y015
+
+@_typing.final
+class SampleCallsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    DURATION_MS_FIELD_NUMBER: _builtins.int
+    duration_ms: _builtins.int
+    """From 1 to 60,000."""
+    def __init__(
+        self,
+        *,
+        duration_ms: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["duration_ms", b"duration_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SampleCallsRequest: _TypeAlias = SampleCallsRequest  # noqa: Y015
+
+@_typing.final
+class SampleCallsResponse(_message.Message):
+    """Each list has the 100 entries with the most calls, and the 100 entries with the most bytes. The
+    numbers are estimates if the calls have used keys more than 1,000 times.
+    """
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SECONDS_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    PREFIXES_FIELD_NUMBER: _builtins.int
+    CLIENTS_FIELD_NUMBER: _builtins.int
+    seconds: _builtins.float
+    """How long the node has observed the calls."""
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedCompositeFieldContainer[Global___Traffic]: ...
+    @_builtins.property
+    def prefixes(self) -> _containers.RepeatedCompositeFieldContainer[Global___Traffic]: ...
+    @_builtins.property
+    def clients(self) -> _containers.RepeatedCompositeFieldContainer[Global___Traffic]: ...
+    def __init__(
+        self,
+        *,
+        seconds: _builtins.float = ...,
+        keys: _abc.Iterable[Global___Traffic] | None = ...,
+        prefixes: _abc.Iterable[Global___Traffic] | None = ...,
+        clients: _abc.Iterable[Global___Traffic] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "keys", b"keys", "prefixes", b"prefixes", "seconds", b"seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SampleCallsResponse: _TypeAlias = SampleCallsResponse  # noqa: Y015
+
+@_typing.final
+class Traffic(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    CALLS_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    MAIN_CLIENT_FIELD_NUMBER: _builtins.int
+    MAIN_CLIENT_CALLS_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """Empty for a client."""
+    name: _builtins.bytes
+    """The first 256 bytes of a key, "PREFIX*", "index NAME", or the address and user of a client."""
+    calls: _builtins.int
+    size_bytes: _builtins.int
+    """The size of the requests and the responses. The keys of a transaction share it equally."""
+    main_client: _builtins.str
+    """The client that has made most of these calls, and their number."""
+    main_client_calls: _builtins.int
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        name: _builtins.bytes = ...,
+        calls: _builtins.int = ...,
+        size_bytes: _builtins.int = ...,
+        main_client: _builtins.str = ...,
+        main_client_calls: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "main_client", b"main_client", "main_client_calls", b"main_client_calls", "name", b"name", "namespace", b"namespace", "size_bytes", b"size_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Traffic: _TypeAlias = Traffic  # noqa: Y015
 
 @_typing.final
 class GetContentHashRequest(_message.Message):
