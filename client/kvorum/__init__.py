@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 from kvorum import errors, keys, limits
 from kvorum.errors import (
     AccessChangeRefused,
+    BatchIncomplete,
     BatchInterrupted,
     CertificateInvalid,
     ClientForgotten,
@@ -97,6 +98,7 @@ __all__ = [
     "Atomic",
     "AtomicResult",
     "Attempts",
+    "BatchIncomplete",
     "BatchInterrupted",
     "CertificateInvalid",
     "Change",

@@ -23,6 +23,7 @@
     │   │                       bytes
     │   └── ResultTooLarge      a transaction returns too much data
     ├── Conflict                a check of a transaction failed; nothing was written
+    ├── BatchIncomplete         some items of a batch were not written
     ├── BatchInterrupted        a bulk operation has ended early; `done` says where to continue
     ├── DecodeError             a value does not have the requested type
     ├── IndexIncomplete         an index of a collection does not contain all records yet
@@ -306,6 +307,15 @@ class Conflict(KvorumError):
         self.check = check
         self.key = key
         self.range = range
+
+
+class BatchIncomplete(KvorumError):
+    """Some items of a batch have failed, and the others are written.
+
+    `__cause__` is the error of the first failed item. Metadata: `failed`, their number.
+    """
+
+    _maybe_applied = True
 
 
 class BatchInterrupted(KvorumError):

@@ -13,6 +13,7 @@ import pytest
 
 from kvorum import (
     KV,
+    BatchIncomplete,
     BatchInterrupted,
     Closed,
     Codec,
@@ -463,3 +464,14 @@ async def test_nothing_is_sent_after_a_cancellation(memory: KV) -> None:
         await batch
     assert errors == []
     assert await memory.get("second") is None
+
+
+async def test_failed_items_are_logged_once_and_can_be_raised(
+    memory: KV, caplog: pytest.LogCaptureFixture
+) -> None:
+    assert (await batch_put(memory, {"a": 1})).raise_for_failures().changed == 1
+    result = await batch_put(memory, {"a": 1, "b": object(), "c": object()})
+    with pytest.raises(BatchIncomplete, match=r"2 of 3 items.*position 1.*object") as raised:
+        result.raise_for_failures()
+    assert raised.value.__cause__ is result.failures[0].error
+    assert caplog.messages == [str(raised.value)]

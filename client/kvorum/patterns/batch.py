@@ -20,10 +20,11 @@ Rules of this file:
 """
 
 import asyncio
+import logging
 from collections import defaultdict
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final, Generic, Literal, TypeVar, cast, overload
+from typing import Any, Final, Generic, Literal, Self, TypeVar, cast, overload
 
 from kvorum import limits
 from kvorum.atomic import Atomic
@@ -31,6 +32,7 @@ from kvorum.codecs import Key, Typed, ValueType, codec_of, decode_key, encode_ke
 from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry
 from kvorum.errors import (
+    BatchIncomplete,
     BatchInterrupted,
     InvalidArgument,
     KvorumError,
@@ -51,6 +53,8 @@ from kvorum.toolkit import (
 
 T = TypeVar("T")
 R = TypeVar("R")
+
+log = logging.getLogger(__name__)
 
 CHUNK_ITEMS: Final = 512
 """The maximum number of items in a chunk. It is small enough that the store remembers the result of
@@ -150,6 +154,13 @@ class BatchResult:
     """The revision of the newest write. 0 if nothing was written. -1 for a batch without `atomic`
     in a partitioned namespace, where each partition has its own revisions."""
 
+    def raise_for_failures(self) -> Self:
+        """Raise `BatchIncomplete` if an item has failed. Otherwise, return this result."""
+        if self.failed:
+            first = self.failures[0].error
+            raise BatchIncomplete(_describe_failures(self), failed=self.failed) from first
+        return self
+
 
 OnProgress = Callable[[BatchProgress], Awaitable[object]]
 
@@ -236,7 +247,8 @@ async def batch_put(
     Without `atomic`, the number of items is not limited. They are written in chunks of up to 512,
     of which `in_flight` are sent concurrently. An item that cannot be written, for example because
     of its type or of a unique index, is added to the `failures`. Its chunk is halved until the
-    item is alone, so the other items are written.
+    item is alone, so the other items are written. The batch then logs one warning. Call
+    `raise_for_failures` on the result to get an error.
 
     `on_progress` is awaited with a `BatchProgress` for each chunk, in the order of the items.
 
@@ -396,6 +408,9 @@ class _Batch:
                 raise cause from None
             done = self._result.done
             raise BatchInterrupted(f"{cause} (continue with skip={done})", done=done) from cause
+        finally:
+            if self._result.failed:  # A program that ignores the result would never notice this.
+                log.warning("%s", _describe_failures(self._result))
         if failure is not None:
             raise failure
         return self._result
@@ -551,6 +566,14 @@ async def _in_each_partition(
         if isinstance(result, BaseException):
             raise result
     return cast("list[R]", results)
+
+
+def _describe_failures(result: BatchResult) -> str:
+    first = result.failures[0]
+    return (
+        f"{result.failed:,} of {result.done:,} items of a batch have failed, the first one at "
+        f"position {first.position}: {first.error}"
+    )
 
 
 def _key_of_item(item: _Item) -> str:

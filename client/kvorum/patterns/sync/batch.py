@@ -102,7 +102,8 @@ def batch_put(
     Without `atomic`, the number of items is not limited. They are written in chunks of up to 512,
     of which `in_flight` are sent concurrently. An item that cannot be written, for example because
     of its type or of a unique index, is added to the `failures`. Its chunk is halved until the
-    item is alone, so the other items are written.
+    item is alone, so the other items are written. The batch then logs one warning. Call
+    `raise_for_failures` on the result to get an error.
 
     `on_progress` is called with a `BatchProgress` for each chunk, in the order of the items.
 
