@@ -271,6 +271,8 @@ def test_integrations_use_the_public_api_where_it_exists() -> None:
     exceptions = {
         # Telemetry records every call of a store.
         "opentelemetry.py": ("kvorum._transport.namespace", "kvorumpb"),
+        # The option `circuit_breaker` of a store has the same implementation.
+        "circuit_breaker.py": ("kvorum._transport.circuit_breaker",),
         # Two spellings of a target share one store.
         "shared_store.py": ("kvorum._calls.target",),
         # A wrong target is refused when the storage is created.

@@ -8,7 +8,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvorum import limits
-from kvorum._calls.arguments import Consistency, check_history, check_timeout
+from kvorum._calls.arguments import Consistency, check_bool, check_history, check_timeout
 from kvorum._calls.namespaces import Namespaces
 from kvorum._calls.target import Cluster, Directory, Memory, Target, parse_target, split_namespace
 from kvorum._platform.fork_handlers import import_grpc
@@ -16,6 +16,7 @@ from kvorum._shared.namespaces import DEFAULT
 from kvorum._shared.switches import BLOCKING_SESSIONS_VARIABLE, HELPER_VARIABLE, read_switch
 from kvorum._transport.backend import RootBackend
 from kvorum._transport.connection import Connection, Opener
+from kvorum._transport.guarded import GuardedBackend
 from kvorum._transport.namespace import NamespaceBackend
 from kvorum.codecs import ValueType
 from kvorum.durations import Duration
@@ -45,12 +46,21 @@ class Opening(KV):
         history: Duration = limits.DEFAULT_HISTORY_SECONDS,
         exclusive: bool = False,
         helper: bool = False,
+        circuit_breaker: bool = False,
         consistency: Consistency = "linearizable",
         namespace: str | None = None,
     ) -> None:
         target, name = split_namespace(target, namespace)
         opener = _opener(
-            target, name, timeout, tls, token, history=history, exclusive=exclusive, helper=helper
+            target,
+            name,
+            timeout,
+            tls,
+            token,
+            history=history,
+            exclusive=exclusive,
+            helper=helper,
+            circuit_breaker=circuit_breaker,
         )
         reopen = partial(
             Opening,
@@ -61,6 +71,7 @@ class Opening(KV):
             token,
             history=history,
             helper=helper,
+            circuit_breaker=circuit_breaker,
             consistency=consistency,
         )
         is_in_memory = isinstance(target, Memory)
@@ -103,10 +114,12 @@ def _opener(
     history: Duration,
     exclusive: bool,
     helper: bool,
+    circuit_breaker: bool,
 ) -> Opener:
     """Return the function that opens the backend. A forked process calls it again."""
     place = _absolute(target)
     history_seconds = check_history(history)
+    check_bool("circuit_breaker", circuit_breaker)
     if exclusive and helper:
         raise InvalidArgument("an exclusive store has no helper process: give only one of them")
     wants_helper = isinstance(place, Directory) and read_switch(HELPER_VARIABLE, default=helper)
@@ -118,7 +131,8 @@ def _opener(
             from kvorum._transport.cluster.backend import ClusterBackend  # noqa: PLC0415 - slow
             from kvorum.security.connection import Security  # noqa: PLC0415 - slow
 
-            return ClusterBackend(place.addresses, Security.of(tls, token))
+            cluster = ClusterBackend(place.addresses, Security.of(tls, token))
+            return GuardedBackend(cluster, timeout) if circuit_breaker else cluster
         from kvorum._transport.embedded.opening import open_embedded  # noqa: PLC0415 - slow
 
         return await open_embedded(
@@ -155,6 +169,7 @@ def open(
     history: Duration = limits.DEFAULT_HISTORY_SECONDS,
     exclusive: bool = False,
     helper: bool = False,
+    circuit_breaker: bool = False,
 ) -> Opening:
     """Open a store: "memory:", a directory, or "kvorum://host:port,host:port,...".
 
@@ -197,6 +212,10 @@ def open(
             other processes do not depend on this one. Use it in servers and workers. Writes and
             first reads then need a round trip. The environment variable `KVORUM_HELPER`, 1 or 0,
             replaces this argument.
+        circuit_breaker: only for clusters: after a call has waited for the whole `timeout` in an
+            outage, further calls raise its error at once, until a read in the background is
+            answered. Use it in web servers. Calls with a longer timeout, watches and the renewals
+            of leases still wait.
 
     If `tls` and `token` are None, environment variables such as `KVORUM_TLS_CA` and
     `KVORUM_TOKEN_FILE` apply.
@@ -216,6 +235,7 @@ def open(
         history=history,
         exclusive=exclusive,
         helper=helper,
+        circuit_breaker=circuit_breaker,
         consistency=consistency,
         namespace=namespace,
     )
@@ -233,6 +253,7 @@ def open_sync(
     history: Duration = limits.DEFAULT_HISTORY_SECONDS,
     exclusive: bool = False,
     helper: bool = False,
+    circuit_breaker: bool = False,
 ) -> SyncKV:
     """Open a store for programs without an event loop. The arguments are those of `open`.
 
@@ -254,5 +275,6 @@ def open_sync(
             history=history,
             exclusive=exclusive,
             helper=helper,
+            circuit_breaker=circuit_breaker,
         )
     )

@@ -5,6 +5,7 @@
     connection.py      what the stores of one `open` share: the opened backend and its thread
     resolver.py        resolves the name of a namespace to its Raft groups
     partitioned.py     passes each call to the group of its partition
+    guarded.py         refuses the calls to a group during an outage, with circuit_breaker.py
     cluster/           a group of a cluster
     embedded/          a group of an embedded store that this process owns
     shared_directory/  a group of an embedded store that another process owns

@@ -108,9 +108,7 @@ class PendingCall(OutgoingCall):
         """The part of the call with the client ID and the number of the write."""
         self.lost = False
         """True if an attempt was sent and its outcome is unknown."""
-        self.any_node = is_stale(call, request) or (
-            request == "get_namespaces" and not call.get_namespaces.linearizable
-        )
+        self.any_node = is_for_any_node(call, request)
         """True if any node may answer, and not only the leader."""
         self.too_stale: TooStale | None = None
         """The error of the node that was too far behind, if the leader has to answer instead."""
@@ -250,6 +248,11 @@ def is_write(call: Call, request: str) -> bool:
 
 def is_stale(call: Call, request: str) -> bool:
     return request in ("get", "list") and getattr(call, request).consistency == STALE
+
+
+def is_for_any_node(call: Call, request: str) -> bool:
+    is_lookup = request == "get_namespaces" and not call.get_namespaces.linearizable
+    return is_lookup or is_stale(call, request)
 
 
 def is_weak(call: Call, request: str) -> bool:

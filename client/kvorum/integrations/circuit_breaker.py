@@ -1,12 +1,4 @@
-"""Lets calls wait for a failover, but not for the whole of a long outage.
-
-    calls wait for the store ──(a call times out)──> calls raise its error at once
-               ^                                                   │
-               └────────────(the store answers the probe)──────────┘
-
-The probe is a read in the background. No request waits for it, because a worker that serves one
-request at a time would then be blocked for most of the outage. The probe also ends when no call has
-needed the store for PROBE_SECONDS.
+"""Guards the calls of the integrations with circuit breakers (_transport/circuit_breaker.py).
 
 Calls share a circuit breaker if they have the same store and the same timeout. A call with a short
 timeout therefore cannot make other calls fail that would have outlasted a failover.
@@ -21,55 +13,49 @@ breaker. A namespace that answers is not affected by the outage of another one.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from concurrent.futures import Future
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
-from itertools import count
 from types import TracebackType
-from typing import Final, NamedTuple, Protocol
+from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
+from kvorum._transport.circuit_breaker import (
+    PROBE_SECONDS,
+    SUSPECT_SECONDS,
+    CircuitBreaker,
+    Probe,
+    Read,
+)
 from kvorum.codecs import Key
 from kvorum.errors import (
-    Closed,
-    DeadlineExceeded,
     KvorumError,
     NamespaceNotFound,
-    NoNodeReachable,
     PermissionDenied,
-    Unavailable,
 )
 from kvorum.kv import KV
 from kvorum.sync import SyncKV
 from kvorum.toolkit import (
-    ProcessStamp,
     connection_of,
     known_partition_count,
-    may_fork_unannounced,
     partition_of,
     tag_of_partition,
     unwrap,
 )
 
+__all__ = [
+    "FAILOVER_SECONDS",
+    "PROBE_SECONDS",
+    "SUSPECT_SECONDS",
+    "Read",
+    "guard",
+    "guard_sync",
+    "is_partly_away",
+]
+
 FAILOVER_SECONDS: Final = 5.0
 """The default timeout of the integrations. With the default settings of the nodes, it leaves time
 for a failover with a second election (docs/performance.md#failover)."""
-PROBE_SECONDS: Final = 60.0
-"""The timeout of each read of the probe."""
-SUSPECT_SECONDS: Final = 1.0
-"""The timeout of the read that checks a suspect namespace."""
-
-_Probe = Future[None] | asyncio.Task[None]
-
-_moments: Final = count(1)
-"""Orders the beginnings of calls and their answers."""
-
-
-class Read(Protocol):
-    """A call that changes nothing, and that the store answers only if it has a leader."""
-
-    def __call__(self, *, timeout: float) -> Awaitable[object]: ...
 
 
 def guard(
@@ -110,9 +96,9 @@ def guard_sync(
         kv = kv if partitions == 1 else kv.partition(tag_of_partition(number, partitions))
         return partial(kv.exists, key)
 
-    def start_probe(number: int) -> _Probe:
+    def start_probe(number: int) -> Probe:
         opened = _opened.setdefault(connection_of(store), {})
-        opened[breakers[number]] = _Opening(next(_moments), timeout)
+        opened[breakers[number]] = _Opening(CircuitBreaker.now(), timeout)
         return store.submit(lambda kv: breakers[number].probe(read(kv, number)))
 
     guarding = _Guard(needed, breakers, start_probe)
@@ -123,7 +109,7 @@ def guard_sync(
     return guarding
 
 
-def _is_suspect(store: SyncKV, timeout: float, breaker: "_CircuitBreaker") -> bool:
+def _is_suspect(store: SyncKV, timeout: float, breaker: CircuitBreaker) -> bool:
     """Whether a call with at least this timeout has found an outage since the last answer."""
     opened = _opened.get(connection_of(store))
     return opened is not None and any(
@@ -148,9 +134,9 @@ class _Guard:
 
     def __init__(
         self,
-        needed: Sequence["_CircuitBreaker"],
-        breakers: Sequence["_CircuitBreaker"],
-        start_probe: Callable[[int], _Probe],
+        needed: Sequence[CircuitBreaker],
+        breakers: Sequence[CircuitBreaker],
+        start_probe: Callable[[int], Probe],
     ) -> None:
         """`start_probe` gets a position in `breakers`, all of which a timeout can open."""
         self._needed, self._breakers, self._start_probe = needed, breakers, start_probe
@@ -158,7 +144,7 @@ class _Guard:
     def __enter__(self) -> None:
         for breaker in self._needed:
             breaker.admit()
-        self._began = next(_moments)
+        self._began = CircuitBreaker.now()
 
     def __exit__(
         self,
@@ -168,71 +154,11 @@ class _Guard:
     ) -> None:
         if error is None:
             for breaker in self._needed:
-                breaker.answered_at = next(_moments)
-        elif isinstance(error, Unavailable | DeadlineExceeded):
+                breaker.on_answer()
+        elif isinstance(error, KvorumError):
             for number, breaker in enumerate(self._breakers):
-                # If other calls were answered in the meantime, only this call was slow.
-                if breaker.answered_at < self._began:
+                if breaker.is_outage(error, self._began):
                     breaker.open(error, partial(self._start_probe, number))
-
-
-class _CircuitBreaker:
-    """Refuses calls during an outage, while a probe waits for the store to answer.
-
-    All threads may use it. At worst, a race starts a second probe or lets another call wait.
-    """
-
-    def __init__(self) -> None:
-        self._probe: _Probe | None = None
-        """The probe that waits for the store. Calls are refused while it runs."""
-        self._has_probe_ended = False
-        """Set by the probe itself when it ends. Under gevent, a future completes only when its
-        caller waits for it, and refused calls never wait."""
-        self._stamp = ProcessStamp()
-        """The process in which the probe runs. A forked child would never see the probe end."""
-        self._cause = ""
-        """The message of the error. The error itself could keep connections from being freed."""
-        self._unreachable: tuple[str, ...] = ()
-        self._is_needed = False
-        """A call has failed since the last read of the probe began."""
-        self.answered_at = 0
-
-    @property
-    def is_open(self) -> bool:
-        probe = None if self._has_probe_ended else self._probe
-        return probe is not None and not self._stamp.is_inherited() and not probe.done()
-
-    def admit(self) -> None:
-        if self.is_open:
-            self._is_needed = True
-            raise self._refusal()
-
-    def open(self, error: KvorumError, start_probe: Callable[[], _Probe]) -> None:
-        # A probe would keep gRPC running while uWSGI forks, which breaks all workers.
-        if not self.is_open and not may_fork_unannounced():
-            self._cause, self._is_needed = str(error), True
-            self._unreachable = error.nodes if isinstance(error, NoNodeReachable) else ()
-            self._probe, self._has_probe_ended = None, False
-            with suppress(Closed):
-                self._probe, self._stamp = start_probe(), ProcessStamp()
-
-    async def probe(self, read: Read) -> None:
-        # Any other error also ends the probe, so that the next call can raise that error itself.
-        with suppress(KvorumError):
-            while self._is_needed:
-                self._is_needed = False
-                with suppress(Unavailable, DeadlineExceeded):
-                    await read(timeout=PROBE_SECONDS)
-                    self.answered_at = next(_moments)
-                    break
-        self._has_probe_ended = True
-
-    def _refusal(self) -> KvorumError:
-        """An error of the class that the call would raise if it waited."""
-        message = f"the store has not answered since an earlier call: {self._cause}"
-        if self._unreachable:
-            return NoNodeReachable(message, nodes=self._unreachable)
-        return DeadlineExceeded(message, maybe_applied=False)
 
 
 class _Opening(NamedTuple):
@@ -242,18 +168,18 @@ class _Opening(NamedTuple):
     timeout: float
 
 
-_opened: WeakKeyDictionary[object, dict[_CircuitBreaker, _Opening]] = WeakKeyDictionary()
+_opened: WeakKeyDictionary[object, dict[CircuitBreaker, _Opening]] = WeakKeyDictionary()
 """The last opening of each circuit breaker, by connection."""
 
-_breakers: WeakKeyDictionary[object, dict[tuple[float | None, int], list[_CircuitBreaker]]] = (
+_breakers: WeakKeyDictionary[object, dict[tuple[float | None, int], list[CircuitBreaker]]] = (
     WeakKeyDictionary()
 )
 """The circuit breakers of each store, by the timeout and the number of partitions."""
 
 
-def _breakers_of(store: object, timeout: float | None, partitions: int) -> list[_CircuitBreaker]:
+def _breakers_of(store: object, timeout: float | None, partitions: int) -> list[CircuitBreaker]:
     try:
         return _breakers[store][timeout, partitions]
     except KeyError:
-        new = [_CircuitBreaker() for _ in range(partitions)]
+        new = [CircuitBreaker() for _ in range(partitions)]
         return _breakers.setdefault(store, {}).setdefault((timeout, partitions), new)
