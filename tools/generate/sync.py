@@ -15,7 +15,7 @@ asynchronous counterpart, in the event loop or in the calling thread. Signatures
     __aenter__, __aexit__, __aiter__      __enter__, __exit__, __iter__
 
 A decorator for asynchronous functions is copied, without `async` and `await`. If a pattern defines
-`_continue_after_fork`, each of its methods for threads first calls `threads.follow_fork`. If a
+`_begin_loading`, each of its methods that is not a coroutine first calls `threads.load`. If a
 class defines `_M_at_once`, the method M first calls this in its own thread, unless it declines.
 """
 
@@ -84,6 +84,9 @@ each item, or taking an item has an effect."""
 
 AROUND: Final = {"Queue.run": "stop_or_signals(stop) as flag"}
 """These methods handle signals, which only the calling thread can do. `flag` replaces `stop`."""
+
+LOADING: Final = {"FeatureFlags.is_enabled": ", briefly=default is not None"}
+"""Further arguments of `threads.load`. A check without a default has no result without the copy."""
 
 PROSE: Final = {
     r"\ban `async ": "a `",
@@ -346,14 +349,15 @@ def pattern_class(owner: ast.ClassDef, converted: set[str], given: set[str]) -> 
         else declaration(method, pattern_method(owner, method, converted, given))
         for method in methods(owner)
     ]
-    works_in_background = "def _continue_after_fork" in ast.unparse(owner)
-    for method in body:
+    has_copy = "def _begin_loading" in ast.unparse(owner)
+    for original, method in zip(methods(owner), body, strict=True):
         assert isinstance(method, ast.FunctionDef)
         if method.name == "__exit__":
             method.decorator_list.append(ast.parse("toolkit.exit_method", mode="eval").body)
-        elif works_in_background and not method.name.startswith("_"):
-            following = ast.parse("threads.follow_fork(self._kv, self._inner)").body[0]
-            method.body.insert(len(docstring(method)), following)
+        elif has_copy and isinstance(original, ast.FunctionDef) and method.name[0] != "_":
+            options = LOADING.get(f"{owner.name}.{method.name}", "")
+            loading = ast.parse(f"threads.load(self._kv, self._inner{options})").body[0]
+            method.body.insert(len(docstring(method)), loading)
     return class_definition(owner.name, map(ast.unparse, owner.bases), docstring(owner) + body)
 
 

@@ -96,6 +96,13 @@ class LoopThread:
         )
         return future
 
+    def start(self, coroutine: Coroutine[Any, Any, None]) -> None:
+        """Like `submit`, without a future. The event loop itself may call this too."""
+        if self.is_current:
+            self.post(coroutine)
+        else:
+            self._send(_Request(coroutine, lambda _: None))
+
     def post(self, coroutine: Coroutine[Any, Any, None]) -> None:
         """Start a coroutine that cleans up. Does nothing if the event loop is gone.
 

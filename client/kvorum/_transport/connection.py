@@ -16,9 +16,12 @@ A backend does not survive a fork. In a forked process, the first call opens ano
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from concurrent.futures import Future
+from contextlib import closing, suppress
+from contextvars import Context
 from typing import Any, Final, Self, TypeVar
 
 from kvorum._platform import forks
+from kvorum._platform.os_threads import OSThread, new_event_loop
 from kvorum._platform.primitives import RLock
 from kvorum._platform.process_stamp import ProcessStamp
 from kvorum._shared.declined import DECLINED
@@ -26,7 +29,7 @@ from kvorum._threads.loop_thread import LoopThread
 from kvorum._transport.backend import Backend, RootBackend, Wait
 from kvorum._transport.pending import check_loop
 from kvorum._transport.resolver import Resolver
-from kvorum.errors import Closed
+from kvorum.errors import Closed, KvorumError
 from kvorumpb.v1.kv_pb2 import Call, Reply
 
 T = TypeVar("T")
@@ -64,6 +67,8 @@ class Connection:
         """The resolver, which holds the opened backend. None until the backend is open."""
         self._opening: Future[None] | None = None
         """Completes when the attempt to open the backend has ended."""
+        self._tasks: set[asyncio.Task[None]] = set()
+        """The work of `start`. An event loop has only weak references to its tasks."""
         self._lock = RLock()
         self._stamp = ProcessStamp()
 
@@ -126,6 +131,36 @@ class Connection:
         if self._wait is not None:
             return thread.call(work)
         return await asyncio.wrap_future(thread.submit(work))
+
+    def start(self, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+        """See `toolkit.start_in_background`."""
+
+        async def begin() -> None:
+            # In the context of the caller, all calls of the work would belong to its trace.
+            task = asyncio.create_task(work(), name="kvorum background", context=Context())
+            self._tasks.add(task)
+            task.add_done_callback(self._tasks.discard)
+
+        async def open_and_start() -> None:
+            with suppress(KvorumError):
+                await self.resolver()
+                self.start(work)
+                return
+            await work()  # Its first call raises the error again.
+
+        def run_loop() -> None:
+            with closing(new_event_loop()) as loop:
+                loop.run_until_complete(open_and_start())
+
+        if self._wait is None and self.resolver_here() is None:
+            # The caller may have no event loop, or one that ends before the backend is open.
+            OSThread(run_loop, "kvorum opening").start()
+        elif self._thread is not None:
+            self._thread.start(begin())
+        elif (loop := self._loop or asyncio.get_running_loop()).is_closed():
+            raise Closed("the event loop of the store has ended")
+        else:
+            LoopThread(loop).start(begin())
 
     async def close(self) -> None:
         self._notice_fork()

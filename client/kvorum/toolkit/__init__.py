@@ -62,6 +62,8 @@ from kvorum.toolkit.stores import (
     check_sync_store,
     connection_of,
     keep_open,
+    start_in_background,
+    store_identity,
     sync_store,
     unwrap,
 )
@@ -118,7 +120,9 @@ __all__ = [
     "prepared",
     "require_one_partition",
     "set_signal_handler",
+    "start_in_background",
     "steady_ns",
+    "store_identity",
     "sync_store",
     "tag_of_partition",
     "take_turn",

@@ -4,7 +4,7 @@ With a store for threads, an asynchronous pattern would perform the operation, a
 awaits the result. Therefore the kind is checked before the first call.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Hashable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from typing import Any
@@ -54,6 +54,22 @@ def check_open(kv: KV) -> None:
     """
     if kv._is_closing:  # noqa: SLF001 - as above
         raise Closed("the store is closed")
+
+
+def start_in_background(kv: KV, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
+    """Start the work in the event loop of the store, from any thread. Raises `Closed`.
+
+    The work must end when a call or a watch raises `Closed`, because `close` can wait for it.
+    """
+    if kv._is_closed():  # noqa: SLF001 - only patterns need this
+        raise Closed("the store is closed")
+    kv._backend.connection.start(work)  # noqa: SLF001 - as above
+
+
+def store_identity(kv: KV) -> Hashable:
+    """Return a value that is equal for the stores of one `open` that select the same data."""
+    backend = kv._backend  # noqa: SLF001 - only patterns need this
+    return backend.connection, backend.reference, backend.partition_key
 
 
 def async_store(kv: SyncKV) -> KV:

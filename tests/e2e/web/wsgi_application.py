@@ -4,7 +4,6 @@ It uses its stores while it is imported, so a server that forks afterwards has o
 The variable SITE_TIMEOUT replaces the default timeouts of its calls.
 """
 
-import functools
 import os
 import sys
 from typing import Any
@@ -33,17 +32,12 @@ def timeout_as(option: str) -> dict[str, Any]:
 
 
 kv = kvorum.open_sync(TARGET, **timeout_as("timeout"))
-
-
-@functools.cache
-def flags() -> FeatureFlags:
-    return FeatureFlags(kv).__enter__()
-
+flags = FeatureFlags(kv)
 
 # A watch cannot stay open during a fork that runs no hooks (docs/client.md).
 uwsgi = sys.modules.get("uwsgi")
 if uwsgi is None or {"py-call-uwsgi-fork-hooks", "lazy-apps"} & uwsgi.opt.keys():
-    flags()
+    flags.wait_for(0)
 
 
 def page(visits: int, greeting: str) -> dict[str, Any]:
@@ -52,7 +46,7 @@ def page(visits: int, greeting: str) -> dict[str, Any]:
         "worker": os.getpid(),
         "visits": visits,
         "greeting": greeting,
-        "sale": flags().is_enabled("sale"),
+        "sale": flags.is_enabled("sale"),
     }
 
 

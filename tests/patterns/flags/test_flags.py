@@ -16,6 +16,7 @@ from kvorum import (
     DeadlineExceeded,
     DecodeError,
     InvalidArgument,
+    Unavailable,
     UnknownFlag,
     limits,
 )
@@ -228,6 +229,21 @@ async def test_an_invalid_context_is_logged_once(kv: KV, caplog: pytest.LogCaptu
         assert "5.5" not in record.getMessage()
 
 
+async def test_a_misnamed_user_id_is_logged_once(
+    memory: KV, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with FeatureFlags(memory) as flags:
+        await flags.turn_on("all")
+        await flags.set("half", percentage=50, where={"id": [1]})
+        flags.is_enabled("all", {"userId": "ann"})
+        for fine in (None, {"country": "NL"}, {"id": 2}, {"user_id": 1, "userId": 1}):
+            flags.is_enabled("half", fine)
+        assert caplog.messages == []
+        assert not any(flags.is_enabled("half", {"userId": user}) for user in range(9))
+        [warning] = caplog.messages
+        assert "'userId'" in warning
+
+
 async def test_an_invalid_record_is_an_error_and_does_not_affect_other_flags(kv: KV) -> None:
     admin = FeatureFlags(kv)
     await admin.set("good", percentage=100)
@@ -328,12 +344,11 @@ async def test_invalid_flags_are_not_written(
 # Updates of the copy.
 
 
-async def test_flags_must_be_loaded_before_they_are_evaluated(kv: KV) -> None:
+async def test_a_check_without_a_default_needs_loaded_flags(kv: KV) -> None:
     flags = FeatureFlags(kv)
-    for ask in (lambda: flags.is_enabled("a", default=True), lambda: flags.explain("a")):
-        with pytest.raises(InvalidArgument, match="not loaded"):
-            ask()
     assert (flags.revision, flags.staleness, flags.is_stale) == (0, math.inf, True)
+    with pytest.raises(Unavailable, match="not loaded"):
+        flags.is_enabled("a")
     async with flags:
         with pytest.raises(InvalidArgument, match="already opened"):
             await flags.__aenter__()
@@ -377,7 +392,7 @@ async def test_closing_flags_immediately_closes_the_watch(
 
 
 async def test_after_closing_the_copy_becomes_stale(
-    kv: KV, monkeypatch: pytest.MonkeyPatch
+    kv: KV, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with FeatureFlags(kv) as flags:
         await flags.wait_for(await flags.set("checkout", percentage=100))
@@ -393,6 +408,7 @@ async def test_after_closing_the_copy_becomes_stale(
     )
     assert explained.staleness > 15
     assert flags.explain("nothing").reason is Reason.ERROR
+    assert caplog.text.count("their `with` block has ended") == 1
 
 
 async def test_flags_are_loaded_again_after_a_compaction(

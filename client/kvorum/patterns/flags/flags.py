@@ -1,6 +1,5 @@
 """`FeatureFlags`: changes flags in the store, and evaluates them with the local copy."""
 
-import logging
 import warnings
 from collections.abc import Callable, Hashable, Iterable, Mapping
 from contextlib import suppress
@@ -11,6 +10,7 @@ from typing import Any, Final, Self, TypeVar, cast
 from kvorum import limits
 from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds
 from kvorum.errors import (
+    Closed,
     Conflict,
     DecodeError,
     InvalidArgument,
@@ -19,7 +19,7 @@ from kvorum.errors import (
 )
 from kvorum.kv import KV
 from kvorum.patterns.flags import rules
-from kvorum.patterns.flags.local_copy import LocalCopy, log_invalid
+from kvorum.patterns.flags.local_copy import LocalCopy, log_invalid, shared_copy
 from kvorum.patterns.flags.records import FlagSet, Records
 from kvorum.patterns.flags.rules import Context, Decision, Flag, Reason, Scalar, UserId
 from kvorum.patterns.shared.arguments import check_function, check_type
@@ -27,10 +27,11 @@ from kvorum.toolkit import Deadline, check_count, check_one_partition, check_tim
 
 T = TypeVar("T")
 
-log = logging.getLogger("kvorum.patterns.flags")
-
 DEFAULT_STALE_SECONDS: Final = 15.0
 """Three times the interval in which the store confirms that nothing has changed."""
+
+BRIEF_WAIT_SECONDS: Final = 2.0
+"""How long blocking checks with a default wait for the flags, from the beginning of the loading."""
 
 Asking = Context | Mapping[str, Any] | None
 """The user for whom a flag is evaluated: a `Context`, or attributes with an optional `user_id`."""
@@ -58,7 +59,7 @@ class Explanation:
     """Seconds since the last message from the store."""
     stale: bool
     error: KvorumError | None = None
-    """Why the flag could not be evaluated: `UnknownFlag`, `DecodeError` or `InvalidArgument`."""
+    """Why the flag could not be evaluated: an error of `FeatureFlags.is_enabled`."""
 
     @property
     def reason(self) -> Reason:
@@ -69,10 +70,19 @@ class Explanation:
 class FeatureFlags:
     """Feature flags that are evaluated without a round trip.
 
-        async with FeatureFlags(kv) as flags:
-            await flags.turn_on("search")
-            await flags.set("checkout", percentage=10, users=["alice"])
-            if flags.is_enabled("checkout", {"user_id": "bob"}): ...
+        flags = FeatureFlags(kv)
+        await flags.set("checkout", percentage=10, users=["alice"])
+        if flags.is_enabled("checkout", {"user_id": "bob"}, default=False): ...
+
+    The first check or `wait_for` in a process loads a local copy, which is updated until the store
+    is closed. All objects with the same store and name share it. Checks return their defaults until
+    the copy is loaded. With `open_sync`, they wait during the first two seconds of the loading, and
+    `is_enabled` without a default waits during the timeout of the store.
+
+    With asyncio, a check cannot wait. `await flags.wait_for(0)` waits for the copy.
+
+    An object in an `async with` block has its own copy. The block begins when the copy is loaded,
+    raises an error if that fails, and ends the updates at its end.
 
     Guarantee: the local copy has the state of the store at `revision`. It gets all changes in
     order, also after the loss of nodes and connections. If the cluster is unavailable, the last
@@ -82,7 +92,7 @@ class FeatureFlags:
 
     Cost: loading the flags takes one round trip per 1,000 flags, and the watch stays open.
     Evaluating a flag takes none, `set` and `delete` take one. Writes, `get`, `list` and `read_all`
-    also work before the flags are loaded.
+    do not load the copy.
     """
 
     def __init__(
@@ -97,8 +107,7 @@ class FeatureFlags:
                 f"{to_seconds(limits.DEFAULT_PROGRESS_INTERVAL_MS):g} s, the interval in which the "
                 "store sends messages"
             )
-        self._copy = LocalCopy(self._records)
-        self._has_warned = False
+        self._copy = shared_copy(self._records)
 
     # Evaluation.
 
@@ -107,7 +116,8 @@ class FeatureFlags:
 
         If the flag cannot be evaluated, return the `default`. Without a default, raise
         `UnknownFlag`, `DecodeError` for a stored flag that is invalid, or `InvalidArgument` for an
-        invalid context.
+        invalid context. While the flags are not loaded, raise the error of the last attempt to load
+        them, or `Unavailable`.
         """
         explained = self.explain(name, context)
         if explained.error is None:
@@ -127,18 +137,22 @@ class FeatureFlags:
 
     def explain(self, name: str, context: Asking = None, default: Any = None) -> Explanation:
         """Evaluate a flag, and explain the result. Invalid flags and contexts raise no error."""
-        copy = self._copy.state()
         check_type("the name of a feature flag", name, Hashable, "str")
+        if self._copy.is_shared:
+            self._copy.start(self._records)
+        elif self._copy.is_inherited():
+            raise Closed(
+                "the feature flags were opened before a fork, and are not updated in this process: "
+                "open them in each worker, or use them without `async with`"
+            )
+        copy = None
         try:
-            decision = rules.decide(_flag(copy, name), rules.read_context(context))
+            copy = self._copy.state()
+            decision = self._decide(_flag(copy, name), context)
             value = default if decision.variant is None else decision.value
             _check_value(self._records.prefix + name, value, default)
             error = None
         except KvorumError as failure:
-            if isinstance(failure, InvalidArgument) and not self._has_warned:
-                # The default would otherwise hide an error of the program in all requests.
-                self._has_warned = True
-                log.warning("the flag %r was evaluated for an invalid context: %s", name, failure)
             # The traceback would keep the caller's variables until the next garbage collection.
             error, value = failure.with_traceback(None), default
             decision = Decision(False, None, None, Reason.ERROR, None)
@@ -150,11 +164,28 @@ class FeatureFlags:
             value=value,
             decided_by=decision.reason,
             bucket=decision.bucket,
-            revision=copy.revision,
+            revision=0 if copy is None else copy.revision,
             staleness=staleness,
             stale=staleness > self._stale_seconds,
             error=error,
         )
+
+    def _decide(self, flag: Flag, given: Asking) -> Decision:
+        warn = self._copy.warn_once
+        try:
+            context = rules.read_context(given)
+        except InvalidArgument as error:
+            # The default would otherwise hide an error of the program in all requests.
+            warn("the flag %r was evaluated for an invalid context: %s", flag.name, str(error))
+            raise
+        if name := rules.misnamed_user_id(flag, context):
+            warn(
+                "the flag %r selects users by their user_id, but its context has only the attribute"
+                " %r, so the user is unknown",
+                flag.name,
+                name,
+            )
+        return rules.decide(flag, context)
 
     @property
     def revision(self) -> int:
@@ -174,11 +205,12 @@ class FeatureFlags:
     async def wait_for(self, revision: int, *, timeout: float | None = None) -> None:
         """Wait until the copy has a revision, such as that of a write by another object.
 
-        For a write to other keys, this can take up to 5 seconds. Raises `DeadlineExceeded` after
-        the `timeout`, and `Closed` if the copy is no longer updated.
+        With 0, wait until the flags are loaded. For a write to other keys, this can take up to 5
+        seconds. Raises `DeadlineExceeded` after the `timeout`, and `Closed` if the copy is no
+        longer updated.
         """
-        self._copy.state()
         check_count("a revision", revision)
+        self._copy.start(self._records, at_once=True)
         await self._copy.wait_for(revision, _seconds(timeout))
 
     # Writing.
@@ -371,18 +403,25 @@ class FeatureFlags:
     # Opening and closing.
 
     async def __aenter__(self) -> Self:
-        await self._copy.open()
+        if not self._copy.is_shared:
+            raise InvalidArgument("these FeatureFlags were already opened: create new ones")
+        own = LocalCopy(self._records, is_shared=False)
+        await own.open()
+        self._copy = own
         return self
 
     async def __aexit__(self, *outcome: object) -> None:
-        """Stop updating the copy. Flags can still be evaluated."""
-        await self._copy.close()
+        """Stop updating the copy. Further checks use its last state, and log one warning."""
+        if not self._copy.is_shared:
+            await self._copy.close()
 
-    def _is_inherited(self) -> bool:
-        return self._copy.is_inherited()
+    def _begin_loading(self, *, briefly: bool) -> float:
+        """Return how many seconds a blocking caller should wait for the copy."""
+        self._copy.start(self._records)
+        return self._copy.seconds_to_wait(BRIEF_WAIT_SECONDS if briefly else self._kv.timeout)
 
-    async def _continue_after_fork(self) -> None:
-        await self._copy.continue_after_fork()
+    async def _wait_for_loading(self, seconds: float) -> None:
+        await self._copy.wait_for_attempt(seconds)
 
 
 def _flag(copy: FlagSet, name: str) -> Flag:

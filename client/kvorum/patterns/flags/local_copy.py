@@ -5,33 +5,50 @@ Rules of this file:
 - The copy always has the complete state of one revision. The watch begins at the revision that was
   loaded, so no change is missed.
 - If the store is unavailable, the last state is kept.
-- The clock of the event loop measures the age of the copy.
+- One task at a time updates a copy. Any thread may start this task, and read the copy.
+- Objects outside a `with` block share a copy, so creating one for each request costs nothing. Its
+  task ends with the store or the namespace. A later check starts another one if it can.
+- A check that uses no copy, or one that cannot be updated, causes one warning.
 """
 
 import asyncio
 import logging
 import math
-from collections.abc import Iterable
+from collections.abc import Callable, Hashable, Iterable
+from contextlib import suppress
+from copy import copy as copy_of
+from time import monotonic
 from typing import Final
+from weakref import WeakValueDictionary
 
 from kvorum.errors import (
     Closed,
     Compacted,
     DeadlineExceeded,
     DecodeError,
-    InvalidArgument,
     KvorumError,
-    StorageError,
+    Unavailable,
 )
 from kvorum.patterns.flags.records import FlagSet, Records
 from kvorum.patterns.flags.rules import Flag
-from kvorum.toolkit import ProcessStamp
+from kvorum.toolkit import Mutex, ProcessStamp, start_in_background, store_identity
 from kvorum.watching import Changes, Watch
 
 log = logging.getLogger(__package__)
 
 _PAUSE_SECONDS: Final = 0.5
 """The time between two attempts to load the flags."""
+
+_shared: Final = WeakValueDictionary[Hashable, "LocalCopy"]()
+"""A copy exists while its task runs, or while an object uses it."""
+_mutex: Final = Mutex()
+
+
+def shared_copy(records: Records) -> "LocalCopy":
+    """Return the copy for all objects with these records. This does not load it."""
+    key = store_identity(records.kv), records.prefix
+    with _mutex.held():
+        return _shared.setdefault(key, LocalCopy(records, is_shared=True))
 
 
 def log_invalid(flags: Iterable[Flag | DecodeError]) -> None:
@@ -47,17 +64,23 @@ def log_invalid(flags: Iterable[Flag | DecodeError]) -> None:
 class LocalCopy:
     """The flags in the memory of this process."""
 
-    def __init__(self, records: Records) -> None:
+    def __init__(self, records: Records, *, is_shared: bool) -> None:
+        self.is_shared: Final = is_shared
         self._records = records
         self._state: FlagSet | None = None
-        self._loop: asyncio.AbstractEventLoop | None = None
-        self._last_message_at = -math.inf
-        self._changed = asyncio.Condition()
+        self._last_message_at = self._started_at = -math.inf
+        self._running: ProcessStamp | None = None
+        """The process in which the task was started. None if there is no task."""
+        self._is_loaded = False
+        """Whether the last task has loaded the flags. `_state` can be from an earlier one."""
+        self._is_attempted = False
+        """Whether the first attempt of the last task to load the flags has ended."""
+        self._failure: KvorumError | None = None
+        """Why the last attempt to load the flags has failed."""
         self._watch: Watch[bytes] | None = None
         self._updating: asyncio.Task[None] | None = None
-        self._stamp = ProcessStamp()
-        """The process in which `_updating` runs."""
-        self._has_ended = False
+        self._waiters: dict[asyncio.Event, asyncio.AbstractEventLoop] = {}
+        self._warnings: set[str] = set()
 
     @property
     def revision(self) -> int:
@@ -65,83 +88,125 @@ class LocalCopy:
 
     @property
     def staleness(self) -> float:
-        return math.inf if self._loop is None else self._loop.time() - self._last_message_at
+        return monotonic() - self._last_message_at
 
     def state(self) -> FlagSet:
-        if self._state is None:
-            raise InvalidArgument("the feature flags are not loaded: open them with `async with`")
-        if self.is_inherited():
-            raise Closed(
-                "the feature flags were opened before a fork, and are not updated in this process: "
-                "open them in each worker, or use those of kvorum.patterns.sync"
+        """Return the flags for a check. If there are none yet, raise the reason."""
+        state, failure = self._state, self._failure
+        if failure is not None:
+            used = "their defaults" if state is None else "the last copy"
+            self.warn_once(
+                "the feature flags cannot be loaded, and checks use %s: %s", used, failure
             )
-        return self._state
+        elif state is None:
+            self.warn_once("the feature flags are not loaded yet, and checks use their defaults")
+        elif self._running is None:
+            self.warn_once(
+                "the feature flags are no longer updated, because their `with` block has ended: "
+                "create them without `with` to follow changes as long as the store is open"
+            )
+        if state is None:
+            raise copy_of(failure) or Unavailable(
+                "the feature flags are not loaded yet: pass a default, or call wait_for(0) first"
+            )
+        return state
+
+    def warn_once(self, message: str, *arguments: object) -> None:
+        if message not in self._warnings:
+            self._warnings.add(message)
+            log.warning(message, *arguments)
+
+    def is_inherited(self) -> bool:
+        """Whether the copy is updated in the parent of this process, and not here."""
+        return (running := self._running) is not None and running.is_inherited()
+
+    def start(self, records: Records, *, at_once: bool = False) -> None:
+        """Load and update the copy in the background, if this process still has to begin that.
+
+        The task uses the caller's `records`, because the store of an earlier caller may have ended.
+        """
+        if not self._needs_task(at_once):
+            return
+        with _mutex.held():
+            if not self._needs_task(at_once):
+                return
+            if self.is_inherited():
+                self._waiters, self._warnings, self._failure = {}, set(), None
+            self._records, self._watch, self._updating = records, None, None
+            self._started_at, self._is_loaded, self._is_attempted = monotonic(), False, False
+            self._running = ProcessStamp()
+        try:
+            start_in_background(records.kv, self._keep_up_to_date)
+        except Closed as error:
+            self._on_failure(error)
+            self._running, self._started_at = None, -math.inf
+
+    def _needs_task(self, at_once: bool) -> bool:
+        if (running := self._running) is not None:
+            return running.is_inherited()
+        is_due = at_once or self._is_loaded or monotonic() >= self._started_at + _PAUSE_SECONDS
+        return self.is_shared and is_due
 
     async def open(self) -> None:
-        if self._updating is not None:
-            raise InvalidArgument("these FeatureFlags were already opened: create new ones")
-        self._loop = asyncio.get_running_loop()
-        self._begin_updating(await self._load())
+        """Load the copy, and update it in the running event loop until `close`."""
+        updating = self._keep_up_to_date(await self._load())
+        self._updating = asyncio.create_task(updating, name="kvorum flags")
+        self._running = ProcessStamp()
 
     async def close(self) -> None:
-        """Stop the updates. The last state can still be read."""
-        if self._updating is not None:
+        """Stop the updates that `open` has begun. The last state can still be read."""
+        if self._updating is not None and not self.is_inherited():
             self._updating.cancel()
             await asyncio.wait([self._updating])
             await self._stop()  # a task that was cancelled before it began has not called this
 
+    def seconds_to_wait(self, limit: float) -> float:
+        """The rest of the `limit` for the first attempt of the task. 0 if the attempt has ended."""
+        return 0.0 if self._is_attempted else max(self._started_at + limit - monotonic(), 0.0)
+
+    async def wait_for_attempt(self, seconds: float) -> None:
+        await self._wait_until(lambda: self._is_attempted, seconds)
+
     async def wait_for(self, revision: int, seconds: float) -> None:
-        try:
-            async with asyncio.timeout(seconds), self._changed:
-                await self._changed.wait_for(lambda: self.revision >= revision or self._has_ended)
-        except TimeoutError:
-            raise DeadlineExceeded(
-                f"the feature flags are at revision {self.revision}, and did not reach {revision} "
-                f"within {seconds:g} s"
-            ) from None
-        if self.revision < revision:
-            raise Closed("the feature flags are no longer updated")
+        if await self._wait_until(lambda: self._is_loaded and self.revision >= revision, seconds):
+            return
+        if self._running is None:
+            raise copy_of(self._failure) or Closed("the feature flags are no longer updated")
+        missed = f"are at revision {self.revision}, and did not reach {revision}"
+        raise DeadlineExceeded(
+            f"the feature flags {missed if self._is_loaded else 'were not loaded'} within "
+            f"{seconds:g} s{f': {self._failure}' if self._failure else ''}"
+        )
 
     async def wait_for_write(self, revision: int, seconds: float) -> int:
         """Return the revision of a write when the copy has it, or after the timeout."""
-        if self._loop is None or self._state is None or self._has_ended or self.is_inherited():
-            return revision
-        # A store can be used in several event loops, but the copy belongs to one of them.
-        if self._loop.is_running():
-            waiting = self.wait_for(revision, seconds)
+        # A store can be used in several event loops, and that of `open` may be paused.
+        is_paused = self._updating is not None and not self._updating.get_loop().is_running()
+        if self._running is not None and not self.is_inherited() and not is_paused:
             try:
-                await asyncio.wrap_future(asyncio.run_coroutine_threadsafe(waiting, self._loop))
-            except (DeadlineExceeded, Closed) as error:  # raising it would hide the write
+                await self.wait_for(revision, seconds)
+            except KvorumError as error:  # raising it would hide the write
                 log.warning("a flag was written, but the local copy is behind: %s", error)
         return revision
 
-    def is_inherited(self) -> bool:
-        """Whether the copy is updated in the parent of this process, and not here."""
-        return self._stamp.is_inherited() and self._updating is not None and not self._has_ended
-
-    async def continue_after_fork(self) -> None:
-        """Load the flags in this process. If the cluster is unavailable, use the inherited copy."""
-        if not self.is_inherited():
-            return
-        self._loop, self._changed = asyncio.get_running_loop(), asyncio.Condition()
-        self._watch = None
-        watch: Watch[bytes] | None = None
+    async def _wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
+        """Wait in any event loop while the task runs. Return whether the condition holds."""
+        changed, waiters = asyncio.Event(), self._waiters
+        waiters[changed] = asyncio.get_running_loop()
         try:
-            watch = await self._load()
-        except (Closed, StorageError):
-            raise
-        except KvorumError as error:
-            log.warning("the feature flags of the parent process are used for now: %s", error)
-        self._begin_updating(watch)
-
-    def _begin_updating(self, watch: Watch[bytes] | None) -> None:
-        self._updating = asyncio.create_task(self._keep_up_to_date(watch), name="kvorum flags")
-        self._stamp = ProcessStamp()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    while self._running is not None and not condition():
+                        await changed.wait()
+                        changed.clear()
+        finally:
+            del waiters[changed]
+        return condition()
 
     async def _load(self) -> Watch[bytes]:
         """Load a new copy. Return the watch that continues from its revision."""
         while True:
-            sent_at = self._now()
+            sent_at = monotonic()
             try:
                 state = await self._records.read(None)
                 self._watch = watch = await self._begin(state.revision)
@@ -149,7 +214,7 @@ class LocalCopy:
                 await asyncio.sleep(_PAUSE_SECONDS)
                 continue
             log_invalid(state.flags.values())
-            await self._replace(state, sent_at)
+            self._replace(state, sent_at)
             return watch
 
     async def _begin(self, since: int) -> Watch[bytes]:
@@ -161,44 +226,48 @@ class LocalCopy:
             raise
         return watch
 
-    async def _keep_up_to_date(self, watch: Watch[bytes] | None) -> None:
+    async def _keep_up_to_date(self, watch: Watch[bytes] | None = None) -> None:
+        self._updating = asyncio.current_task()
         try:
             watch = watch or await self._reload()
             while True:
                 try:
                     async with watch:
                         async for changes in watch.revisions(progress=True):
-                            await self._replace(self._apply(changes), self._now())
+                            self._replace(self._apply(changes), monotonic())
                 except Closed:
                     raise
                 except KvorumError:
                     # The watch cannot continue from this copy: its revision has left the history,
                     # or the store was restored from an older backup.
                     watch = await self._reload()
-        except Closed:
-            pass
+        except KvorumError as error:
+            self._on_failure(error)
         finally:
             await self._stop()
 
     async def _stop(self) -> None:
         """Close the watch, and notify all waiting callers. Can be called repeatedly."""
-        self._has_ended = True
-        if self._watch is not None:
-            await self._watch.close()
-        async with self._changed:
-            self._changed.notify_all()
+        watch, self._running = self._watch, None
+        self._notify()
+        if watch is not None:
+            await watch.close()
 
     async def _reload(self) -> Watch[bytes]:
         while True:
             try:
                 return await self._load()
-            except Closed:
-                raise
-            except KvorumError:  # the cluster is unavailable, which `is_stale` shows
-                await asyncio.sleep(_PAUSE_SECONDS)
+            except KvorumError as error:
+                # Nobody would end the attempts of a shared copy whose namespace was dropped.
+                is_outage = isinstance(error, Unavailable | DeadlineExceeded)
+                if isinstance(error, Closed) or (self.is_shared and not is_outage):
+                    raise
+                self._on_failure(error)
+            await asyncio.sleep(_PAUSE_SECONDS)
 
     def _apply(self, changes: Changes[bytes]) -> FlagSet:
-        known = self.state()
+        known = self._state
+        assert known is not None  # noqa: S101 - the watch begins after the loading
         if not changes.changes:
             return FlagSet(known.flags, max(known.revision, changes.revision))
         flags = dict(known.flags)
@@ -211,10 +280,19 @@ class LocalCopy:
                 log_invalid([flags[name]])
         return FlagSet(flags, changes.revision)
 
-    async def _replace(self, state: FlagSet, received_at: float) -> None:
-        self._state, self._last_message_at = state, received_at
-        async with self._changed:
-            self._changed.notify_all()
+    def _replace(self, state: FlagSet, received_at: float) -> None:
+        if self._failure is not None:
+            self._warnings.clear()  # The next failure is logged too.
+        self._state, self._last_message_at, self._failure = state, received_at, None
+        self._is_loaded = self._is_attempted = True
+        self._notify()
 
-    def _now(self) -> float:
-        return asyncio.get_running_loop().time()
+    def _on_failure(self, error: KvorumError) -> None:
+        # The traceback and the cause of the error could keep connections from being freed.
+        self._failure, self._is_attempted = copy_of(error), True
+        self._notify()
+
+    def _notify(self) -> None:
+        for changed, loop in self._waiters.copy().items():
+            with suppress(RuntimeError):  # The event loop was closed.
+                loop.call_soon_threadsafe(changed.set)

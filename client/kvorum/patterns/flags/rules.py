@@ -35,6 +35,7 @@ BUCKETS: Final = 1_000_000
 MAX_WEIGHT: Final = 1_000_000_000
 """The maximum for one variant. It keeps the sum of all weights finite."""
 _WHOLE: Final = 2.0**64
+_NAMES_OF_IDS: Final = frozenset({"userid", "user", "uid", "id", "targetingkey"})
 
 UserId = str | int | UUID
 """The id of a user. It is compared as text: 42 and "42" are the same user."""
@@ -304,6 +305,19 @@ def decide(flag: Flag, context: Context) -> Decision:
         reason = Reason.DEFAULT if bucket is None else Reason.SPLIT
     variant = _variant(flag, point)
     return Decision(True, variant, flag.variants[variant], reason, bucket)
+
+
+def misnamed_user_id(flag: Flag, context: Context) -> str | None:
+    """Return an attribute such as `userId`, if the flag needs the `user_id` and there is none.
+
+    Other contexts without a user are no mistake, because a visitor may be anonymous.
+    """
+    if context.user_id or not (0 < flag.percentage < 100 or flag.users or len(flag.variants) > 1):
+        return None
+    for name in context.attributes:
+        if str(name).lower().replace("_", "") in _NAMES_OF_IDS and name not in flag.where:
+            return name
+    return None
 
 
 def _as_text(user: object) -> Any:

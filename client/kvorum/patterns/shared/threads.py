@@ -3,14 +3,13 @@
 Each of their objects has its `SyncKV` in `_kv`, and its asynchronous pattern in `_inner`.
 """
 
+from contextlib import suppress
 from typing import Any
 
-from kvorum.errors import InvalidArgument
+from kvorum.errors import Closed, InvalidArgument
 from kvorum.patterns.shared.single_flight import current_flight
 from kvorum.sync import SyncKV
-from kvorum.toolkit import CallingThread, Mutex
-
-_following_fork = Mutex()
+from kvorum.toolkit import CallingThread
 
 
 def calling_thread(kv: SyncKV) -> CallingThread:
@@ -39,8 +38,8 @@ def kv_of(given: Any) -> SyncKV:
     raise InvalidArgument("the argument contains no object with a store")
 
 
-def follow_fork(kv: SyncKV, pattern: Any) -> None:
-    """Let a pattern that works in the background continue, if this process has inherited it."""
-    if pattern._is_inherited():  # noqa: SLF001 - only for the class for threads
-        with _following_fork.held():
-            kv.run(lambda _: pattern._continue_after_fork())  # noqa: SLF001 - as above
+def load(kv: SyncKV, pattern: Any, *, briefly: bool = True) -> None:
+    """Let a pattern load its local copy in this process, and wait as long as the pattern says."""
+    if seconds := pattern._begin_loading(briefly=briefly):  # noqa: SLF001 - only for the class for threads
+        with suppress(Closed, InvalidArgument):  # The event loop of the store cannot wait.
+            kv.run(lambda _: pattern._wait_for_loading(seconds))  # noqa: SLF001 - as above

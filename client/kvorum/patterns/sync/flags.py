@@ -25,10 +25,17 @@ T = TypeVar("T")
 class FeatureFlags:
     """Feature flags that are evaluated without a round trip.
 
-        with FeatureFlags(kv) as flags:
-            flags.turn_on("search")
-            flags.set("checkout", percentage=10, users=["alice"])
-            if flags.is_enabled("checkout", {"user_id": "bob"}): ...
+        flags = FeatureFlags(kv)
+        flags.set("checkout", percentage=10, users=["alice"])
+        if flags.is_enabled("checkout", {"user_id": "bob"}, default=False): ...
+
+    The first check or `wait_for` in a process loads a local copy, which is updated until the store
+    is closed. All objects with the same store and name share it. Checks return their defaults until
+    the copy is loaded. With `open_sync`, they wait during the first two seconds of the loading, and
+    `is_enabled` without a default waits during the timeout of the store.
+
+    An object in a `with` block has its own copy. The block begins when the copy is loaded,
+    raises an error if that fails, and ends the updates at its end.
 
     Guarantee: the local copy has the state of the store at `revision`. It gets all changes in
     order, also after the loss of nodes and connections. If the cluster is unavailable, the last
@@ -38,7 +45,7 @@ class FeatureFlags:
 
     Cost: loading the flags takes one round trip per 1,000 flags, and the watch stays open.
     Evaluating a flag takes none, `set` and `delete` take one. Writes, `get`, `list` and `read_all`
-    also work before the flags are loaded.
+    do not load the copy.
     """
 
     def __init__(
@@ -55,9 +62,10 @@ class FeatureFlags:
 
         If the flag cannot be evaluated, return the `default`. Without a default, raise
         `UnknownFlag`, `DecodeError` for a stored flag that is invalid, or `InvalidArgument` for an
-        invalid context.
+        invalid context. While the flags are not loaded, raise the error of the last attempt to load
+        them, or `Unavailable`.
         """
-        threads.follow_fork(self._kv, self._inner)
+        threads.load(self._kv, self._inner, briefly=default is not None)
         return self._inner.is_enabled(name, context, default=default)
 
     def value(self, name: str, context: Asking, default: T) -> T:
@@ -67,39 +75,39 @@ class FeatureFlags:
         has another type than the `default`. `explain` tells the reason. A flag without variants is
         True or False.
         """
-        threads.follow_fork(self._kv, self._inner)
+        threads.load(self._kv, self._inner)
         return self._inner.value(name, context, default)
 
     def explain(self, name: str, context: Asking = None, default: Any = None) -> Explanation:
         """Evaluate a flag, and explain the result. Invalid flags and contexts raise no error."""
-        threads.follow_fork(self._kv, self._inner)
+        threads.load(self._kv, self._inner)
         return self._inner.explain(name, context, default)
 
     @property
     def revision(self) -> int:
         """The revision of the copy. 0 before the flags are loaded."""
-        threads.follow_fork(self._kv, self._inner)
+        threads.load(self._kv, self._inner)
         return self._inner.revision
 
     @property
     def staleness(self) -> float:
         """Seconds since the last message from the store. Infinity before the flags are loaded."""
-        threads.follow_fork(self._kv, self._inner)
+        threads.load(self._kv, self._inner)
         return self._inner.staleness
 
     @property
     def is_stale(self) -> bool:
         """Whether the store has not sent a message for `stale_after`."""
-        threads.follow_fork(self._kv, self._inner)
+        threads.load(self._kv, self._inner)
         return self._inner.is_stale
 
     def wait_for(self, revision: int, *, timeout: float | None = None) -> None:
         """Wait until the copy has a revision, such as that of a write by another object.
 
-        For a write to other keys, this can take up to 5 seconds. Raises `DeadlineExceeded` after
-        the `timeout`, and `Closed` if the copy is no longer updated.
+        With 0, wait until the flags are loaded. For a write to other keys, this can take up to 5
+        seconds. Raises `DeadlineExceeded` after the `timeout`, and `Closed` if the copy is no
+        longer updated.
         """
-        threads.follow_fork(self._kv, self._inner)
         self._kv.run(lambda _: self._inner.wait_for(revision, timeout=timeout))
 
     def set(
@@ -128,7 +136,6 @@ class FeatureFlags:
         Otherwise this raises `Conflict`. Use it to detect that another client has changed the flag
         since you have read it.
         """
-        threads.follow_fork(self._kv, self._inner)
         return self._kv.run(
             lambda _: self._inner.set(
                 name,
@@ -150,7 +157,6 @@ class FeatureFlags:
 
         This sets `enabled` and a `percentage` of 100. The other fields are kept.
         """
-        threads.follow_fork(self._kv, self._inner)
         return self._kv.run(lambda _: self._inner.turn_on(name, timeout=timeout))
 
     def turn_off(self, name: str, *, timeout: float | None = None) -> int:
@@ -158,7 +164,6 @@ class FeatureFlags:
 
         This changes only `enabled`. `update` with `enabled=True` restores the previous rules.
         """
-        threads.follow_fork(self._kv, self._inner)
         return self._kv.run(lambda _: self._inner.turn_off(name, timeout=timeout))
 
     def update(
@@ -180,7 +185,6 @@ class FeatureFlags:
         Concurrent updates of different fields are all kept. An update needs two round trips, and
         two more for each conflict. Raises `UnknownFlag` if the flag does not exist.
         """
-        threads.follow_fork(self._kv, self._inner)
         return self._kv.run(
             lambda _: self._inner.update(
                 name,
@@ -214,7 +218,6 @@ class FeatureFlags:
         Raises `UnknownFlag` if the flag does not exist. With `create`, `change` then gets a flag
         that is off for all users and has the revision 0.
         """
-        threads.follow_fork(self._kv, self._inner)
         return self._kv.run(
             lambda _: self._inner.edit(name, change, create=create, timeout=timeout)
         )
@@ -223,22 +226,18 @@ class FeatureFlags:
         self, name: str, *, revision: int | None = None, timeout: float | None = None
     ) -> bool:
         """Delete a flag. Return whether it existed. `revision` works as in `KV.delete`."""
-        threads.follow_fork(self._kv, self._inner)
         return self._kv.run(lambda _: self._inner.delete(name, revision=revision, timeout=timeout))
 
     def get(self, name: str, *, timeout: float | None = None) -> Flag | None:
         """Read a flag from the store. None if it does not exist. `DecodeError` if it is invalid."""
-        threads.follow_fork(self._kv, self._inner)
         return self._kv.run(lambda _: self._inner.get(name, timeout=timeout))
 
     def list(self, *, timeout: float | None = None) -> tuple[Flag, ...]:
         """Read all flags from the store, ordered by name. Invalid ones are logged and left out."""
-        threads.follow_fork(self._kv, self._inner)
         return self._kv.run(lambda _: self._inner.list(timeout=timeout))
 
     def read_all(self, *, timeout: float | None = None) -> Mapping[str, Flag | DecodeError]:
         """Like `list`, by name. An invalid flag is represented by its `DecodeError`."""
-        threads.follow_fork(self._kv, self._inner)
         return self._kv.run(lambda _: self._inner.read_all(timeout=timeout))
 
     def __enter__(self) -> Self:
@@ -247,5 +246,5 @@ class FeatureFlags:
 
     @toolkit.exit_method
     def __exit__(self, *outcome: object) -> None:
-        """Stop updating the copy. Flags can still be evaluated."""
+        """Stop updating the copy. Further checks use its last state, and log one warning."""
         toolkit.leave_block(self._kv, self._inner, *outcome)

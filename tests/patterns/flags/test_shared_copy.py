@@ -1,0 +1,151 @@
+"""Feature flags without a `with` block: they load on first use, and end with their store."""
+
+import asyncio
+import gc
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+import kvorum
+from kvorum import KV, Closed, NamespaceNotFound, Unavailable
+from kvorum.patterns import FeatureFlags, sync
+from kvorum.patterns.flags import flags as module
+from kvorum.patterns.flags import local_copy
+from kvorum.patterns.flags.records import FlagSet, Records
+from tests.support.client.outages import connect
+from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.programs import run_program
+
+
+def tasks() -> set[asyncio.Task[Any]]:
+    return {task for task in asyncio.all_tasks() if task.get_name() == "kvorum background"}
+
+
+async def test_objects_share_one_task_that_ends_with_the_store(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    kv, others = kvorum.open("memory:"), tasks()
+    flags = FeatureFlags(kv)
+    async with kv:
+        await flags.turn_on("sale")
+        assert tasks() <= others
+        await eventually(lambda: FeatureFlags(kv).is_enabled("sale", default=False))
+        await FeatureFlags(kv.namespace("default")).turn_off("sale")
+        assert not flags.is_enabled("sale")
+        [task] = tasks() - others
+    await task
+    caplog.clear()
+    assert [flags.is_enabled("sale", default=True) for _ in range(2)] == [False, False]
+    [warning] = caplog.messages
+    assert "the store is closed" in warning
+    with pytest.raises(Closed):
+        await flags.wait_for(0)
+    async with kv:
+        await flags.wait_for(await flags.turn_on("new"))
+        assert flags.is_enabled("new")
+
+
+async def test_checks_return_defaults_until_an_outage_ends(
+    memory: KV, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr(local_copy, "_PAUSE_SECONDS", 0.001)
+    await FeatureFlags(memory).turn_on("sale")
+    kv, connection = connect(memory)
+    connection.is_down = True
+    await eventually(lambda: FeatureFlags(kv).value("sale", None, False) or connection.refused > 3)
+    with pytest.raises(Unavailable, match="the test has ended"):
+        FeatureFlags(kv).is_enabled("sale")
+    assert caplog.text.count("the test has ended") == 1
+    gc.collect()
+    connection.is_down = False
+    await eventually(lambda: FeatureFlags(kv).is_enabled("sale", default=False))
+
+
+async def test_the_task_ends_with_its_namespace(memory: KV) -> None:
+    others = tasks()
+    for name in ("first", "second"):
+        flags = FeatureFlags(memory.namespace("shop"))
+        with pytest.raises(NamespaceNotFound):
+            await flags.wait_for(0)
+        await memory.namespaces.create("shop")
+        await flags.wait_for(await flags.turn_on(name))
+        assert flags.is_enabled(name)
+        await memory.namespaces.drop("shop")
+        await eventually(lambda: tasks() <= others)
+
+
+def test_the_copy_outlasts_the_event_loop_of_a_view() -> None:
+    async def view() -> bool:
+        return FeatureFlags(kv).is_enabled("sale", default=False)
+
+    kv = kvorum.open("memory:")
+    try:
+        assert not asyncio.run(view())
+        asyncio.run(FeatureFlags(kv).turn_on("sale"))
+        assert asyncio.run(view())
+    finally:
+        asyncio.run(kv.close())
+
+
+def test_the_first_checks_of_all_threads_wait_for_one_loading() -> None:
+    def view(_: int) -> bool:
+        together.wait()
+        return sync.FeatureFlags(kv).is_enabled("sale", default=False)
+
+    together = threading.Barrier(8)
+    with (
+        patch.object(module, "BRIEF_WAIT_SECONDS", DEADLINE_SECONDS),
+        patch.object(Records, "read", autospec=True, side_effect=Records.read) as read,
+        kvorum.open_sync("memory:") as kv,
+        ThreadPoolExecutor(8) as threads,
+    ):
+        sync.FeatureFlags(kv).turn_on("sale")
+        assert all(threads.map(view, range(8)))
+        assert read.call_count == 1
+
+
+def test_only_a_check_without_a_default_waits_for_a_slow_store(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def slow(records: Records, timeout: float | None) -> FlagSet:
+        await eventually(answers.is_set)
+        await asyncio.sleep(0.05)
+        return await read(records, timeout)
+
+    read, answers = Records.read, threading.Event()
+    monkeypatch.setattr(Records, "read", slow)
+    monkeypatch.setattr(module, "BRIEF_WAIT_SECONDS", 0.01)
+    with kvorum.open_sync("memory:", timeout=DEADLINE_SECONDS) as kv:
+        flags = sync.FeatureFlags(kv)
+        flags.turn_on("sale")
+        assert not flags.is_enabled("sale", default=False)
+        with patch.object(kv, "run", side_effect=AssertionError):
+            assert not flags.is_enabled("sale", default=False)
+        answers.set()
+        assert flags.is_enabled("sale")
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("first", ["", "import gevent.monkey; gevent.monkey.patch_all(ssl=False)"])
+def test_loaded_flags_follow_changes_after_a_fork(first: str, tmp_path: Path) -> None:
+    program = """
+import kvorum
+from kvorum.patterns.sync import FeatureFlags
+
+kv = kvorum.open_sync(target, timeout=40)
+flags = FeatureFlags(kv)
+flags.turn_on("sale")
+
+def follow():
+    while flags.is_enabled("sale", default=False):
+        time.sleep(0.01)
+
+print(flags.is_enabled("sale"))
+forked(lambda: (flags.is_enabled("sale"), kv.delete("flag:sale"), follow()))
+follow()
+"""
+    assert run_program(first + program, tmp_path) == ["True", "child (True, True, None)"]
