@@ -96,6 +96,7 @@ def test_a_program_prints_what_its_comments_say(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("KVORUM_TARGET", "memory:")
     if NEEDS_A_PROCESS.search(program):
         subprocess.run([sys.executable, "-W", "error", "-c", program], check=True, timeout=60)
     else:
@@ -109,6 +110,12 @@ def test_a_program_prints_what_its_comments_say(
     assert len(promises) == program.count("print(") == len(printed), output
     broken = [pair for pair in zip(printed, promises, strict=True) if not keeps(*pair)]
     assert broken == []
+
+
+def test_the_quick_start_can_run_again(tmp_path: Path) -> None:
+    program = programs_of("docs/quick-start.md")[-1].replace("memory:", str(tmp_path), 1)
+    for _ in range(2):
+        exec(program, {})
 
 
 def prose_of(page: str) -> str:

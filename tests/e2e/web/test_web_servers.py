@@ -13,6 +13,7 @@ from kvorum.patterns import FeatureFlags
 from kvorum_node.storage.directory_lock import last_pid
 from tests.support.cluster import lasting_nodes as shared
 from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.pages import blocks_of
 from tests.support.web.web_servers import new_browser, running
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -150,3 +151,56 @@ async def test_workers_that_are_forked_during_an_outage_recover(
                     body = (await browser.get(address)).json()
                     if body["visits"] is not None:
                         recovered.add(body["worker"])
+
+
+OBSERVERS = """
+import flask
+add = Counter.add
+
+def observed_add(counter):
+    try:
+        return add(counter)
+    except kvorum.KvorumError as error:
+        flask.g.has_waited = "earlier call" not in str(error)
+        raise
+
+Counter.add = observed_add
+
+@app.after_request
+def describe(response):
+    response.headers.update(Worker=os.getpid(), Waited=flask.g.get("has_waited", False))
+    return response
+"""
+"""Adds headers that say which worker has answered, and whether it has waited for a timeout."""
+
+
+@pytest.mark.parametrize("options", ["", "--preload"])
+async def test_the_application_of_the_manual_starts_and_answers_during_an_outage(
+    three_nodes: LocalCluster, tmp_path: Path, options: str
+) -> None:
+    async def all_workers_answer(*, sale: bool, has_views: bool) -> None:
+        workers: set[str] = set()
+        async with new_browser() as browser, asyncio.timeout(DEADLINE_SECONDS):
+            while len(workers) < WORKERS:
+                requests = [browser.get(f"{address}/books/emma") for _ in range(WORKERS)]
+                for response in await asyncio.gather(*requests):
+                    body = response.raise_for_status().json()
+                    if response.headers["Waited"] == "True":
+                        waits.append(response.headers["Worker"])
+                    elif (body["sale"], body["views"] is not None) == (sale, has_views):
+                        workers.add(response.headers["Worker"])
+                await asyncio.sleep(0.02)
+
+    waits: list[str] = []
+    (tmp_path / "books.py").write_text(blocks_of("docs/web-applications.md")[0] + OBSERVERS)
+    command = f"{GUNICORN.replace(WSGI, 'books:app')} --pythonpath {tmp_path} {options}"
+    async with kvorum.open(three_nodes.target, timeout=DEADLINE_SECONDS) as kv:
+        await FeatureFlags(kv).turn_on("sale")
+        three_nodes.kill_all()
+        with running(command, three_nodes.target, tmp_path / "server.log") as address:
+            await all_workers_answer(sale=False, has_views=False)
+            assert len(waits) == len(set(waits)) == WORKERS
+            await three_nodes.up()
+            await all_workers_answer(sale=True, has_views=True)
+            await FeatureFlags(kv).turn_off("sale")
+            await all_workers_answer(sale=False, has_views=True)
