@@ -19,8 +19,8 @@ DEFAULT_GROUP: Final = 1
 METADATA: Final = "kvorum-namespace"
 """The gRPC metadata that selects the group of a stream."""
 
-OF_THE_CATALOGUE: Final = frozenset(("get_namespaces", "change_namespaces"))
-"""The requests that belong to no namespace."""
+MAP_REQUESTS: Final = frozenset(("get_namespaces", "change_namespaces"))
+"""The requests about the namespace map, which belong to no namespace."""
 
 _NAME: Final = re.compile(rf"[a-z0-9][a-z0-9_-]{{0,{limits.MAX_NAMESPACE_NAME_CHARACTERS - 1}}}")
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 from kvorum import limits
-from kvorum._shared.namespaces import OF_THE_CATALOGUE
+from kvorum._shared.namespaces import MAP_REQUESTS
 from kvorum._shared.operations import is_read_only
 from kvorum._shared.outbox import OutgoingCall
 from kvorum._transport.cluster.window import Window
@@ -173,7 +173,7 @@ class PendingCall(OutgoingCall):
     def refuse(self, error: KvorumError, address: str, *, is_old: bool) -> None:
         """Fail the call with a node's error. `is_old` says that the node predates namespaces."""
         self.mark_unsent()
-        if is_old and self.request in OF_THE_CATALOGUE and isinstance(error, InvalidArgument):
+        if is_old and self.request in MAP_REQUESTS and isinstance(error, InvalidArgument):
             text = f"the version of the node at {address} has no namespaces: update all nodes"
             self.fail(FeatureUnavailable(text))
         elif isinstance(error, NamespaceNotFound | PermissionDenied):

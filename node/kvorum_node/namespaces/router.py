@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
 from typing import Any, Final, Protocol
 
 from kvorum._shared import namespaces
-from kvorum._shared.namespaces import OF_THE_CATALOGUE
+from kvorum._shared.namespaces import MAP_REQUESTS
 from kvorum._shared.partitions import partition_of_call
 from kvorum.errors import (
     CrossPartition,
@@ -165,7 +165,7 @@ class Router:
         """Like Dispatcher.dispatch, for the calls of a stream that belongs to `group`."""
         for call in calls:
             request = call.WhichOneof("request")
-            if request in OF_THE_CATALOGUE or (request and getattr(call, request).namespace):
+            if request in MAP_REQUESTS or (request and getattr(call, request).namespace):
                 self._sort(group, calls, emit, known, caller)
                 return
         if caller is None or not self._map.current.has_had_groups:
@@ -180,7 +180,7 @@ class Router:
         by_reference: defaultdict[str, list[Call]] = defaultdict(list)
         for call in calls:
             request = call.WhichOneof("request")
-            if request in OF_THE_CATALOGUE:
+            if request in MAP_REQUESTS:
                 self._start([call], self._answer(call, emit, caller), emit)
             else:
                 by_reference[getattr(call, request).namespace if request else ""].append(call)

@@ -163,9 +163,7 @@ class Forwarder:
         key = route, forwarded.credentials
         try:
             # The audit log takes the origin of a call about namespaces from its RPC.
-            is_single = (
-                size_bytes > limits.MAX_BATCH_BYTES or request in namespaces.OF_THE_CATALOGUE
-            )
+            is_single = size_bytes > limits.MAX_BATCH_BYTES or request in namespaces.MAP_REQUESTS
             session = None if is_single else self._sessions.get(key) or self._open(*key)
             if session is None or (session.is_open and not session.leadership.can_forward):
                 self._start_single(forwarded)

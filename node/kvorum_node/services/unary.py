@@ -20,7 +20,7 @@ from google.rpc.status_pb2 import Status
 from kvorum import limits
 from kvorum._shared import namespaces
 from kvorum._shared.merged_list import MergedList
-from kvorum._shared.namespaces import OF_THE_CATALOGUE
+from kvorum._shared.namespaces import MAP_REQUESTS
 from kvorum._shared.network.cluster_view import Route
 from kvorum._shared.operations import is_renewal
 from kvorum._shared.partitions import partition_of_call
@@ -103,7 +103,7 @@ class _Request:
         self.may_forward = FORWARDED not in metadata
         self.reference = ""
         """The namespace that the call selects."""
-        if method.field not in OF_THE_CATALOGUE:
+        if method.field not in MAP_REQUESTS:
             self.reference = message.namespace or str(metadata.get(namespaces.METADATA, ""))
 
     @property
@@ -115,7 +115,7 @@ class _Request:
         """Return a call for one attempt. This object does not keep it, because it may be large."""
         call, self._call = self.call, None
         call.timeout_ms = _remaining_ms(self.context)
-        if self.method.field not in OF_THE_CATALOGUE:
+        if self.method.field not in MAP_REQUESTS:
             reference = "" if group == DEFAULT_GROUP else namespaces.group_reference(group)
             getattr(call, self.method.field).namespace = reference
         return call

@@ -40,7 +40,7 @@ import grpc.aio
 from kvorum._platform import forks
 from kvorum._shared.backoff import backoff_seconds, jitter
 from kvorum._shared.declined import DECLINED, Declined
-from kvorum._shared.namespaces import DEFAULT_GROUP, OF_THE_CATALOGUE
+from kvorum._shared.namespaces import DEFAULT_GROUP, MAP_REQUESTS
 from kvorum._shared.operations import is_renewal
 from kvorum._shared.status import from_rpc_error, from_status
 from kvorum._transport.backend import Backend, Feed, RootBackend, Wait
@@ -156,7 +156,7 @@ class ClusterBackend(RootBackend):
             pending.follow(attempt)
         self._deadlines.add(pending)
         if not self._uses_data:
-            self._uses_data = pending.request not in OF_THE_CATALOGUE
+            self._uses_data = pending.request not in MAP_REQUESTS
         self._send(pending)
         if self._pace is None and self._needs_leader(pending):
             self._on_pace_timer()

@@ -12,7 +12,7 @@ from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum import limits
-from kvorum._shared.namespaces import DEFAULT_GROUP, OF_THE_CATALOGUE
+from kvorum._shared.namespaces import DEFAULT_GROUP, MAP_REQUESTS
 from kvorum._shared.network.cluster_view import Route
 from kvorum._shared.network.relaying import WANTS_FORWARDING
 from kvorum._shared.network.session_stream import SessionStream
@@ -69,7 +69,7 @@ class FollowerCalls:
 
     def accepts(self, call: Call, request: str, *, writes: bool) -> bool:
         """Return whether the call is of a kind for the follower. Any thread may ask."""
-        if request in OF_THE_CATALOGUE:
+        if request in MAP_REQUESTS:
             return False
         session = self.session
         if session is not None and not session.leadership.can_forward:  # It may be older.
