@@ -157,12 +157,26 @@ async def test_a_proxy_for_the_internet_is_not_used(
             assert await ts("kv.putJson('direct', 1)")
 
 
-async def test_the_package_works_in_an_empty_project(node: SecuredNode, tmp_path: Path) -> None:
+def examples_of_the_manual() -> dict[str, str]:
+    """Return a program for each page of a pattern that has TypeScript. The pages assume `kv`."""
+    opening = 'import { Kvorum } from "kvorum";\nconst kv = await Kvorum.connect();\n'
+    return {
+        page.stem: f"{opening}{''.join(blocks)}kv.close();\n"
+        for page in sorted(ROOT.glob("docs/patterns/*.md"))
+        if (blocks := re.findall(r"```ts\n(.*?)```", page.read_text(), re.S))
+    }
+
+
+async def test_the_examples_work_in_an_empty_project(node: SecuredNode, tmp_path: Path) -> None:
     project, checkout = tmp_path / "project", tmp_path / "checkout"
     await asyncio.to_thread(install, project, checkout)
     assert (project / f"kvorum-{kvorum.__version__}.tgz").exists(), "update package.json"
     [program] = re.findall(r"```ts\n(.*?)```", README, re.S)
     (project / "main.ts").write_text(program)
+    examples = examples_of_the_manual()
+    assert len(examples) == 9
+    for name, code in examples.items():
+        (project / f"{name}.ts").write_text(code)
     mistakes = (ROOT / "tests/examples/typescript/compile-errors.ts").read_text()
     (project / "mistakes.ts").write_text(mistakes.replace("../client.js", "kvorum/client.js"))
     (project / "token").write_text(node.tokens["administrator"] + "\n")
@@ -183,15 +197,19 @@ async def test_the_package_works_in_an_empty_project(node: SecuredNode, tmp_path
             check=False,
         )
         assert ended.returncode == 0, ended.stdout + ended.stderr
+        assert "KvorumWarning" not in ended.stderr
         return ended.stdout
 
     tsc = checkout / "examples/typescript/node_modules/.bin/tsc"
     flags = ("--strict", "--module", "nodenext", "--types", "node")
-    await asyncio.to_thread(run, tsc, *flags, "main.ts", "mistakes.ts")
+    await asyncio.to_thread(run, tsc, *flags, *project.glob("*.ts"))
     async with node.store("administrator") as kv:
         await kv.namespaces.create("shop")
         assert await asyncio.to_thread(run, "node", "main.js") == "<h1>hello</h1>\n"
         assert await Cache(kv.namespace("shop"), "pages", ttl=900).get("home") == "<h1>hello</h1>"
+    for name, code in examples.items():
+        printed = await asyncio.to_thread(run, "node", f"{name}.js")
+        assert printed.splitlines() == re.findall(r"console\.log.*; // (.*)", code) != []
 
 
 def test_the_vectors(example: Path) -> None:
