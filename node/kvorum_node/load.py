@@ -54,10 +54,10 @@ async def measure_load(report: Callable[[float], None], root: Path = Path("/")) 
     """Report the load after each interval. The limit of a running container can change."""
     while True:
         began, of_loop, of_process = time.monotonic(), time.thread_time(), time.process_time()
-        waited, stalled = _waited_seconds(root), stalls.seconds
+        waited, stalled = waited_seconds(root), stalls.seconds
         await asyncio.sleep(INTERVAL_SECONDS)
         seconds, ran = time.monotonic() - began, time.thread_time() - of_loop
-        waited, stalled = _waited_seconds(root) - waited, stalls.seconds - stalled
+        waited, stalled = waited_seconds(root) - waited, stalls.seconds - stalled
         worked = ran + max(0.0, stalled - waited)  # A stall can also be a wait for a core.
         usable = seconds - waited
         cores = min(_allowed_cores(root), cpu_limit(root))
@@ -65,7 +65,7 @@ async def measure_load(report: Callable[[float], None], root: Path = Path("/")) 
         report(min(1.0, max(used, worked / usable)) if usable > 0 else 1.0)
 
 
-def _waited_seconds(root: Path) -> float:
+def waited_seconds(root: Path = Path("/")) -> float:
     """The total time in which this thread was ready to run, but had no core. 0 if it is unknown."""
     try:
         return int((root / "proc/thread-self/schedstat").read_bytes().split()[1]) / 1e9

@@ -218,6 +218,12 @@ def test_only_the_namespace_with_problems_is_reported(tmp_path: Path) -> None:
             "0.8x10 1x4",
         ),
         (
+            "KvorumNodeOverloaded",
+            'kvorum_server_cpu_wait_seconds_total{member="%s"}',
+            "0+55x15",
+            "0+10x12 180+60x2",
+        ),
+        (
             "KvorumDeclarationNotApplied",
             'kube_deployment_status_replicas_available{deployment="kvorum-apply", member="%s"}',
             "1 0x14",

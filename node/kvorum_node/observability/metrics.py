@@ -22,6 +22,7 @@ from prometheus_client.registry import Collector
 
 from kvorum._shared.version import installed_version
 from kvorum.errors import Code
+from kvorum_node.load import waited_seconds
 from kvorum_node.node import Node
 from kvorum_node.observability.namespace_metrics import NamespaceCollector
 from kvorum_node.observability.security_status import NO_WARNINGS, SecurityStatus
@@ -93,6 +94,11 @@ class _NodeCollector(Collector):
             "How busy the node is, from 0 to 1. It is 1 if the event loop always runs or waits for"
             " reads from the disk, or if the process uses up its cores or its CPU limit.",
             self._node.load(self._node.id),
+        )
+        yield _counter(
+            "server_cpu_wait_seconds",
+            "The time in which the event loop had work, but got no core. Only Linux reports it.",
+            waited_seconds(),
         )
         yield _gauge(
             "server_max_connections",
@@ -450,7 +456,7 @@ def _gauge(
     return GaugeMetricFamily(f"kvorum_{name}", text, value=value, labels=labels)
 
 
-def _counter(name: str, text: str, value: int) -> CounterMetricFamily:
+def _counter(name: str, text: str, value: float) -> CounterMetricFamily:
     """Return a counter. In the output, `_total` is appended to its name."""
     return CounterMetricFamily(f"kvorum_{name}", text, value=value)
 

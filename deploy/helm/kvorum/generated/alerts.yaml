@@ -75,7 +75,7 @@ spec:
         summary: A node runs, but has a problem.
         description: '{{ $labels.pod }} in {{ $labels.namespace }} reports {{ $labels.kind }} for {{ $labels.member }}. `kvorum status` shows the details.'
     - alert: KvorumNodeOverloaded
-      expr: avg_over_time(kvorum_server_load_ratio{namespace="<namespace>",job="<name>-peers"}[5m]) > 0.9
+      expr: avg_over_time(kvorum_server_load_ratio{namespace="<namespace>",job="<name>-peers"}[5m]) > 0.9 or rate(kvorum_server_cpu_wait_seconds_total{namespace="<namespace>",job="<name>-peers"}[5m]) > 0.5
       for: 5m
       labels:
         severity: warning

@@ -94,8 +94,9 @@ spec:
             description: "{{ $labels.pod }} in {{ $labels.namespace }} reports {{ $labels.kind }} for {{ $labels.member }}. `kvorum status` shows the details."
         - alert: KvorumNodeOverloaded
           # Each sample covers half a second. With the average, one low or missing sample does not restart the delay.
+          # If other programs take nearly all CPU time, calls fail at a lower load.
           expr: |
-            avg_over_time(kvorum_server_load_ratio[5m]) > 0.9
+            avg_over_time(kvorum_server_load_ratio[5m]) > 0.9 or rate(kvorum_server_cpu_wait_seconds_total[5m]) > 0.5
           for: 5m
           labels:
             severity: warning
