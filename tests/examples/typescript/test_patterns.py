@@ -351,7 +351,7 @@ async def test_a_new_lifetime_ends_a_session_while_nobody_writes(
     async with both(example, node) as (kv, ts):
         token, session = await SessionStore(kv, ttl=9000, name="{session}").create("ann")
         end = session.created_at + timedelta(seconds=0.3)
-        while (await kv.list()).at < end:  # noqa: ASYNC110 - time sets no event
+        while (now := (await kv.list()).at) and now < end:  # noqa: ASYNC110 - time sets no event
             await asyncio.sleep(0.05)
         assert (await ts(f"{brief}.ofUser('ann')"))["sessions"] == []
         assert await ts(f"{brief}.refresh(token)", token=token) is None
