@@ -204,7 +204,11 @@ class Mistakes:
 
 
 @pytest.mark.parametrize(
-    "seeds", [range(40), pytest.param(range(40, 400), marks=pytest.mark.slow)], ids=["few", "many"]
+    "seeds",
+    [
+        range(20),
+        *(pytest.param(range(20 + part, 400, 4), marks=pytest.mark.slow) for part in range(4)),
+    ],
 )
 async def test_common_rights_stay_and_withdrawn_rights_end(leader: Cluster, seeds: range) -> None:
     for seed in seeds:

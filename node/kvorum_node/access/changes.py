@@ -1,6 +1,7 @@
 """Computes changes of users and roles. Pure: the leader calls this, and the log has the result."""
 
 import re
+from collections import defaultdict
 from typing import Final
 
 from kvorum import limits
@@ -82,6 +83,11 @@ class _Draft:
         self.roles = {role.name: role for role in copy.roles}
         self.users = {user.name: user for user in copy.users}
         self._holders = {token.id: user for user in copy.users for token in user.tokens}
+        self._members: defaultdict[str, list[AccessUser]] = defaultdict(list)
+        """By role: the users who have it, or had it before an earlier change of the batch."""
+        for user in copy.users:
+            for role in user.roles:
+                self._members[role].append(user)
         self._now_ms = now_ms
 
     def apply(self, change: AccessChange) -> None:
@@ -109,7 +115,7 @@ class _Draft:
     def _remove_role(self, name: str) -> None:
         if self.roles.pop(name, None) is None:
             raise AccessChangeRefused(f"there is no role {name!r}")
-        for user in self.users.values():
+        for user in self._members.pop(name, ()):
             if name in user.roles:
                 user.roles.remove(name)
 
@@ -121,6 +127,8 @@ class _Draft:
             raise AccessChangeRefused(f"there is no role {missing[0]!r}")
         user = self.users[new.name] = self.users.pop(new.name, AccessUser(name=new.name))
         user.roles[:] = [*dict.fromkeys(new.roles)]
+        for role in user.roles:
+            self._members[role].append(user)
 
     def _add_tokens(self, added: AccessUser) -> None:
         user = self._user(added.name)
