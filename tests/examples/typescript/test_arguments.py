@@ -39,7 +39,7 @@ async def test_flags_warn_of_mistakes(example: Path, node: SecuredNode) -> None:
     async with both(example, node) as (kv, ts), FeatureFlags(kv) as ours:
         for rule in ("percentage: 0", "users: ['a']", "where: {a: [1]}", "enabled: undefined"):
             await ts(f"setFlag(kv, 'a', {{enabled: true, {rule}}})")
-        await ours.set("half", percentage=50, users=list("56789"))
+        await ours.set("half", percentage=50, users=list("01234"))
         await ts("globalThis.flag = await readFlag(kv, 'half')")
         expected = [ours.is_enabled("half", {"user_id": n}) for n in range(30)]
         for user in ("n", "BigInt(n)", "{toString: () => `${n}`}"):
