@@ -124,12 +124,12 @@ class _Attempt:
         first = plan.keeping(caller.user, _own_token_ids()) if caller.roles else plan.goal
         last = [*first.steps_to(plan.goal)]
 
-        def record(applied: set[str]) -> Record:
+        def record(applied: set[str], access: Access) -> Record:
             entries = {digests[place] for place in applied}
             kept = entries if self._options.revision else self._record.entries
-            return Record(kept, files.to_record(first))
+            return Record(kept, files.to_record(access))
 
-        await self._commit([*present.steps_to(first)], record(skipped))
+        await self._commit([*present.steps_to(first)], record(skipped, first))
         try:
             await self._set_namespaces(target, overview)
         finally:
@@ -140,7 +140,8 @@ class _Attempt:
                 last = []
             # If the caller is renamed, separate steps would end its token before they add it again.
             is_divisible = not any(step.change.HasField("add_tokens") for step in last)
-            await self._commit(last, record(digests.keys() - pending), is_divisible=is_divisible)
+            final = record(digests.keys() - pending, plan.goal if last else first)
+            await self._commit(last, final, is_divisible=is_divisible)
         if declared.users and not rules.enabled:
             console.hint("access control is disabled: `kvorum auth enable`")
         return self._failed
