@@ -169,9 +169,9 @@ class Authenticator:
     async def admit(self, method: str, context: Context) -> None:
         """End the call with an error if the caller may not use the method."""
         level = METHODS.get(method, Level.ADMINISTRATOR)
-        caller = Caller(
-            self._authorizer, lambda: credentials_of(context), lambda: self._locate(context)
-        )
+        # A call can outlast its RPC. grpcio 1.86 crashes if it is asked for the peer then.
+        origin = self._locate(context)
+        caller = Caller(self._authorizer, lambda: credentials_of(context), lambda: origin)
         _caller.set(caller)
         if level is Level.NODE:
             certificate = _certificate(context)
@@ -207,7 +207,6 @@ class Authenticator:
         caller = _caller.get()
         if method in _AUDITED and caller is not None:
             caller.details = request_fields(request)
-            _ = caller.origin  # a relayed connection may be closed when the call ends
 
     def ended(self, method: str, code: str) -> None:
         """Log the end of an administrative call with its gRPC status code."""

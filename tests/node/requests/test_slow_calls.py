@@ -3,13 +3,16 @@
 import asyncio
 import re
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 import kvorum
+from kvorum_node.access.authorizer import client_name
 from kvorum_node.observability import slow_log
 from kvorum_node.requests import reads, writes
 from kvorum_node.requests.subjects import Subject
+from kvorum_node.services.authentication import Authenticator, current_caller
 from kvorum_node.stats import Slowest
 from tests.support.eventually import cancel, eventually
 from tests.support.node.secured import secured_node
@@ -90,3 +93,14 @@ async def test_an_embedded_store_logs_nothing(caplog: pytest.LogCaptureFixture) 
         await asyncio.gather(kv.put("a", 1), kv.put("b", 2), kv.get("a"))
         await asyncio.sleep(5 * slow_log.CHECK_SECONDS)
     assert "slow" not in caplog.text
+
+
+async def test_the_client_is_known_after_its_rpc_has_ended() -> None:
+    """With a new grpcio, asking the context of such an RPC ends the process with SIGSEGV."""
+    context = Mock(peer=lambda: "ipv6:%5B::1%5D:41234", invocation_metadata=tuple)
+    authenticator = Authenticator(
+        Mock(), Mock(), requires_node_certificates=False, relayed={}, inbound=Mock(refusal="")
+    )
+    await authenticator.admit("/kvorumpb.v1.KV/Put", context)
+    del context.peer
+    assert client_name(current_caller()) == "[::1]:41234"
