@@ -28,6 +28,7 @@ from tests.support.deploy.pods import node_settings, quantity, read_variables, s
 from tests.support.releases import (
     BEFORE_BATCHED_FORWARDING,
     BEFORE_BOOTSTRAP_NODES,
+    BEFORE_CATALOGS,
     BEFORE_EVICTION,
     BEFORE_FEATURE_LEVELS,
     PREVIOUS,
@@ -103,6 +104,7 @@ def test_the_settings_fit_the_pod(objects: list[Object]) -> None:
         BEFORE_EVICTION,
         BEFORE_BOOTSTRAP_NODES,
         BEFORE_BATCHED_FORWARDING,
+        BEFORE_CATALOGS,
         PREVIOUS,
     ],
 )

@@ -25,8 +25,8 @@ BEFORE_BATCHED_FORWARDING = "4190609"
 BEFORE_CATALOGS = "b856256"
 """The release 0.5.0, whose writes do not check the catalog of a collection."""
 
-PREVIOUS = BEFORE_CATALOGS
-"""The previous release."""
+PREVIOUS = "bf17885"
+"""The previous release, 0.6.0."""
 
 
 def has_commit(commit: str) -> bool:

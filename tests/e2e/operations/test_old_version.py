@@ -29,6 +29,7 @@ from tests.support.node.state_files import databases_in
 from tests.support.releases import (
     BEFORE_BATCHED_FORWARDING,
     BEFORE_BOOTSTRAP_NODES,
+    BEFORE_CATALOGS,
     BEFORE_EVICTION,
     BEFORE_FEATURE_LEVELS,
     PREVIOUS,
@@ -221,7 +222,9 @@ async def test_no_call_fails_during_an_upgrade_with_namespaces(
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("commit", [BEFORE_BOOTSTRAP_NODES, BEFORE_BATCHED_FORWARDING, PREVIOUS])
+@pytest.mark.parametrize(
+    "commit", [BEFORE_BOOTSTRAP_NODES, BEFORE_BATCHED_FORWARDING, BEFORE_CATALOGS, PREVIOUS]
+)
 async def test_calls_and_rate_limits_outlast_an_upgrade(
     empty_cluster: LocalCluster, tmp_path: Path, commit: str
 ) -> None:
@@ -250,7 +253,7 @@ async def test_calls_and_rate_limits_outlast_an_upgrade(
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("commit", [BEFORE_BATCHED_FORWARDING, PREVIOUS])
+@pytest.mark.parametrize("commit", [BEFORE_BATCHED_FORWARDING, BEFORE_CATALOGS, PREVIOUS])
 async def test_old_and_new_nodes_forward_to_each_other(
     empty_cluster: LocalCluster, tmp_path: Path, commit: str
 ) -> None:
