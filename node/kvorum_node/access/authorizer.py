@@ -1,7 +1,6 @@
 """The current access rules of this node, and its callers."""
 
 from collections.abc import Awaitable, Callable, Mapping
-from functools import cached_property
 from types import MappingProxyType
 from typing import Final, NamedTuple
 from urllib.parse import unquote
@@ -54,23 +53,11 @@ class Caller:
     """The fields that describe an administrative call in the audit log."""
 
     def __init__(
-        self,
-        authorizer: "Authorizer",
-        identify: Callable[[], Credentials],
-        locate: Callable[[], Origin] = Origin,
+        self, authorizer: "Authorizer", credentials: Credentials, origin: Origin | None = None
     ) -> None:
-        """`identify` and `locate` are called once, when their results are first needed."""
         self._authorizer = authorizer
-        self._identify = identify
-        self._locate = locate
-
-    @cached_property
-    def credentials(self) -> Credentials:
-        return self._identify()
-
-    @cached_property
-    def origin(self) -> Origin:
-        return self._locate()
+        self.credentials: Final = credentials
+        self.origin: Final = origin or Origin()
 
     def origin_of(self, source: str) -> Origin:
         """Return where a call on data comes from, given its field `source`.
@@ -124,7 +111,7 @@ class _Within(Caller):
     """A caller of another namespace than `default`."""
 
     def __init__(self, authorizer: "Authorizer", caller: Caller, namespace: str) -> None:
-        super().__init__(authorizer, lambda: caller.credentials, lambda: caller.origin)
+        super().__init__(authorizer, caller.credentials, caller.origin)
         self.name, self.namespace = caller.name, namespace
         self._caller = caller
 

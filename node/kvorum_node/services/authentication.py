@@ -169,12 +169,13 @@ class Authenticator:
     async def admit(self, method: str, context: Context) -> None:
         """End the call with an error if the caller may not use the method."""
         level = METHODS.get(method, Level.ADMINISTRATOR)
-        # A call can outlast its RPC. grpcio 1.86 crashes if it is asked for the peer then.
-        origin = self._locate(context)
-        caller = Caller(self._authorizer, lambda: credentials_of(context), lambda: origin)
+        # A caller can outlast its RPC, so it must not keep the context: grpcio 1.86 crashes if it
+        # is asked for the peer or the certificate of an RPC that has ended.
+        certificate, metadata = _certificate(context), dict(context.invocation_metadata() or ())
+        origin = self._locate(context.peer(), certificate, metadata)
+        caller = Caller(self._authorizer, _credentials(certificate, metadata), origin)
         _caller.set(caller)
         if level is Level.NODE:
-            certificate = _certificate(context)
             if self._requires_node_certificates and not (certificate and certificate.is_node):
                 refusal = Unauthenticated("this method needs a node certificate")
                 self._audit.reject(method, caller, refusal)
@@ -216,27 +217,26 @@ class Authenticator:
         if method in _AUDITED and caller is not None:
             self._audit.administration(method, caller, code)
 
-    def _locate(self, context: Context) -> Origin:
+    def _locate(
+        self, peer: str, certificate: Certificate | None, metadata: Mapping[str, str | bytes]
+    ) -> Origin:
         """Return the origin of the call. Only a node can state the address of another caller."""
-        peer = context.peer()
         address, _, port = self._relayed.get(peer, peer).rpartition(":")
-        metadata = dict(context.invocation_metadata() or ())
         claimed = _text(metadata.get(_SOURCE))[:MAX_SOURCE_LENGTH] if FORWARDED in metadata else ""
         if not claimed:
             return Origin(address, port=port)
-        certificate = _certificate(context)
         if certificate is not None and certificate.is_node:
             return Origin(claimed, via=address)
         return Origin(address, forwarded_for=claimed)
 
 
-def credentials_of(context: Context) -> Credentials:
+def _credentials(
+    certificate: Certificate | None, metadata: Mapping[str, str | bytes]
+) -> Credentials:
     """Return the credentials that the caller has sent.
 
     If another node has forwarded the call, these are the credentials of the original caller.
     """
-    certificate = _certificate(context)
-    metadata = dict(context.invocation_metadata() or ())
     if certificate is not None and certificate.is_node and FORWARDED in metadata:
         shown = _text(metadata.get(_CERTIFICATE))
         name, *uris = shown.split("\0")
@@ -248,8 +248,9 @@ def credentials_of(context: Context) -> Credentials:
 def _certificate(context: Context) -> Certificate | None:
     """Return the client certificate, which gRPC has verified."""
     found = context.auth_context()
-    names = tuple(map(_text, found.get("x509_common_name", ())))
-    return Certificate(names[0], tuple(map(_text, found.get("peer_uri", ())))) if names else None
+    for name in found.get("x509_common_name", ()):
+        return Certificate(_text(name), tuple(map(_text, found.get("peer_uri", ()))))
+    return None
 
 
 def _text(value: str | bytes | None) -> str:

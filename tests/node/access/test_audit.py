@@ -140,7 +140,9 @@ async def test_the_file_is_written_again_after_a_full_disk(
     deleted: str,
 ) -> None:
     disk = tmp_path / "disk"
-    caller = Caller(Authorizer(bytes, now_ms=lambda: 0, catch_up=asyncio.Event().wait), Credentials)
+    caller = Caller(
+        Authorizer(bytes, now_ms=lambda: 0, catch_up=asyncio.Event().wait), Credentials()
+    )
     with small_file_system(disk, 128 * 1024):
         (disk / "other").write_bytes(bytes(64 * 1024))
         audit = Audit("n1", disk / "audit.log")
@@ -222,7 +224,9 @@ async def test_rejected_callers_do_not_fill_the_disk(
     seconds = iter([1.0] * 1000 + [2.0] * 2)
     monkeypatch.setattr("kvorum_node.access.audit.monotonic", lambda: next(seconds))
     audit = Audit("n1", tmp_path / "audit.log")
-    caller = Caller(Authorizer(bytes, now_ms=lambda: 0, catch_up=asyncio.Event().wait), Credentials)
+    caller = Caller(
+        Authorizer(bytes, now_ms=lambda: 0, catch_up=asyncio.Event().wait), Credentials()
+    )
     for _ in range(501):
         audit.reject("KV/Session", caller, Unauthenticated("no"))
         audit.refuse(Call(get={"key": b"b"}), caller, PermissionDenied("no"))
@@ -243,7 +247,9 @@ async def test_a_file_that_cannot_be_opened_again_stops_nobody(
     directory.mkdir()
     audit = Audit("n1", directory / "audit.log")
     directory.rename(tmp_path / "moved")
-    caller = Caller(Authorizer(bytes, now_ms=lambda: 0, catch_up=asyncio.Event().wait), Credentials)
+    caller = Caller(
+        Authorizer(bytes, now_ms=lambda: 0, catch_up=asyncio.Event().wait), Credentials()
+    )
     with caplog.at_level(logging.INFO, "kvorum.audit"):
         audit.administration("Cluster/Compact", caller, "OK")
     assert "Cluster/Compact" in caplog.text

@@ -33,7 +33,7 @@ class State:
             catch_up=self._catch_up,
             is_settled=lambda: self.is_settled,
         )
-        self.caller = Caller(self.authorizer, lambda: Credentials(self.token))
+        self.caller = Caller(self.authorizer, Credentials(self.token))
 
     async def _catch_up(self) -> None:
         self.caught_up += 1

@@ -146,7 +146,7 @@ async def test_rules_that_arrive_with_the_read_index_apply(follower: Follower) -
     )
     follower.on_applied = lambda _: authorizer.reload()  # type: ignore[method-assign,assignment]  # like Replica
     follower.hear(append(1, "0@0", [entry(1)]))
-    reading = await follower.get(Caller(authorizer, lambda: Credentials(token)))
+    reading = await follower.get(Caller(authorizer, Credentials(token)))
     await follower.reply(1)
     assert isinstance(error_of((await reading)[0]), PermissionDenied)
 

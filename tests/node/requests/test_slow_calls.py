@@ -97,10 +97,13 @@ async def test_an_embedded_store_logs_nothing(caplog: pytest.LogCaptureFixture) 
 
 async def test_the_client_is_known_after_its_rpc_has_ended() -> None:
     """With a new grpcio, asking the context of such an RPC ends the process with SIGSEGV."""
-    context = Mock(peer=lambda: "ipv6:%5B::1%5D:41234", invocation_metadata=tuple)
+    context = Mock(
+        peer=lambda: "ipv6:%5B::1%5D:41234", invocation_metadata=tuple, auth_context=dict
+    )
     authenticator = Authenticator(
         Mock(), Mock(), requires_node_certificates=False, relayed={}, inbound=Mock(refusal="")
     )
     await authenticator.admit("/kvorumpb.v1.KV/Put", context)
-    del context.peer
+    del context.peer, context.auth_context
+    assert current_caller().credentials == ("", None)
     assert client_name(current_caller()) == "[::1]:41234"
