@@ -47,11 +47,6 @@ def test_all_threads_get_the_same_store_and_the_same_flags() -> None:
     assert not get_flags("other").is_enabled("search", default=False)
 
 
-def test_the_flags_return_defaults_during_an_outage() -> None:
-    with silent(get_store()):
-        assert get_flags().is_enabled("search", default=True)
-
-
 async def test_async_views_exclude_each_other_with_a_lock() -> None:
     @sync_to_async(thread_sensitive=False)
     def count() -> None:
@@ -154,8 +149,9 @@ def test_a_worker_waits_once_for_an_outage_and_still_uses_namespaces_that_answer
     with silent(get_store()) as first, silent(evicting_store.find(get_store(), "away")) as second:
         for _ in range(2):
             assert plain.set_many({"a": 1}) == away.set_many({"a": 1}) == ["a"]
-            with pytest.raises(kvorum.DeadlineExceeded):
-                plain.lock("report").locked()
+            for call in get_flags, plain.lock("report").locked:
+                with pytest.raises(kvorum.DeadlineExceeded):
+                    call()
         assert (first.seconds, second.seconds) == (FAILOVER_SECONDS, SUSPECT_SECONDS)
         healthy = cache(prefix="healthy", max_size="1GiB")
         healthy.set("a", 2)

@@ -6,7 +6,7 @@ The functions read the setting at each call. A cache reads it when Django create
 """
 
 from collections.abc import Mapping
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import Any, Final, NamedTuple
 
 from django import conf
@@ -14,6 +14,7 @@ from django.core.exceptions import ImproperlyConfigured
 
 from kvorum import limits
 from kvorum.errors import InvalidArgument
+from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard_sync
 from kvorum.integrations.evicting_store import Place, place_of, size_in_bytes
 from kvorum.integrations.prefix_option import choose_prefix
 from kvorum.integrations.shared_store import is_same_store, shared_store, without_namespace
@@ -44,11 +45,17 @@ def get_store() -> SyncKV:
 def get_flags(name: str = "flag") -> FeatureFlags:
     """Return the `FeatureFlags` with this name in the store of the project.
 
-    The first check in a process loads the flags. From then on, a watch updates them.
+    The first call in a process loads the flags, and raises an error if the store is unavailable.
+    From then on, a watch updates them, and neither this function nor `is_enabled` waits.
     """
     store = get_store()
     if (store, name) not in _flags:
-        _flags.setdefault((store, name), FeatureFlags(store, name))
+        # Without a mutex, threads do not wait for each other's timeouts during an outage.
+        guard = guard_sync(store, FAILOVER_SECONDS, f"{name}:", [name])
+        with guard, ExitStack() as closing:
+            loaded = closing.enter_context(FeatureFlags(store, name))
+            if _flags.setdefault((store, name), loaded) is loaded:
+                closing.pop_all()
     return _flags[store, name]
 
 
