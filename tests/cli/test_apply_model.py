@@ -177,7 +177,7 @@ class Mistakes:
         match self.random.randrange(5 if user["token_files"] else 3):
             case 0:
                 user["role"] = user.pop("roles")
-                self.unclear |= {*product([name], ROLES)}
+                self.unclear |= {*product([name], self.file["roles"])}
             case 1:
                 user["token_files"] = "a"
                 self.unclear |= {*product([name], TOKENS)}
@@ -195,7 +195,9 @@ class Mistakes:
         clear, kept = self.new - self.unclear, self.old & self.unclear
         held = {what for _, what in kept if what in TOKENS}
         least = {fact for fact in clear if fact[1] not in held} | (kept & self.new)
+        unlisted = [name for name, user in self.file["users"].items() if "roles" not in user]
         for role in {*ROLES} - self.file["roles"].keys():
+            least -= {*product(unlisted, [role])}  # No valid part of the file names the role.
             kept |= {*product([role], of(self.old, role))}
             if (role, "admin") not in self.old:  # A mistake may hide that it was renamed.
                 users = [one for one in USERS if faulty & {one, *of(self.new, one, ROLES)}]
@@ -263,6 +265,26 @@ async def test_a_mistake_keeps_a_renamed_role_but_stops_no_demotion(
     leader.write("a1")
     await leader.apply(**shop())
     assert await leader.apply(**file)
+    assert (("a1", "default write x") in leader.rights()) == may_write
+
+
+@pytest.mark.parametrize(
+    ("old", "roles", "may_write"),
+    [
+        (WRITER, {"apps": WRITER}, True),
+        (WRITER, {"apps": READER}, False),
+        ({"admin": True}, {"apps": READER}, False),
+        ({"admin": True}, {"web": READER | {"comment": "demoted"}}, False),
+    ],
+)
+async def test_unclear_roles_of_a_user_keep_no_right_that_has_left_the_file(
+    leader: Cluster, old: object, roles: object, may_write: bool
+) -> None:
+    leader.write("a1")
+    await leader.apply(**shop(web=old))
+    users = {"shop": {"roles": "apps", "token_files": ["a"]}}
+    for declared in ({"web": old}, roles, roles):
+        assert await leader.apply(roles=declared, users=users)
     assert (("a1", "default write x") in leader.rights()) == may_write
 
 

@@ -159,10 +159,7 @@ class Plan:
             roles, tokens = self._roles_of(name, user), self._kept_tokens(name, user)
             self.goal.users[name] = AccessUser(name=name, roles=roles, tokens=tokens)
         self._add_tokens(users)
-        unclear = {name for name, user in declared.users.items() if user.roles is None}
-        used = (
-            one.roles for name, one in self.goal.users.items() if name in users or name in unclear
-        )
+        used = (self.goal.users[name].roles for name in users)
         self._remove_roles(self._dropped.difference(*used))
 
     def _role(self, name: str, role: Role) -> AccessRole:
@@ -195,13 +192,17 @@ class Plan:
     def _roles_of(self, name: str, user: User) -> list[str]:
         owner, declared = self._declared.owner, self._declared.roles
         present = self._present.users.get(name, AccessUser(roles=[owner.role] if owner else []))
-        if user.roles is None:
-            return [*present.roles]
-        unknown = {one for one in user.roles if one not in self.goal.roles or one in self._dropped}
-        if unknown:
-            self.mistakes.append(Mistake(f"users.{name}", f"declare the role {min(unknown)!r}"))
-        roles = [one for one in user.roles if one not in unknown or one in present.roles]
-        meant = declared.keys() if unknown - {*present.roles} else declared.keys() & roles
+        if (listed := user.roles) is None:
+            listed = [one for one in present.roles if one not in self._dropped]
+        unknown = {one for one in listed if one not in self.goal.roles or one in self._dropped}
+        for one in sorted(unknown):
+            reason = f"{'the cluster has no' if one in declared else 'declare the'} role {one!r}"
+            if one in present.roles:
+                reason += ", or remove it from this user, who still has its rights"
+            self.mistakes.append(Mistake(f"users.{name}", reason))
+        roles = [one for one in listed if one not in unknown or one in present.roles]
+        may_mean_any = user.roles is None or unknown - {*present.roles}
+        meant = declared.keys() if may_mean_any else declared.keys() & roles
         granted = [right for one in roles for right in self.goal.roles[one].permissions]
         for old in sorted(self._dropped.intersection(present.roles).difference(roles)):
             # The role may have been renamed, with a mistake in the new role or in its name.

@@ -225,6 +225,8 @@ def _role(owner: Owner | None, name: str, value: object, reasons: list[str]) -> 
         except ValueError as error:
             reasons.append(f"{_place('namespaces', namespace)}: {error}")
             unclear.add("" if namespace == namespaces.DEFAULT else namespace)
+    if admin is None and permissions:
+        admin = False  # A valid role cannot have both.
     if admin and (permissions or unclear):
         reasons.append("admin allows everything everywhere: remove admin or namespaces")
     if admin and reasons:

@@ -162,7 +162,7 @@ class _Attempt:
         for name, role in declared.roles.items():
             parts[f"roles.{name}"] = role.valid, []
         for name, user in declared.users.items():
-            roles = declared.roles.keys() & (user.roles or ())
+            roles = {one for one in declared.roles if user.roles is None or one in user.roles}
             parts[f"users.{name}"] = user, sorted(roles | files.awaited[name])
         for place, reason in declared.mistakes:
             if place in parts:
