@@ -19,6 +19,7 @@ from google.rpc.status_pb2 import Status
 
 from kvorum import limits
 from kvorum._shared import namespaces
+from kvorum._shared.batching import FEW_CALLS
 from kvorum._shared.merged_list import MergedList
 from kvorum._shared.namespaces import MAP_REQUESTS
 from kvorum._shared.network.cluster_view import Route
@@ -65,8 +66,9 @@ METHODS: Final = (
 _CALL_BYTES: Final = 16 * limits.KIB
 """The memory of a unary call besides its request, in gRPC and in Python."""
 
-BATCH_SECONDS: Final = 0.02
-"""The longest time for which a call on a busy node waits for others."""
+WAIT_SECONDS: Final = 0.005
+_MAX_WAITS: Final = 4
+"""How long a batch on a busy node waits for a further call, and how often."""
 _PATIENCE_SECONDS: Final = 5.0
 """How long a call waits for a leader of its namespace."""
 _PAUSE_SECONDS: Final = 0.1
@@ -284,14 +286,23 @@ class UnaryCalls:
         """Start a call. On a busy node, half of the running calls start together.
 
         gRPC delivers unary calls one by one, however many are queued. Each would otherwise cause
-        its own log entry or read round.
+        its own log entry or read round. The other half may be slow, so a few calls never wait, and
+        a batch waits only while it grows.
         """
         self._waiting.append(start)
-        is_half = 2 * len(self._waiting) >= len(self._running.tasks)
-        if is_half or self._node.load(self._node.id) <= BUSY_LOAD:
+        is_due = len(self._running.tasks) <= max(FEW_CALLS, 2 * len(self._waiting))
+        if is_due or self._node.load(self._node.id) <= BUSY_LOAD:
             self._start_waiting()
         elif self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(BATCH_SECONDS, self._start_waiting)
+            self._wait_for_more()
+
+    def _wait_for_more(self, calls_before: int = 0, waits: int = 0) -> None:
+        if len(self._waiting) > calls_before and waits < _MAX_WAITS:
+            self._timer = asyncio.get_running_loop().call_later(
+                WAIT_SECONDS, self._wait_for_more, len(self._waiting), waits + 1
+            )
+        else:
+            self._start_waiting()
 
     def _start_waiting(self) -> None:
         if self._timer is not None:

@@ -1,6 +1,7 @@
 """On a busy node, unary calls start together."""
 
 import asyncio
+import math
 from unittest.mock import Mock
 
 import pytest
@@ -13,9 +14,9 @@ from tests.support.eventually import eventually
 
 
 @pytest.mark.parametrize(
-    ("load", "expected"), [(0.5, [1, 2, 3, 4, 5, 6, 7, 8]), (1.0, [1, 2, 2, 4, 4, 4, 4, 8])]
+    ("load", "expected"), [(0.5, [*range(1, 17)]), (1.0, [*range(1, 9), *[8] * 7, 16])]
 )
-async def test_half_of_the_calls_start_together_only_on_a_busy_node(
+async def test_half_of_many_calls_start_together_only_on_a_busy_node(
     load: float, expected: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node = Mock(admission=Admission(), load=lambda _: load)
@@ -29,8 +30,9 @@ async def test_half_of_the_calls_start_together_only_on_a_busy_node(
         return node.router.dispatch.call_count
 
     with monkeypatch.context() as patch:
-        patch.setattr(unary, "BATCH_SECONDS", 3600)
+        patch.setattr(unary, "WAIT_SECONDS", 3600)
         assert [await started_after_a_call() for _ in expected] == expected
+    monkeypatch.setattr(unary, "_MAX_WAITS", math.inf)
     await started_after_a_call()  # It starts although the others are never answered.
     await eventually(lambda: node.router.dispatch.call_count == len(calls))
     for call in calls:
