@@ -84,7 +84,7 @@ async def test_up_takes_writes_down_keeps_them_and_wipe_leaves_nothing(
     assert all(report.status is not None for report in reports)
     assert sum(report.leads for report in reports) == 1
     assert all(report.node.data_dir.is_dir() for report in reports)
-    assert all("serves at" in "\n".join(cluster.log_tail(r.node.name)) for r in reports)
+    assert all("serves at" in "\n".join(cluster.log_tail(r.node.name, 1000)) for r in reports)
 
     cluster.pause("n3")  # a paused node must be shut down too
     assert await cluster.down() == []
@@ -235,7 +235,7 @@ def test_the_commands_from_up_to_down(
     assert run("get", "greeting", "--timeout", "60") == '"hello"'
     assert run("status").count("127.0.0.1:") == 3
 
-    assert "serves at" in run("cluster", "logs", "n2")
+    assert "serves at" in run("cluster", "logs", "n2", "-n", "1000")
     assert run("cluster", "logs", "-n", "1").startswith("n1 ")
     assert "data removed" in run("cluster", "down", "--wipe")
     assert nodes_of(directory) == []
