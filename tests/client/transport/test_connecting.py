@@ -9,7 +9,7 @@ from kvorum import KV
 from kvorum._shared.network import channels
 from tests.support.client.backends import backend_of
 from tests.support.client.fake_server import FakeNode, Nodes
-from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually
 from tools.support.port_forwards import Link, Streams, port_of
 
 
@@ -35,7 +35,9 @@ async def test_an_idle_store_keeps_no_channel_to_a_dead_leader(nodes: Nodes, kv:
     await kv.put("a", 1)
     await n1.stop()
     backend = backend_of(kv)
+    reading = asyncio.create_task(kv.get("a", timeout=3600))  # Without a call, it may not dial.
     await eventually(lambda: backend._search.nodes.direct[n1.address].failed)
+    await cancel(reading)
     n2.lead(term=2)
     n3.follow(n2, term=2)
     await eventually(lambda: n1.address not in backend._connections.calls._attempts)
