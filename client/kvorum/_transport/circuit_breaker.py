@@ -8,7 +8,7 @@ The probe is a read in the background. No request waits for it, because a worker
 request at a time would then be blocked for most of the outage. The probe also ends when no call has
 needed the store for PROBE_SECONDS.
 
-guarded.py uses this class for all calls of a store, and kvorum.integrations for its own calls.
+guarded.py uses this class for all calls of a store, and the integrations for their own calls.
 """
 
 import asyncio
