@@ -1,7 +1,7 @@
 """Runs the nine patterns on three nodes with default settings, until their history expires.
 
 The store has incompressible values of 1 to 16 kB. Each worker has its own connection, and uses all
-patterns in each visit. After seven tenths of the time, the leader is killed for one tenth. The run
+patterns in each visit. After three tenths of the time, the leader is killed for one tenth. The run
 fails if a call fails, if a result is wrong, or if a count at the end is not exact.
 
 Each row covers one interval, and is also printed at once to stderr. It has the highest values among
@@ -31,7 +31,8 @@ TTL_SECONDS: Final = 300
 QUOTA: Final = 1_000
 """How many checks the shared rate limit allows in the whole run."""
 INTERVALS: Final = 20
-OUTAGE: Final = range(14, 16)
+OUTAGE: Final = range(6, 8)
+"""The restarted node fills its caches again, so it needs the rest of the run to level off."""
 
 
 def pages(numbers: Iterable[int]) -> Iterator[tuple[str, bytes]]:
