@@ -8,7 +8,7 @@ resources:
 images:
   - name: kvorum
     newName: kvorum
-    newTag: 0.6.0
+    newTag: 0.7.0
 
 configMapGenerator:
   - name: kvorum-settings
