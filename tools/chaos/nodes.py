@@ -41,17 +41,19 @@ ONLY_THE_WALL_CLOCK: Final = (
 
 
 class TooLateError(Exception):
-    """An expected event has not happened within PATIENCE_SECONDS."""
+    """An expected event has not happened in time."""
 
 
-async def until(what: str, condition: Callable[[], Awaitable[object]]) -> None:
+async def until(
+    what: str, condition: Callable[[], Awaitable[object]], seconds: float = PATIENCE_SECONDS
+) -> None:
     """Wait until the condition is true. `what` describes it in the message of TooLateError."""
     try:
-        async with asyncio.timeout(PATIENCE_SECONDS):
+        async with asyncio.timeout(seconds):
             while not await condition():  # noqa: ASYNC110 - the condition has no event
                 await asyncio.sleep(POLL_SECONDS)
     except TimeoutError:
-        raise TooLateError(f"{what}, not within {PATIENCE_SECONDS:.0f} s") from None
+        raise TooLateError(f"{what}, not within {seconds:.0f} s") from None
 
 
 @dataclass(slots=True)
