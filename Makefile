@@ -11,7 +11,7 @@ SOURCES := client node tests tools deploy examples
 TYPED := client node deploy examples tests/typing
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry docs lock clean
+.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-release test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry drill docs lock clean
 
 # `make help` prints each line that begins with "##@" as a heading, and each target with "##".
 ##@ Getting started
@@ -78,8 +78,16 @@ test: WORKERS := 4
 test: $(call with,test)  ## Run the tests that are not marked as slow, with WORKERS=4 processes
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --durations=10 --durations-min=3 -m 'not slow'
 
-test-slow: $(call with,test-all)  ## Run the tests that are marked as slow
-	$(BIN)/python -m pytest $(PYTEST_OPTIONS) -m slow
+# These tests take long, and check the tools instead of the product.
+RELEASE_TESTS := tests/sim/test_mutants.py tests/bench/test_benchmarks.py
+
+test-slow: $(call with,test-all)  ## Run the tests that are marked as slow, except those of test-release
+	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --durations=20 -m slow $(RELEASE_TESTS:%=--ignore %)
+
+# The seeds are fixed, so that a commit always has the same result. `make sim` alone tries new ones.
+test-release: $(call with,test-all)  ## Run the long checks that continuous integration leaves to a release
+	$(BIN)/python -m pytest $(PYTEST_OPTIONS) $(RELEASE_TESTS)
+	$(MAKE) sim SEEDS=1000:1200 BUDGET=5400
 
 test-all: $(call with,test-all)  ## Run all tests
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS)
@@ -171,6 +179,9 @@ chaos: DIRECTORY = .kvorum/chaos
 chaos: $(call with,test)  ## Inject faults into real nodes for MINUTES, and check the results of their clients
 	$(BIN)/python -m tools.chaos --minutes $(MINUTES) --nodes $(NODES) --directory $(DIRECTORY) \
 		$(if $(FAULTS),--faults $(FAULTS)) $(if $(SEED),--seed $(SEED))
+
+drill: $(call with,test)  ## Show what web workers see while one of three nodes fails and returns [OPTIONS=--help]
+	$(BIN)/python -m tools.drill $(OPTIONS)
 
 sim: $(call with,test)  ## Simulate clusters with faults: SEEDS=A:B (default: random), EVENTS=5000, BUDGET=120 seconds
 	$(BIN)/python -m tools.sim $(if $(SEEDS),--seeds $(SEEDS)) --events $(or $(EVENTS),5000) --budget-seconds $(or $(BUDGET),120)
