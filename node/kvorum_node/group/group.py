@@ -158,6 +158,7 @@ class Group:
             now_ms=self.now_ms,
             wake=wake,
             not_leader=self.not_leader,
+            is_leader_busy=listener.is_leader_busy,
             tick_seconds=tick_seconds,
             stats=self._stats,
         )
@@ -214,7 +215,7 @@ class Group:
             return self.read(deadline=deadline, lease=lease)
         if not once:
             self.note_reader()
-        return self._reads.add_on_follower(deadline, is_leader_busy=self._listener.is_leader_busy())
+        return self._reads.add_on_follower(deadline)
 
     def advance_time(self, *, deadline: float, attempt: int = 1) -> Read:
         """Continue a read that needs a newer log time. A follower may have to repeat this."""

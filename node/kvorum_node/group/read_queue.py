@@ -16,8 +16,9 @@ Rules:
   know its keys, so it advances log time if anything is overdue, but does not delay its answer. A
   follower that needs the new time asks again.
 - A follower that cannot answer soon refuses its reads, so that the leader answers them. It refuses
-  further reads at once until it has caught up. It waits longer if the leader is busy, which is then
-  the likely cause: the refused reads would keep the leader overloaded.
+  further reads at once until it has caught up.
+- A busy leader would not answer sooner, and refused reads would keep it overloaded. The follower
+  therefore keeps the reads that wait for such a leader, and refuses them if it lags itself.
 - A future that its caller has cancelled is left unchanged.
 """
 
@@ -27,6 +28,7 @@ from bisect import insort
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from kvorum.errors import DeadlineExceeded, KvorumError
 from kvorum_node.machine import Machine
@@ -39,14 +41,21 @@ Read = asyncio.Future[int]
 """The result is a log time of the leader after the start of the read. The read must not return a
 record that has expired by then."""
 
+_LOST_ELECTION_TIMEOUTS: Final = 5
+"""After so many election timeouts without a reply, a request to a busy leader counts as lost."""
+_BUSY_SECONDS: Final = 3.0
+"""How long a leader still counts as busy. Its load drops for a moment whenever all clients wait for
+the followers."""
+
 
 @dataclass(slots=True)
 class _Reader:
     deadline: float
     future: Read
     lease: bool
-    refuse_at: float = math.inf
-    """When a follower gives up, on the event loop's clock."""
+    arrived_at: float = math.inf
+    confirmed_at: float = math.inf
+    """Both are on the event loop's clock. Only a follower sets them."""
 
 
 @dataclass(slots=True)
@@ -70,6 +79,7 @@ class ReadQueue:
         now_ms: Callable[[], int],
         wake: Callable[[], None],
         not_leader: Callable[[], KvorumError],
+        is_leader_busy: Callable[[], bool],
         tick_seconds: float,
         stats: Stats,
     ) -> None:
@@ -85,6 +95,7 @@ class ReadQueue:
         self._now_ms = now_ms
         self._wake = wake
         self._not_leader = not_leader
+        self._is_leader_busy = is_leader_busy
         self._tick_seconds = tick_seconds
         self._stats = stats
         self.queued: list[_Reader] = []
@@ -100,6 +111,7 @@ class ReadQueue:
         """Ends reads that wait too long on a follower. Ticks cannot do this, because they stop if
         the disk hangs."""
         self._gave_up_at: float | None = None
+        self._is_busy_until = -math.inf
 
     def add(self, deadline: float, *, lease: bool) -> Read:
         """Queue a read, or answer it under the read lease.
@@ -115,16 +127,16 @@ class ReadQueue:
                 return future
         return self._add(_Reader(deadline, future, lease))
 
-    def add_on_follower(self, deadline: float, *, is_leader_busy: bool) -> Read:
+    def add_on_follower(self, deadline: float) -> Read:
         """Like `add`. Raises the error of `not_leader` if this node cannot answer soon."""
         if not self._raft.can_ask_leader or self._is_behind():
             raise self._not_leader()
-        loop, settings = asyncio.get_running_loop(), self._raft.settings
-        ticks = settings.election_ticks if is_leader_busy else settings.follower_read_ticks
-        refuse_at = loop.time() + ticks * self._tick_seconds
+        loop = asyncio.get_running_loop()
         if self._timer is None:
-            self._timer = loop.call_at(refuse_at, self._check_waiting, refuse_at)
-        return self._add(_Reader(deadline, loop.create_future(), lease=False, refuse_at=refuse_at))
+            self._check_at(loop.time() + self._patience_seconds)
+        return self._add(
+            _Reader(deadline, loop.create_future(), lease=False, arrived_at=loop.time())
+        )
 
     def add_for_time_entry(self, deadline: float) -> Read:
         """Queue a read that has been confirmed before, and waits for the next entry."""
@@ -225,6 +237,10 @@ class ReadQueue:
                 confirmed.follower = request
             elif request in self._requested:
                 confirmed.readers = self._requested.pop(request)
+                if self._timer is not None:
+                    now = asyncio.get_running_loop().time()
+                    for reader in confirmed.readers:
+                        reader.confirmed_at = now
             else:
                 continue  # its reads have failed
             self._wait_for_index(confirmed)
@@ -243,16 +259,33 @@ class ReadQueue:
         self.needs_time_entry = True
         self._wake()
 
+    @property
+    def _patience_seconds(self) -> float:
+        return self._raft.settings.follower_read_ticks * self._tick_seconds
+
+    def _refusal_time(self, reader: _Reader, now: float) -> float:
+        """When a follower gives up the read, if the load of the leader stays as it is."""
+        if now >= self._is_busy_until:
+            return reader.arrived_at + self._patience_seconds
+        election_seconds = self._raft.settings.election_ticks * self._tick_seconds
+        lost_at = reader.arrived_at + _LOST_ELECTION_TIMEOUTS * election_seconds
+        return min(reader.confirmed_at + election_seconds, lost_at)
+
+    def _check_at(self, due: float) -> None:
+        self._timer = asyncio.get_running_loop().call_at(due, self._check_waiting, due)
+
     def _check_waiting(self, due: float) -> None:
-        """Give up if a read on a follower has waited until `due`."""
+        """Give up if a read on a follower has waited for too long at the time `due`."""
         self._timer = None
-        first = min((reader.refuse_at for reader in self._readers()), default=math.inf)
+        if self._is_leader_busy():
+            self._is_busy_until = due + _BUSY_SECONDS
+        first = min((self._refusal_time(one, due) for one in self._readers()), default=math.inf)
         if first <= due:
             self._gave_up_at = due
             self._stats.follower_read_timeouts += 1
             self.fail_all()
         elif first < math.inf:
-            self._timer = asyncio.get_running_loop().call_at(first, self._check_waiting, first)
+            self._check_at(min(first, due + self._patience_seconds))
 
     def _is_behind(self) -> bool:
         """Whether the state may lack entries that were committed before this follower gave up."""

@@ -176,17 +176,23 @@ async def test_a_follower_that_lags_refuses_reads_until_it_has_caught_up() -> No
         await reading
 
 
-async def test_a_follower_waits_longer_for_a_busy_leader(
-    follower: Follower, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize(
+    ("lags", "election_timeouts", "is_kept"),
+    [(False, 4, True), (False, 6, False), (True, 0.5, True), (True, 1.5, False)],
+)
+async def test_a_follower_keeps_the_reads_that_a_busy_leader_delays(
+    follower: Follower, lags: bool, election_timeouts: float, is_kept: bool
 ) -> None:
-    monkeypatch.setattr(follower, "is_leader_busy", lambda: True)
-    reading = await follower.get()
     queue = follower.group._reads
-    queue._check_waiting(
-        follower.now + follower.raft.settings.follower_read_ticks * queue._tick_seconds
-    )
-    await follower.reply(0)
-    assert (await reading)[0].HasField("get")
+    queue._is_leader_busy = lambda: True
+    reading = await follower.get()
+    if lags:
+        await follower.reply(1)
+    ticks = election_timeouts * follower.raft.settings.election_ticks
+    queue._check_waiting(follower.now + ticks * queue._tick_seconds)
+    follower.hear(append(1, "0@0", [entry(1)]))
+    await follower.reply(1)
+    assert (await reading)[0].HasField("get") == is_kept
 
 
 async def test_heartbeats_prove_the_newest_state_only_if_the_leader_cannot_be_asked(
