@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from kvorum._shared.network import endpoint
 from kvorum._transport.cluster import advice, blocking_sessions
 from kvorum.security.connection import Security
 from tests.support.client.backends import follower_in_use
@@ -33,7 +34,7 @@ Cluster = tuple[Nodes, Proxies]
 
 @pytest.fixture
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Cluster]:
-    monkeypatch.setattr(advice, "AVOID_SECONDS", 1.0)
+    monkeypatch.setattr(endpoint, "AVOID_SECONDS", 1.0)
     async with Proxies(NAMES, lambda name: nodes.pid_of(name)) as network:  # noqa: PLW0108 - the nodes do not exist yet
         disks = Disks(tmp_path, NAMES, may_mount=False)
         nodes: Nodes = Nodes(tmp_path, network.places, list(NAMES), disks, FLAGS)

@@ -217,13 +217,13 @@ async def test_a_slow_caller_does_not_count_as_silence_of_the_node(
     async with cluster.watch(since=5) as watch:
         here, there = await serving(nodes)
         feed: Any = watch._feed._feed
-        feed._patience_seconds = 0.05
+        feed._idle_seconds = 0.05
         for number in range(6, 100):
             here.tell(changes(number, b"a", value=b"1" * 100))
         await eventually(lambda: feed._heard)
         await asyncio.sleep(0.2)  # four times as long as the client waits for a silent node
         assert (len(feed._heard), here.open_watches, there.begins) == (1, 1, [])
-        feed._patience_seconds = 60.0
+        feed._idle_seconds = 60.0
         assert [one.revision for one in await take(watch, 94)] == [*range(6, 100)]
 
 

@@ -30,6 +30,7 @@ from pathlib import Path
 from typing import Final, get_args
 
 import kvorum
+from kvorum._shared.network import endpoint
 from kvorum._transport.cluster import advice
 from kvorum._transport.cluster.backend import ClusterBackend
 from tools.chaos.groups import Group, from_argument
@@ -148,7 +149,7 @@ async def read_at_expiry(
 
 async def spread_calls(kv: kvorum.KV, stopping: asyncio.Event) -> None:
     """Name another node at regular intervals, also nodes that have just failed."""
-    advice.AVOID_SECONDS = 0.0  # type: ignore[misc]  # only in this process
+    endpoint.AVOID_SECONDS = 0.0  # type: ignore[misc]  # only in this process
     advice.ADVICE_SECONDS = SPREADING_SECONDS  # type: ignore[misc]  # the same
     backend = (await kv._backend.connection.resolver()).root
     assert isinstance(backend, ClusterBackend)

@@ -147,6 +147,7 @@ async def test_reads_go_to_the_advised_follower_until_it_is_silent(
     monkeypatch.setattr(advice, "ADVICE_SECONDS", 3600.0)
     monkeypatch.setattr(blocking_sessions, "OPENING_SECONDS", 0.1)
     leadership = Leadership(term=1, leader="n1", address=n1.address, read_from=n2.address)
+    leadership.members.extend(node.address for node in nodes)
     n1.say(SessionResponse(leadership=leadership))
     while handed_over or not n2.calls:
         handed_over.clear()
@@ -166,6 +167,7 @@ async def test_writes_go_to_a_follower_that_forwards_until_it_is_silent(
     n2.offer_forwarding()
     n2.on_register = succeed
     leadership = Leadership(term=1, leader="n1", address=n1.address, read_from=n2.address)
+    leadership.members.extend(node.address for node in nodes)
     n1.say(SessionResponse(leadership=leadership))
     while handed_over or not n2.calls:
         handed_over.clear()

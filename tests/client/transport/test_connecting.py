@@ -36,7 +36,7 @@ async def test_an_idle_store_keeps_no_channel_to_a_dead_leader(nodes: Nodes, kv:
     await n1.stop()
     backend = backend_of(kv)
     reading = asyncio.create_task(kv.get("a", timeout=3600))  # Without a call, it may not dial.
-    await eventually(lambda: backend._search.nodes.direct[n1.address].failed)
+    await eventually(lambda: backend._search.nodes.direct[n1.address].problem)
     await cancel(reading)
     n2.lead(term=2)
     n3.follow(n2, term=2)

@@ -6,7 +6,8 @@ from types import SimpleNamespace
 import pytest
 
 from kvorum import KV, Closed, OutcomeUnknown
-from kvorum._transport.cluster import advice, follower_calls
+from kvorum._shared.network import endpoint
+from kvorum._transport.cluster import advice, follower_calls, patience
 from kvorum.errors import ClientForgotten, PermissionDenied
 from kvorumpb.v1.kv_pb2 import Leadership, SessionResponse
 from tests.support.client.backends import backend_of
@@ -37,19 +38,20 @@ async def spread(kv: KV, leader: FakeNode, follower: FakeNode) -> None:
 @pytest.fixture(autouse=True)
 def lasting_advice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(advice, "ADVICE_SECONDS", 3600)
-    monkeypatch.setattr(advice, "FIRST_AVOID_SECONDS", advice.AVOID_SECONDS)
+    monkeypatch.setattr(endpoint, "FIRST_AVOID_SECONDS", endpoint.AVOID_SECONDS)
 
 
-def test_a_follower_is_avoided_longer_after_each_failure(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(advice, "FIRST_AVOID_SECONDS", 1)
-    monkeypatch.setattr(advice, "time", SimpleNamespace(monotonic=lambda: now))
-    given, failures = advice.Advice(), []
-    for now in (*range(30), *range(100, 103)):
-        given.advise("n2")
-        if given.address():
-            given.avoid("n2")
-            failures.append(now)
-    assert failures == [0, 1, 3, 7, 15, 25, 100, 101]
+async def test_a_follower_keeps_its_calls_if_the_leader_is_no_faster(nodes: Nodes, kv: KV) -> None:
+    n1, n2, _ = nodes
+    await spread(kv, n1, n2)
+    for node, consistency in ((n1, "lease"), (n2, "linearizable")):
+        node.script = silent
+        reading = asyncio.create_task(kv.get("k", consistency=consistency))
+        await eventually(lambda node=node: node.calls)
+        await asyncio.sleep(2 * patience.MIN_PATIENCE_SECONDS)  # a slow answer
+        node.answer(node.calls[0])
+        await reading
+    assert (len(n1.calls), len(n2.calls)) == (1, 1)
 
 
 async def test_an_older_follower_gets_linearizable_reads_until_the_advice_expires(
@@ -78,7 +80,7 @@ async def test_the_leader_answers_for_a_follower_that_fails(
 ) -> None:
     n1, n2, _ = nodes
     if problem == "is silent":
-        monkeypatch.setattr(follower_calls, "PATIENCE_SECONDS", 0.1)
+        monkeypatch.setattr(patience, "MIN_PATIENCE_SECONDS", 0.1)
     await spread(kv, n1, n2)
     n2.script = not_leader(n1) if problem == "refuses" else silent
     reading = asyncio.create_task(kv.get("lost"))
@@ -96,7 +98,7 @@ async def test_the_leader_is_checked_only_while_a_call_needs_it(
     nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     n1, n2, n3 = nodes
-    monkeypatch.setattr(follower_calls, "PATIENCE_SECONDS", 3600)
+    monkeypatch.setattr(patience, "MIN_PATIENCE_SECONDS", 3600)
     await spread(kv, n1, n2)
     n1.script = n2.script = silent
     reading = asyncio.create_task(kv.get("k", timeout=3600))
@@ -111,7 +113,7 @@ async def test_a_pause_of_the_client_is_no_failure_of_the_follower(
     nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     n1, n2, _ = nodes
-    monkeypatch.setattr(follower_calls, "PATIENCE_SECONDS", 20)
+    monkeypatch.setattr(patience, "MIN_PATIENCE_SECONDS", 20)
     await spread(kv, n1, n2)
     n2.script = silent
     reading = asyncio.create_task(kv.get("k", timeout=120))
@@ -127,7 +129,7 @@ async def test_only_writes_with_large_requests_or_results_stay_with_the_leader(
     nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     n1, n2, _ = nodes
-    monkeypatch.setattr(follower_calls, "PATIENCE_SECONDS", 3600)
+    monkeypatch.setattr(patience, "MIN_PATIENCE_SECONDS", 3600)
     n2.offer_forwarding()
     await kv.put("registered", 1)
     await spread(kv, n1, n2)
@@ -195,7 +197,7 @@ async def test_a_follower_renews_the_advice(
     n1, n2, _ = nodes
     now = 0
     monkeypatch.setattr(advice, "time", SimpleNamespace(monotonic=lambda: now))
-    monkeypatch.setattr(follower_calls, "PATIENCE_SECONDS", 3600)
+    monkeypatch.setattr(patience, "MIN_PATIENCE_SECONDS", 3600)
     await spread(kv, n1, n2)
     now += advice.ADVICE_SECONDS - 1
     n2.say(SessionResponse(leadership=Leadership(address=n1.address, read_from=n2.address)))

@@ -6,7 +6,7 @@ import pytest
 
 from kvorum import KV, DeadlineExceeded, OutcomeUnknown, Overloaded, limits
 from kvorum._shared import outbox
-from kvorum._transport.cluster import advice, backend, follower_calls
+from kvorum._transport.cluster import advice, backend, follower_calls, patience
 from kvorumpb.v1.kv_pb2 import Call
 from tests.support.client.backends import advise, follower_in_use
 from tests.support.client.fake_server import FakeNode, Nodes, first, not_leader, silent, succeed
@@ -39,7 +39,7 @@ def only_reads(call: Call):
 async def follower(nodes: Nodes, kv: KV, monkeypatch: pytest.MonkeyPatch) -> FakeNode:
     """A follower that the store uses, and that answers only reads."""
     monkeypatch.setattr(advice, "ADVICE_SECONDS", 3600)
-    monkeypatch.setattr(follower_calls, "PATIENCE_SECONDS", 3600)
+    monkeypatch.setattr(patience, "MIN_PATIENCE_SECONDS", 3600)
     n1, n2, _ = nodes
     n2.offer_forwarding()
     await kv.put("registered", 1)

@@ -10,8 +10,8 @@ from types import SimpleNamespace
 import pytest
 
 import kvorum
+from kvorum._shared.network.endpoint import Endpoint
 from kvorum._shared.network.relaying import WANTS_FORWARDING, addressed_to
-from kvorum._transport.cluster.advice import Advice
 from kvorum.access import AccessAdmin
 from kvorum.admin import ClusterAdmin
 from kvorum.errors import Overloaded, PermissionDenied
@@ -92,7 +92,7 @@ async def test_a_hot_client_of_a_follower_is_named_beside_32_others(
             await asyncio.gather(*(kv.put(f"user:{id(kv)}:{number}", "v") for kv in others))
         monkeypatch.setattr(Client, "may_get_advice", lambda *_: True)
         monkeypatch.setattr(Spreader, "advise", lambda *_: follower)
-        monkeypatch.setattr(Advice, "avoid", lambda *_: None)  # The machine may be busy.
+        monkeypatch.setattr(Endpoint, "note_failure", lambda *_: None)  # The machine may be busy.
         request = GetRequest(key=b"report:1")
         for _ in range(100):
             await (library.get("report:1") if kind == "library" else generated.kv(request))

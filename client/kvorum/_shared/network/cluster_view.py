@@ -10,10 +10,12 @@ just another name of a node. Each connection to an entrance may reach another no
 This module does no I/O. Its users open the streams, and report what the nodes have answered.
 """
 
+from collections import defaultdict
 from collections.abc import Collection, Container, Iterable
-from dataclasses import dataclass
 from random import SystemRandom
 from typing import Final, NamedTuple
+
+from kvorum._shared.network.endpoint import Endpoint, Health
 
 
 class Route(NamedTuple):
@@ -23,24 +25,6 @@ class Route(NamedTuple):
     """Where the client connects."""
     member: str = ""
     """The member to which the node there relays (relaying.py). Empty: it answers itself."""
-
-
-@dataclass(slots=True)
-class Endpoint:
-    """What is known about one address."""
-
-    is_member: bool = False
-    """True if the nodes have ever named the address as that of a member."""
-    has_left: bool = False
-    """True if the latest list of members lacks this member. The list may come from a node that
-    lags, so the address is not forgotten."""
-    is_proven: bool = False
-    """True if the client has ever connected to the address."""
-    can_relay: bool = False
-
-    @property
-    def is_entrance(self) -> bool:
-        return self.can_relay and not self.is_member
 
 
 class ClusterView:
@@ -55,6 +39,8 @@ class ClusterView:
         """True if a node has answered through another one."""
         self.routes: Final[dict[str, Route]] = {}
         """The routes that have worked in the last survey, by the address that it has reported."""
+        self._ranks = defaultdict[str, float](SystemRandom().random)
+        """A random order of the addresses, so that clients with the same target spread evenly."""
 
     @property
     def members(self) -> list[str]:
@@ -104,11 +90,8 @@ class ClusterView:
     # The choices.
 
     def order_for_calls(self) -> list[str]:
-        """Return the order in which to ask all nodes for the leader.
-
-        It is random, so that clients with the same target do not all begin with the same node.
-        """
-        return SystemRandom().sample(list(self.endpoints), len(self.endpoints))
+        """Return the order in which to ask all nodes for the leader."""
+        return sorted(self.endpoints, key=self._ranks.__getitem__)
 
     def routes_to_member(self, member: str, connected: Container[str]) -> list[Route]:
         """Return the relays to try for a member that does not answer at its address."""
@@ -116,13 +99,25 @@ class ClusterView:
         return [Route(key, member) for key, one in known if one.can_relay and key in connected]
 
     def choose_for_watch(self, tried: set[str], replicas: Container[str]) -> str:
-        """Return a random node, first among `replicas`. All are tried before one is tried again."""
+        """Return the healthiest node, first among `replicas`.
+
+        All nodes are tried before one is tried again. Among equal ones, the choice is the node that
+        the leader search asks first. Otherwise, the leader would get most watches of all clients.
+        """
         addresses = self.within_reach()
         untried = [address for address in addresses if address not in tried]
         if not untried:
             tried.clear()
         likely = [address for address in untried if address in replicas]
-        return SystemRandom().choice(likely or untried or addresses)
+        return min(
+            likely or untried or addresses,
+            key=lambda address: (self.endpoints[address].health, self._ranks[address]),
+        )
+
+    def has_alternative(self, address: str) -> bool:
+        """Return whether there is another node that may answer."""
+        others = (self.endpoints[other] for other in self.within_reach() if other != address)
+        return any(other.health is not Health.AVOIDED for other in others)
 
     def route_to_leader(self, leader: str, address: str, *, named_by: str) -> Route:
         """Return the route to a leader that the node at `named_by` has named."""

@@ -6,7 +6,7 @@ node to its owner. When it ends, the owner handles the calls that are still unan
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, Generic, Protocol
 
 import grpc.aio
@@ -61,8 +61,15 @@ class SessionStream(Generic[C]):
         group: int = DEFAULT_GROUP,
         metadata: Sequence[tuple[str, str | bytes]] = (),
         delays_few: bool = True,
+        on_answer: Callable[[str, float], None] = lambda *_: None,
     ) -> None:
-        """Start the RPC. `delays_few` is an argument of `Batching`."""
+        """Start the RPC.
+
+        Args:
+            delays_few: an argument of `Batching`.
+            on_answer: is called for each response with replies. It gets the address, and the
+                seconds that the last of these calls has taken.
+        """
         self.metadata: Final = (*addressed_to(route.member), *stream_metadata(group), *metadata)
         self.group: Final = group
         self.address: Final = route.address
@@ -73,7 +80,7 @@ class SessionStream(Generic[C]):
         """True after the first message of the node. Calls are not sent before."""
         self.leadership = Leadership()
         """The last message of the node about the leader."""
-        self._owner = owner
+        self._owner, self._on_answer = owner, on_answer
         self._loop = asyncio.get_running_loop()
         self._stream = channel.stream_stream(
             METHOD, request_serializer=bytes, response_deserializer=SessionResponse.FromString
@@ -185,8 +192,12 @@ class SessionStream(Generic[C]):
             self.is_open, self.leadership = True, Leadership()
             self.leadership.CopyFrom(response.leadership)  # a reference would keep the replies
             self._owner.on_leadership(self, response.leadership)
+        sent_at = 0.0
         for pending, reply in self.calls.receive(response, self.heard_at):
+            sent_at = pending.sent_at
             self._owner.on_reply(self, pending, reply)
+        if sent_at:
+            self._on_answer(self.address, self.heard_at - sent_at)
         if self.calls.has_unsent:
             self._wake.set()
 

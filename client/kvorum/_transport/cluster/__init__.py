@@ -7,7 +7,8 @@ known_node.py         the streams of one group to the nodes
 leadership.py         which node is the leader
 blocking_sessions.py  streams that the calling thread drives itself
 follower_calls.py     the stream to a follower; advice.py says when to use it
+patience.py           how long a node may be silent
 write_queue.py        keeps the order of the writes; window.py has their numbers
 retries.py            what an error means for a call, and a budget for the retries of all calls
-watches.py            watches, which move between nodes
+watches.py            watches, which move between nodes; watch_timeouts.py notices a silent one
 """

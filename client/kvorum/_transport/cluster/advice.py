@@ -8,46 +8,36 @@ import math
 import time
 from typing import Final
 
+from kvorum._shared.network.cluster_view import ClusterView
+from kvorum._shared.network.endpoint import Health
+
 ADVICE_SECONDS: Final = 2.0
-FIRST_AVOID_SECONDS: Final = 1.0
-AVOID_SECONDS: Final = 10.0
-"""How long advice for a follower is ignored after it has failed: at first, and at most. The time
-doubles with each failure. It begins short, because an overloaded leader makes followers slow."""
 
 
 class Advice:
-    """Remembers which follower to use and which one to avoid.
+    """Remembers which follower to use.
 
     This class does no I/O. Any thread may use it, because each change is a single assignment.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, cluster: ClusterView) -> None:
+        self._endpoints = cluster.endpoints
         self._advised = ("", -math.inf)
-        self._avoided = ("", -math.inf)
-        """The advised and the avoided follower, each as its address and an expiry time."""
-        self._avoid_seconds = 0.0
+        """The address of the follower, and when the advice expires."""
 
     def address(self) -> str:
         """Return the address of the follower that should get a call now. Empty: the leader."""
         address, until = self._advised
-        return address if address and time.monotonic() < until else ""
+        return address if address and time.monotonic() < until and self._may_use(address) else ""
 
     def advise(self, address: str) -> None:
         """Record the follower that a node has named in `Leadership.read_from`, if any.
 
         Each session of a store can get another address. The first one stays until it expires.
         """
-        now = time.monotonic()
-        avoided, until = self._avoided
-        if address and self.address() in ("", address) and (address != avoided or now >= until):
-            self._advised = (address, now + ADVICE_SECONDS)
+        if self._may_use(address) and self.address() in ("", address):
+            self._advised = (address, time.monotonic() + ADVICE_SECONDS)
 
-    def avoid(self, address: str) -> None:
-        """Avoid a follower for a while, because it is unreachable, silent or refuses calls."""
-        now, (avoided, until) = time.monotonic(), self._avoided
-        is_repeated = address == avoided and now < until + AVOID_SECONDS
-        seconds = 2 * self._avoid_seconds if is_repeated else FIRST_AVOID_SECONDS
-        self._avoid_seconds = min(seconds, AVOID_SECONDS)
-        self._avoided = (address, now + self._avoid_seconds)
-        if address == self._advised[0]:
-            self._advised = ("", -math.inf)
+    def _may_use(self, address: str) -> bool:
+        endpoint = self._endpoints.get(address)
+        return endpoint is not None and endpoint.health is not Health.AVOIDED

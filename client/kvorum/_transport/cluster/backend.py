@@ -119,7 +119,7 @@ class ClusterBackend(RootBackend):
         self._followers = FollowerCalls(connections, info.id, self._retry)
         self.advice: Final = self._followers.advice
         self._blocking = BlockingSessions(
-            connections.blocking, self._followers, lambda: self._search.leader, self._reconcile
+            connections, self._followers, lambda: self._search.leader, self._reconcile
         )
         if of is None:
             forks.add_connection(self)
@@ -246,9 +246,9 @@ class ClusterBackend(RootBackend):
                 self._rest()
                 return
             self._generation, self._search.view = self._identity.generation, LeaderView()
+        self._search.on_leadership(session, leadership)
         if session.address == leadership.address:  # Otherwise, members may be out of reach.
             self.advice.advise(leadership.read_from)
-        self._search.on_leadership(session, leadership)
         self._reconcile()
 
     def on_reply(self, session: Session, pending: PendingCall, reply: Reply) -> None:

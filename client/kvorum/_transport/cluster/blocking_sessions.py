@@ -24,19 +24,20 @@ import math
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from kvorum import limits
 from kvorum._platform.primitives import caller_may_block
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum._shared.framing import ReplyAssembly, element_header
 from kvorum._shared.namespaces import DEFAULT_GROUP
-from kvorum._shared.network.blocking_stream import BlockingChannels, BlockingStream, Unsupported
+from kvorum._shared.network.blocking_stream import BlockingStream, Unsupported
 from kvorum._shared.network.cluster_identity import are_replaced
 from kvorum._shared.network.session_stream import METHOD
 from kvorum._shared.outbox import timeout_ms
 from kvorum._shared.status import from_status
 from kvorum._transport.cluster.advice import Advice
+from kvorum._transport.cluster.connections import Connections
 from kvorum._transport.cluster.follower_calls import FollowerCalls
 from kvorum._transport.cluster.known_node import PACE_SECONDS, PATIENCE_SECONDS, Session
 from kvorum._transport.cluster.retries import Outcome, outcome_of
@@ -66,7 +67,7 @@ class BlockingSessions:
 
     def __init__(
         self,
-        channels: BlockingChannels,
+        connections: Connections[Any],
         followers: FollowerCalls,
         leader: Callable[[], Session | None],
         reconcile: Callable[[], None],
@@ -78,7 +79,8 @@ class BlockingSessions:
             reconcile: is called while a node owes an answer, to look for another leader.
         """
         self._loop = asyncio.get_running_loop()
-        self._channels = channels
+        self._connections = connections
+        self._channels = connections.blocking
         self._followers = followers
         self._leader = leader
         self._reconcile = reconcile
@@ -168,7 +170,9 @@ class BlockingSessions:
         except KvorumError:  # The files for TLS are unreadable now, but `way` is connected.
             self._channels.misses = 0
             return
-        self._sessions[way] = _Session(stream, way, self._followers.advice, way is self._leader())
+        self._sessions[way] = _Session(
+            stream, way, self._followers.advice, self._connections, way is self._leader()
+        )
         if self._timer is None:
             self._supervise()
 
@@ -189,9 +193,14 @@ class BlockingSessions:
                 session.cancel()
             else:
                 delay = min(delay, session.deadline - now)
-                if waited > PATIENCE_SECONDS and session.deadline < math.inf:
+                if waited > self._patience_seconds(way, session) and session.deadline < math.inf:
                     self._on_overdue(way, session, waited)
         self._timer = self._loop.call_later(delay, self._supervise) if self._sessions else None
+
+    def _patience_seconds(self, way: Session, session: "_Session") -> float:
+        if way is self._followers.session:
+            return self._connections.patience.seconds(session.deadline - session.began_at)
+        return PATIENCE_SECONDS
 
     def _on_overdue(self, way: Session, session: "_Session", waited: float) -> None:
         # Only the first answer to a write has all its results. The write therefore stays as long
@@ -208,7 +217,12 @@ class _Session:
     """One blocking session. Its private methods require the lock."""
 
     def __init__(
-        self, stream: BlockingStream, way: Session, advice: Advice, to_leader: bool
+        self,
+        stream: BlockingStream,
+        way: Session,
+        advice: Advice,
+        connections: Connections[Any],
+        to_leader: bool,
     ) -> None:
         self.lock: Final = stream.shared.lock
         self.is_usable = True
@@ -226,7 +240,7 @@ class _Session:
         self._stream: BlockingStream | None = stream
         self._address, self._group = way.address, way.group
         self._expected = way.leadership
-        self._advice = advice
+        self._advice, self._on_answer = advice, connections.note_answer
         self._to_leader = to_leader
         self._last_id = 0
         self._arriving = ReplyAssembly()
@@ -316,6 +330,7 @@ class _Session:
         response = self._receive(element_header(len(data)) + data)
         while response is not None:
             if replies := self._arriving.replies_of(response):
+                self._on_answer(self._address, time.monotonic() - self.began_at)
                 return replies[0]
             response = self._receive(None)
         return None

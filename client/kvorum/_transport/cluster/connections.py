@@ -13,6 +13,7 @@ from kvorum._shared.network.blocking_stream import BlockingChannels
 from kvorum._shared.network.channels import Channels
 from kvorum._shared.network.cluster_identity import ClusterIdentity
 from kvorum._shared.network.cluster_view import ClusterView
+from kvorum._transport.cluster.patience import Patience
 from kvorum.security.connection import Security
 
 
@@ -54,6 +55,7 @@ class Connections(Generic[G]):
 
     def __init__(self, addresses: Iterable[str], security: Security | None) -> None:
         self.cluster: Final = ClusterView(addresses)
+        self.patience: Final = Patience()
         self.security: Final = security or Security()
         self.identity: Final = ClusterIdentity()
         self.calls: Final = SharedChannels(security)
@@ -67,6 +69,11 @@ class Connections(Generic[G]):
         self.may_watch: Final = asyncio.Event()
         """Cleared during a fork."""
         self.may_watch.set()
+
+    def note_answer(self, address: str, seconds: float) -> None:
+        """Record that a node has answered calls after so many seconds. Any thread may call this."""
+        self.cluster.endpoints[address].note_answer()
+        self.patience.note_answer(seconds)
 
     async def disconnect(self, root: G) -> None:
         """Free all gRPC objects for a fork. Calls and watches wait for `reconnect`."""

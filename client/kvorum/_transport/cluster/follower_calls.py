@@ -9,6 +9,7 @@ on the leader like any other call. A write keeps its number, so it is applied on
 import asyncio
 import logging
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from kvorum import limits
@@ -20,7 +21,8 @@ from kvorum._shared.operations import is_forwardable_write
 from kvorum._shared.status import from_status
 from kvorum._transport.cluster.advice import Advice
 from kvorum._transport.cluster.connections import Connections
-from kvorum._transport.cluster.known_node import PATIENCE_SECONDS, Session
+from kvorum._transport.cluster.known_node import Session
+from kvorum._transport.cluster.patience import SilenceTimer
 from kvorum._transport.cluster.retries import Outcome, outcome_of
 from kvorum._transport.pending import PendingCall, is_weak
 from kvorum.errors import KvorumError, Overloaded, Unavailable
@@ -45,7 +47,8 @@ class FollowerCalls:
         retry: Callable[[PendingCall, KvorumError | None], None],
     ) -> None:
         """`retry` gets each call that the leader has to answer, and the error that it has had."""
-        self.advice: Final = Advice()
+        self.advice: Final = Advice(connections.cluster)
+        self._connections = connections
         self._channels = connections.followers
         self._identity = connections.identity
         self._generation = connections.identity.generation
@@ -53,7 +56,7 @@ class FollowerCalls:
         self._retry = retry
         self._loop = asyncio.get_running_loop()
         self.session: Session | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._timer: SilenceTimer | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
     def session_for(self, pending: PendingCall) -> Session | None:
@@ -121,16 +124,23 @@ class FollowerCalls:
         try:
             channel = self._channels.to(address)
         except KvorumError:  # the files for TLS are unreadable, but the leader is connected
-            self.advice.avoid(address)
+            self._connections.cluster.endpoints[address].note_failure()
             return
         session = self.session = SessionStream(
-            Route(address), channel, self, group=self._group, metadata=[WANTS_FORWARDING]
+            Route(address),
+            channel,
+            self,
+            group=self._group,
+            metadata=[WANTS_FORWARDING],
+            on_answer=self._connections.note_answer,
         )
         self._channels.count_stream(address, self._group, 1)
         task = self._loop.create_task(self._serve(session), name=f"kvorum calls to {address}")
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        self._check()
+        self._timer = SilenceTimer(
+            partial(self._seconds_left, session), partial(self._on_silence, session)
+        )
 
     async def _serve(self, session: Session) -> None:
         try:
@@ -138,27 +148,22 @@ class FollowerCalls:
         finally:
             self._fail(session, "the stream has ended")
 
-    def _check(self, earlier_silence: float = 0.0) -> None:
-        """End a stream that is silent or unused. Otherwise, check it again later.
+    def _seconds_left(self, session: Session) -> float:
+        """Return for how long the stream may still be silent."""
+        if session.is_unused_for(IDLE_SECONDS):
+            return 0.0
+        return self._connections.patience.of(session) - session.silent_for()
 
-        Two checks must see the silence. After a pause of this process, such as a long garbage
-        collection, the first one runs before the answers have been read.
-        """
-        session = self.session
-        if session is None:
-            return
-        silence = session.silent_for()
-        if silence > PATIENCE_SECONDS and earlier_silence > PATIENCE_SECONDS / 2:
-            self._fail(session, "it does not answer")
-        elif session.is_unused_for(IDLE_SECONDS):
+    def _on_silence(self, session: Session) -> None:
+        if session.is_open and session.is_unused_for(IDLE_SECONDS):
             self._end()
         else:
-            self._timer = self._loop.call_later(PATIENCE_SECONDS / 2, self._check, silence)
+            self._fail(session, "it does not answer")
 
     def _fail(self, session: Session, why: str) -> None:
         if session is self.session:
             logger.info("calls go to the leader instead of %s: %s", session.address, why)
-            self.advice.avoid(session.address)
+            self._connections.cluster.endpoints[session.address].note_failure()
             self._end()
 
     def _end(self) -> None:

@@ -11,7 +11,8 @@ from typing import Final
 
 from kvorum._shared.backoff import jitter
 from kvorum._shared.network.channels import CONNECT_SECONDS, RENEW_SECONDS
-from kvorum._shared.network.cluster_view import ClusterView, Endpoint
+from kvorum._shared.network.cluster_view import ClusterView
+from kvorum._shared.network.endpoint import Endpoint
 from kvorum._shared.network.relaying import HEAD_START_SECONDS, accepts_tls
 from kvorum._shared.network.session_stream import SessionStream
 from kvorum._transport.cluster.leadership import LeaderView
@@ -34,7 +35,8 @@ HANGING_SECONDS: Final = CONNECT_SECONDS + 0.5
 such as that of a load balancer. The timeout of gRPC does not apply if a proxy has accepted the
 connection."""
 PATIENCE_SECONDS: Final = 0.5
-"""How long a leader may take to connect or to answer before the client asks other nodes."""
+"""How long a leader may take to connect or to answer before the client asks other nodes. Slow
+answers extend the second time (patience.py)."""
 DIRECT_RETRY_SECONDS: Final = 5.0
 """How often the client tries the address of a member that it reaches through a relay."""
 
@@ -52,17 +54,16 @@ class KnownNode:
         self.session: Session | None = None
         self.asked_at = -math.inf
         self.retry_at = 0.0
-        self.failed = False
-        """True if the last attempt to open a stream has failed."""
         self.problem: Exception | None = None
-        """Why the first attempt has failed."""
+        """Why the first attempt since the last open stream has failed."""
         self.refused_until = 0.0
         self.lacked_at = -math.inf
         """When the node last refused a call that any node with the data could have answered."""
 
     def note_failure(self, cause: Exception, *, was_open: bool) -> None:
         """Record that the stream has ended unexpectedly, and set the time of the next attempt."""
-        self.failed = not was_open
+        if not was_open:
+            self.endpoint.note_failure()
         # Measured from the start of the attempt, so that a stream that has lasted is replaced at
         # once.
         foreign = isinstance(cause, Unavailable)
@@ -76,9 +77,11 @@ class KnownNode:
 
     def is_coming(self, now: float, patience_seconds: float = PATIENCE_SECONDS) -> bool:
         """Return whether the node is connecting, has not failed, and is worth waiting for."""
+        if self.endpoint.has_failed:
+            return False
         if self.session is None:
-            return not self.failed
-        return not (self.session.is_open or self.failed) and now < self.asked_at + patience_seconds
+            return self.retry_at < now + patience_seconds
+        return not self.session.is_open and now < self.asked_at + patience_seconds
 
 
 class KnownNodes:
@@ -117,8 +120,8 @@ class KnownNodes:
 
     def note_answer(self, session: Session, leadership: Leadership) -> None:
         node = self.of(session)
-        node.failed = False
-        node.endpoint.is_proven, node.endpoint.can_relay = True, leadership.can_relay
+        node.endpoint.note_answer()
+        node.problem, node.endpoint.can_relay = None, leadership.can_relay
         self._cluster.has_used_relay |= bool(node.member)
         self._cluster.set_members(leadership.members)
 
@@ -208,7 +211,6 @@ class KnownNodes:
             return True
         if node.address not in self._checks:
             node.asked_at, node.retry_at = now, now + DIRECT_RETRY_SECONDS
-            node.failed = True  # a relay does not have to wait for the check
             self._checks[node.address] = asyncio.create_task(
                 self._check(node), name=f"kvorum TLS check of {node.address}"
             )
@@ -230,6 +232,6 @@ class KnownNodes:
         finally:
             del self._checks[node.address]
         if is_accepted:
-            node.endpoint.is_proven = True
-            node.failed, node.retry_at = False, 0.0
+            node.endpoint.note_answer()
+            node.retry_at = 0.0
             self._on_proven()

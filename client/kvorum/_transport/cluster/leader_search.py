@@ -37,6 +37,8 @@ from kvorumpb.v1.kv_pb2 import Leadership
 STAGGER_SECONDS: Final = 0.005
 """The delay between opening streams to several nodes. Usually the first node already knows the
 leader."""
+MAX_PATIENCE_SECONDS: Final = 1.5
+"""Slow answers must not delay a failover, and an election takes about this time."""
 GRACE_SECONDS: Final = 1.0
 """How long a former leader that still answers may finish the writes that it has received. The new
 leader also recognizes these writes, but may not have stored all of their results."""
@@ -185,7 +187,8 @@ class LeaderSearch:
         """The address of the leader has led to another node. Use a relay, and connect again."""
         node = self.nodes.of(session)
         if node.session is session:
-            node.failed, node.retry_at = True, self._loop.time() + RENEW_SECONDS
+            node.endpoint.note_failure()
+            node.retry_at = self._loop.time() + RENEW_SECONDS
             self.retire(session)
             self._channels.forget(session.address)
 
@@ -224,7 +227,7 @@ class LeaderSearch:
             return
         if (way := self.nodes.of(self.leader)) is not self._logged:
             self._log_way(way)
-        if self.leader.silent_for() > PATIENCE_SECONDS:
+        if self._is_overdue(self.leader):
             self.leader.check_path()
             self._open_sessions(now)
             self._move_stale_reads()
@@ -232,6 +235,15 @@ class LeaderSearch:
             self._retire_others(self.leader, now)
         for pending in tuple(self._waiting.values()):
             self.leader.submit(pending)
+
+    def _is_overdue(self, session: Session) -> bool:
+        """Return whether to ask other nodes for a new leader."""
+        silence = session.silent_for()
+        if self.nodes.of(session).endpoint.has_failed:  # on another stream of the store
+            return silence > PACE_SECONDS
+        if silence <= PATIENCE_SECONDS:
+            return False
+        return silence > min(self._connections.patience.of(session), MAX_PATIENCE_SECONDS)
 
     def _review(self) -> None:
         """After a while without a leader, rebuild the view from the latest messages of the nodes.
@@ -277,7 +289,7 @@ class LeaderSearch:
 
     def _find_answering(self) -> Session | None:
         """Return a stream to a node that answers. This is the leader's if the leader answers."""
-        if self.leader is not None and self.leader.silent_for() <= PATIENCE_SECONDS:
+        if self.leader is not None and not self._is_overdue(self.leader):
             return self.leader
         return self.nodes.least_silent_session(self._loop.time()) or self.leader
 
@@ -319,7 +331,9 @@ class LeaderSearch:
         if not self.nodes.may_connect(node, now):
             return
         route, channel = Route(node.address, node.member), self._channels.to(node.address)
-        session = node.session = SessionStream(route, channel, self._owner, group=self._group)
+        session = node.session = SessionStream(
+            route, channel, self._owner, group=self._group, on_answer=self._connections.note_answer
+        )
         self._channels.count_stream(node.address, self._group, 1)
         node.asked_at = now
         self._sessions[session] = self._loop.create_task(
@@ -333,17 +347,19 @@ class LeaderSearch:
             if not session.is_open and not node.member:
                 if cause is not None and not is_refusal(cause):
                     self._channels.doubt(node.address)  # Later, it may have a new connection.
-                # Only the first failure is diagnosed, because the reason probably stays the same
-                # until the node is reachable.
-                if not (node.failed or is_refusal(cause)):
-                    security = self._connections.security
-                    node.problem = await explain_failure(node.address, security, cause)
+                    if node.problem is None:
+                        await self._diagnose(node, cause)
                 cause = node.problem if isinstance(node.problem, ConnectionError) else cause
         finally:
             del self._sessions[session]
             self._channels.count_stream(node.address, self._group, -1)
             self._forget(node, session, cause)
             self._on_ended(session, cause)
+
+    async def _diagnose(self, node: KnownNode, cause: Exception) -> None:
+        """Find and log the reason. It probably stays the same until the node is reachable."""
+        node.problem = await explain_failure(node.address, self._connections.security, cause)
+        logger.warning("cannot reach %s%s", node.address, because(node.problem))
 
     def _forget(self, node: KnownNode, session: Session, cause: Exception | None) -> None:
         if node.session is session:
@@ -363,8 +379,6 @@ class LeaderSearch:
             self.last_failure = cause
         if session.is_open:
             logger.warning("lost the connection to %s%s", node.address, because(cause))
-        elif not (node.failed or node.member):
-            logger.warning("cannot reach %s%s", node.address, because(cause))
         node.note_failure(cause, was_open=session.is_open)
         for pending in (*session.calls.in_flight.values(), *session.calls.unsent()):
             pending.breaks += 1
@@ -374,7 +388,7 @@ class LeaderSearch:
         named = self.nodes.direct.get(self.view.address) if leader.member else None
         for node in self.nodes:
             if node.session is None:
-                if leader.member or node.failed:
+                if leader.member or node.endpoint.has_failed:
                     # gRPC would try to connect forever.
                     self._channels.release(node.address, self._group)
                 if node is named and now >= node.asked_at + DIRECT_RETRY_SECONDS:
@@ -393,6 +407,8 @@ class LeaderSearch:
             self._channels.release(node.address, self._group)  # a balancer may have a better node
         if session is self._proven_leader:
             self._proven_leader = None
+        if session.silent_for() > PATIENCE_SECONDS:
+            node.endpoint.note_failure()
         self.requeue(session)
         silent = session.silent_for() > PATIENCE_SECONDS
         session.retire(grace_seconds=0.0 if silent else GRACE_SECONDS)

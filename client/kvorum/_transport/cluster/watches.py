@@ -11,6 +11,9 @@ Rules:
 - The client leaves a node that has sent nothing for SILENT_INTERVALS progress intervals: the node
   has lost its leader, or the connection is broken. Time in which the caller takes no changes does
   not count.
+- A node owes an answer after the request that begins the watch, and after a request for progress.
+  The client then leaves it much sooner if it is silent (patience.py), and another node may answer.
+- If another stream of the store sees the node fail, the watch asks for progress.
 - A watch without a start revision begins at the revision of the leader. It therefore reports no
   write that was acknowledged before, even if its own node lags behind.
 - A node without a replica of the group names the leader. The watch goes there next, through a relay
@@ -39,6 +42,7 @@ from kvorum._shared.status import from_rpc_error
 from kvorum._transport.assembly import Assembly
 from kvorum._transport.backend import Feed
 from kvorum._transport.cluster.connections import Connections
+from kvorum._transport.cluster.watch_timeouts import WatchTimeouts
 from kvorum._transport.pending import check_loop
 from kvorum.errors import (
     Closed,
@@ -49,6 +53,7 @@ from kvorum.errors import (
     NamespaceNotFound,
     NoNodeReachable,
     NotLeader,
+    ShuttingDown,
     Unauthenticated,
     Unavailable,
 )
@@ -65,7 +70,8 @@ from kvorumpb.v1.watch_pb2 import (
 
 SILENT_INTERVALS: Final = 3
 BEGIN_SECONDS: Final = 3.0
-"""How long a node may take to begin a watch. This includes connecting and reaching the revision."""
+"""How long a node that is not silent may take to begin a watch, unless calls are slower still. This
+includes connecting and reaching the revision."""
 MIN_PAUSE_SECONDS: Final = 0.02
 MAX_PAUSE_SECONDS: Final = 1.0
 """The maximum pause between two attempts."""
@@ -95,6 +101,7 @@ class ClusterWatches:
         self.group: Final = info.id
         self.identity: Final = connections.identity
         self.cluster: Final = connections.cluster
+        self.patience: Final = connections.patience
         self.replicas: Final = {replica.address for replica in info.replicas}
         """The nodes to try first. The replicas may have moved since."""
         self._call = call
@@ -202,7 +209,7 @@ class ClusterFeed(Feed):
         self._request = begin
         self._timeout_seconds = timeout_seconds
         interval_ms = begin.progress_interval_ms or limits.DEFAULT_PROGRESS_INTERVAL_MS
-        self._patience_seconds = SILENT_INTERVALS * interval_ms / 1000
+        self._idle_seconds = SILENT_INTERVALS * interval_ms / 1000
         self._position = begin.after_revision if begin.HasField("after_revision") else None
         """The last revision that was received completely."""
         self._is_confirmed = False
@@ -213,6 +220,10 @@ class ClusterFeed(Feed):
         self._tried: set[str] = set()
         self._attempts = 0
         """The number of attempts since a node last began the watch."""
+        self._silences = 0
+        """How many silent nodes the watch has left since its last progress report. Each doubles
+        the patience, because the cause may be a large message on a slow link."""
+        self._timeouts: WatchTimeouts | None = None
         self._heard: deque[Changes | Progress] = deque()
         self._changed = asyncio.Event()
         self._taken = asyncio.Event()
@@ -254,8 +265,13 @@ class ClusterFeed(Feed):
                 "the node of this watch cannot report progress on request: update the nodes",
                 level=6,
             )
-        self._requests.ask(revision)
+        self._ask(revision)
         return revision
+
+    def _ask(self, revision: int = 0) -> None:
+        self._requests.ask(revision)
+        if self._timeouts is not None and not self._requests.is_node_too_old:
+            self._timeouts.expect_answer()
 
     async def close(self) -> None:
         await self.end(Closed("the watch was closed"))
@@ -364,37 +380,43 @@ class ClusterFeed(Feed):
 
         Raises errors that another node would return as well.
         """
-        request = BeginWatch()
-        request.CopyFrom(self._request)
-        request.after_revision = position
+        request = WatchRequest(begin=self._request)
+        request.begin.after_revision = position
         metadata = (ACCEPTS_REDIRECTS, *addressed_to(member), *stream_metadata(self._watches.group))
         stream = self._watches.channels.to(address).stream_stream(
             _METHOD,
             request_serializer=WatchRequest.SerializeToString,
             response_deserializer=WatchResponse.FromString,
         )(metadata=metadata)
-        assembly, patience, has_heard = Assembly(), BEGIN_SECONDS, False
+        assembly, has_heard = Assembly(), False
+        limit_seconds = max(BEGIN_SECONDS, self._watches.patience.seconds(self._timeout_seconds))
+        endpoint = self._watches.cluster.endpoints[address]
+        endpoint.on_failure.add(self._ask)
+        timeouts = self._timeouts = WatchTimeouts(
+            self._watches.cluster, address, self._patience_seconds
+        )
         try:
-            async with asyncio.timeout(BEGIN_SECONDS):
-                with suppress(asyncio.InvalidStateError):  # `read` raises the refusal of the node
-                    await stream.write(WatchRequest(begin=request))
+            with suppress(asyncio.InvalidStateError):  # `read` raises the refusal of the node
+                await timeouts.wait(stream.write(request), limit_seconds)
             while True:
-                async with asyncio.timeout(patience):
-                    response = await stream.read()
+                response = await timeouts.wait(stream.read(), limit_seconds)
                 if not isinstance(response, WatchResponse):
                     return Unavailable(f"{address} ended the stream")
                 if not has_heard:
                     self._check_origin(address, response)
+                timeouts.note_answer()
                 self._receive(response, assembly, stream.write)
                 del response  # an idle watch must not keep its last message
                 has_heard = True
-                patience = self._patience_seconds
+                limit_seconds = self._idle_seconds
                 if self._heard:
                     self._taken.clear()
                     await self._taken.wait()
         except TimeoutError:
             self._watches.channels.forget(address)  # a load balancer may have a better node
-            return Unavailable(f"{address} was silent for {patience:g} s")
+            endpoint.note_failure()
+            self._silences += 1
+            return Unavailable(f"{address} was silent for {timeouts.waited_seconds:.1f} s")
         except grpc.aio.AioRpcError as error:
             error.__traceback__ = None  # its frames refer to the stream (_platform/forks.py)
             failure = from_rpc_error(error)
@@ -402,15 +424,25 @@ class ClusterFeed(Feed):
             is_final = error.code() in _NOT_WORTH_A_RETRY or isinstance(failure, NamespaceNotFound)
             if is_final and not (has_heard and isinstance(failure, Unauthenticated)):
                 raise failure from error
+            if type(failure) in (Unavailable, ShuttingDown):
+                endpoint.note_failure()
             return failure
         except KvorumError as error:
             error.__traceback__ = None  # the frame of `_receive` refers to the stream
             await self._raise_if_final(error)
             return error
         finally:
+            endpoint.on_failure.discard(self._ask)
+            timeouts.close()
+            self._timeouts = None
             self._requests.disconnect()
             stream.cancel()
             del stream  # a stored exception refers to this frame (_platform/forks.py)
+
+    def _patience_seconds(self) -> float:
+        return self._watches.patience.seconds(self._timeout_seconds) * (
+            1 << min(self._silences, 10)
+        )
 
     def _check_origin(self, address: str, first: WatchResponse) -> None:
         """Raise an error unless a stream comes from the cluster and the group of the watch."""
@@ -441,6 +473,8 @@ class ClusterFeed(Feed):
                 self._position = heard.revision
                 self._requests.reached(heard.revision)
                 self._heard.append(heard)
+                if isinstance(heard, Progress):
+                    self._silences = 0
             self._is_confirmed = True
             self._changed.set()
 
