@@ -8,7 +8,7 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-FAULTS = ("kill-namespace-leader", "slow-follower", "restart-default-leader")
+FAULTS = ("kill-namespace-leader", "freeze-follower", "slow-follower", "restart-default-leader")
 RUN_SECONDS = 300
 
 

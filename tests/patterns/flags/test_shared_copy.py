@@ -65,6 +65,12 @@ async def test_checks_return_defaults_until_an_outage_ends(
     await eventually(lambda: FeatureFlags(kv).is_enabled("sale", default=False))
 
 
+async def test_checks_do_not_wait_for_the_watch(memory: KV) -> None:
+    await FeatureFlags(memory).turn_on("sale")
+    with patch.object(kvorum.Watch, "begin", asyncio.Event().wait):
+        await eventually(lambda: FeatureFlags(memory).is_enabled("sale", default=False))
+
+
 async def test_the_task_ends_with_its_namespace(memory: KV) -> None:
     others = tasks()
     for name in ("first", "second"):

@@ -60,6 +60,7 @@ from kvorum.errors import (
 )
 from kvorum.kv import KV
 from kvorum.patterns.near_cache import NearCache, NearCacheOptions
+from kvorum.patterns.shared.supervision import supervised
 from kvorum.toolkit import Deadline, StrongConsistency, enter_event_loop, known_evicts
 
 T = TypeVar("T")
@@ -378,7 +379,7 @@ class Records(Generic[T]):
         """Return when the lease may be over. The caller then has to read the store again."""
         watch = self._kv.watch(key=self._lease(key), since=since, puts=False, keys_only=True)
         try:
-            async with asyncio.timeout(seconds), watch:
+            async with asyncio.timeout(seconds), watch, supervised(watch):
                 await anext(watch)
         except (TimeoutError, Compacted):
             return

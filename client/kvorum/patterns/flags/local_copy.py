@@ -15,7 +15,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Hashable, Iterable
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from copy import copy as copy_of
 from time import monotonic
 from typing import Final
@@ -31,6 +31,7 @@ from kvorum.errors import (
 )
 from kvorum.patterns.flags.records import FlagSet, Records
 from kvorum.patterns.flags.rules import Flag
+from kvorum.patterns.shared.supervision import supervised
 from kvorum.toolkit import Mutex, ProcessStamp, start_in_background, store_identity
 from kvorum.watching import Changes, Watch
 
@@ -191,11 +192,14 @@ class LocalCopy:
 
     async def _wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait in any event loop while the task runs. Return whether the condition holds."""
+        if condition():
+            return True
         changed, waiters = asyncio.Event(), self._waiters
+        supervision = nullcontext() if self._watch is None else supervised(self._watch)
         waiters[changed] = asyncio.get_running_loop()
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
+                async with asyncio.timeout(seconds), supervision:
                     while self._running is not None and not condition():
                         await changed.wait()
                         changed.clear()
@@ -209,13 +213,13 @@ class LocalCopy:
             sent_at = monotonic()
             try:
                 state = await self._records.read(None)
+                log_invalid(state.flags.values())
+                self._replace(state, sent_at)  # Checks must not wait for the node of the watch.
                 self._watch = watch = await self._begin(state.revision)
             except Compacted:  # the revision has left the history before all pages were read
                 await asyncio.sleep(_PAUSE_SECONDS)
-                continue
-            log_invalid(state.flags.values())
-            self._replace(state, sent_at)
-            return watch
+            else:
+                return watch
 
     async def _begin(self, since: int) -> Watch[bytes]:
         watch = self._records.kv.watch(self._records.prefix, since=since, type="bytes")

@@ -4,6 +4,7 @@
     leases.py         a record that exists as long as its holder renews it
     wait_queue.py     callers that are served in order: locks, semaphores and elections
     late_expiry.py    when to read records whose expiry a watch may report late
+    supervision.py    keeps a frozen node from delaying a caller that waits for a watch
     single_flight.py  one computation for all callers in a process that want its result
     stopping.py       flags that ask a worker to stop
     threads.py        functions for the generated classes in patterns/sync/

@@ -37,6 +37,7 @@ from kvorum.errors import (
 from kvorum.kv import KV
 from kvorum.patterns.shared.late_expiry import next_change, read_time, read_time_after
 from kvorum.patterns.shared.leases import AtomicT, Lease
+from kvorum.patterns.shared.supervision import supervised
 from kvorum.toolkit import has_hash_tag, partition_count, partition_of
 
 MAX_CALLERS: Final = 1_000
@@ -175,7 +176,7 @@ class Ticket:
             prefix, key, left = self._prefix, None, len(ahead) - self._permits + 1
         watch = self._kv.watch(prefix, key=key, since=self.token, puts=False, keys_only=True)
         with suppress(Compacted):
-            async with watch:
+            async with watch, supervised(watch):
                 while left:
                     if (change := await next_change(watch, self._read_at)) is not None:
                         left -= change.key in ahead
