@@ -391,7 +391,21 @@ class _Lane:
             self._stats.sent_failures += 1
             self._unreachable(self._peer)
             return
+        if _is_empty_append(message):
+            self._drop_empty_append(group)
         self._queue.append((group, message))
+
+    def _drop_empty_append(self, group: GroupId) -> None:
+        """Drop the newest queued message of the group if it is an append without entries.
+
+        A leader repeats such appends while it waits for a slow follower. If they filled the queue,
+        the leader would assume a loss, and queue a second window of entries behind the first.
+        """
+        for age, (other, message) in enumerate(reversed(self._queue), 1):
+            if other == group:
+                if _is_empty_append(message):
+                    del self._queue[-age]
+                return
 
     def flush(self) -> None:
         if self._queue or self.report is not None or self._ending:
@@ -523,6 +537,10 @@ class _Lane:
             message.notice.CopyFrom(self._notice())
             self._round_trips.stamp(message.notice)
         return message
+
+
+def _is_empty_append(message: Message) -> bool:
+    return isinstance(message, AppendEntries) and not message.entries
 
 
 def _serialize(stats: Peer, message: raft_pb2.PeerMessage | raft_pb2.SnapshotMessage) -> bytes:

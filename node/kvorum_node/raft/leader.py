@@ -319,7 +319,7 @@ def _send_appends(raft: Raft, member: NodeId, progress: Progress) -> None:
         try:
             previous = Position(before, log.term(before))
             max_bytes = raft.settings.max_append_bytes
-            entries = [] if progress.has_probed else log.entries(progress.next, max_bytes)
+            entries = log.entries(progress.next, max_bytes) if progress.has_room else []
         except Compacted:
             progress.needs_snapshot()
             raft.snapshots_to.append(member)

@@ -10,7 +10,9 @@ A rejection or an unreachable peer changes the state to PROBE. In PROBE, only a 
 cause an unnecessary snapshot if the leader has deleted older entries in the meantime.
 
 A probe is repeated after each reply to a heartbeat, but without entries. The first one may still be
-on its way, and copies of a large entry would fill a slow link.
+on its way, and copies of a large entry would fill a slow link. For the same reason, a reply to a
+heartbeat frees no room in the window. It causes a message without entries, which the follower
+rejects if entries were lost, and accepts if only acknowledgements were lost.
 """
 
 from collections import deque
@@ -49,11 +51,6 @@ class Inflight:
     def acknowledge(self, index: Index) -> None:
         """Remove the messages whose last index is at most `index`."""
         while self._messages and self._messages[0][0] <= index:
-            self._bytes -= self._messages.popleft()[1]
-
-    def forget_oldest(self) -> None:
-        """Remove the oldest message as if it had been acknowledged, to send one more."""
-        if self._messages:
             self._bytes -= self._messages.popleft()[1]
 
     def clear(self) -> None:
@@ -126,9 +123,14 @@ class Progress:
             case ProgressState.PROBE:
                 return self.probing
             case ProgressState.REPLICATE:
-                return self.inflight.full
+                return self.inflight.full and not self.due
             case ProgressState.SNAPSHOT:
                 return True
+
+    @property
+    def has_room(self) -> bool:
+        """Whether the next message may contain entries."""
+        return not (self.has_probed or self.inflight.full)
 
     def sent(self, last: Index, count: int, size_bytes: int) -> None:
         """Record a sent message that contains `count` entries up to `last`."""
@@ -204,8 +206,6 @@ class Progress:
     def resume(self, last_index: Index) -> None:
         """Handle a heartbeat reply. If replication to the follower has stalled, send again."""
         self.probing = False
-        if self.inflight.full:
-            self.inflight.forget_oldest()
         # Only an accepted message ends PROBE. Otherwise, a member of an idle group would never
         # count as caught up after a lost connection.
         self.due = self.match < last_index or self.state is ProgressState.PROBE

@@ -318,6 +318,19 @@ async def test_messages_that_cannot_be_sent_are_reported_and_dropped() -> None:
         await eventually(lambda: peer.rounds()[-1] == 2 + bound)
 
 
+async def test_repeated_appends_without_entries_do_not_fill_the_queue() -> None:
+    async with peer_and_transport() as (_, lanes, lost):
+        await eventually(lambda: is_connected(lanes))
+        del lost[:]
+        full, other = append(1, log="1@1", sender=N1, to=N2), GroupId(2)
+        empty = append(1, "1@1", sender=N1, to=N2)
+        lanes.send(GROUP, [full])
+        for group in [GROUP, other] * transport._MAX_LANE_MESSAGES:
+            lanes.send(group, [empty])
+        assert not lost
+        assert [*lanes._lanes[N2, True]._queue] == [(GROUP, full), (GROUP, empty), (other, empty)]
+
+
 async def test_the_queue_for_a_stalled_peer_is_limited() -> None:
     async with peer_and_transport() as (peer, lanes, lost):
         await until_heard(lanes, peer, 1)

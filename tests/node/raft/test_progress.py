@@ -74,13 +74,9 @@ def test_one_acknowledgement_covers_all_messages_before_it() -> None:
     assert len(window) == 0
 
 
-def test_a_window_that_was_cleared_or_pushed_counts_its_bytes_anew() -> None:
+def test_a_window_that_was_cleared_counts_its_bytes_anew() -> None:
     window = Inflight(max_messages=9, max_bytes=20)
-    window.forget_oldest()  # The window is empty.
-    window.add(Index(1), 15)
     window.add(Index(2), 15)
-    window.forget_oldest()
-    assert not full(window)
     window.add(Index(3), 15)
     window.clear()
     window.add(Index(4), 19)
@@ -220,7 +216,7 @@ def test_an_unreachable_follower_is_not_probed_again_before_a_sign_of_life() -> 
     assert not paused(follower)
 
 
-def test_a_sign_of_life_moves_a_stalled_window_by_one_message() -> None:
+def test_a_sign_of_life_allows_one_message_without_entries_beyond_a_full_window() -> None:
     follower = progress(match=4, next_=5, state=REPLICATE, max_messages=1)
     follower.sent(Index(5), 1, 10)
     assert paused(follower)
@@ -228,9 +224,10 @@ def test_a_sign_of_life_moves_a_stalled_window_by_one_message() -> None:
     follower.resume(Index(5))
 
     assert not paused(follower)
-    assert follower.due
+    assert not follower.has_room
+    follower.sent(Index(5), 0, 0)
+    assert paused(follower)
     follower.accepted(Index(5), START)
-    follower.due = False
     follower.resume(Index(5))
     assert not follower.due  # The follower has all entries.
 
