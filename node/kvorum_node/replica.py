@@ -8,12 +8,14 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable, Collection, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from random import SystemRandom
 from typing import Protocol
 
 from kvorum._platform import system
+from kvorum._shared.namespaces import group_reference
 from kvorum.errors import (
     KvorumError,
     NoLeader,
@@ -47,10 +49,11 @@ from kvorum_node.raft.core import Raft
 from kvorum_node.raft.types import (
     GroupId,
     HardState,
+    Index,
     NodeId,
-    NotLeading,
     Settings,
     node_name,
+    node_names,
     node_of,
 )
 from kvorum_node.requests.admission import Admission
@@ -270,13 +273,15 @@ class Replica:
             await self._listeners.wait()
 
     async def transfer_leadership(
-        self, target: NodeId | None, *, avoiding: Collection[NodeId] = ()
+        self, target: NodeId | None, *, avoiding: Collection[NodeId] = (), patience: float = 0.0
     ) -> NodeId:
         """Transfer leadership, and return the new leader.
 
         Args:
-            target: the next leader. None: the healthiest active voter with the newest log.
+            target: the next leader. None: the healthiest active voter that has applied its log.
             avoiding: voters that are not selected if `target` is None.
+            patience: the seconds to wait for a voter that answers, but has not applied its log.
+                The leader serves calls meanwhile. It waits at least an election timeout.
 
         Raises:
             NotLeader, NoLeader: this node is not the leader.
@@ -286,27 +291,22 @@ class Replica:
         raft = self.group.raft
         if not self.group.leads:
             raise self.group.not_leader()
-        if target is None:
-            # An unreachable member may have an equally new log, but could not take over.
-            progress = raft.followers
-            target = max(
-                progress.keys() & raft.configuration.voters - {*avoiding},
-                key=lambda member: (
-                    progress[member].recently_active,
-                    -self._owner.degradation(member, self.group.id),
-                    progress[member].match,
-                ),
-                default=None,
-            )
-        if target is None:
+        voters, progress = raft.configuration.voters - {raft.node}, raft.followers
+        if target is not None and target not in voters:
+            raise ValueError(f"{node_name(target)} is not another voter")
+        candidates = sorted(
+            voters - {*avoiding} if target is None else [target],
+            key=lambda member: (
+                not progress[member].recently_active,
+                self._owner.degradation(member, self.group.id),
+                -progress[member].match,
+            ),
+        )
+        if not candidates:
             sound = " that is not corrupt" if avoiding else ""
             raise ValueError(f"{self._name} is the only voter{sound}")
         term = raft.term
-        try:
-            raft.transfer_leadership(target)
-        except NotLeading:
-            raise NoLeader("leadership is already being transferred") from None
-        self._shared.driver.wake()
+        target = await self._begin_transfer(candidates, patience)
         try:
             async with asyncio.timeout(2 * self._shared.timing.election_timeout_seconds):
                 while raft.leader in (None, self._node_id) or raft.term == term:
@@ -314,6 +314,32 @@ class Replica:
         except TimeoutError:
             raise NoLeader(f"{node_name(target)} did not take over in time") from None
         return await self.wait_leader()
+
+    async def _begin_transfer(self, candidates: list[NodeId], patience: float) -> NodeId:
+        """Repeat the handover until a candidate may take over, and return that candidate."""
+        group, now = self.group, asyncio.get_running_loop().time
+        began, timing = now(), self._shared.timing
+        while (target := await group.handover.attempt(candidates)) is None:
+            if not group.leads or group.is_closed:
+                raise group.not_leader()
+            if group.handover.is_transferring:
+                raise NoLeader("leadership is already being transferred")
+            progress = group.raft.followers
+            answers = any(one in progress and progress[one].is_alive for one in candidates)
+            if now() - began >= max(timing.election_timeout_seconds, patience if answers else 0):
+                why = "the log is not applied yet" if answers else "no answer"
+                raise NoLeader(f"{node_names(candidates)} did not take over in time: {why}")
+            await asyncio.sleep(timing.tick_seconds)
+        return target
+
+    async def fetch_applied(self, member: NodeId) -> Index | None:
+        """The applied index in the status of a member. None if the request fails."""
+        if address := self.group.addresses.get(member):
+            with suppress(KvorumError):
+                async with PeerClient(security=self._shared.security) as peers:
+                    status = await peers.status(address, namespace=group_reference(self.group.id))
+                    return Index(status.applied_index)
+        return None
 
     async def compact(self, revision: int) -> int:
         """Delete the history before the revision, and return the oldest readable revision.

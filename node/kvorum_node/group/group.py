@@ -28,6 +28,7 @@ from kvorum.errors import (
     TooStale,
 )
 from kvorum_node.group.group_logger import GroupLogger
+from kvorum_node.group.handover import Handover
 from kvorum_node.group.log_clock import LogClock, last_logged_ms
 from kvorum_node.group.members import ChangeOfMembers, Members
 from kvorum_node.group.read_queue import Read, ReadQueue
@@ -110,6 +111,9 @@ class GroupListener(Protocol):
         """Whether the leader is short of CPU time. This is also called between turns."""
         return False
 
+    async def fetch_applied(self, member: NodeId) -> Index | None:
+        """The applied index in the status of a member, or None. This is called between turns."""
+
 
 class Group:
     def __init__(
@@ -138,6 +142,9 @@ class Group:
         nodes = None if default is None else default.members
         self.members: Members = Members(raft, log, machine, not_leader=self.not_leader, nodes=nodes)
         self.stalled = StalledFollowers(raft)
+        self.handover = Handover(
+            raft, wake=wake, fetch_applied=listener.fetch_applied, tick_seconds=tick_seconds
+        )
         self.logger = GroupLogger(raft, lambda: self.role)
         self.ticked_at = 0.0
         """When the last tick was handled, on the event loop's clock."""
@@ -267,11 +274,6 @@ class Group:
         future = self.members.change(changes, force=force, deadline=deadline)
         self._wake()
         return future
-
-    def transfer_leadership(self, target: NodeId) -> None:
-        """Start a transfer: see Raft.transfer_leadership."""
-        self.raft.transfer_leadership(target)
-        self._wake()
 
     # Methods for the driver.
 
@@ -461,6 +463,7 @@ class Group:
     def close(self, why: str) -> None:
         """Fail all waiting requests, and refuse new ones."""
         self._closed_because = why
+        self.handover.cancel()
         fail(self._queued, self.not_leader)
         self._queued = []
         self._queued_bytes = 0

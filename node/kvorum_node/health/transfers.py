@@ -33,12 +33,8 @@ class LeadershipTransfers:
         now, given = asyncio.get_running_loop().time(), Counter[NodeId]()
         self._retry_at = {key: at for key, at in self._retry_at.items() if at > now}
         for group in self._groups.values():
-            role, attempt = group.raft.role, (group.id, group.raft.term)
-            if (
-                not isinstance(role, Leader)
-                or role.transfer is not None
-                or attempt in self._retry_at
-            ):
+            attempt = (group.id, group.raft.term)
+            if not group.leads or group.handover.is_active or attempt in self._retry_at:
                 continue
             ready = [
                 (
@@ -51,11 +47,12 @@ class LeadershipTransfers:
                 if has_caught_up(group, member)
             ]
             if ready:
-                *_, successor = min(ready)
-                given[node_of(successor)] += 1
+                successors = [member for *_, member in sorted(ready)]
+                given[node_of(successors[0])] += 1
                 self._retry_at[attempt] = now + _RETRY_SECONDS
-                group.logger.info("hands over to %s, whose disk is healthier", node_name(successor))
-                group.transfer_leadership(successor)
+                names = " or ".join(map(node_name, successors))
+                group.logger.info("hands over to %s, whose disk is healthier", names)
+                group.handover.begin(successors)
 
     def healthier_voters(self, group: Group) -> list[NodeId]:
         """The voters that should lead the group instead of this node."""

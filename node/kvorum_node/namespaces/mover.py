@@ -102,17 +102,17 @@ class Mover:
                     successors := successors_of(group, role, self._reports)
                 ):
                     is_done = False
-                    if role.transfer is None:
+                    if not group.handover.is_active:
                         counts = Counter(map(node_of, given.values()))
-                        given[group.id] = min(
-                            successors,
+                        successors.sort(
                             key=lambda one: (
                                 self._reports.degradation(one, group.id),
                                 not has_caught_up(group, one),
                                 counts[node_of(one)],
                             ),
                         )
-                        group.transfer_leadership(given[group.id])
+                        given[group.id] = successors[0]
+                        group.handover.begin(successors)
             if is_done:
                 return
             await self._events.wait(_RETRY_SECONDS / 5)
@@ -123,7 +123,7 @@ class Mover:
         listed = [*map(NodeId, sorted((*entry.joining, *entry.active, *entry.leaving)))]
         if self._reports.is_stopping(self._node) or raft.node not in listed:
             return False
-        if not role.established or role.transfer is not None or raft.members_are_changing:
+        if not role.established or group.handover.is_active or raft.members_are_changing:
             return True
         configuration = raft.configuration
         new = [member for member in listed if member > configuration.last_id]
@@ -146,7 +146,7 @@ class Mover:
         ]
         times, now = self._leaderships[group.id], asyncio.get_running_loop().time()
         if group.raft.node in entry.leaving:
-            successors, due_at = preferred + successors, times.leave_at
+            successors, due_at = [*dict.fromkeys(preferred + successors)], times.leave_at
         elif (
             entry.preferred_leader == self._node
             or is_degraded
@@ -155,7 +155,7 @@ class Mover:
             or not self._reports.is_available(NodeId(entry.preferred_leader))
         ):
             return False
-        elif any(_is_transferring(other) for other in self._groups.values()):
+        elif any(other.handover.is_active for other in self._groups.values()):
             return True
         else:
             successors, due_at = preferred, times.balance_at
@@ -163,7 +163,7 @@ class Mover:
         if ready and now >= due_at:
             times.leave_at = now + _LEAVING_PAUSE_SECONDS
             times.balance_at = now + _BALANCING_PAUSE_SECONDS
-            group.transfer_leadership(ready[0])
+            group.handover.begin(ready)
         return True
 
 
@@ -198,12 +198,8 @@ def _change(group: Group, changes: list[Change]) -> bool:
     return False
 
 
-def _is_transferring(group: Group) -> bool:
-    return isinstance(group.raft.role, Leader) and group.raft.role.transfer is not None
-
-
 def has_caught_up(group: Group, member: NodeId) -> bool:
-    """Whether the member lacks few entries. Writes wait while a transfer sends them."""
+    """Whether the member lacks few entries, so that a handover is worth an attempt."""
     role = group.raft.role
     if not isinstance(role, Leader):
         return False

@@ -48,11 +48,7 @@ def encode(
             heartbeat.answers_reads = message.answers_reads
             heartbeat.is_quiet = message.is_quiet
         case raft.HeartbeatReply():
-            reply = wire.heartbeat_reply
-            reply.read_round = message.read_round
-            reply.clock = message.clock
-            reply.accepts_batches = message.accepts_batches
-            reply.has_watches = message.has_watches
+            _encode_heartbeat_reply(message, wire.heartbeat_reply)
         case raft.AppendEntries():
             append = wire.append_entries
             append.previous_index = message.previous.index
@@ -87,6 +83,15 @@ def encode(
         case _:
             raise AssertionError(f"no wire form for {message}")
     return wire
+
+
+def _encode_heartbeat_reply(message: raft.HeartbeatReply, into: pb.HeartbeatReply) -> None:
+    into.read_round = message.read_round
+    into.clock = message.clock
+    into.accepts_batches = message.accepts_batches
+    into.has_watches = message.has_watches
+    if message.applied is not None:
+        into.applied = message.applied
 
 
 def decode(wire: pb.RaftMessage) -> raft.Message | None:
@@ -136,12 +141,14 @@ def decode(wire: pb.RaftMessage) -> raft.Message | None:
                 is_quiet=heartbeat.is_quiet,
             )
         case "heartbeat_reply":
+            beat = wire.heartbeat_reply
             return raft.HeartbeatReply(
                 **envelope,
-                read_round=wire.heartbeat_reply.read_round,
-                clock=wire.heartbeat_reply.clock,
-                accepts_batches=wire.heartbeat_reply.accepts_batches,
-                has_watches=wire.heartbeat_reply.has_watches,
+                read_round=beat.read_round,
+                clock=beat.clock,
+                accepts_batches=beat.accepts_batches,
+                has_watches=beat.has_watches,
+                applied=Index(beat.applied) if beat.HasField("applied") else None,
             )
         case "read_index_request":
             return raft.ReadIndexRequest(**envelope, number=wire.read_index_request.number)

@@ -394,7 +394,7 @@ async def _hand_over_default(node: Node) -> None:
     if group.leads and group.raft.configuration.voters - {node.id}:
         try:
             async with asyncio.timeout(HANDOVER_SECONDS):
-                leader = await node.replica.transfer_leadership(None)
+                leader = await node.replica.transfer_leadership(None, patience=HANDOVER_SECONDS)
             logger.info("%s has transferred its leadership to n%d", node, leader)
         except KvorumError as error:
             logger.warning("%s could not transfer its leadership: %s", node, error)

@@ -188,7 +188,7 @@ class Raft:
         ticks, role = self.settings.quiet_heartbeat_ticks, self.role
         if not ticks or self.log.applied != self.log.last_index:
             return 0
-        if isinstance(role, Follower) and role.leader is not None:
+        if isinstance(role, Follower) and role.leader is not None and role.takes_over_at is None:
             ticks *= _RESTED_HEARTBEATS
         elif not (isinstance(role, Leader) and leader.may_rest(self, role)):
             return 0
@@ -212,6 +212,11 @@ class Raft:
         """Let a leader with quiet heartbeats send its commit index in the next tick."""
         if isinstance(self.role, Leader):
             self.role.heartbeat_clock = 0
+
+    def send_heartbeat(self, member: NodeId) -> None:
+        """Let a leader send an additional heartbeat, whose reply updates `followers`."""
+        if isinstance(self.role, Leader):
+            self._messages += leader.heartbeats(self, self.role, [member])
 
     def step(self, message: Message) -> None:
         """Handle a message from another member.
@@ -301,6 +306,7 @@ class Raft:
 
         The leader replicates its whole log to the target and then asks it to start an election. It
         refuses proposals during the transfer, and cancels the transfer after an election timeout.
+        The host should therefore first check that the target is not behind (group/handover.py).
 
         Raises:
             NotLeading

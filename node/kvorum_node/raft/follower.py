@@ -33,12 +33,17 @@ class Follower:
     held: HeldCommit = field(default_factory=HeldCommit)
     reads: FollowerReads = field(default_factory=FollowerReads)
 
+    takes_over_at: Index | None = None
+    """The end of the log when a TimeoutNow arrived that the follower has not carried out yet."""
+
 
 def tick(raft: Raft, role: Follower) -> None:
     role.held = HeldCommit(is_holding=raft.log.commit_to(role.held.index))
     role.elapsed += 1
     if role.elapsed >= raft.election_timeout:
         candidate.start_election(raft, pre=True)
+    elif role.takes_over_at is not None:
+        _take_over(raft, role)
 
 
 def on_append_entries(raft: Raft, role: Follower, message: AppendEntries) -> None:
@@ -87,6 +92,7 @@ def on_heartbeat(raft: Raft, role: Follower, message: Heartbeat) -> None:
             clock=raft.clock,
             accepts_batches=raft.demand is Demand.NONE,
             has_watches=raft.demand is Demand.WATCHES,
+            applied=raft.log.applied,
             may_wait=message.is_quiet and raft.demand is Demand.NONE,
         )
     )
@@ -108,8 +114,21 @@ def on_install_snapshot(raft: Raft, role: Follower, message: InstallSnapshot) ->
 
 
 def on_timeout_now(raft: Raft, role: Follower, message: TimeoutNow) -> None:
-    del role, message
-    candidate.start_election(raft, pre=False, transfer=True)
+    del message
+    role.takes_over_at = raft.log.last_index
+    _take_over(raft, role)
+
+
+def _take_over(raft: Raft, role: Follower) -> None:
+    """Start the election of a transfer once the committed entries are applied.
+
+    This member could not serve before that anyway, and the old leader can still cancel the
+    transfer. Leaders up to 0.7.0 do not check what their successor has applied.
+    """
+    if role.takes_over_at != raft.log.last_index:  # The leader accepts writes again.
+        role.takes_over_at = None
+    elif raft.log.applied >= raft.log.committed:
+        candidate.start_election(raft, pre=False, transfer=True)
 
 
 def _commit(raft: Raft, role: Follower, index: Index) -> None:

@@ -199,6 +199,8 @@ def on_heartbeat_reply(raft: Raft, role: Leader, message: HeartbeatReply) -> Non
     progress.clock = max(progress.clock, message.clock)
     progress.accepts_batches = message.accepts_batches
     progress.has_watches = message.has_watches
+    progress.applied = message.applied
+    progress.heartbeat_replies += 1
     if not role.has_quickest:
         _set_quickest(raft, role, role.quickest | {message.sender})
     if role.reads.is_asking:
@@ -437,12 +439,22 @@ def _promote_learners(raft: Raft, role: Leader) -> None:
 
 
 def _step_down(raft: Raft, role: Leader) -> None:
-    """Step down after the removal of this leader, and ask the best voter to start an election."""
+    """Step down after the removal of this leader, and ask the best voter to start an election.
+
+    A removed leader cannot wait for a voter to apply its log, so it uses the last reports.
+    """
+    needed = raft.log.committed if role.log_end_before is None else role.log_end_before
     voters = [
-        (progress.recently_active, progress.match, member)
+        (
+            progress.recently_active,
+            progress.applied is None or progress.applied >= needed,
+            progress.match,
+            progress.applied or 0,
+            member,
+        )
         for member, progress in role.progress.items()
         if member in raft.configuration.voters
     ]
-    successor = max(voters)[2]
+    successor = max(voters)[-1]
     raft.send(TimeoutNow(sender=raft.node, recipient=successor, term=raft.term))
     raft.become_follower(raft.term, None)

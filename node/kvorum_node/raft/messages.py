@@ -112,6 +112,9 @@ class HeartbeatReply(Message):
     has_watches: bool = False
     """The sender wants to learn of each commit at once."""
 
+    applied: Index | None = None
+    """The last entry that the sender has applied. None for older versions."""
+
     may_wait: bool = field(default=False, compare=False, repr=False)
     """Tells the host of the sender that it may hold this reply back, and send it together with the
     next heartbeats of the quiet groups that it leads."""
@@ -136,4 +139,4 @@ class ReadIndexReply(Message):
 
 @immutable
 class TimeoutNow(Message):
-    """The leader asks the recipient to start an election at once (dissertation, section 3.10)."""
+    """The leader asks the recipient to start an election (dissertation, section 3.10)."""

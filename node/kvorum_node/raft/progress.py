@@ -104,6 +104,12 @@ class Progress:
     has_watches: bool = False
     """Whether it had watches then."""
 
+    applied: Index | None = None
+    """The last entry that it had applied then. None if it has not reported one."""
+
+    heartbeat_replies: int = 0
+    """How many heartbeats the follower has answered."""
+
     @property
     def recently_active(self) -> bool:
         """Whether the follower has replied recently, or the leader is too new to know.

@@ -1,6 +1,7 @@
 """The Cluster service: status, membership changes, compaction, verification and snapshots."""
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, closing
 from typing import TypeVar, cast
@@ -110,7 +111,8 @@ class ClusterService:
         self, request: cluster_pb2.VerifyRequest, context: Context
     ) -> cluster_pb2.VerifyResponse:
         replica = await self._replica_of(request.namespace, context)
-        deadline = asyncio.get_running_loop().time() + _verify_seconds(context)
+        seconds = min(MAX_VERIFY_SECONDS, _seconds_to_wait(context))
+        deadline = asyncio.get_running_loop().time() + seconds
         return await _await_or_abort(replica.verifier.verify(deadline=deadline), context)
 
     async def _get_verification(
@@ -149,7 +151,8 @@ class ClusterService:
         replica = await self._replica_of(request.namespace, context)
         if target is not None:
             target = replica.group.members.member_on(target) or target
-        leader = await _await_or_abort(replica.transfer_leadership(target), context)
+        transfer = replica.transfer_leadership(target, patience=_seconds_to_wait(context))
+        leader = await _await_or_abort(transfer, context)
         return cluster_pb2.TransferLeadershipResponse(leader=node_name(leader))
 
     async def _compact(
@@ -225,11 +228,12 @@ def _method(
     )
 
 
-def _verify_seconds(context: Context) -> float:
+def _seconds_to_wait(context: Context) -> float:
+    """How long the node may wait, so that its response arrives before the deadline."""
     remaining = cast("float | None", context.time_remaining())  # None without a deadline
     if remaining is None:
-        return MAX_VERIFY_SECONDS
-    return min(MAX_VERIFY_SECONDS, max(remaining / 2, remaining - _RESPONSE_SECONDS))
+        return math.inf
+    return max(remaining / 2, remaining - _RESPONSE_SECONDS)
 
 
 async def _await_or_abort(work: Awaitable[T], context: Context) -> T:

@@ -101,6 +101,8 @@ MESSAGES: list[Message] = [
     HeartbeatReply(sender=SENDER, recipient=RECIPIENT, term=TERM, read_round=8, clock=2**40),
     HeartbeatReply(sender=SENDER, recipient=RECIPIENT, term=TERM, accepts_batches=True),
     HeartbeatReply(sender=SENDER, recipient=RECIPIENT, term=TERM, has_watches=True),
+    HeartbeatReply(sender=SENDER, recipient=RECIPIENT, term=TERM, applied=Index(0)),
+    HeartbeatReply(sender=SENDER, recipient=RECIPIENT, term=TERM, applied=Index(7)),
     Heartbeat(sender=SENDER, recipient=RECIPIENT, term=TERM, commit=Index(0), answers_reads=False),
     Heartbeat(sender=SENDER, recipient=RECIPIENT, term=TERM, commit=Index(0), is_quiet=True),
     ReadIndexRequest(sender=SENDER, recipient=RECIPIENT, term=TERM, number=HIGHEST),

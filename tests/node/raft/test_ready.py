@@ -90,12 +90,15 @@ def test_timeout_now_is_sent_at_once() -> None:
         ),
         pytest.param(
             heartbeat(4, read_round=3),
-            heartbeat_reply(4, read_round=3, sender=1, to=2),
+            heartbeat_reply(4, read_round=3, applied=0, sender=1, to=2),
             False,
             id="heartbeat",
         ),
         pytest.param(
-            heartbeat(5), heartbeat_reply(5, sender=1, to=2), True, id="heartbeat, new term"
+            heartbeat(5),
+            heartbeat_reply(5, applied=0, sender=1, to=2),
+            True,
+            id="heartbeat, new term",
         ),
         pytest.param(
             heartbeat(3), heartbeat_reply(4, sender=1, to=2), False, id="heartbeat of an old term"
@@ -260,7 +263,7 @@ def test_a_repeated_acknowledgement_waits_for_the_running_fsync() -> None:
 
     host.step(append(1, "0@0", "1@1"), heartbeat(1))
 
-    assert host.take() == (heartbeat_reply(1, sender=1, to=2),)
+    assert host.take() == (heartbeat_reply(1, applied=0, sender=1, to=2),)
     assert [*host.complete(), *host.take()] == [accepted(1, 1, sender=1, to=2)] * 2
     assert host.pending is None
 
@@ -388,6 +391,7 @@ def test_a_whole_group_that_restarts_loses_nothing() -> None:
         host.crash()
         host.restart()
 
+    group.run()  # The target of a transfer first applies its log.
     group.elect(3)
     group.tick(2)
 

@@ -140,10 +140,14 @@ def heartbeat(
 
 
 def heartbeat_reply(
-    term: int, *, read_round: int = 0, sender: int = 2, to: int = 1
+    term: int, *, read_round: int = 0, applied: int | None = None, sender: int = 2, to: int = 1
 ) -> HeartbeatReply:
     return HeartbeatReply(
-        sender=NodeId(sender), recipient=NodeId(to), term=Term(term), read_round=read_round
+        sender=NodeId(sender),
+        recipient=NodeId(to),
+        term=Term(term),
+        read_round=read_round,
+        applied=None if applied is None else Index(applied),
     )
 
 

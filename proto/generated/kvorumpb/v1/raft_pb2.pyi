@@ -500,6 +500,7 @@ class HeartbeatReply(_message.Message):
     CLOCK_FIELD_NUMBER: _builtins.int
     ACCEPTS_BATCHES_FIELD_NUMBER: _builtins.int
     HAS_WATCHES_FIELD_NUMBER: _builtins.int
+    APPLIED_FIELD_NUMBER: _builtins.int
     read_round: _builtins.int
     clock: _builtins.int
     """The sender's clock, in ticks. Only the sender interprets this value."""
@@ -511,6 +512,8 @@ class HeartbeatReply(_message.Message):
     """Clients watch at the sender. If no entry follows a commit, the leader sends an empty append, so
     that they need not wait for the next heartbeat.
     """
+    applied: _builtins.int
+    """The last entry that the sender has applied. Absent up to version 0.7.0."""
     def __init__(
         self,
         *,
@@ -518,12 +521,15 @@ class HeartbeatReply(_message.Message):
         clock: _builtins.int = ...,
         accepts_batches: _builtins.bool = ...,
         has_watches: _builtins.bool = ...,
+        applied: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_applied", b"_applied", "applied", b"applied"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepts_batches", b"accepts_batches", "clock", b"clock", "has_watches", b"has_watches", "read_round", b"read_round"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_applied", b"_applied", "accepts_batches", b"accepts_batches", "applied", b"applied", "clock", b"clock", "has_watches", b"has_watches", "read_round", b"read_round"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__applied: _TypeAlias = _typing.Literal["applied"]  # noqa: Y015
+    _WhichOneofArgType__applied: _TypeAlias = _typing.Literal["_applied", b"_applied"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__applied) -> _WhichOneofReturnType__applied | None: ...
 
 Global___HeartbeatReply: _TypeAlias = HeartbeatReply  # noqa: Y015
 
@@ -580,7 +586,9 @@ Global___ReadIndexReply: _TypeAlias = ReadIndexReply  # noqa: Y015
 
 @_typing.final
 class TimeoutNow(_message.Message):
-    """Tells the recipient to start an election immediately (Raft dissertation, section 3.10)."""
+    """Tells the recipient to start an election as soon as it has applied the committed entries (Raft
+    dissertation, section 3.10).
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -1,0 +1,96 @@
+"""Starts a leadership transfer only to a voter that has applied its log.
+
+A new leader answers no call before it has applied its log. After a crash, this can take many
+seconds, although the log of the node is complete.
+
+Rules:
+
+- A voter may take over if it applies, within half an election timeout, all entries that were
+  committed when the leader began to ask it. Later entries do not count, so a voter also passes
+  under load. The limit is a time, because the cost of entries varies widely.
+- The leader serves calls while it asks. Only the transfer itself refuses them.
+- Versions up to 0.7.0 have no applied index in their replies to heartbeats, so the leader requests
+  their status. If this request fails, their stored entries count as applied.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Sequence
+
+from kvorum_node.raft.core import Raft
+from kvorum_node.raft.leader import Leader
+from kvorum_node.raft.types import Index, NodeId
+
+
+class Handover:
+    def __init__(
+        self,
+        raft: Raft,
+        *,
+        wake: Callable[[], None],
+        fetch_applied: Callable[[NodeId], Awaitable[Index | None]],
+        tick_seconds: float,
+    ) -> None:
+        self._raft = raft
+        self._wake = wake
+        self._fetch_applied = fetch_applied
+        self._tick_seconds = tick_seconds
+        self._task: asyncio.Task[NodeId | None] | None = None
+
+    @property
+    def is_transferring(self) -> bool:
+        """Whether the leader has chosen its successor, and refuses calls."""
+        return isinstance(self._raft.role, Leader) and self._raft.role.transfer is not None
+
+    @property
+    def is_active(self) -> bool:
+        """Whether a transfer or an attempt of `begin` is in progress."""
+        return self.is_transferring or not (self._task is None or self._task.done())
+
+    def begin(self, candidates: Sequence[NodeId]) -> None:
+        """Run `attempt` in the background."""
+        self.cancel()
+        self._task = asyncio.create_task(self.attempt(candidates))
+
+    def cancel(self) -> None:
+        if self._task is not None:
+            self._task.cancel()
+
+    async def attempt(self, candidates: Sequence[NodeId]) -> NodeId | None:
+        """Start a transfer to the first candidate that may take over, and return that candidate.
+
+        Returns None if there is none, if the leadership ends, or if another transfer begins.
+        """
+        raft, role = self._raft, self._raft.role
+        for member in candidates:
+            has_applied = await self._applies_in_time(member)
+            if raft.role is not role or self.is_transferring:
+                break
+            if has_applied and member in raft.configuration.voters:
+                raft.transfer_leadership(member)
+                self._wake()
+                return member
+        return None
+
+    async def _applies_in_time(self, member: NodeId) -> bool:
+        raft, goal = self._raft, self._raft.log.committed
+        progress = raft.followers.get(member)
+        if progress is None:
+            return False
+        now = asyncio.get_running_loop().time
+        deadline = now() + raft.settings.election_ticks * self._tick_seconds / 2
+        pause = self._tick_seconds / 8  # A voter that is not behind needs only a round trip.
+        replies = progress.heartbeat_replies
+        while now() < deadline:
+            raft.send_heartbeat(member)
+            self._wake()
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, self._tick_seconds)
+            # An earlier reply proves nothing, because a crash lowers the applied index.
+            if progress.heartbeat_replies == replies or progress.match < goal:
+                continue
+            applied = progress.applied
+            if applied is None:
+                applied = await self._fetch_applied(member)
+            if applied is None or applied >= goal:
+                return True
+        return False
