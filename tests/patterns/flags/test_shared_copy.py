@@ -71,6 +71,18 @@ async def test_checks_do_not_wait_for_the_watch(memory: KV) -> None:
         await eventually(lambda: FeatureFlags(memory).is_enabled("sale", default=False))
 
 
+async def test_a_refused_watch_does_not_cause_a_load_for_each_check(
+    memory: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(local_copy, "_PAUSE_SECONDS", 3600)
+    flags, others = FeatureFlags(memory), tasks()
+    with patch.object(kvorum.Watch, "begin", side_effect=kvorum.PermissionDenied("no")) as begin:
+        for _ in range(5):
+            flags.is_enabled("sale", default=False)
+            await eventually(lambda: begin.called and tasks() <= others)
+    assert begin.call_count == 1
+
+
 async def test_the_task_ends_with_its_namespace(memory: KV) -> None:
     others = tasks()
     for name in ("first", "second"):

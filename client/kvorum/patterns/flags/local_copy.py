@@ -145,7 +145,8 @@ class LocalCopy:
     def _needs_task(self, at_once: bool) -> bool:
         if (running := self._running) is not None:
             return running.is_inherited()
-        is_due = at_once or self._is_loaded or monotonic() >= self._started_at + _PAUSE_SECONDS
+        has_worked = self._watch is not None
+        is_due = at_once or has_worked or monotonic() >= self._started_at + _PAUSE_SECONDS
         return self.is_shared and is_due
 
     async def open(self) -> None:
@@ -219,6 +220,9 @@ class LocalCopy:
             except Compacted:  # the revision has left the history before all pages were read
                 await asyncio.sleep(_PAUSE_SECONDS)
             else:
+                if self._failure is not None:
+                    self._warnings.clear()  # The next failure is logged too.
+                self._failure = None
                 return watch
 
     async def _begin(self, since: int) -> Watch[bytes]:
@@ -285,9 +289,7 @@ class LocalCopy:
         return FlagSet(flags, changes.revision)
 
     def _replace(self, state: FlagSet, received_at: float) -> None:
-        if self._failure is not None:
-            self._warnings.clear()  # The next failure is logged too.
-        self._state, self._last_message_at, self._failure = state, received_at, None
+        self._state, self._last_message_at = state, received_at
         self._is_loaded = self._is_attempted = True
         self._notify()
 
