@@ -38,12 +38,18 @@ def test_the_states_of_a_node(monkeypatch):
     assert node.health is Health.ANSWERING
 
 
-def test_the_patience_follows_the_answers_and_leaves_time_for_a_retry():
-    measured = patience.Patience()
+def test_the_patience_follows_the_answers_and_leaves_time_for_a_retry(monkeypatch):
+    monkeypatch.setattr(patience, "time", SimpleNamespace(monotonic=lambda: now))
+    measured, now = patience.Patience(), 0
+    assert measured.seconds(30) == 3, "the cluster may be far away"
     measured.note_answer(1.0)
-    assert (measured.seconds(30), measured.seconds(4), measured.seconds(0.2)) == (3, 2, 0.5)
+    assert (measured.seconds(30), measured.seconds(4), measured.seconds(0.2)) == (4, 2, 0.5)
     for _ in range(20):
         measured.note_answer(0.01)
+    assert measured.seconds(30) == 0.5
+    measured.note_answer(1.0)
+    now += 60
+    measured.note_answer(0.01)
     assert measured.seconds(30) == 0.5
 
 
@@ -57,6 +63,13 @@ def test_new_stores_spread_their_watches_over_the_nodes_that_have_answered():
         chosen[view.choose_for_watch(set(), ())] += 1
     assert chosen.keys() == {"leader", "follower"}
     assert min(chosen.values()) > 1200
+
+
+def test_later_watches_use_all_nodes_that_have_not_failed():
+    view = ClusterView(["leader", "unknown", "failed"])
+    view.endpoints["leader"].note_answer()
+    view.endpoints["failed"].note_failure()
+    assert {view.choose_for_watch(set(), ()) for _ in range(100)} == {"leader", "unknown"}
 
 
 @pytest.fixture
@@ -73,7 +86,7 @@ async def nodes(clock_without_stalls, monkeypatch):
 
 @pytest.fixture
 async def kv(nodes):
-    """A store that prefers n1 for its watches."""
+    """A store that prefers n1 for its first watch."""
     async with kvorum.open(target_of(*nodes), timeout=DEADLINE_SECONDS) as kv:
         await kv.get("k")
         backend_of(kv)._connections.cluster._ranks[nodes[0].address] = -1
@@ -89,8 +102,10 @@ async def test_only_one_watch_waits_for_a_silent_node(nodes, kv):
 
 
 async def test_a_waiting_caller_moves_all_watches_away_from_a_frozen_node(nodes, kv):
-    async with kv.watch("idle", since=0), kv.watch("awaited", since=0) as watch, supervised(watch):
-        await eventually(lambda: {one.prefix for one in nodes[1].begins} == {b"idle", b"awaited"})
+    async with kv.watch("idle", since=0):
+        backend_of(kv)._connections.cluster._has_watched = False
+        async with kv.watch("awaited", since=0) as watch, supervised(watch):
+            await eventually(lambda: len({begin.prefix for begin in nodes[1].begins}) == 2)
 
 
 async def test_watches_leave_a_leader_that_calls_have_left(nodes, kv):

@@ -41,6 +41,7 @@ class ClusterView:
         """The routes that have worked in the last survey, by the address that it has reported."""
         self._ranks = defaultdict[str, float](SystemRandom().random)
         """A random order of the addresses, so that clients with the same target spread evenly."""
+        self._has_watched = False
 
     @property
     def members(self) -> list[str]:
@@ -99,20 +100,23 @@ class ClusterView:
         return [Route(key, member) for key, one in known if one.can_relay and key in connected]
 
     def choose_for_watch(self, tried: set[str], replicas: Container[str]) -> str:
-        """Return the healthiest node, first among `replicas`.
+        """Return one of the healthiest nodes, first among `replicas`.
 
-        All nodes are tried before one is tried again. Among equal ones, the choice is the node that
-        the leader search asks first. Otherwise, the leader would get most watches of all clients.
+        All nodes are tried before one is tried again. The first watch of a store prefers a node
+        that has answered, in the order of the leader search. A random one would mostly be the
+        leader. Later watches also use unknown nodes, so that they spread over the cluster.
         """
         addresses = self.within_reach()
         untried = [address for address in addresses if address not in tried]
         if not untried:
             tried.clear()
         likely = [address for address in untried if address in replicas]
-        return min(
-            likely or untried or addresses,
-            key=lambda address: (self.endpoints[address].health, self._ranks[address]),
-        )
+        health = {one: self.endpoints[one].health for one in likely or untried or addresses}
+        if not self._has_watched:
+            self._has_watched = True
+            return min(health, key=lambda one: (health[one], self._ranks[one]))
+        acceptable = max(min(health.values()), Health.UNKNOWN)
+        return SystemRandom().choice([one for one in health if health[one] <= acceptable])
 
     def has_alternative(self, address: str) -> bool:
         """Return whether there is another node that may answer."""

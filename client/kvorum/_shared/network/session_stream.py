@@ -67,8 +67,8 @@ class SessionStream(Generic[C]):
 
         Args:
             delays_few: an argument of `Batching`.
-            on_answer: is called for each response with replies. It gets the address, and the
-                seconds that the last of these calls has taken.
+            on_answer: is called for the first message, and for each one with replies. It gets the
+                address, and the seconds that connecting or the last of these calls has taken.
         """
         self.metadata: Final = (*addressed_to(route.member), *stream_metadata(group), *metadata)
         self.group: Final = group
@@ -187,12 +187,12 @@ class SessionStream(Generic[C]):
             return  # This only prevents pings. A leader that is cut off sends it, too.
         self.heard_at = self._loop.time()
         self._owed_since = None
+        sent_at = 0.0 if self.is_open else self.used_at
         if response.HasField("leadership") or not self.is_open:
             check_group(self.address, self.group, response.leadership.group)
             self.is_open, self.leadership = True, Leadership()
             self.leadership.CopyFrom(response.leadership)  # a reference would keep the replies
             self._owner.on_leadership(self, response.leadership)
-        sent_at = 0.0
         for pending, reply in self.calls.receive(response, self.heard_at):
             sent_at = pending.sent_at
             self._owner.on_reply(self, pending, reply)

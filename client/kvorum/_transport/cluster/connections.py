@@ -71,7 +71,7 @@ class Connections(Generic[G]):
         self.may_watch.set()
 
     def note_answer(self, address: str, seconds: float) -> None:
-        """Record that a node has answered calls after so many seconds. Any thread may call this."""
+        """Record that a node has answered after so many seconds. Any thread may call this."""
         self.cluster.endpoints[address].note_answer()
         self.patience.note_answer(seconds)
 

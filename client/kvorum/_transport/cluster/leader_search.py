@@ -237,7 +237,7 @@ class LeaderSearch:
             self.leader.submit(pending)
 
     def _is_overdue(self, session: Session) -> bool:
-        """Return whether to ask other nodes for a new leader."""
+        """Return whether the node is silent for so long that another one may lead by now."""
         silence = session.silent_for()
         if self.nodes.of(session).endpoint.has_failed:  # on another stream of the store
             return silence > PACE_SECONDS
@@ -407,7 +407,7 @@ class LeaderSearch:
             self._channels.release(node.address, self._group)  # a balancer may have a better node
         if session is self._proven_leader:
             self._proven_leader = None
-        if session.silent_for() > PATIENCE_SECONDS:
+        if self._is_overdue(session):
             node.endpoint.note_failure()
         self.requeue(session)
         silent = session.silent_for() > PATIENCE_SECONDS

@@ -7,16 +7,20 @@ cluster have taken. A fixed limit would add work exactly when the cluster is ove
 
 import asyncio
 import math
+import time
 from collections.abc import Callable
 from typing import Final
 
 from kvorum._transport.cluster.known_node import Session
 
 MIN_PATIENCE_SECONDS: Final = 0.5
-_MARGIN: Final = 3
-"""The patience is this multiple of the slowest recent answer."""
+_MARGIN: Final = 4
+"""The patience is this multiple of the slowest recent answer. A request on a new connection
+needs three round trips."""
 _DECAY: Final = 0.85
-"""Each answer reduces the weight of the earlier ones by this factor."""
+"""An answer loses weight by this factor for each later one, or for each second if they are rare."""
+_INITIAL_SECONDS: Final = 0.75
+"""The time of an answer until there is one."""
 _CHECK_SECONDS: Final = 0.4
 """The longest time between two checks of a `SilenceTimer`, because the patience can shrink."""
 _CONFIRM_SECONDS: Final = 0.1
@@ -25,14 +29,17 @@ _CONFIRM_SECONDS: Final = 0.1
 class Patience:
     """The answer times of the calls of one store. This class does no I/O.
 
-    Any thread may use it, because each change is a single assignment.
+    Any thread may use it, because a lost update does no harm.
     """
 
     def __init__(self) -> None:
-        self._slowest_seconds = 0.0
+        self._slowest_seconds = _INITIAL_SECONDS
+        self._noted_at = -math.inf
 
     def note_answer(self, seconds: float) -> None:
-        self._slowest_seconds = max(seconds, _DECAY * self._slowest_seconds)
+        now = time.monotonic()
+        weight = _DECAY ** max(1.0, now - self._noted_at)
+        self._slowest_seconds, self._noted_at = max(seconds, weight * self._slowest_seconds), now
 
     def seconds(self, timeout_seconds: float) -> float:
         """Return the patience for a call. Half of its timeout is left for another node."""
