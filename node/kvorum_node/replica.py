@@ -281,7 +281,7 @@ class Replica:
             target: the next leader. None: the healthiest active voter that has applied its log.
             avoiding: voters that are not selected if `target` is None.
             patience: the seconds to wait for a voter that answers, but has not applied its log.
-                The leader serves calls meanwhile. It waits at least an election timeout.
+                The leader serves calls meanwhile. Afterwards, that voter takes over nevertheless.
 
         Raises:
             NotLeader, NoLeader: this node is not the leader.
@@ -318,17 +318,15 @@ class Replica:
     async def _begin_transfer(self, candidates: list[NodeId], patience: float) -> NodeId:
         """Repeat the handover until a candidate may take over, and return that candidate."""
         group, now = self.group, asyncio.get_running_loop().time
-        began, timing = now(), self._shared.timing
-        while (target := await group.handover.attempt(candidates)) is None:
+        began, timing, handover = now(), self._shared.timing, group.handover
+        while not (target := await handover.attempt(candidates, insists=now() >= began + patience)):
             if not group.leads or group.is_closed:
                 raise group.not_leader()
-            if group.handover.is_transferring:
+            if handover.is_transferring:
                 raise NoLeader("leadership is already being transferred")
-            progress = group.raft.followers
-            answers = any(one in progress and progress[one].is_alive for one in candidates)
-            if now() - began >= max(timing.election_timeout_seconds, patience if answers else 0):
-                why = "the log is not applied yet" if answers else "no answer"
-                raise NoLeader(f"{node_names(candidates)} did not take over in time: {why}")
+            is_late = now() >= began + timing.election_timeout_seconds
+            if is_late and not any(map(handover.answers, candidates)):
+                raise NoLeader(f"{node_names(candidates)} did not take over in time: no answer")
             await asyncio.sleep(timing.tick_seconds)
         return target
 

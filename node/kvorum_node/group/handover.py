@@ -9,12 +9,15 @@ Rules:
   committed when the leader began to ask it. Later entries do not count, so a voter also passes
   under load. The limit is a time, because the cost of entries varies widely.
 - The leader serves calls while it asks. Only the transfer itself refuses them.
+- A leader that has to go, and has no more time to wait, *insists*. If no candidate passes, it takes
+  the first one that answers. An election would not find a better one.
 - Versions up to 0.7.0 have no applied index in their replies to heartbeats, so the leader requests
-  their status. If this request fails, their stored entries count as applied.
+  their status. If they refuse the request, their stored entries count as applied.
 """
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 
 from kvorum_node.raft.core import Raft
 from kvorum_node.raft.leader import Leader
@@ -46,41 +49,50 @@ class Handover:
         """Whether a transfer or an attempt of `begin` is in progress."""
         return self.is_transferring or not (self._task is None or self._task.done())
 
-    def begin(self, candidates: Sequence[NodeId]) -> None:
+    def begin(self, candidates: Sequence[NodeId], *, insists: bool = False) -> None:
         """Run `attempt` in the background."""
         self.cancel()
-        self._task = asyncio.create_task(self.attempt(candidates))
+        self._task = asyncio.create_task(self.attempt(candidates, insists=insists))
 
     def cancel(self) -> None:
         if self._task is not None:
             self._task.cancel()
 
-    async def attempt(self, candidates: Sequence[NodeId]) -> NodeId | None:
+    async def attempt(
+        self, candidates: Sequence[NodeId], *, insists: bool = False
+    ) -> NodeId | None:
         """Start a transfer to the first candidate that may take over, and return that candidate.
 
         Returns None if there is none, if the leadership ends, or if another transfer begins.
         """
         raft, role = self._raft, self._raft.role
+        successors: list[NodeId] = []
         for member in candidates:
-            has_applied = await self._applies_in_time(member)
-            if raft.role is not role or self.is_transferring:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(raft.settings.election_ticks * self._tick_seconds / 2):
+                    await self._wait_until_applied(member)
+                successors = [member]
                 break
-            if has_applied and member in raft.configuration.voters:
-                raft.transfer_leadership(member)
-                self._wake()
-                return member
-        return None
+        if insists:
+            successors += filter(self.answers, candidates)
+        successor = next((one for one in successors if one in raft.configuration.voters), None)
+        if successor is None or raft.role is not role or not raft.followers or self.is_transferring:
+            return None
+        raft.transfer_leadership(successor)
+        self._wake()
+        return successor
 
-    async def _applies_in_time(self, member: NodeId) -> bool:
+    def answers(self, member: NodeId) -> bool:
+        progress = self._raft.followers.get(member)
+        return progress is not None and progress.is_alive
+
+    async def _wait_until_applied(self, member: NodeId) -> None:
+        """Wait until the member has applied the committed entries, or is no follower any more."""
         raft, goal = self._raft, self._raft.log.committed
-        progress = raft.followers.get(member)
-        if progress is None:
-            return False
-        now = asyncio.get_running_loop().time
-        deadline = now() + raft.settings.election_ticks * self._tick_seconds / 2
         pause = self._tick_seconds / 8  # A voter that is not behind needs only a round trip.
-        replies = progress.heartbeat_replies
-        while now() < deadline:
+        progress = raft.followers.get(member)
+        replies = 0 if progress is None else progress.heartbeat_replies
+        while progress is not None and progress is raft.followers.get(member):
             raft.send_heartbeat(member)
             self._wake()
             await asyncio.sleep(pause)
@@ -92,5 +104,4 @@ class Handover:
             if applied is None:
                 applied = await self._fetch_applied(member)
             if applied is None or applied >= goal:
-                return True
-        return False
+                return

@@ -84,13 +84,15 @@ class Mover:
                     is_waiting |= self._step(group, role, entry)
             await self._events.wait(_RETRY_SECONDS if is_waiting else None)
 
-    async def hand_over(self) -> None:
+    async def hand_over(self, patience: float = 0.0) -> None:
         """Announce the shutdown, and transfer the leadership of all groups except `default`.
 
         Returns when they have other leaders, or no other voter that could take over. The caller
-        limits the time.
+        limits the time. After `patience` seconds, a voter that is behind is better than none.
         """
         self._reports.announce_stop()
+        now = asyncio.get_running_loop().time
+        insist_at = now() + patience
         given: dict[GroupId, NodeId] = {}
         while True:
             is_done = True
@@ -112,7 +114,7 @@ class Mover:
                             ),
                         )
                         given[group.id] = successors[0]
-                        group.handover.begin(successors)
+                        group.handover.begin(successors, insists=now() >= insist_at)
             if is_done:
                 return
             await self._events.wait(_RETRY_SECONDS / 5)

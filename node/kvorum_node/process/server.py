@@ -384,7 +384,7 @@ async def _drain(node: Node) -> None:
 async def _hand_over_namespaces(node: Node) -> None:
     try:
         async with asyncio.timeout(HANDOVER_SECONDS):
-            await node.mover.hand_over()
+            await node.mover.hand_over(patience=HANDOVER_SECONDS / 3)
     except TimeoutError:
         logger.warning("%s could not transfer the leadership of all namespaces in time", node)
 
@@ -394,7 +394,7 @@ async def _hand_over_default(node: Node) -> None:
     if group.leads and group.raft.configuration.voters - {node.id}:
         try:
             async with asyncio.timeout(HANDOVER_SECONDS):
-                leader = await node.replica.transfer_leadership(None, patience=HANDOVER_SECONDS)
+                leader = await node.replica.transfer_leadership(None, patience=HANDOVER_SECONDS / 3)
             logger.info("%s has transferred its leadership to n%d", node, leader)
         except KvorumError as error:
             logger.warning("%s could not transfer its leadership: %s", node, error)

@@ -33,8 +33,8 @@ class Follower:
     held: HeldCommit = field(default_factory=HeldCommit)
     reads: FollowerReads = field(default_factory=FollowerReads)
 
-    takes_over_at: Index | None = None
-    """The end of the log when a TimeoutNow arrived that the follower has not carried out yet."""
+    takeover_ticks: int = 0
+    """For how many more ticks an older leader waits for this member to start its election."""
 
 
 def tick(raft: Raft, role: Follower) -> None:
@@ -42,8 +42,10 @@ def tick(raft: Raft, role: Follower) -> None:
     role.elapsed += 1
     if role.elapsed >= raft.election_timeout:
         candidate.start_election(raft, pre=True)
-    elif role.takes_over_at is not None:
-        _take_over(raft, role)
+    elif role.takeover_ticks:
+        role.takeover_ticks -= 1
+        if raft.log.applied >= raft.log.committed:
+            candidate.start_election(raft, pre=False, transfer=True)
 
 
 def on_append_entries(raft: Raft, role: Follower, message: AppendEntries) -> None:
@@ -114,21 +116,10 @@ def on_install_snapshot(raft: Raft, role: Follower, message: InstallSnapshot) ->
 
 
 def on_timeout_now(raft: Raft, role: Follower, message: TimeoutNow) -> None:
-    del message
-    role.takes_over_at = raft.log.last_index
-    _take_over(raft, role)
-
-
-def _take_over(raft: Raft, role: Follower) -> None:
-    """Start the election of a transfer once the committed entries are applied.
-
-    This member could not serve before that anyway, and the old leader can still cancel the
-    transfer. Leaders up to 0.7.0 do not check what their successor has applied.
-    """
-    if role.takes_over_at != raft.log.last_index:  # The leader accepts writes again.
-        role.takes_over_at = None
-    elif raft.log.applied >= raft.log.committed:
+    if message.is_checked or raft.log.applied >= raft.log.committed:
         candidate.start_election(raft, pre=False, transfer=True)
+    else:  # This member could not serve yet. If that lasts, the leader cancels the transfer.
+        role.takeover_ticks = raft.settings.election_ticks - raft.settings.heartbeat_ticks
 
 
 def _commit(raft: Raft, role: Follower, index: Index) -> None:

@@ -1,7 +1,6 @@
 """The Cluster service: status, membership changes, compaction, verification and snapshots."""
 
 import asyncio
-import math
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, closing
 from typing import TypeVar, cast
@@ -29,6 +28,9 @@ from kvorumpb.v1 import cluster_pb2
 
 SERVICE = "kvorumpb.v1.Cluster"
 
+_MAX_TRANSFER_SECONDS = 60.0
+_LAST_ATTEMPT_SECONDS = 2.0
+"""A requested transfer waits for a target that is behind, but keeps this time to succeed anyway."""
 _RESPONSE_SECONDS = 1.0
 """The part of the caller's timeout that is reserved for sending the response."""
 
@@ -111,7 +113,7 @@ class ClusterService:
         self, request: cluster_pb2.VerifyRequest, context: Context
     ) -> cluster_pb2.VerifyResponse:
         replica = await self._replica_of(request.namespace, context)
-        seconds = min(MAX_VERIFY_SECONDS, _seconds_to_wait(context))
+        seconds = _seconds_to_wait(context, MAX_VERIFY_SECONDS)
         deadline = asyncio.get_running_loop().time() + seconds
         return await _await_or_abort(replica.verifier.verify(deadline=deadline), context)
 
@@ -151,7 +153,8 @@ class ClusterService:
         replica = await self._replica_of(request.namespace, context)
         if target is not None:
             target = replica.group.members.member_on(target) or target
-        transfer = replica.transfer_leadership(target, patience=_seconds_to_wait(context))
+        patience = _seconds_to_wait(context, _MAX_TRANSFER_SECONDS) - _LAST_ATTEMPT_SECONDS
+        transfer = replica.transfer_leadership(target, patience=patience)
         leader = await _await_or_abort(transfer, context)
         return cluster_pb2.TransferLeadershipResponse(leader=node_name(leader))
 
@@ -228,12 +231,12 @@ def _method(
     )
 
 
-def _seconds_to_wait(context: Context) -> float:
+def _seconds_to_wait(context: Context, limit: float) -> float:
     """How long the node may wait, so that its response arrives before the deadline."""
     remaining = cast("float | None", context.time_remaining())  # None without a deadline
     if remaining is None:
-        return math.inf
-    return max(remaining / 2, remaining - _RESPONSE_SECONDS)
+        return limit
+    return min(limit, max(remaining / 2, remaining - _RESPONSE_SECONDS))
 
 
 async def _await_or_abort(work: Awaitable[T], context: Context) -> T:

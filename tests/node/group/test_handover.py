@@ -9,7 +9,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from kvorum.errors import NoLeader, ShuttingDown
+from kvorum.errors import ShuttingDown
 from kvorum_node.group.group import Group
 from kvorum_node.peers import wire
 from kvorum_node.peers.client import PeerClient
@@ -49,12 +49,18 @@ async def test_the_leader_serves_while_a_requested_transfer_waits_for_its_target
         replica = leader.node.replica
         async with behind(target.node.replica.group, replica.group):
             patient = asyncio.create_task(replica.transfer_leadership(target.id, patience=60))
-            impatient = asyncio.create_task(replica.transfer_leadership(target.id))
-            while not impatient.done():
+            attempt = asyncio.create_task(replica.group.handover.attempt([target.id]))
+            while not attempt.done():
                 await leader.put(b"k")
-            with pytest.raises(NoLeader, match="not applied yet"):
-                await impatient
+            assert (await attempt, patient.done()) == (None, False)
         assert await patient == target.id
+
+
+async def test_a_requested_transfer_happens_when_its_patience_ends() -> None:
+    async with NodeGroup(3) as nodes:
+        replica, target = (await nodes.leader()).node.replica, (await nodes.followers())[0]
+        async with behind(target.node.replica.group, replica.group):
+            assert await replica.transfer_leadership(target.id) == target.id
 
 
 async def test_a_shutdown_skips_the_follower_that_is_behind() -> None:
@@ -67,7 +73,7 @@ async def test_a_shutdown_skips_the_follower_that_is_behind() -> None:
         await eventually(lambda: all(group.machine.applied for group in groups))
         slow, sound, leader = sorted(groups, key=lambda group: group.leads)
         async with behind(slow, leader):
-            await groups[leader].mover.hand_over()
+            await groups[leader].mover.hand_over(patience=60)
             assert sound.leads
 
 

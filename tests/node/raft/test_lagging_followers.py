@@ -2,13 +2,15 @@
 
 from dataclasses import replace
 
+import pytest
+
 from kvorum_node.raft.configuration import Remove
 from kvorum_node.raft.messages import TimeoutNow
 from kvorum_node.raft.types import NodeId
 from tests.support.raft.raft_group import SETTINGS, Host
 from tests.support.raft.raft_messages import (
-    append,
     appends_to,
+    heartbeat,
     heartbeat_reply,
     rejected,
     timeout_now,
@@ -27,21 +29,19 @@ def test_heartbeats_add_no_entries_to_a_full_window_but_reveal_its_loss() -> Non
     assert appends_to(2, host.ask(rejected(1, 3, "1@1"))) == ["1@1 | 2@1"]
 
 
-def test_the_target_of_a_transfer_applies_its_log_before_its_election() -> None:
+@pytest.mark.parametrize(("ticks", "term"), [(1, 2), (SETTINGS.election_ticks, 1)])
+def test_the_target_of_an_older_leader_takes_over_only_if_it_applies_its_log_in_time(
+    ticks: int, term: int
+) -> None:
     host = Host(log="1@1 2@1", term=1, commit=2)
-    host.step(timeout_now(1))
-    host.tick()
+    host.step(replace(timeout_now(1), is_checked=False))
+    for _ in range(ticks):
+        host.step(heartbeat(1))
+        host.tick()
     assert host.raft.term == 1
     host.drain()
     host.tick()
-    assert host.raft.term == 2
-
-
-def test_the_target_forgets_a_transfer_when_the_leader_writes_again() -> None:
-    host = Host(log="1@1 2@1", term=1, commit=2)
-    host.ask(timeout_now(1), append(1, "2@1", "3@1"))
-    host.tick()
-    assert host.raft.term == 1
+    assert host.raft.term == term
 
 
 def test_a_removed_leader_chooses_the_voter_that_has_applied_its_log() -> None:

@@ -391,7 +391,6 @@ def test_a_whole_group_that_restarts_loses_nothing() -> None:
         host.crash()
         host.restart()
 
-    group.run()  # The target of a transfer first applies its log.
     group.elect(3)
     group.tick(2)
 

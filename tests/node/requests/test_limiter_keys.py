@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 from kvorum_node.group.group import Group
-from kvorum_node.raft.candidate import start_election
 from kvorumpb.v1.command_pb2 import Operation
 from kvorumpb.v1.kv_pb2 import Call
 from tests.support.eventually import eventually
@@ -42,10 +41,7 @@ async def test_a_new_leader_first_applies_the_checks_of_the_previous_one(
         with monkeypatch.context() as patch:
             patch.setattr(group.machine, "apply_run", lambda *_: None)
             assert await remaining_after(old, DAY) == 9
-            await eventually(lambda: group.raft.log.last == old.node.replica.group.raft.log.last)
-            # A leader would not hand over to this node, but the node can win an election.
-            start_election(group.raft, pre=False, transfer=True)
-            new.node.driver.wake()
+            old.node.replica.group.raft.transfer_leadership(group.raft.node)
             await eventually(lambda: group.leads)
             hourly = asyncio.create_task(remaining_after(new, HOUR))
             await eventually(group.pending_requests)

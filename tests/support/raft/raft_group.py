@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from random import Random
 
-from kvorum_node.raft.candidate import Candidate, start_election
+from kvorum_node.raft.candidate import Candidate
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.core import Raft
 from kvorum_node.raft.effects import LogWrite, Ready
@@ -187,8 +187,7 @@ class Host:
 
     def stand(self) -> None:
         """Become a candidate immediately, in the next term."""
-        start_election(self.raft, pre=False, transfer=True)
-        self.drain()
+        self.ask(timeout_now(self.raft.term, sender=self.others[0], to=self.node))
 
     def lead(self) -> list[Message]:
         """Become the leader of the next term with all votes. Returns its first messages."""
