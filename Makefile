@@ -78,15 +78,18 @@ test: WORKERS := 4
 test: $(call with,test)  ## Run the tests that are not marked as slow, with WORKERS=4 processes
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --durations=10 --durations-min=3 -m 'not slow'
 
-# These tests take long, and check the tools instead of the product.
-RELEASE_TESTS := tests/sim/test_mutants.py tests/bench/test_benchmarks.py
+# These tests take long, and check tools, scripts and packaging, which few changes affect.
+RELEASE_TESTS := tests/sim/test_mutants.py tests/bench/test_benchmarks.py \
+	tests/kubernetes/test_operations.py tests/e2e/local/test_install.py
 
 test-slow: $(call with,test-all)  ## Run the tests that are marked as slow, except those of test-release
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --durations=20 -m slow $(RELEASE_TESTS:%=--ignore %)
 
 # The seeds are fixed, so that a commit always has the same result. `make sim` alone tries new ones.
+test-release: PROGRAMS = $(or $(KUBERNETES_PROGRAMS),$(VENV)/kubernetes/bin)
 test-release: $(call with,test-all)  ## Run the long checks that continuous integration leaves to a release
-	$(BIN)/python -m pytest $(PYTEST_OPTIONS) $(RELEASE_TESTS)
+	@$(MAKE) --silent $(PROGRAMS)
+	KUBERNETES_PROGRAMS=$(abspath $(PROGRAMS)) $(BIN)/python -m pytest $(PYTEST_OPTIONS) $(RELEASE_TESTS)
 	$(MAKE) sim SEEDS=1000:1200 BUDGET=5400
 
 test-all: $(call with,test-all)  ## Run all tests
