@@ -79,7 +79,7 @@ def encode(
             wire.read_index_reply.index = index
             wire.read_index_reply.log_time_ms = log_time_ms
         case raft.TimeoutNow():
-            wire.timeout_now.is_checked = message.is_checked
+            wire.timeout_now.SetInParent()
         case _:
             raise AssertionError(f"no wire form for {message}")
     return wire
@@ -161,7 +161,7 @@ def decode(wire: pb.RaftMessage) -> raft.Message | None:
                 log_time_ms=read.log_time_ms,
             )
         case "timeout_now":
-            return raft.TimeoutNow(**envelope, is_checked=wire.timeout_now.is_checked)
+            return raft.TimeoutNow(**envelope)
         case None:
             return None
         case _:

@@ -188,7 +188,7 @@ class Raft:
         ticks, role = self.settings.quiet_heartbeat_ticks, self.role
         if not ticks or self.log.applied != self.log.last_index:
             return 0
-        if isinstance(role, Follower) and role.leader is not None and not role.takeover_ticks:
+        if isinstance(role, Follower) and role.leader is not None:
             ticks *= _RESTED_HEARTBEATS
         elif not (isinstance(role, Leader) and leader.may_rest(self, role)):
             return 0

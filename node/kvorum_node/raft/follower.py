@@ -33,19 +33,12 @@ class Follower:
     held: HeldCommit = field(default_factory=HeldCommit)
     reads: FollowerReads = field(default_factory=FollowerReads)
 
-    takeover_ticks: int = 0
-    """For how many more ticks an older leader waits for this member to start its election."""
-
 
 def tick(raft: Raft, role: Follower) -> None:
     role.held = HeldCommit(is_holding=raft.log.commit_to(role.held.index))
     role.elapsed += 1
     if role.elapsed >= raft.election_timeout:
         candidate.start_election(raft, pre=True)
-    elif role.takeover_ticks:
-        role.takeover_ticks -= 1
-        if raft.log.applied >= raft.log.committed:
-            candidate.start_election(raft, pre=False, transfer=True)
 
 
 def on_append_entries(raft: Raft, role: Follower, message: AppendEntries) -> None:
@@ -116,10 +109,8 @@ def on_install_snapshot(raft: Raft, role: Follower, message: InstallSnapshot) ->
 
 
 def on_timeout_now(raft: Raft, role: Follower, message: TimeoutNow) -> None:
-    if message.is_checked or raft.log.applied >= raft.log.committed:
-        candidate.start_election(raft, pre=False, transfer=True)
-    else:  # This member could not serve yet. If that lasts, the leader cancels the transfer.
-        role.takeover_ticks = raft.settings.election_ticks - raft.settings.heartbeat_ticks
+    del role, message
+    candidate.start_election(raft, pre=False, transfer=True)
 
 
 def _commit(raft: Raft, role: Follower, index: Index) -> None:

@@ -139,7 +139,4 @@ class ReadIndexReply(Message):
 
 @immutable
 class TimeoutNow(Message):
-    """The leader asks the recipient to start an election (dissertation, section 3.10)."""
-
-    is_checked: bool = True
-    """False from versions up to 0.7.0, which do not consider what the recipient has applied."""
+    """The leader asks the recipient to start an election at once (dissertation, section 3.10)."""

@@ -110,7 +110,6 @@ MESSAGES: list[Message] = [
         sender=SENDER, recipient=RECIPIENT, term=TERM, number=7, index=Index(9), log_time_ms=2**41
     ),
     TimeoutNow(sender=SENDER, recipient=RECIPIENT, term=TERM),
-    TimeoutNow(sender=SENDER, recipient=RECIPIENT, term=TERM, is_checked=False),
 ]
 
 

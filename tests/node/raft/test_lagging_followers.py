@@ -2,18 +2,14 @@
 
 from dataclasses import replace
 
-import pytest
-
 from kvorum_node.raft.configuration import Remove
 from kvorum_node.raft.messages import TimeoutNow
 from kvorum_node.raft.types import NodeId
 from tests.support.raft.raft_group import SETTINGS, Host
 from tests.support.raft.raft_messages import (
     appends_to,
-    heartbeat,
     heartbeat_reply,
     rejected,
-    timeout_now,
 )
 
 
@@ -27,21 +23,6 @@ def test_heartbeats_add_no_entries_to_a_full_window_but_reveal_its_loss() -> Non
         host.tick(SETTINGS.heartbeat_ticks)
         assert appends_to(2, host.ask(heartbeat_reply(1))) == ["3@1 |"]
     assert appends_to(2, host.ask(rejected(1, 3, "1@1"))) == ["1@1 | 2@1"]
-
-
-@pytest.mark.parametrize(("ticks", "term"), [(1, 2), (SETTINGS.election_ticks, 1)])
-def test_the_target_of_an_older_leader_takes_over_only_if_it_applies_its_log_in_time(
-    ticks: int, term: int
-) -> None:
-    host = Host(log="1@1 2@1", term=1, commit=2)
-    host.step(replace(timeout_now(1), is_checked=False))
-    for _ in range(ticks):
-        host.step(heartbeat(1))
-        host.tick()
-    assert host.raft.term == 1
-    host.drain()
-    host.tick()
-    assert host.raft.term == term
 
 
 def test_a_removed_leader_chooses_the_voter_that_has_applied_its_log() -> None:

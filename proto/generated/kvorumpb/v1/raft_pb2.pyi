@@ -586,23 +586,16 @@ Global___ReadIndexReply: _TypeAlias = ReadIndexReply  # noqa: Y015
 
 @_typing.final
 class TimeoutNow(_message.Message):
-    """Tells the recipient to start an election (Raft dissertation, section 3.10)."""
+    """Tells the recipient to start an election immediately (Raft dissertation, section 3.10)."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
-    IS_CHECKED_FIELD_NUMBER: _builtins.int
-    is_checked: _builtins.bool
-    """The leader has considered what the recipient has applied. Versions up to 0.7.0 do not, so the
-    recipient first applies the committed entries.
-    """
     def __init__(
         self,
-        *,
-        is_checked: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_checked", b"is_checked"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
