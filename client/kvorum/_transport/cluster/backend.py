@@ -247,7 +247,9 @@ class ClusterBackend(RootBackend):
                 return
             self._generation, self._search.view = self._identity.generation, LeaderView()
         self._search.on_leadership(session, leadership)
-        if session.address == leadership.address:  # Otherwise, members may be out of reach.
+        # If the leader has answered at another address, the members may be out of reach.
+        if leadership.read_from and session.address == leadership.address:
+            self._connections.cluster.add_member(leadership.read_from)
             self.advice.advise(leadership.read_from)
         self._reconcile()
 
