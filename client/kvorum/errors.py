@@ -437,8 +437,8 @@ class NoNodeReachable(Unavailable):
 class QuotaExceeded(KvorumError):
     """The store has reached its quota, or a disk has too little free space. Nothing was written.
 
-    Reads, deletes and compaction still work. Writes work again when there is enough space.
-    `KV.usage` shows which keys use the space.
+    Reads, deletes, compaction and `Atomic.use_headroom` still work. Writes work again when there is
+    enough space. `KV.usage` shows which keys use the space.
     Metadata: `node`, the node with the problem, and `limit`, the setting of this node.
     """
 

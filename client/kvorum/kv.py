@@ -472,7 +472,7 @@ class KV(Reader):
 
     def atomic(self) -> Atomic:
         """Begin a transaction of checks and operations, which `commit` runs in one round trip."""
-        return Atomic(self._commit, self._codec)
+        return Atomic(self._commit, self._codec, self.timeout)
 
     def transaction(
         self,

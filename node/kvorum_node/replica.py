@@ -60,7 +60,7 @@ from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.direct_reads import DirectReads
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.level_gate import LevelGate
-from kvorum_node.requests.space import Quota, SpaceMonitor, quota_exceeded
+from kvorum_node.requests.space import Quota, Shortage, SpaceMonitor, worst_shortage
 from kvorum_node.requests.spreading import CALM_LOAD, Spreader
 from kvorum_node.stats import Stats
 from kvorum_node.storage.checkpoint import Throttle
@@ -357,10 +357,9 @@ class Replica:
                 alarms.extend(notice.alarms)
         return alarms
 
-    def shortage(self) -> KvorumError | None:
-        """The error for writes that need disk space; None if they are accepted."""
-        alarms = self.alarms
-        return quota_exceeded(alarms[0]) if alarms else self.quota.refusal()
+    def shortage(self) -> Shortage | None:
+        """Why writes that need disk space are refused; None if they are accepted."""
+        return worst_shortage(self.alarms, self.quota.refusal())
 
     def configure(self, name: str, namespace: CatalogueNamespace) -> None:
         """Use the settings of the namespace. `name` is that of this group. Precedes `start`."""

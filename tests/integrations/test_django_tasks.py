@@ -31,6 +31,7 @@ from kvorum.integrations.shared_store import close_shared_stores
 from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns.permissions import prefixes
 from kvorum.patterns.sync import Queue
+from kvorum_node.requests.space import Quota, Shortage
 from tests.integrations import django_site
 from tests.support.node.secured import secured_node
 from tests.support.polling import wait_for
@@ -110,6 +111,16 @@ def value_of_a_job() -> dict[str, Any]:
     value = queue.get(job).value
     queue.delete(job)
     return value
+
+
+def test_a_task_runs_in_a_full_store(monkeypatch: pytest.MonkeyPatch) -> None:
+    result = tasks.echo.enqueue()
+    full = Shortage(kvorum.QuotaExceeded("full"), has_headroom=True)
+    monkeypatch.setattr(Quota, "refusal", lambda _: full)
+    with pytest.raises(kvorum.QuotaExceeded):
+        tasks.echo.enqueue()
+    work()
+    assert fresh(result).status == "SUCCESSFUL"
 
 
 def test_a_task_runs_and_its_result_expires(sent: list[tuple[str, str]]) -> None:

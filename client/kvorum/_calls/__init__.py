@@ -12,6 +12,7 @@
     transaction.py    `Transaction` and `Attempts`
     optimistic.py     their state: what was read, and when the body runs again after a conflict
     deadline.py       one timeout for several round trips, and the pauses after conflicts
+    headroom.py       the second call of a transaction that a full store has refused
     instant.py        the time at which the reads of a transaction see their revision
     namespaces.py     `Namespaces`; namespace_info.py has its results
     leases.py         `Leases`, and key_lease.py `KeyLease`, which renews one of them

@@ -4,13 +4,16 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, Self
 
 from kvorum._calls import checks, operations
-from kvorum._calls.arguments import StrongConsistency, check_strong_consistency
+from kvorum._calls.arguments import StrongConsistency, check_strong_consistency, check_timeout
+from kvorum._calls.deadline import Deadline
+from kvorum._calls.headroom import send_with_headroom
 from kvorum._calls.ranges import encode_range
 from kvorum._shared.operations import is_read_only
 from kvorum.codecs import Codec, Key, ValueType, codec_of, decode_key, encode_value
 from kvorum.durations import Duration
 from kvorum.entry import IndexEntry, instant
 from kvorum.errors import InvalidArgument
+from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 from kvorum.model import AtomicResult, Comparison, LeaseOrId, RateLimit
 from kvorumpb.v1.command_pb2 import Operation, TransactionResult
 from kvorumpb.v1.kv_pb2 import LEASE, Call
@@ -28,12 +31,15 @@ class Atomic:
     _before_commit: tuple[Callable[[float | None], Awaitable[None]], ...] = ()
     """Lets a pattern that has added operations refuse an unsuitable namespace before the commit.
     The function gets the timeout."""
+    _may_use_headroom = False
 
     def __init__(
         self,
         carry_out: Callable[[Call, float | None], Awaitable[TransactionResult]],
         default_codec: Codec[Any],
+        default_timeout: float = DEFAULT_TIMEOUT_SECONDS,
     ) -> None:
+        self._default_timeout = default_timeout
         self._carry_out = carry_out
         self._default_codec = default_codec
         self._call = Call()
@@ -284,6 +290,16 @@ class Atomic:
         self._written, self._limited = set(), set()
         return self
 
+    def use_headroom(self) -> Self:
+        """Let a full store accept this transaction, which finishes work or withdraws something.
+
+        The headroom beyond a quota is limited, so do not use it for writes that add work. `commit`
+        still raises `QuotaExceeded` if it is full too, or if the nodes are older than 0.8.0. A full
+        store costs a second round trip, during which later writes can overtake this one.
+        """
+        self._may_use_headroom = True
+        return self
+
     async def commit(
         self, *, consistency: StrongConsistency = "linearizable", timeout: float | None = None
     ) -> AtomicResult:
@@ -301,7 +317,12 @@ class Atomic:
             self._request.consistency = LEASE
         for check in self._before_commit:
             await check(timeout)
-        return self._read(await self._carry_out(self._finish(), timeout))
+        call = self._finish()
+        if not self._may_use_headroom:
+            return self._read(await self._carry_out(call, timeout))
+        deadline = Deadline(self._default_timeout if timeout is None else check_timeout(timeout))
+        result = await send_with_headroom(lambda one: self._carry_out(one, deadline.left()), call)
+        return self._read(result)
 
     def _append_check(self, check: Any) -> Self:
         if self._codecs_before_otherwise is not None:

@@ -23,6 +23,7 @@ from enum import Enum, auto
 
 from kvorum._calls import checks, operations
 from kvorum._calls.deadline import Deadline
+from kvorum._calls.headroom import send_with_headroom
 from kvorum._calls.instant import Instant
 from kvorum._calls.ranges import contains
 from kvorum._shared.namespaces import partition_of
@@ -56,6 +57,7 @@ class Attempt:
         """The error if the revision of the reads is no longer in the history."""
         self._send = send
         self.partitions = partitions
+        self.may_use_headroom = False
         self._first_key: bytes | None = None
         """A key of the partition that is read. Only set if there are several partitions."""
         self._first_read = asyncio.Lock()
@@ -142,7 +144,10 @@ class Attempt:
             transaction.checks.add(range=selected, unchanged_since=self._snapshot)
         transaction.operations.extend(self._writes.values())
         operations.check_size(transaction)
-        result = (await self._send(call)).txn.result
+        sending = (
+            send_with_headroom(self._send, call) if self.may_use_headroom else self._send(call)
+        )
+        result = (await sending).txn.result
         if not result.succeeded:
             return checks.conflict(transaction.checks[result.failed_check], result.failed_check)
         self.revision = result.revision

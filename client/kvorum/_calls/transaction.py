@@ -160,6 +160,10 @@ class Transaction:
             raise InvalidArgument(f"this transaction has already written {key!r}: put the sum")
         self._attempt.write(operation.add.key, operation)
 
+    def use_headroom(self) -> None:
+        """Let a full store accept the commit of this attempt, like `Atomic.use_headroom`."""
+        self._attempt.may_use_headroom = True
+
     async def __aenter__(self) -> Self:
         self._attempt.enter()
         return self

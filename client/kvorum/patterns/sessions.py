@@ -351,7 +351,7 @@ class SessionStore:
         atomic = self._kv.atomic().check(self._life(parsed), exists=True)
         atomic.delete_range(self._prefix(parsed.id))
         if retire:
-            self._retire(atomic, parsed)
+            self._retire(atomic.use_headroom(), parsed)
         return (await atomic.otherwise().commit(timeout=timeout)).succeeded
 
     @starts_in_calling_thread

@@ -150,8 +150,14 @@ export class Kvorum {
     return this.put(key, value, options);
   }
 
-  /** Runs a transaction. If a check does not hold, `succeeded` of the result is false. */
-  async txn<T extends DeepPartial<Transaction>>(fields: T & Known<T, Transaction>) {
+  /**
+   * Runs a transaction. If a check does not hold, `succeeded` of the result is false. A full store
+   * accepts it with `useHeadroom`, which is for writes that finish work or withdraw something.
+   */
+  async txn<T extends DeepPartial<Transaction>>(
+    fields: T & Known<T, Transaction>,
+    { useHeadroom = false } = {},
+  ) {
     const transaction: DeepPartial<Transaction> = fields;
     const request = TxnRequest.create({ namespace: this.namespace, transaction });
     const steps = [...(transaction.operations ?? []), ...(transaction.otherwise ?? [])];
@@ -159,7 +165,14 @@ export class Kvorum {
       throw new RangeError("deleteRange without an end could delete all keys: use deletePrefix");
     }
     const isRead = steps.every((step) => step.get || step.list);
-    return isRead ? this.send(() => request) : this.write(request);
+    if (isRead) return this.send(() => request);
+    return this.write(request).catch(async (refusal) => {
+      if (!useHeadroom || !isRefusal(refusal, "QUOTA_EXCEEDED")) throw refusal;
+      // The first request lacks the field, because nodes up to 0.7.0 refuse it.
+      return this.write({ ...request, useHeadroom }).catch((error) => {
+        throw isRefusal(error, "INVALID_ARGUMENT") ? refusal : error;
+      });
+    });
   }
 
   /** Deletes the keys with the prefix, up to 1,000 in each transaction. Returns their number. */
@@ -224,4 +237,8 @@ export class Kvorum {
   private async send(request: () => TxnRequest): Promise<TransactionResult> {
     return (await this.connection.call(KVService.txn, request)).result!;
   }
+}
+
+function isRefusal(error: unknown, reason: string): boolean {
+  return error instanceof KvorumError && error.reason === reason && !error.mayBeApplied;
 }

@@ -53,7 +53,7 @@ from kvorum_node.requests.message import Emit, Message, timeout_seconds, too_lat
 from kvorum_node.requests.reads import Reads
 from kvorum_node.requests.replies import refusals, result_reply
 from kvorum_node.requests.slow_calls import SLOW_SECONDS, SlowCalls
-from kvorum_node.requests.space import takes_space
+from kvorum_node.requests.space import Shortage
 from kvorum_node.requests.translation import PendingRead, PendingWrite, only_reads, validated_read
 from kvorum_node.requests.writes import Writes
 from kvorum_node.stats import Calls, Stats, clock
@@ -71,7 +71,7 @@ class Dispatcher:
         admission: Admission | None = None,
         stats: Stats | None = None,
         *,
-        shortage: Callable[[], KvorumError | None] = lambda: None,
+        shortage: Callable[[], Shortage | None] = lambda: None,
         audit: Audit | None = None,
         gate: LevelGate | None = None,
         on_damage: Callable[[KvorumError], bool] = lambda _: False,
@@ -80,7 +80,7 @@ class Dispatcher:
 
         Args:
             admission: has the budget for the replies.
-            shortage: returns the error for writes that need disk space; None if they are accepted.
+            shortage: returns the limit of disk space that was reached, if any.
             audit: logs denied calls. If the audit log includes data, it logs every call.
             gate: None allows calls of every feature level.
             on_damage: called if a read meets damaged data. True sends the client to another node.
@@ -355,7 +355,7 @@ class Dispatcher:
         self,
         call: Call,
         request: str | None,
-        shortage: KvorumError | None = None,
+        shortage: Shortage | None = None,
         allowed: Permissions = EVERYTHING,
         rejection: KvorumError | None = None,
         *,
@@ -382,8 +382,8 @@ class Dispatcher:
                 raise self._send_to_leader(
                     call, "the leader knows the newest permissions"
                 ) from None
-        if shortage is not None and takes_space(call):
-            raise shortage
+        if shortage is not None and shortage.refuses(call):
+            raise shortage.error
         return request != "txn" or self._gate is None or not self._gate.holds_back(call)
 
     def _send_to_leader(self, call: Call, why: str) -> KvorumError:

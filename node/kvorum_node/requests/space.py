@@ -8,6 +8,10 @@ and read, the deletion of expired records, and compaction. So is the registratio
 because it must precede their deletes, and its size is limited. So is the renewal of key leases,
 which would otherwise all expire.
 
+Some work must write before it can delete. Each limit therefore has a *headroom* beyond it, which
+only transactions with `use_headroom` may fill. The client decides which ones these are, because the
+node cannot tell them from those that add work. The field does not reach the log.
+
 An alarm ends automatically when the value is clearly better than the limit, so that it does not
 change with every write. Deleted data still needs space until the history is compacted and the
 engine has rewritten its files, which `SpaceMonitor` requests.
@@ -37,6 +41,12 @@ from kvorumpb.v1.namespace_pb2 import RoomReport
 
 MIN_FREE_BYTES: Final = 256 * MIB
 """The default for the free space that must remain in the file system."""
+NODE_HEADROOM_FACTOR: Final = 2
+"""The headroom of a node ends at this multiple of its quota, and at this fraction of its minimum of
+free space. A disk already needs room for twice the quota, to receive a snapshot."""
+NAMESPACE_HEADROOM_FACTOR: Final = 4
+"""The headroom of a namespace ends at this multiple of its quota. Moving and deleting tiny records
+nearly triples their size, until their history ends. The limits of the nodes protect the disks."""
 PERIOD_SECONDS: Final = 1.0
 """How often the space is measured. Until the next measurement, writes can exceed a limit."""
 IDLE_PERIODS: Final = 5
@@ -66,6 +76,17 @@ class Space:
 
 
 @dataclass(frozen=True, slots=True)
+class Shortage:
+    """A limit that was reached."""
+
+    error: QuotaExceeded
+    has_headroom: bool
+
+    def refuses(self, call: Call) -> bool:
+        return takes_space(call) and not (self.has_headroom and call.txn.use_headroom)
+
+
+@dataclass(frozen=True, slots=True)
 class Bounds:
     quota_bytes: int = 0
     """The maximum size of log and state; 0 is no limit."""
@@ -80,13 +101,15 @@ class Bounds:
         quota, store = self.quota_bytes, space.store_bytes
         if quota and store >= (self._clear_store_bytes if Alarm.QUOTA in had else quota):
             text = f"the store of {node} uses {store:,} bytes, and its quota is {quota:,}"
-            alarms.append(Alarm(kind=Alarm.QUOTA, node=node, message=text))
+            fits = store < quota * NODE_HEADROOM_FACTOR
+            alarms.append(Alarm(kind=Alarm.QUOTA, node=node, message=text, has_headroom=fits))
         least, free = self.min_free_bytes, space.free_bytes
         if free is not None and free < (
             self._clear_free_bytes if Alarm.LOW_SPACE in had else least
         ):
             text = f"the disk of {node} has {free:,} free bytes, and the minimum is {least:,}"
-            alarms.append(Alarm(kind=Alarm.LOW_SPACE, node=node, message=text))
+            fits = free * NODE_HEADROOM_FACTOR > least
+            alarms.append(Alarm(kind=Alarm.LOW_SPACE, node=node, message=text, has_headroom=fits))
         return alarms
 
     def spare_bytes(self, space: Space) -> int | None:
@@ -226,8 +249,8 @@ class Quota:
         if limit_bytes != self._limit_bytes:
             self._name, self._limit_bytes, self._is_exceeded = name, limit_bytes, False
 
-    def refusal(self) -> QuotaExceeded | None:
-        """The error for writes that need space; None if they are accepted."""
+    def refusal(self) -> Shortage | None:
+        """Why writes that need space are refused; None if they are accepted."""
         limit = self._limit_bytes
         if not limit:
             return None
@@ -235,7 +258,7 @@ class Quota:
         self._is_exceeded = size >= (limit * 9 // 10 if self._is_exceeded else limit)
         if not self._is_exceeded:
             return None
-        return QuotaExceeded(
+        error = QuotaExceeded(
             f"the namespace {self._name} uses {size:,} bytes, and its quota is {limit:,}. Writes"
             " are refused until it is 10 % below the quota."
             f" `kvorum usage --namespace {self._name}` shows which keys use the space. Delete"
@@ -243,6 +266,15 @@ class Quota:
             namespace=self._name,
             limit="quota",
         )
+        return Shortage(error, has_headroom=size < limit * NAMESPACE_HEADROOM_FACTOR)
+
+
+def worst_shortage(alarms: Sequence[Alarm], quota: Shortage | None) -> Shortage | None:
+    """The first limit whose headroom is full, or else the first one that was reached."""
+    if not alarms:
+        return quota
+    reached = [Shortage(quota_exceeded(alarm), alarm.has_headroom) for alarm in alarms]
+    return min(filter(None, (*reached, quota)), key=lambda shortage: shortage.has_headroom)
 
 
 def takes_space(call: Call) -> bool:

@@ -5,6 +5,7 @@ import re
 from datetime import timedelta
 from functools import partial
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
@@ -248,6 +249,17 @@ async def test_with_partitions(example: Path, node: SecuredNode) -> None:
         ):
             with pytest.raises(Thrown, match="hash tag"):
                 await ts(code)
+
+
+async def test_at_the_quota(example: Path, node: SecuredNode) -> None:
+    async with both(example, node, quota=100_000) as (kv, ts):
+        await kv.put("ballast", Random(1).randbytes(110_000), type="bytes")
+        with pytest.raises(Thrown, match="quota"):
+            await ts("setFlag(kv, 'new', {percentage: 100})")
+        await ts("setFlag(kv, 'new', {enabled: false})")
+        await ts(f"{CACHE}.invalidate('a')")
+        assert await kv.exists("flag:new")
+        assert await kv.exists("cache:{pages}:t:a")
 
 
 async def test_with_eviction(example: Path, node: SecuredNode) -> None:

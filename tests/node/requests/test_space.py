@@ -12,7 +12,14 @@ from kvorum.errors import QuotaExceeded
 from kvorum.limits import KIB, MIB
 from kvorum_node.raft.types import NodeId
 from kvorum_node.requests.dispatch import Dispatcher
-from kvorum_node.requests.space import Bounds, Space, SpaceMonitor, quota_exceeded, takes_space
+from kvorum_node.requests.space import (
+    Bounds,
+    Shortage,
+    Space,
+    SpaceMonitor,
+    takes_space,
+    worst_shortage,
+)
 from kvorum_node.storage.data_directory import Identity, Storage
 from kvorum_node.storage.engine import Batch, Family
 from kvorumpb.v1.cluster_pb2 import Alarm
@@ -135,9 +142,33 @@ def test_calls_that_need_space(takes: bool, call: Call) -> None:
     assert takes_space(call) is takes
 
 
+@pytest.mark.parametrize(
+    ("store", "free", "namespace_fits", "fits"),
+    [
+        (1999, 201, True, True),
+        (2000, 201, True, False),
+        (1999, 200, True, False),
+        (1999, 201, False, False),
+    ],
+)
+def test_a_write_needs_headroom_in_all_limits(
+    store: int, free: int, namespace_fits: bool, fits: bool
+) -> None:
+    quota = Shortage(QuotaExceeded("full"), namespace_fits)
+    shortage = worst_shortage(BOUNDS.alarms("n1", Space(store, free)), quota)
+    assert shortage is not None
+    for asks in (False, True):
+        putting, deleting = (
+            Call(txn=TxnRequest(transaction=transaction(operation), use_headroom=asks))
+            for operation in (put(b"k"), delete(b"k"))
+        )
+        assert shortage.refuses(putting) is not (asks and fits)
+        assert not shortage.refuses(deleting)
+
+
 async def test_only_writes_that_need_space_are_refused() -> None:
     async with DrivenNode(voters=1) as n1:
-        shortage: QuotaExceeded | None = quota_exceeded(FULL)
+        shortage = worst_shortage([FULL], None)
         dispatcher = Dispatcher(n1.group, shortage=lambda: shortage)
         await n1.submit(put(b"old"))
         replies = await execute(
@@ -204,8 +235,8 @@ async def test_the_leader_refuses_writes_during_an_alarm_of_a_live_member() -> N
         follower.node.space_monitor.alarms = [alarm]
         await eventually(lambda: leader.node.replica.alarms == [alarm])
         refusal = leader.node.replica.shortage()
-        assert isinstance(refusal, QuotaExceeded)
-        assert refusal.metadata["node"] == f"n{follower.id}"
+        assert refusal is not None
+        assert refusal.error.metadata["node"] == f"n{follower.id}"
         others = [one for one in group.members.values() if one not in (leader, follower)]
         assert all(one.node.replica.alarms == [] for one in others), (
             "they hear nobody but the leader"

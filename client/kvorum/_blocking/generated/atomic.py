@@ -259,6 +259,16 @@ class SyncAtomic(Blocking):
         self._inner.otherwise()
         return self
 
+    def use_headroom(self) -> Self:
+        """Let a full store accept this transaction, which finishes work or withdraws something.
+
+        The headroom beyond a quota is limited, so do not use it for writes that add work. `commit`
+        still raises `QuotaExceeded` if it is full too, or if the nodes are older than 0.8.0. A full
+        store costs a second round trip, during which later writes can overtake this one.
+        """
+        self._inner.use_headroom()
+        return self
+
     def commit(
         self, *, consistency: StrongConsistency = "linearizable", timeout: float | None = None
     ) -> AtomicResult:

@@ -140,6 +140,10 @@ class SyncTransaction(Blocking):
         """
         self._inner.add(key, amount, min=min, max=max, saturate=saturate, ttl=ttl)
 
+    def use_headroom(self) -> None:
+        """Let a full store accept the commit of this attempt, like `Atomic.use_headroom`."""
+        self._inner.use_headroom()
+
     def __enter__(self) -> Self:
         self._run(self._inner.__aenter__())
         return self

@@ -54,9 +54,11 @@ from kvorum._transport.cluster.retries import Outcome, Retries, because, is_refu
 from kvorum._transport.cluster.watches import ClusterWatches
 from kvorum._transport.cluster.write_queue import WriteQueue
 from kvorum._transport.pending import Attempt, Deadlines, PendingCall, check_loop
+from kvorum._transport.resolver import is_unknown_field
 from kvorum.errors import (
     ClientForgotten,
     Closed,
+    InvalidArgument,
     KvorumError,
     NamespaceNotFound,
     OutcomeUnknown,
@@ -281,8 +283,16 @@ class ClusterBackend(RootBackend):
             case _, ClientForgotten():
                 self._on_forgotten(pending, error)
             case _, QuotaExceeded() if pending.lost:
-                # This attempt was not applied, but an earlier one may have been.
+                # This attempt was not applied, but an earlier one may have been. Only a retry that
+                # is admitted can tell, and the caller cannot ask for the headroom without knowing.
+                if pending.request == "txn":
+                    pending.call.txn.use_headroom = True
                 self._retry(pending, error)
+            case _, InvalidArgument() if (
+                pending.lost and pending.call.txn.use_headroom and is_unknown_field(error)
+            ):
+                pending.call.txn.use_headroom = False
+                self._retry(pending, QuotaExceeded("the store is full"))
             case Outcome.FINAL, _:
                 # This is the answer to the call. It is not stored as the last failure, because it
                 # can contain keys and values.

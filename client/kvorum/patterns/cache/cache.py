@@ -426,7 +426,7 @@ class Cache(Generic[T]):
         """Invalidate all entries with one of these tags. Each tag needs one write."""
         if not tags:
             return
-        writing = self._kv.atomic()
+        writing = self._kv.atomic().use_headroom()
         self.invalidate_in(writing, *tags)
         try:
             await writing.commit(timeout=timeout)

@@ -351,6 +351,8 @@ class FeatureFlags:
                 if new.name != name:
                     raise InvalidArgument(f"a change cannot rename {name!r} to {new.name!r}")
                 txn.put(key, new.encode(), type="bytes")
+                if not new.enabled:
+                    txn.use_headroom()
         revision = await self._copy.wait_for_write(attempt.revision or 0, deadline.seconds_left)
         return replace(new, revision=revision)
 
@@ -391,13 +393,14 @@ class FeatureFlags:
             await deadline.back_off()
 
     async def _put(self, flag: Flag, revision: int | None, deadline: Deadline) -> int:
-        written = await self._kv.put(
-            self._records.key(flag.name),
-            flag.encode(),
-            revision=revision,
-            type="bytes",
-            timeout=deadline.left(),
-        )
+        key, data, left = self._records.key(flag.name), flag.encode(), deadline.left()
+        if flag.enabled:
+            written = await self._kv.put(key, data, revision=revision, type="bytes", timeout=left)
+        else:
+            writing = self._kv.atomic().use_headroom().put(key, data, type="bytes")
+            if revision is not None:
+                writing.check(key, revision=revision)
+            written = (await writing.commit(timeout=left)).revision
         return await self._copy.wait_for_write(written, deadline.seconds_left)
 
     # Opening and closing.

@@ -22,7 +22,7 @@ _logger: Final = logging.getLogger("kvorum.patterns")
 
 _TRANSIENT: Final = (*NO_ANSWER, QuotaExceeded)
 _RETRY_SECONDS: Final = 1.0
-"""The pause after the store could not be reached."""
+"""The pause after the store could not be reached, or was full."""
 _FALLBACK: Final = (10, 10.0)
 """`max_attempts` and `backoff` of a job for which their function has raised an exception."""
 
@@ -97,7 +97,9 @@ class Consumer(Generic[T]):
         await self._search.close_if_unused()
 
     async def _pause(self, error: Exception) -> None:
-        _logger.warning("the queue %r cannot reach the store: %s", self.name, error)
+        is_full = isinstance(error, QuotaExceeded)
+        problem = "waits for space in the store" if is_full else "cannot reach the store"
+        _logger.warning("the queue %r %s: %s", self.name, problem, error)
         await asyncio.sleep(_RETRY_SECONDS)
 
 

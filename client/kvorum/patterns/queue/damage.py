@@ -29,7 +29,7 @@ async def bury_record(
     metadata = JobRecord(entry.value, place).after(failure).metadata()
     atomic.put(queue_keys.jobs + job, entry.value, metadata=metadata, type="bytes")
     atomic.put(queue_keys.dead + job, None, type="json")
-    if (await atomic.otherwise().commit()).succeeded:
+    if (await atomic.use_headroom().otherwise().commit()).succeeded:
         _logger.error("the job %r is dead, because %s", job, error)
 
 

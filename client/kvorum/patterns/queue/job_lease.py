@@ -2,6 +2,8 @@
 
 The hold keeps other workers away, and can expire. The running place has the same value, and stays
 until the job is moved. So the job belongs to its worker until another worker takes it.
+
+Each transaction of a lease may use the headroom, because only workers can empty a full queue.
 """
 
 from collections.abc import Iterator
@@ -23,14 +25,14 @@ class JobLease(Lease):
 
     def enter(self, atomic: Atomic) -> None:
         """Write the running place and its hold."""
-        self.write_to(atomic.put(self._place, self._value, type="json"))
+        self.write_to(atomic.use_headroom().put(self._place, self._value, type="json"))
 
     def leave(self, atomic: AtomicT) -> AtomicT:
         """Delete the running place and its hold. Check that nobody else has taken the job."""
         atomic.check(self._place, value=self._value, type="json")
         atomic.delete(self.key)
         atomic.delete(self._place)
-        return atomic
+        return atomic.use_headroom()
 
     def keep(self) -> None:
         self.renew_with(self._renew, after_expiry=True)
@@ -45,13 +47,13 @@ class JobLease(Lease):
             yield
 
     async def _renew(self, timeout: float) -> bool:
-        renewal = self._kv.atomic().touch(self.key, self.seconds)
+        renewal = self._kv.atomic().use_headroom().touch(self.key, self.seconds)
         self.check(renewal)
         if (await renewal.otherwise().commit(timeout=timeout)).succeeded:
             return True
         holding = self._kv.atomic().check(self._place, value=self._value, type="json")
         holding.put(self.key, self._value, ttl=self.seconds, type="json")
-        result = await holding.otherwise().commit(timeout=timeout)
+        result = await holding.use_headroom().otherwise().commit(timeout=timeout)
         if not result.succeeded and not self._is_ending:
             self.end()
         return result.succeeded

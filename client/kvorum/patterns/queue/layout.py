@@ -200,7 +200,7 @@ class QueueKeys:
 
     async def make_ready(self, kv: KV, due: list[JobPlace]) -> bool:
         """Move delayed jobs that are due to ready places. False if one of them has gone."""
-        moving = kv.atomic()
+        moving = kv.atomic().use_headroom()
         for place in due:
             moving.check(f"{self.places}{place}", exists=True).delete(f"{self.places}{place}")
             # Without a copy of the job, its worker notices if only the record was deleted.

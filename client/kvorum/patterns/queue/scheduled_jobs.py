@@ -124,6 +124,7 @@ class ScheduledJobs:
         """Let the job follow the schedule from this time on. None ends the job."""
         job, changing = JobRecord.read(found.entry), self._kv.atomic()
         found.check(changing, self._keys)
+        changing.use_headroom()  # This adds no job, and workers take none before a replacement.
         replacement = self._keys.replacements + job.place.job
         if schedule is None and not found.has_current_worker:
             delete_job(changing, self._keys, found.entry)

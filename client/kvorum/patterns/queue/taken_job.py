@@ -182,7 +182,8 @@ class TakenJob:
             if self._planned is not None and self._now() - self._planned[1] > _LATE:
                 place = self._planned[0]  # The TTL has only counted from the commit.
                 ttl = hold_ttl(keys.parse_time(place.time) - self._now())
-                await self.kv.touch(f"{self._keys.holds}{place}", ttl, timeout=_RELEASE_SECONDS)
+                correcting = self.kv.atomic().touch(f"{self._keys.holds}{place}", ttl)
+                await correcting.use_headroom().commit(timeout=_RELEASE_SECONDS)
             scheduled = ScheduledJobs(self.kv, self._keys, Deadline(_RELEASE_SECONDS))
             await scheduled.apply_replacement(self._place.job)
 

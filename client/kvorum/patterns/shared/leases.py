@@ -86,7 +86,7 @@ class Lease(RenewedLease):
         self.finish()
 
     async def _renew(self, timeout: float) -> bool:
-        renewal = self._kv.atomic()
+        renewal = self._kv.atomic().use_headroom()
         self.check(renewal)
         renewal.touch(self.key, self.seconds).otherwise().get(self.key, type="json")
         result = await renewal.commit(timeout=timeout)
@@ -99,6 +99,6 @@ class Lease(RenewedLease):
         """Let the record expire after this time. Later writes have the same TTL."""
         self.shorten(seconds)
         with suppress(KvorumError):  # The record keeps its TTL.
-            shortening = self._kv.atomic().touch(self.key, self.seconds)
+            shortening = self._kv.atomic().use_headroom().touch(self.key, self.seconds)
             self.check(shortening)
             await shortening.commit()

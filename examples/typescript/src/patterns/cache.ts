@@ -129,7 +129,8 @@ export class Cache<T> {
   }
 
   async invalidate(tag: string): Promise<void> {
-    await this.kv.txn({ operations: [this.putTag(this.key("t", storedTag(tag)))] });
+    const operations = [this.putTag(this.key("t", storedTag(tag)))];
+    await this.kv.txn({ operations }, { useHeadroom: true });
   }
 
   private async read(id: string, needed: string[] = []): Promise<{ revision: bigint; value?: T }> {

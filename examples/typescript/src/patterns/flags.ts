@@ -52,7 +52,8 @@ export async function setFlag(kv: Kvorum, name: string, rules: Partial<Flag>, se
         "where: pass { percentage: 100 }, or { percentage: 0 } if this is intended",
     );
   }
-  return kv.put(keyOf(kv, name, set), flag);
+  const put = { key: utf8(keyOf(kv, name, set)), value: toJson(flag) };
+  return (await kv.txn({ operations: [{ put }] }, { useHeadroom: !flag.enabled })).revision;
 }
 
 /** Returns whether the flag existed. */

@@ -673,20 +673,24 @@ class Alarm(_message.Message):
     KIND_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
+    HAS_HEADROOM_FIELD_NUMBER: _builtins.int
     kind: Global___Alarm.Kind.ValueType
     node: _builtins.str
     """The name of the node with the problem."""
     message: _builtins.str
+    has_headroom: _builtins.bool
+    """Transactions with `use_headroom` are still accepted. Not set by versions up to 0.7.0."""
     def __init__(
         self,
         *,
         kind: Global___Alarm.Kind.ValueType = ...,
         node: _builtins.str = ...,
         message: _builtins.str = ...,
+        has_headroom: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["kind", b"kind", "message", b"message", "node", b"node"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_headroom", b"has_headroom", "kind", b"kind", "message", b"message", "node", b"node"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

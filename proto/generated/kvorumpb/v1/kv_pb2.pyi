@@ -759,10 +759,16 @@ class TxnRequest(_message.Message):
     TRANSACTION_FIELD_NUMBER: _builtins.int
     ORIGIN_FIELD_NUMBER: _builtins.int
     CONSISTENCY_FIELD_NUMBER: _builtins.int
+    USE_HEADROOM_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     consistency: Global___Consistency.ValueType
     """LINEARIZABLE or LEASE, for a transaction with only `get` and `list` operations. It has no
     effect on other transactions. Older versions refuse this field with INVALID_ARGUMENT.
+    """
+    use_headroom: _builtins.bool
+    """The transaction finishes work or withdraws something, so a full store accepts it while it has
+    headroom. Versions up to 0.7.0 refuse this field with INVALID_ARGUMENT. Therefore, set it only
+    when you repeat a transaction after QUOTA_EXCEEDED.
     """
     @_builtins.property
     def transaction(self) -> _command_pb2.Transaction: ...
@@ -775,10 +781,11 @@ class TxnRequest(_message.Message):
         transaction: _command_pb2.Transaction | None = ...,
         origin: Global___Origin | None = ...,
         consistency: Global___Consistency.ValueType = ...,
+        use_headroom: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "transaction", b"transaction"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "namespace", b"namespace", "origin", b"origin", "transaction", b"transaction"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["consistency", b"consistency", "namespace", b"namespace", "origin", b"origin", "transaction", b"transaction", "use_headroom", b"use_headroom"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

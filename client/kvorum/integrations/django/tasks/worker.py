@@ -247,7 +247,8 @@ def _put_unfinished(
     """
     result_seconds = to_seconds(to_milliseconds("result_ttl", backend.settings.result_ttl))
     ttl = max(result_seconds, _UNFINISHED_SECONDS + pause_seconds)
-    return get_store().put(key, asdict(run), ttl=ttl, revision=revision, timeout=_STORE_SECONDS)
+    writing = get_store().atomic().check(key, revision=revision).put(key, asdict(run), ttl=ttl)
+    return writing.use_headroom().commit(timeout=_STORE_SECONDS).revision
 
 
 def _send_finished(backend: KvorumBackend, result: Any) -> None:
