@@ -13,10 +13,10 @@ from unittest.mock import patch
 import pytest
 
 import kvorum
-from kvorum import KV, Closed, NoNodeReachable
+from kvorum import KV, Closed, DeadlineExceeded, NoNodeReachable
 from kvorum._calls import renewed_lease
 from kvorum.patterns import Job, Queue, sync
-from kvorum.patterns.queue import consumer, layout, search
+from kvorum.patterns.queue import consumer, layout, search, taken_job
 from kvorum.patterns.queue.layout import QueueKeys, Window
 from kvorum.patterns.queue.taken_job import TakenJob
 from kvorumpb.v1.kv_pb2 import Call, Reply
@@ -133,6 +133,31 @@ async def test_a_late_worker_does_not_finish_a_job_that_another_one_has_taken(
         await other.finish(kv.atomic().add("results"))
     assert (late._attempt.state, other._attempt.state) == ("unconfirmed", "finished")
     assert (await kv.get("results")).value == 1
+
+
+@pytest.mark.parametrize(("outage_seconds", "state"), [(60, "finished"), (10**6, "unconfirmed")])
+async def test_a_late_answer_is_not_reported_as_a_lost_lease(
+    memory: KV, caplog: pytest.LogCaptureFixture, outage_seconds: int, state: str
+) -> None:
+    queue, carry = Queue(memory, "emails"), memory._backend.call
+
+    async def call(call: Call, *, timeout_seconds: float) -> Reply:
+        reply = await carry(call, timeout_seconds=timeout_seconds)
+        if reply.txn.result.succeeded and timeout_seconds < outage_seconds:
+            raise DeadlineExceeded("no answer", maybe_applied=True)
+        await eventually(lambda: "waits for the store" in caplog.text)
+        return reply
+
+    await queue.put("a")
+    job = await take(queue)
+    with (
+        patch.object(memory._backend, "call", call),
+        patch.object(taken_job, "_WAIT_SECONDS", 0.01),
+    ):
+        async with job:
+            pass
+    assert job._attempt.state == state
+    assert "lease" not in caplog.text
 
 
 async def test_a_lease_is_renewed_while_the_job_runs(

@@ -42,7 +42,8 @@ _logger: Final = logging.getLogger("kvorum.patterns")
 NO_ANSWER: Final = (Unavailable, DeadlineExceeded, OutcomeUnknown, ResultForgotten)
 FINISH_SECONDS: Final = 3600.0
 """How long `Job.finish` waits for the store by default. If it gives up, the work is repeated."""
-_COMMIT_SECONDS: Final = 10.0
+_WAIT_SECONDS: Final = 10.0
+"""How often a worker that waits for a commit logs this, and checks whether it has to stop."""
 _RETRY_SECONDS: Final = 0.2
 _LATE: Final = timedelta(seconds=1)
 _POSTPONEMENT: Final = timedelta(seconds=10)
@@ -171,21 +172,20 @@ class TakenJob:
         return await self._end(self._write_done)
 
     async def tidy_up(self) -> None:
-        """Update a scheduled job after the transaction that has ended its attempt.
+        """Update the job after the transaction that has ended its attempt.
 
         This corrects the delay of the next run if the commit was late, and applies a pending
         replacement.
         """
-        if self.job.schedule is None:
-            return
         with suppress(KvorumError):  # The next run is late, or another worker applies it.
             if self._planned is not None and self._now() - self._planned[1] > _LATE:
                 place = self._planned[0]  # The TTL has only counted from the commit.
                 ttl = hold_ttl(keys.parse_time(place.time) - self._now())
                 correcting = self.kv.atomic().touch(f"{self._keys.holds}{place}", ttl)
                 await correcting.use_headroom().commit(timeout=_RELEASE_SECONDS)
-            scheduled = ScheduledJobs(self.kv, self._keys, Deadline(_RELEASE_SECONDS))
-            await scheduled.apply_replacement(self._place.job)
+            if self.job.schedule is not None:
+                scheduled = ScheduledJobs(self.kv, self._keys, Deadline(_RELEASE_SECONDS))
+                await scheduled.apply_replacement(self._place.job)
 
     async def release(self) -> None:
         """Let another worker take the job at once. This attempt does not count."""
@@ -278,28 +278,47 @@ class TakenJob:
         """Commit the writes and leave the running place, retrying until the store answers.
 
         A retry is safe because the transaction first checks that this worker still has the job. The
-        retries end when `stop` is set.
+        retries end when `stop` is set. If an earlier commit may have been applied, a failure of
+        this check proves nothing, so the error of that commit is raised.
         """
+        doubt: KvorumError | None = None
         while True:
             write(leaving := self.lease.leave(self.kv.atomic()))
             try:
-                return await self._commit(leaving)
+                result = await self._commit(leaving)
             except NO_ANSWER as error:
-                check_open(self.kv)
-                if self.stop is not None and self.stop.is_set():
-                    raise
-                _logger.warning("the job %s waits for the store: %s", self._place.job, error)
+                doubt = error if error.maybe_applied else doubt
+                self._keep_waiting(error)
                 await asyncio.sleep(_RETRY_SECONDS)
+                continue
+            if doubt is not None and result.failed_check == 0:
+                raise doubt
+            return result
 
     async def _commit(self, atomic: Atomic) -> AtomicResult:
-        """Commit even if the worker is cancelled meanwhile: what is done should not be repeated."""
-        committing = asyncio.create_task(atomic.otherwise().commit(timeout=_COMMIT_SECONDS))
+        """Commit even if the worker is cancelled meanwhile: what is done should not be repeated.
+
+        One call lasts for the whole outage, because only its own retries get its result.
+        """
+        committing = asyncio.create_task(atomic.otherwise().commit(timeout=FINISH_SECONDS))
         try:
-            return await asyncio.shield(committing)
+            while True:
+                await asyncio.wait([committing], timeout=_WAIT_SECONDS)
+                if committing.done():
+                    return committing.result()
+                self._keep_waiting(OutcomeUnknown("the commit has no answer yet"))
         except asyncio.CancelledError:
             await asyncio.wait([committing], timeout=_RELEASE_SECONDS)
-            committing.cancel()
             raise
+        finally:
+            committing.cancel()
+
+    def _keep_waiting(self, error: KvorumError) -> None:
+        """Log the error, or raise it if the worker has to stop."""
+        check_open(self.kv)
+        if self.stop is not None and self.stop.is_set():
+            raise error
+        _logger.warning("the job %s waits for the store: %s", self._place.job, error)
 
 
 async def _read_job(
