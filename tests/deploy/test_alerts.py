@@ -226,8 +226,8 @@ def test_only_the_namespace_with_problems_is_reported(tmp_path: Path) -> None:
         (
             "KvorumDeclarationNotApplied",
             'kube_deployment_status_replicas_available{deployment="kvorum-apply", member="%s"}',
-            "1 0x14",
-            "0x9 1 0x4",
+            "1x12 0x2",  # The token of a missing Secret has three minutes left.
+            "0x12 1 0x1",
         ),
     ],
 )

@@ -208,13 +208,13 @@ spec:
         description: '{{ $labels.pod }} in {{ $labels.namespace }} has a certificate that is valid for another {{ $value | humanizeDuration }}.'
     - alert: KvorumDeclarationNotApplied
       expr: kube_deployment_status_replicas_available{namespace="<namespace>",deployment="<name>-apply"} == 0
-      for: 10m
+      for: 2m
       labels:
         severity: warning
         kvorum_cluster: <name>
       annotations:
         summary: The declared namespaces, roles, users or tokens are not applied.
-        description: A revoked token may still be valid. Read the log of the Deployment {{ $labels.deployment }} in {{ $labels.namespace }}.
+        description: A revoked token may still be valid, and one without its Secret ends after five minutes. Read the log of the Deployment {{ $labels.deployment }} in {{ $labels.namespace }}.
   - name: kvorum-backup
     rules:
     - alert: KvorumBackupMissing

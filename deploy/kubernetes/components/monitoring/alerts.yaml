@@ -242,12 +242,13 @@ spec:
         - alert: KvorumDeclarationNotApplied
           expr: |
             kube_deployment_status_replicas_available{deployment="kvorum-apply"} == 0
-          for: 10m
+          # A token ends five minutes after its Secret is missing.
+          for: 2m
           labels:
             severity: warning
           annotations:
             summary: The declared namespaces, roles, users or tokens are not applied.
-            description: "A revoked token may still be valid. Read the log of the Deployment {{ $labels.deployment }} in {{ $labels.namespace }}."
+            description: "A revoked token may still be valid, and one without its Secret ends after five minutes. Read the log of the Deployment {{ $labels.deployment }} in {{ $labels.namespace }}."
     - name: kvorum-backup
       rules:
         # These metrics are from kube-state-metrics. If no backup has ever succeeded, the age of the
