@@ -17,6 +17,8 @@ Rules:
 - The leader waits for a member as long as it answers that its hash is not ready. This shows
   progress in every version, because the event loop that answers also hashes.
 - A state that cannot be read has an empty hash, which never equals the majority's.
+- Each node stores the log time of the last verdict, or else of its first start, outside the hashed
+  state. A restart therefore resets neither the schedule nor the lag.
 """
 
 import asyncio
@@ -35,6 +37,8 @@ from kvorum_node.machine import HASH_FORMAT, ContentHash, ContentHasher
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.quorum import is_quorum
 from kvorum_node.raft.types import Index, NodeId, Term, node_name, node_names
+from kvorum_node.storage import layout
+from kvorum_node.storage.engine import Batch, Family
 from kvorumpb.v1.cluster_pb2 import GetVerificationResponse, VerifyResponse
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, Verdict, Verification
 
@@ -55,6 +59,8 @@ KEPT_HASHES: Final = 8
 or the one before."""
 REST_SHARE: Final = 3
 """The pause after each slice is this many times as long as the slice took."""
+
+_VERIFIED_KEY: Final = layout.verified_key(layout.STATE_GROUP)
 
 Verdicts = VerifyResponse.MemberHash.Verdict
 
@@ -135,7 +141,7 @@ class Verifier:
         if self._hashing is not None:
             self._hashing.cancel()
         self._newest = hasher.applied
-        self._last_seconds = asyncio.get_running_loop().time()
+        self._last_seconds = self._loop_time_of(self._group.machine.log_time_ms)
         self._hashing = asyncio.create_task(self._hash(hasher), name="kvorum hashing")
 
     async def _hash(self, hasher: ContentHasher) -> None:
@@ -155,7 +161,7 @@ class Verifier:
 
     def check_verdict(self, verdict: Verdict) -> None:
         """Stop this node if the applied verdict names it, and its own hash confirms that."""
-        self._verified_seconds = asyncio.get_running_loop().time()
+        self._store_verified(self._group.machine.log_time_ms)
         node, index = self._group.raft.node, Index(verdict.index)
         if node not in verdict.corrupt:
             return
@@ -169,6 +175,26 @@ class Verifier:
         content = self._hashes[index]
         if content is None or content.digest != verdict.hash:
             self._on_corrupt(state_corrupt(node, index), frozenset(map(NodeId, verdict.corrupt)))
+
+    def _load_verified(self) -> int:
+        """The stored time, or else the present. A restore can set the log time back."""
+        now_ms = self._group.now_ms()
+        with suppress(StorageError):  # A damaged state must still be verified.
+            if stored := self._group.state.engine.get(Family.META, _VERIFIED_KEY):
+                return min(layout.decode_number(_VERIFIED_KEY, stored), now_ms)
+        return now_ms
+
+    def _store_verified(self, log_time_ms: int) -> None:
+        """Await the next verdict from this time on. The next flush makes this durable."""
+        self._verified_seconds = self._loop_time_of(log_time_ms)
+        batch = Batch()
+        batch.put(Family.META, _VERIFIED_KEY, layout.encode_number(_VERIFIED_KEY, log_time_ms))
+        self._group.state.engine.write(batch)
+
+    def _loop_time_of(self, log_time_ms: int) -> float:
+        """Convert a log time. An entry that is applied again after a crash can be days old."""
+        age_seconds = max(0, self._group.now_ms() - log_time_ms) / 1000
+        return asyncio.get_running_loop().time() - age_seconds
 
     # On the leader.
 
@@ -204,10 +230,10 @@ class Verifier:
         leader continues the schedule. A single member has no other state to compare with.
         """
         loop = asyncio.get_running_loop()
-        started = self._verified_seconds = loop.time()
+        self._store_verified(self._load_verified())
         self._interval_seconds = interval_seconds
         while True:
-            last = started if self._last_seconds is None else self._last_seconds
+            last = self._verified_seconds if self._last_seconds is None else self._last_seconds
             remaining = last + interval_seconds - loop.time()
             if remaining > 0:
                 await asyncio.sleep(remaining)

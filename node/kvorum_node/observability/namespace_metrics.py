@@ -112,7 +112,7 @@ class NamespaceCollector(Collector):
         lag = _gauge(
             "verification_lag_seconds",
             "For how long a successful corruption check has been due. A check is due"
-            " `verify_interval_seconds` after the last success, or after the start of the replica.",
+            " `verify_interval_seconds` after the last success, or the replica's first start.",
         )
         for group, replica in self._replicas.items():
             lag.add_metric(self._labels(group), replica.verifier.lag_seconds())

@@ -42,6 +42,7 @@ fit any group. Numbers are big-endian, so that keys are sorted by number.
                                                          index, bytes of the records and of the
                                                          history u64; 1 u8 if all records are
                                                          counted, else 0 and the next user key
+                          'verified'                     CRC32, log time: see group/verifier.py
             LIMIT    R    space | user key               rate limit: expire time, state
             LEASE    T    space | 'k' | id | user key    empty: the key is attached to the lease
                           space | 'l' | id               lease: TTL, expire time, weight of its keys
@@ -60,8 +61,8 @@ escaped string is therefore a prefix of another one, and the sort order is prese
 A space (u8, 0 or 1) has room for the whole state of a group. One of the two spaces has the current
 state. A snapshot is received in the other one, and 'space' is changed to install it. A missing
 'space' is 0. All families except LOG belong to the state. Their rows are in a space, and are part
-of every snapshot. The exceptions are 'clock', 'space', 'staged' and 'usage': they belong to the
-node.
+of every snapshot. The exceptions are 'clock', 'space', 'staged', 'usage' and 'verified': they
+belong to the node.
 
 The start of a log is the position `index@term` of the entry before its first one. It is 0@0, and
 may be missing, until the first log compaction. A missing hard state is that of a new node, and the
@@ -407,6 +408,11 @@ def staged_key(group: GroupId) -> bytes:
 def clock_key(group: GroupId) -> bytes:
     """The key in META that stores the last ClockReading."""
     return _GROUP.pack(group) + b"clock"
+
+
+def verified_key(group: GroupId) -> bytes:
+    """The key in META that stores the log time from which the next verification is awaited."""
+    return _GROUP.pack(group) + b"verified"
 
 
 def usage_key(group: GroupId) -> bytes:

@@ -5,11 +5,13 @@ import logging
 from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from kvorum.admin import ClusterAdmin
 from kvorum.errors import DeadlineExceeded, NoLeader, NotLeader, ShuttingDown, StateCorrupt
+from kvorum_node.background import cancel_tasks
 from kvorum_node.group import verifier
 from kvorum_node.group.timing import Timing
 from kvorum_node.group.verifier import KEPT_HASHES, compare
@@ -561,6 +563,37 @@ async def test_all_nodes_measure_the_interval_from_the_last_verification(group: 
     await verify(leader)
     for one in group.members.values():
         assert one.node.replica.verifier._last_seconds is not None
+
+
+async def test_a_restart_keeps_the_schedule_and_the_lag(group: NodeGroup) -> None:
+    """The first start finds no stored time, as in a store of 0.7.0."""
+    day_seconds = 86_400
+
+    async def restart_after(days: float) -> list[float]:
+        """Return the lags at the start in days, and wait for a verification that is due."""
+        leader = await group.leader()
+        led = leader.node.replica.group
+        led.clock.observe(led.now_ms() + round(days * day_seconds * 1000))
+        await leader.put(b"k")
+        await group.same()
+        for member in group.members.values():
+            await member.stop()
+        for member in group.members.values():
+            await member.start(None)
+        await group.leader()
+        verifiers = [one.node.replica.verifier for one in group.members.values()]
+        tasks = [asyncio.create_task(one.verify_regularly(day_seconds)) for one in verifiers]
+        try:
+            await asyncio.sleep(0)
+            lags = [round(one.lag_seconds() / day_seconds, 1) for one in verifiers]
+            await eventually(lambda: not any(one.lag_seconds() for one in verifiers))
+            return lags
+        finally:
+            await cancel_tasks(*tasks)
+
+    with mock.patch.object(verifier, "RETRY_SECONDS", 0.01):
+        for days, lag in ((0, 0), (0.7, 0), (0.7, 0.4), (1.2, 0.2)):
+            assert await restart_after(days) == [lag] * 3
 
 
 async def test_a_single_member_is_not_verified_regularly(monkeypatch: pytest.MonkeyPatch) -> None:
