@@ -408,3 +408,11 @@ def test_workers_of_uwsgi(
         finally:
             server.terminate()
     assert [line[-len(result) :] for line in lines] == [result] * 2
+
+
+def test_one_read_takes_the_bytes_of_all_events() -> None:
+    reader, writer = poller._create_sockets()
+    with writer:
+        writer.send(b"111")
+        assert reader.recv(1) == b"111"
+    reader.close()
