@@ -72,6 +72,7 @@ class Ports:
         self._authenticator = Authenticator(
             node.replica.authorizer,
             self._audit,
+            has_tls=tls is not None,
             requires_node_certificates=config.is_tls_required,
             relayed=self._relayed,
             inbound=node.inbound,

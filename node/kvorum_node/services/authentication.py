@@ -154,6 +154,7 @@ class Authenticator:
         authorizer: Authorizer,
         audit: Audit,
         *,
+        has_tls: bool,
         requires_node_certificates: bool,
         relayed: Mapping[str, str],
         inbound: Inbound,
@@ -161,6 +162,7 @@ class Authenticator:
         """`relayed` has the real addresses of connections that pass through a `SharedPort`."""
         self._relayed = relayed
         self._inbound = inbound
+        self._has_tls = has_tls
         self._authorizer = authorizer
         self._audit = audit
         self._requires_node_certificates = requires_node_certificates
@@ -171,7 +173,8 @@ class Authenticator:
         level = METHODS.get(method, Level.ADMINISTRATOR)
         # A caller can outlast its RPC, so it must not keep the context: grpcio 1.86 crashes if it
         # is asked for the peer or the certificate of an RPC that has ended.
-        certificate, metadata = _certificate(context), dict(context.invocation_metadata() or ())
+        certificate = _certificate(context) if self._has_tls else None
+        metadata = dict(context.invocation_metadata() or ())
         origin = self._locate(context.peer(), certificate, metadata)
         caller = Caller(self._authorizer, _credentials(certificate, metadata), origin)
         _caller.set(caller)

@@ -101,7 +101,12 @@ async def test_the_client_is_known_after_its_rpc_has_ended() -> None:
         peer=lambda: "ipv6:%5B::1%5D:41234", invocation_metadata=tuple, auth_context=dict
     )
     authenticator = Authenticator(
-        Mock(), Mock(), requires_node_certificates=False, relayed={}, inbound=Mock(refusal="")
+        Mock(),
+        Mock(),
+        has_tls=True,
+        requires_node_certificates=False,
+        relayed={},
+        inbound=Mock(refusal=""),
     )
     await authenticator.admit("/kvorumpb.v1.KV/Put", context)
     del context.peer, context.auth_context
