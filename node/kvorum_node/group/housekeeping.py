@@ -219,7 +219,7 @@ class Housekeeper:
         return machine.tables.leases.first_expiry_ms() <= machine.log_time_ms
 
     def _sweep(self) -> Command | None:
-        if self._group.machine.next_expiry_ms() > self._group.now_ms():
+        if not self._group.machine.has_expired(self._group.now_ms()):
             return None
         return Command(sweep=Sweep(limit=SWEEP_RECORDS))
 

@@ -97,14 +97,13 @@ class _Window:
         acknowledged, results = self.acknowledged, self.results
         room = limits.MAX_CLIENT_RESULT_BYTES - self.result_bytes
         parts = [_ACKNOWLEDGED.pack(acknowledged)]
-        fresh = [item for item in self.fresh.items() if item[0] > acknowledged]
-        for sequence, result in fresh:
-            kept = result if len(result) <= room else b""
-            size_bytes = len(kept)
-            room -= size_bytes
-            results[sequence] = kept
-            parts += (_WRITE.pack(sequence, size_bytes), kept)
-        highest = max(fresh, default=(0, b""))[0]
+        highest = 0
+        for sequence, result in self.fresh.items():
+            if sequence > acknowledged:
+                kept = results[sequence] = result if len(result) <= room else b""
+                room -= len(kept)
+                parts += (_WRITE.pack(sequence, len(kept)), kept)
+                highest = max(highest, sequence)
         self.result_bytes = limits.MAX_CLIENT_RESULT_BYTES - room
         self.fresh.clear()
         return b"".join(parts), highest

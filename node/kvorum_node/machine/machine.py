@@ -412,6 +412,12 @@ class Machine:
         first_ms = layout.split_expiry_key(horizon.first_row)[0]
         return min(first_ms, self._tables.leases.first_expiry_ms())
 
+    def has_expired(self, now_ms: int) -> bool:
+        """Whether any stored data has expired. Reads nothing before the last known expiry."""
+        horizon = self._tables.expiry.horizon
+        is_due = horizon.first_row < layout.expiry_bound(now_ms + 1)
+        return (is_due or horizon.first_lease_ms <= now_ms) and self.next_expiry_ms() <= now_ms
+
     def may_have_expiring(self, now_ms: int) -> bool:
         """False only if `has_expiring` is false. Reads nothing from the engine."""
         horizon = self._tables.expiry.horizon
@@ -651,7 +657,7 @@ class _Run:
         batch = decode_batch(entry)
         if execution.begin_entry(batch.log_time_ms):
             self.transitions += yield from execution.expire_leases()
-        for position, command in enumerate(batch.commands):
+        for position, command in enumerate(batch.commands[:]):
             revision = execution.revision
             try:
                 result = yield from execution.run(command)

@@ -167,6 +167,7 @@ def test_the_start_of_a_scan_does_not_change_its_results(engine: Engine) -> None
     at(remembering, 20, Sweep(limit=10))
     assert remembering.next_expiry_ms() == forgetting().next_expiry_ms() == 500
     at(remembering, 20, put_for(b"c", 5))
+    assert (remembering.has_expired(24), remembering.has_expired(25)) == (False, True)
     assert remembering.next_expiry_ms() == forgetting().next_expiry_ms() == 25
     at(remembering, 30, delete(b"b"), Sweep(limit=10))
     assert remembering.next_expiry_ms() == forgetting().next_expiry_ms() == NEVER_MS

@@ -76,7 +76,7 @@ def operate(  # noqa: PLR0912 - one case per kind
         case "delete":
             _delete(operation.delete, view, result)
         case "add":
-            result.results.add().add.CopyFrom(_add(operation.add, view))
+            _add(operation.add, view, result.results.add().add)
         case "list":
             return _list(operation.list, view, result.results.add().list)
         case "delete_range":
@@ -170,16 +170,16 @@ def _delete(delete: DeleteOperation, view: TransactionView, result: TransactionR
     view.remove(key)
 
 
-def _add(add: AddOperation, view: TransactionView) -> AddResult:
+def _add(add: AddOperation, view: TransactionView, result: AddResult) -> None:
     key = add.key
     current = view.read(key)
     before = 0 if current is None else _integer(current.value)
     has_ttl = add.ttl_ms != 0 and (current is None or current.expire_time_ms != 0)
     view.has_unstored_fields |= has_ttl
     value = _sum(add, before, has_ttl=has_ttl)
-    result = AddResult(value=value, applied=value - before, has_ttl=has_ttl)
+    result.value, result.applied, result.has_ttl = value, value - before, has_ttl
     if add.amount and value == before:
-        return result  # The value is at a bound. Nothing is added, so nothing is written.
+        return  # The value is at a bound. Nothing is added, so nothing is written.
     view.write(
         key,
         str(value).encode(),
@@ -191,7 +191,6 @@ def _add(add: AddOperation, view: TransactionView) -> AddResult:
         index_entries=() if current is None else current.index_entries,
         lease=0 if current is None else current.lease,
     )
-    return result
 
 
 def _sum(add: AddOperation, before: int, *, has_ttl: bool) -> int:

@@ -258,7 +258,7 @@ class TransactionView:
             records.load_value(result, key, self.tables.values)
         result.key = key
         self._result_bytes += len(key) + len(result.value) + len(result.metadata) + _RECORD_BYTES
-        for entry in result.index_entries:
+        for entry in result.index_entries[:]:
             self._result_bytes += len(entry.index) + len(entry.value) + _ENTRY_BYTES
         if self._result_bytes > limits.MAX_RESULT_BYTES:
             raise OperationFailed(
