@@ -17,13 +17,21 @@ import asyncio
 import math
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import cache
+from itertools import repeat
 from pathlib import Path, PurePosixPath
 from typing import Final
 
+BUSY_LOAD: Final = 0.7
+CALM_LOAD: Final = 0.5
+"""Above BUSY_LOAD, a leader saves CPU time at the cost of latency, for example by sending sessions
+to followers. Below CALM_LOAD, it takes them back."""
+
 INTERVAL_SECONDS: Final = 0.5
 """Several periods of a CPU limit, which are 0.1 s by default."""
+_INTERVALS_PER_LIMIT: Final = 6
+"""Reading the limit for each interval would take a twentieth of the CPU time of an idle node."""
 
 
 class _Stalls(threading.local):
@@ -51,18 +59,25 @@ stalls: Final = _Stalls()
 
 
 async def measure_load(report: Callable[[float], None], root: Path = Path("/")) -> None:
-    """Report the load after each interval. The limit of a running container can change."""
-    while True:
+    """Report the load after each interval."""
+    total_waited = waited_seconds(root)
+    for cores in _usable_cores(root):
         began, of_loop, of_process = time.monotonic(), time.thread_time(), time.process_time()
-        waited, stalled = waited_seconds(root), stalls.seconds
+        waited, stalled = total_waited, stalls.seconds
         await asyncio.sleep(INTERVAL_SECONDS)
         seconds, ran = time.monotonic() - began, time.thread_time() - of_loop
-        waited, stalled = waited_seconds(root) - waited, stalls.seconds - stalled
+        total_waited = waited_seconds(root)
+        waited, stalled = total_waited - waited, stalls.seconds - stalled
         worked = ran + max(0.0, stalled - waited)  # A stall can also be a wait for a core.
         usable = seconds - waited
-        cores = min(_allowed_cores(root), cpu_limit(root))
         used = (time.process_time() - of_process) / (seconds * cores)
         report(min(1.0, max(used, worked / usable)) if usable > 0 else 1.0)
+
+
+def _usable_cores(root: Path) -> Iterator[float]:
+    """The cores for each interval. The limit of a running container can change."""
+    while True:
+        yield from repeat(min(_allowed_cores(root), cpu_limit(root)), _INTERVALS_PER_LIMIT)
 
 
 def waited_seconds(root: Path = Path("/")) -> float:

@@ -61,7 +61,7 @@ from kvorum_node.requests.direct_reads import DirectReads
 from kvorum_node.requests.dispatch import Dispatcher
 from kvorum_node.requests.level_gate import LevelGate
 from kvorum_node.requests.space import Quota, Shortage, SpaceMonitor, worst_shortage
-from kvorum_node.requests.spreading import CALM_LOAD, Spreader
+from kvorum_node.requests.spreading import Spreader
 from kvorum_node.stats import Stats
 from kvorum_node.storage.checkpoint import Throttle
 from kvorum_node.storage.data_directory import Storage
@@ -431,9 +431,9 @@ class Replica:
         self._owner.on_members_changed(self)
         self._listeners.notify()
 
-    def is_leader_busy(self) -> bool:
+    def leader_load(self) -> float:
         leader = self.group.raft.leader
-        return leader is not None and self._owner.load(leader) > CALM_LOAD
+        return 0.0 if leader is None else self._owner.load(leader)
 
     def has_watches(self) -> bool:
         return self.watches.count > 0

@@ -42,7 +42,7 @@ from kvorum_node.group.submissions import (
     overloaded,
     resolve,
 )
-from kvorum_node.load import stalls
+from kvorum_node.load import BUSY_LOAD, CALM_LOAD, stalls
 from kvorum_node.machine import FORMAT, Applied, Machine
 from kvorum_node.pacing import begin_slice
 from kvorum_node.raft.candidate import Candidate
@@ -76,6 +76,9 @@ from kvorumpb.v1.command_pb2 import Command, CommandBatch, Sweep, TransactionRes
 _APPLY_SLICES = 3
 """Entries get more time than other work, because a turn may also have to wait for the disk."""
 
+_SMALL_ENTRY_BYTES = 8 * limits.KIB
+"""From this size on, the cost of an entry is mostly that of its commands."""
+
 _SWEEP = CommandBatch(commands=[Command(sweep=Sweep(limit=100))]).SerializeToString()
 """The entry for reads that wait for an expiry. It takes a revision, so a later read at the revision
 of such a read also finds the records expired."""
@@ -107,9 +110,9 @@ class GroupListener(Protocol):
         """Whether clients wait for each change of the state."""
         return False
 
-    def is_leader_busy(self) -> bool:
-        """Whether the leader is short of CPU time. This is also called between turns."""
-        return False
+    def leader_load(self) -> float:
+        """The load of the leader (load.py), or 0. This is also called between turns."""
+        return 0.0
 
     async def fetch_applied(self, member: NodeId) -> Index | None:
         """The applied index in the status of a member, or None. This is called between turns."""
@@ -165,7 +168,7 @@ class Group:
             now_ms=self.now_ms,
             wake=wake,
             not_leader=self.not_leader,
-            is_leader_busy=listener.is_leader_busy,
+            is_leader_busy=lambda: listener.leader_load() > CALM_LOAD,
             tick_seconds=tick_seconds,
             stats=self._stats,
         )
@@ -285,7 +288,7 @@ class Group:
         reads = self._reads
         if reads.queued:
             reads.stage()
-        if not with_writes and self.leads:
+        if self.leads and (not with_writes or self._waits_for_commit()):
             return
         if self._queued:
             queued = self._take_queued()
@@ -293,6 +296,18 @@ class Group:
                 self._propose(submissions)
         if reads.needs_time_entry:  # no write has advanced log time
             self._propose([], _SWEEP)
+
+    def _waits_for_commit(self) -> bool:
+        """Whether queued writes also wait for the disks of the followers, to save CPU time.
+
+        A small entry costs much more than its commands. A leader with enough CPU time does not
+        wait, because that can cost a write one more round trip.
+        """
+        return (
+            0 < self._queued_bytes < _SMALL_ENTRY_BYTES
+            and self.raft.log.committed < self.raft.log.last_index
+            and self._listener.leader_load() > BUSY_LOAD
+        )
 
     def _take_queued(self) -> list[Submission]:
         """Take the submissions to propose now. Large ones wait while too many are in the log.

@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum_node.group.members import Members
+from kvorum_node.load import BUSY_LOAD, CALM_LOAD
 from kvorum_node.raft.core import Raft
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.progress import ProgressState
@@ -26,9 +27,6 @@ from kvorum_node.raft.types import NodeId
 
 WINDOW_SECONDS: Final = 0.5
 """The leader adjusts the share, and advises a session, at most once in this time."""
-BUSY_LOAD: Final = 0.7
-CALM_LOAD: Final = 0.5
-"""Above BUSY_LOAD, the leader sends sessions to followers. Below CALM_LOAD, it takes them back."""
 FEW_SESSIONS: Final = 24
 """Up to this number of sessions, none gets advice. Each of two followers needs more than eight
 clients to form batches (kvorum/_shared/batching.py), and a blocking client can have two sessions.

@@ -19,7 +19,6 @@ from google.rpc.status_pb2 import Status
 
 from kvorum import limits
 from kvorum._shared import namespaces
-from kvorum._shared.batching import FEW_CALLS
 from kvorum._shared.merged_list import MergedList
 from kvorum._shared.namespaces import MAP_REQUESTS
 from kvorum._shared.network.cluster_view import Route
@@ -32,7 +31,6 @@ from kvorum_node.node import Node
 from kvorum_node.pacing import Pacer
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
 from kvorum_node.requests.replies import deliver_replies
-from kvorum_node.requests.spreading import BUSY_LOAD
 from kvorum_node.requests.translation import only_reads
 from kvorum_node.services.authentication import FORWARDED, current_caller
 from kvorum_node.services.errors import Context, abort
@@ -66,9 +64,6 @@ METHODS: Final = (
 _CALL_BYTES: Final = 16 * limits.KIB
 """The memory of a unary call besides its request, in gRPC and in Python."""
 
-WAIT_SECONDS: Final = 0.005
-_MAX_WAITS: Final = 4
-"""How long a batch on a busy node waits for a further call, and how often."""
 _PATIENCE_SECONDS: Final = 5.0
 """How long a call waits for a leader of its namespace."""
 _PAUSE_SECONDS: Final = 0.1
@@ -146,8 +141,6 @@ class UnaryCalls:
         self._forwarder = forwarder
         self._running = running
         self._replies = Pacer()
-        self._waiting: list[Callable[[], None]] = []
-        self._timer: asyncio.TimerHandle | None = None
 
     def handler(self, method: Method) -> Callable[[bytes, Context], Awaitable[bytes]]:
         async def serve(data: bytes, context: Context) -> bytes:
@@ -276,40 +269,9 @@ class UnaryCalls:
                 reply.set_result(replies[0])
 
         emit = partial(deliver_replies, self._replies, resolve)
-        dispatch = self._node.router.dispatch
-        self._start_soon(
-            partial(dispatch, DEFAULT_GROUP, [call], emit, known=request.is_known, caller=caller)
-        )
+        router = self._node.router
+        router.dispatch(DEFAULT_GROUP, [call], emit, known=request.is_known, caller=caller)
         return reply
-
-    def _start_soon(self, start: Callable[[], None]) -> None:
-        """Start a call. On a busy node, half of the running calls start together.
-
-        gRPC delivers unary calls one by one, however many are queued. Each would otherwise cause
-        its own log entry or read round. The other half may be slow, so a few calls never wait, and
-        a batch waits only while it grows.
-        """
-        self._waiting.append(start)
-        is_due = len(self._running.tasks) <= max(FEW_CALLS, 2 * len(self._waiting))
-        if is_due or self._node.load(self._node.id) <= BUSY_LOAD:
-            self._start_waiting()
-        elif self._timer is None:
-            self._wait_for_more()
-
-    def _wait_for_more(self, calls_before: int = 0, waits: int = 0) -> None:
-        if len(self._waiting) > calls_before and waits < _MAX_WAITS:
-            self._timer = asyncio.get_running_loop().call_later(
-                WAIT_SECONDS, self._wait_for_more, len(self._waiting), waits + 1
-            )
-        else:
-            self._start_waiting()
-
-    def _start_waiting(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
-        waiting, self._waiting, self._timer = self._waiting, [], None
-        for start in waiting:
-            start()
 
     def _reserve_for_request(self, method: Method, data: bytes, context: Context) -> Reservation:
         """Reserve memory for a call. Raises Overloaded, but not for the renewal of a lease."""

@@ -69,6 +69,25 @@ async def propose(n1: DrivenNode, *keys: bytes) -> list[Write]:
     return writes
 
 
+async def test_only_a_busy_leader_collects_small_writes_until_the_commit(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async with DrivenNode() as n1:
+        await n1.lead()
+        writes = await propose(n1, b"a", b"b")
+        monkeypatch.setattr(n1.group._listener, "leader_load", lambda: 1.0)
+        for key in (b"c", b"d"):
+            writes.append(n1.submit(put(key)))
+            await n1.settle()
+        assert n1.raft.log.last_index == 3
+        await n1.accept(3)
+        await eventually(lambda: n1.raft.log.last_index == 4)
+        writes.append(n1.submit(put(b"large", bytes(8 * limits.KIB))))
+        await eventually(lambda: n1.raft.log.last_index == 5)
+        await n1.accept(5)
+        assert [(await write)[0].revision for write in writes] == [1, 2, 3, 4, 5]
+
+
 # Members.
 
 

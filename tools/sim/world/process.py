@@ -87,6 +87,8 @@ class SimulatedNode(Node):
 
     def start(self) -> None:
         super().start()
+        if self._process.host.around.plan.random("load").random() < 0.2:
+            self.reports.announce_load(1.0)
         if isinstance(self.space_monitor, SimulatedMonitor):
             self._background.start(self.space_monitor.run(), "space")
 
