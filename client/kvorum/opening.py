@@ -15,6 +15,7 @@ from kvorum._platform.fork_handlers import import_grpc
 from kvorum._shared.namespaces import DEFAULT
 from kvorum._shared.switches import BLOCKING_SESSIONS_VARIABLE, HELPER_VARIABLE, read_switch
 from kvorum._transport.backend import RootBackend
+from kvorum._transport.circuit_breaker import Peers
 from kvorum._transport.connection import Connection, Opener
 from kvorum._transport.guarded import GuardedBackend
 from kvorum._transport.namespace import NamespaceBackend
@@ -51,6 +52,7 @@ class Opening(KV):
         namespace: str | None = None,
     ) -> None:
         target, name = split_namespace(target, namespace)
+        breakers = Peers()
         opener = _opener(
             target,
             name,
@@ -60,7 +62,7 @@ class Opening(KV):
             history=history,
             exclusive=exclusive,
             helper=helper,
-            circuit_breaker=circuit_breaker,
+            breakers=breakers if check_bool("circuit_breaker", circuit_breaker) else None,
         )
         reopen = partial(
             Opening,
@@ -76,7 +78,10 @@ class Opening(KV):
         )
         is_in_memory = isinstance(target, Memory)
         connection = Connection(
-            opener, is_in_memory=is_in_memory, reopen=None if is_in_memory or exclusive else reopen
+            opener,
+            is_in_memory=is_in_memory,
+            reopen=None if is_in_memory or exclusive else reopen,
+            breakers=breakers,
         )
         super().__init__(
             NamespaceBackend(connection, name, owns=True),
@@ -114,12 +119,11 @@ def _opener(
     history: Duration,
     exclusive: bool,
     helper: bool,
-    circuit_breaker: bool,
+    breakers: Peers | None,
 ) -> Opener:
     """Return the function that opens the backend. A forked process calls it again."""
     place = _absolute(target)
     history_seconds = check_history(history)
-    check_bool("circuit_breaker", circuit_breaker)
     if exclusive and helper:
         raise InvalidArgument("an exclusive store has no helper process: give only one of them")
     wants_helper = isinstance(place, Directory) and read_switch(HELPER_VARIABLE, default=helper)
@@ -132,7 +136,7 @@ def _opener(
             from kvorum.security.connection import Security  # noqa: PLC0415 - slow
 
             cluster = ClusterBackend(place.addresses, Security.of(tls, token))
-            return GuardedBackend(cluster, timeout) if circuit_breaker else cluster
+            return cluster if breakers is None else GuardedBackend(cluster, timeout, breakers)
         from kvorum._transport.embedded.opening import open_embedded  # noqa: PLC0415 - slow
 
         return await open_embedded(

@@ -1,6 +1,7 @@
 """In a long outage, only the first call of an integration waits for its timeout."""
 
 import asyncio
+import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
@@ -9,9 +10,10 @@ from unittest.mock import AsyncMock, patch
 import pytest
 from starlette.types import Receive, Scope, Send
 
+import kvorum
 from kvorum import KV, DeadlineExceeded, PermissionDenied, QuotaExceeded
 from kvorum.integrations import STORE_IS_AWAY, cachelib, django
-from kvorum.integrations.circuit_breaker import Read, guard
+from kvorum.integrations.circuit_breaker import guard
 from kvorum.integrations.limits import AsyncKvorumStorage, KvorumStorage
 from kvorum.integrations.shared_store import shared_store
 from kvorum.integrations.starlette import RateLimitMiddleware, SessionMiddleware
@@ -19,7 +21,7 @@ from kvorum.patterns import RateLimiter, SessionStore
 from kvorum.toolkit import ProcessStamp
 from tests.integrations.asgi import bare_response, client_of
 from tests.integrations.silence import silent
-from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.eventually import DEADLINE_SECONDS, eventually
 
 TIMEOUT = DeadlineExceeded("no answer", maybe_applied=False)
 
@@ -87,41 +89,36 @@ async def test_the_session_middleware(kv: KV, method: str, has_cookie: bool) -> 
         await check_outage(kv, works)
 
 
-async def no_answer(*, timeout: float) -> None:
-    await asyncio.Event().wait()
-
-
-def time_out(store: KV, read: Read = no_answer) -> None:
-    with pytest.raises(DeadlineExceeded), guard(store, 5, read):
+async def time_out(store: KV) -> None:
+    with pytest.raises(DeadlineExceeded), await guard(store, 5):
         raise TIMEOUT
 
 
-def refuses(store: KV, timeout: float = 5) -> bool:
-    with suppress(DeadlineExceeded), guard(store, timeout, no_answer):
+async def refuses(store: KV, timeout: float = 5) -> bool:
+    with suppress(DeadlineExceeded), await guard(store, timeout):
         return False
     return True
 
 
-async def test_only_calls_with_the_same_timeout_in_the_same_process_are_refused(kv: KV) -> None:
-    time_out(kv)
-    with pytest.raises(DeadlineExceeded, match="earlier call: no answer"), guard(kv, 5, no_answer):
-        pass
-    assert not refuses(kv, timeout=30)
-    with patch.object(ProcessStamp, "is_inherited", return_value=True):
-        assert not refuses(kv)
+async def test_longer_timeouts_and_other_processes_are_not_refused(kv: KV) -> None:
+    with silent(kv):
+        await time_out(kv)
+        with pytest.raises(DeadlineExceeded, match="earlier call: no answer"):
+            await guard(kv, 5)
+        assert await refuses(kv, timeout=0.01)
+        assert not await refuses(kv, timeout=30)
+        with patch.object(ProcessStamp, "is_inherited", return_value=True):
+            assert not await refuses(kv)
 
 
 async def test_a_slow_call_and_a_full_store_are_no_outage(kv: KV) -> None:
-    def slow_call() -> None:
-        with guard(kv, 5, no_answer):
-            assert not refuses(kv)  # another call, which is answered
+    with silent(kv):
+        with suppress(DeadlineExceeded), await guard(kv, 5):
+            assert not await refuses(kv)  # another call, which is answered
             raise TIMEOUT
-
-    with pytest.raises(DeadlineExceeded):
-        slow_call()
-    with pytest.raises(QuotaExceeded), guard(kv, 5, no_answer):
-        raise QuotaExceeded("the disk is full")
-    assert not refuses(kv)
+        with pytest.raises(QuotaExceeded), await guard(kv, 5):
+            raise QuotaExceeded("the disk is full")
+        assert not await refuses(kv)
 
 
 @pytest.mark.parametrize("last_error", [TIMEOUT, PermissionDenied("no")])
@@ -133,11 +130,24 @@ async def test_the_probe_ends_without_calls_or_with_another_error(
     async def fail(*, timeout: float) -> None:
         if len(refused) == 3:
             raise last_error
-        refused.append(refuses(kv))
+        refused.append(await refuses(kv))
         raise TIMEOUT
 
-    read = AsyncMock(side_effect=fail)
-    time_out(kv, read)
-    await asyncio.gather(*(one for one in asyncio.all_tasks() if one.get_name() == "kvorum probe"))
+    with patch.object(KV, "revision", AsyncMock(side_effect=fail)) as read:
+        await time_out(kv)
+        await eventually(lambda: read.await_count >= 4)
+        assert not await refuses(kv)
     assert (refused, read.await_count) == ([True] * 3, 4)
-    assert not refuses(kv)
+
+
+@pytest.mark.parametrize("has_option", [False, True])
+async def test_a_store_learns_from_an_integration_only_with_its_option(has_option: bool) -> None:
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        target = f"127.0.0.1:{refusing.getsockname()[1]}"
+        async with kvorum.open(target, timeout=0.1, circuit_breaker=has_option) as kv:
+            await time_out(kv)
+            for store in kv, kv.namespace("shop"):
+                with pytest.raises(STORE_IS_AWAY) as raised:
+                    await store.get("a")
+                assert ("earlier call" in str(raised.value)) is has_option

@@ -14,7 +14,7 @@ from django.test import override_settings
 
 import kvorum
 from kvorum.integrations import evicting_store
-from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, SUSPECT_SECONDS
+from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS
 from kvorum.integrations.django import KvorumCache, get_flags, get_store
 from kvorum.integrations.django.project import cache_arguments
 from kvorum.integrations.shared_store import close_shared_stores
@@ -152,7 +152,7 @@ def test_a_worker_waits_once_for_an_outage_and_still_uses_namespaces_that_answer
             for call in get_flags, plain.lock("report").locked:
                 with pytest.raises(kvorum.DeadlineExceeded):
                     call()
-        assert (first.seconds, second.seconds) == (FAILOVER_SECONDS, SUSPECT_SECONDS)
+        assert (first.seconds, second.seconds) == (FAILOVER_SECONDS, 0)
         healthy = cache(prefix="healthy", max_size="1GiB")
         healthy.set("a", 2)
         assert healthy.get("a") == 2

@@ -27,6 +27,7 @@ from kvorum._platform.process_stamp import ProcessStamp
 from kvorum._shared.declined import DECLINED
 from kvorum._threads.loop_thread import LoopThread
 from kvorum._transport.backend import Backend, RootBackend, Wait
+from kvorum._transport.circuit_breaker import Peers
 from kvorum._transport.pending import check_loop
 from kvorum._transport.resolver import Resolver
 from kvorum.errors import Closed, KvorumError
@@ -46,7 +47,9 @@ class Connection:
         *,
         is_in_memory: bool = False,
         reopen: Callable[..., Any] | None = None,
+        breakers: Peers | None = None,
     ) -> None:
+        self.breakers: Final = breakers or Peers()
         self.reopen: Final = reopen
         """Takes a `namespace`, and returns the store in another process. None if it cannot."""
         self.is_closed = False

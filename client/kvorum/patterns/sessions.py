@@ -172,6 +172,16 @@ class SessionStore:
             )
 
     @property
+    def kv(self) -> KV:
+        """The store that has the sessions."""
+        return self._kv
+
+    @property
+    def name(self) -> str:
+        """The first part of their keys."""
+        return self._name
+
+    @property
     def ttl(self) -> float:
         """The idle time of new sessions in seconds."""
         return self._idle

@@ -14,7 +14,6 @@ from kvorum._transport.guarded import GuardedBackend
 from kvorum._transport.pending import is_stale
 from kvorumpb.v1.kv_pb2 import STALE, Call, GetRequest, Reply
 from kvorumpb.v1.namespace_pb2 import GroupInfo
-from tests.support.eventually import eventually
 
 TIMEOUT = 5
 GET = Call(get=GetRequest(key=b"a"))
@@ -27,9 +26,9 @@ class Group(RootBackend):
         self.has_leader = has_leader
 
     async def call(self, call: Call, *, timeout_seconds: float) -> Reply:
-        if timeout_seconds == PROBE_SECONDS:
+        if timeout_seconds == PROBE_SECONDS and call.list.consistency != STALE:
             await self.has_leader.wait()
-        if self.has_leader.is_set() or is_stale(call, "get"):
+        if self.has_leader.is_set() or is_stale(call, call.WhichOneof("request")):
             return Reply()
         raise DeadlineExceeded("waited", maybe_applied=True)
 
@@ -87,9 +86,7 @@ async def test_it_closes_for_a_caller_that_never_pauses() -> None:
 
 async def test_other_groups_are_refused_only_if_they_are_silent(guarded: GuardedBackend) -> None:
     healthy, silent = [await guarded.group(GroupInfo(id=number)) for number in (2, 3)]
-    assert isinstance(silent, GuardedBackend)
     await outcome(guarded)
-    await eventually(lambda: silent._leader.is_open)
     assert (await outcome(healthy), await outcome(silent)) == ("answered", "refused")
 
 

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from types import SimpleNamespace, TracebackType
 from typing import Final, Self
 
-from kvorum import keys
 from kvorum.durations import to_milliseconds
 from kvorum.errors import InvalidArgument, LockLost, LockTimeout
 from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard_sync
@@ -156,5 +155,4 @@ class CacheLock:
         return holding
 
     def _guard(self) -> AbstractContextManager[None]:
-        key = keys.prefix("lock", keys.escape(self.name))
-        return guard_sync(self._store, FAILOVER_SECONDS, key, [self.name])
+        return guard_sync(self._store, min(FAILOVER_SECONDS, self._store.timeout), [self.name])

@@ -11,7 +11,6 @@ Rules of this file:
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
 from enum import Enum, auto
-from functools import partial
 from math import ceil
 from typing import Any, Literal
 
@@ -75,7 +74,7 @@ class RequestSession:
         if not self._is_loaded:
             if self._token is not None:
                 try:
-                    with self._guard():
+                    with await self._guard():
                         self._session = await self._store.refresh(self._token)
                 except InvalidToken:  # the cookie does not contain a token
                     self._token = None
@@ -111,7 +110,7 @@ class RequestSession:
         if the middleware has a `max_age`.
         """
         self._check_cookie_can_be_set()
-        with self._guard():
+        with await self._guard():
             try:
                 token, session = await self._store.create(user, data=data, replaces=self._token)
             except InvalidToken:  # the cookie does not contain a token
@@ -147,7 +146,7 @@ class RequestSession:
         if not is_replaced:
             self._check_cookie_can_be_set()
         data = fields({}) if callable(fields) else fields
-        with self._guard():
+        with await self._guard():
             self._token, session = await self._store.create(data=data)
         self._session, self._cookie = session, _Cookie.LEAVE if is_replaced else _Cookie.SET
         return session
@@ -173,15 +172,16 @@ class RequestSession:
         self._token, self._session, self._cookie = None, None, _Cookie.DELETE
         self._is_loaded = self._is_remembered = True
         if token is not None:
-            with self._guard(), suppress(InvalidToken):  # the cookie can contain any text
+            with await self._guard(), suppress(InvalidToken):  # the cookie can contain any text
                 await self._store.destroy(token, retire=True)
 
     def __repr__(self) -> str:
         return f"<RequestSession {self._session!r}>"
 
-    def _guard(self) -> AbstractContextManager[None]:
+    async def _guard(self) -> AbstractContextManager[None]:
         """The circuit breaker, for each call that can be the first one of a request."""
-        return guard(self._store, None, partial(self._store.of_user, "anybody", limit=1))
+        kv = self._store.kv
+        return await guard(kv, kv.timeout, [self._store.name])
 
     def _check_cookie_can_be_set(self) -> None:
         if self._has_response:
