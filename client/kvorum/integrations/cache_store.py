@@ -84,7 +84,7 @@ class CacheStore:
 
     `target`, `tls`, `token` and `history` are those of `shared_store`, and `store_namespace` is its
     `namespace`. Caches with the same `prefix` and `key_prefix` share their entries. `call_timeout`
-    is how many seconds a call may take.
+    is how many seconds a call may take. `open_store` is `shared_store` with further arguments.
 
     `consistency` is that of the reads. With `near_cache`, they use a `NearCache`, which all equal
     caches of the process share. Reads with `is_session` have `session_consistency` instead, and
@@ -119,6 +119,7 @@ class CacheStore:
         history: Duration = DEFAULT_HISTORY_SECONDS,
         store_namespace: str | None = None,
         max_size: int | str | None = None,
+        open_store: Callable[..., SyncKV] = shared_store,
     ) -> None:
         self._prefix = prefix.encode() + b":"
         if key_prefix:
@@ -135,7 +136,7 @@ class CacheStore:
             self._sizes = evicting_store.declare(shared, size)
         self._name = prefix
         self.target_store: Final = partial(
-            shared_store, target, tls=tls, token=token, history=history, namespace=store_namespace
+            open_store, target, tls=tls, token=token, history=history, namespace=store_namespace
         )
         """Returns the store of the target. It has the entries, unless there is a `max_size`."""
         self._outage = None

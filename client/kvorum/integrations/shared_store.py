@@ -13,11 +13,12 @@ A forked process can go on using a shared store, like every store of `kvorum.ope
 
 import os
 from functools import cache
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import kvorum
 from kvorum._calls.target import Cluster, Directory, Memory, parse_target, split_namespace
 from kvorum.durations import Duration
+from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 from kvorum.sync import SyncKV
 from kvorum.toolkit import Mutex
 
@@ -41,31 +42,38 @@ def shared_store(
     token: "TokenSource | None" = None,
     history: Duration = DEFAULT_HISTORY_SECONDS,
     namespace: str | None = None,
+    timeout: float = DEFAULT_TIMEOUT_SECONDS,
+    circuit_breaker: bool = False,
 ) -> SyncKV:
     """Return the store of this process for the target, and open it if necessary.
 
     The arguments are those of `kvorum.open_sync`, and so are the errors. Clusters are shared by
-    callers with the same `tls` and `token`. `history` counts for the first caller of an embedded
-    store. Give each call its own `timeout`: the store has the default one. The namespaces of
-    a cluster or an embedded store share its connections and its thread.
+    callers with the same `tls`, `token`, `timeout` and `circuit_breaker`. An embedded store has the
+    `history` and the `timeout` of its first caller. The namespaces of a cluster or an embedded
+    store share its connections and its thread.
     """
-    identity = _identify(target, tls, token, namespace)  # type: ignore[arg-type]  # paths are hashable
+    identity = _identify(target, namespace, tls, token, timeout, circuit_breaker)  # type: ignore[arg-type]  # paths are hashable
     store = _stores.get(identity)
     if store is not None:
         return store
     place, name = split_namespace(parse_target(target), namespace)
+    options: dict[str, Any] = {
+        "tls": tls,
+        "token": token,
+        "history": history,
+        "timeout": timeout,
+        "circuit_breaker": circuit_breaker,
+    }
     if name != "default" and not isinstance(place, Memory):
         whole = place.path if isinstance(place, Directory) else str(place)
-        owner = shared_store(whole, tls=tls, token=token, history=history)
+        owner = shared_store(whole, **options)
         with _opening.held():
             # The owner may have been closed in the meantime. Its namespace must not be kept then.
             derived = owner.namespace(name)
             return _stores.setdefault(identity, derived) if owner in _stores.values() else derived
     with _opening.held():
         if identity not in _stores:
-            _stores[identity] = kvorum.open_sync(
-                target, namespace=name, tls=tls, token=token, history=history, helper=True
-            )
+            _stores[identity] = kvorum.open_sync(target, namespace=name, helper=True, **options)
         return _stores[identity]
 
 
@@ -76,7 +84,7 @@ def is_same_store(one: str | os.PathLike[str], other: str | os.PathLike[str]) ->
 
 def identity_of(target: str | os.PathLike[str], namespace: str | None = None) -> _Identity:
     """Return a value that is equal for all spellings of a store and its namespace."""
-    return _identify(target, None, None, namespace)  # type: ignore[arg-type]  # paths are hashable
+    return _identify(target, namespace)  # type: ignore[arg-type]  # paths are hashable
 
 
 def without_namespace(target: str | os.PathLike[str]) -> str | os.PathLike[str]:
@@ -96,16 +104,11 @@ def close_shared_stores() -> None:
 
 
 @cache
-def _identify(
-    target: str | os.PathLike[str],
-    tls: "TLS | str | os.PathLike[str] | bool | None",
-    token: "TokenSource | None",
-    namespace: str | None,
-) -> _Identity:
+def _identify(target: str | os.PathLike[str], namespace: str | None, *options: object) -> _Identity:
     place, name = split_namespace(parse_target(target), namespace)
     match place:
         case Cluster(addresses):
-            return Cluster, addresses, tls, token, name
+            return Cluster, addresses, options, name
         case Directory(path):
             return Directory, os.path.realpath(path), name
         case memory:

@@ -7,6 +7,7 @@ The functions read the setting at each call. A cache reads it when Django create
 
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
+from functools import partial
 from typing import Any, Final, NamedTuple
 
 from django import conf
@@ -21,7 +22,7 @@ from kvorum.integrations.shared_store import is_same_store, shared_store, withou
 from kvorum.patterns.sync import FeatureFlags
 from kvorum.sync import SyncKV
 
-_KEYS: Final = ("target", "namespace", "tls", "token", "history")
+_KEYS: Final = ("target", "namespace", "tls", "token", "history", "timeout", "circuit_breaker")
 
 _flags: dict[tuple[SyncKV, str], FeatureFlags] = {}
 
@@ -31,10 +32,10 @@ def get_store() -> SyncKV:
 
         with Lock(get_store(), "invoices"): ...
 
-    The setting is a dict with `target`, and optionally `namespace`, `tls`, `token` and `history`,
-    as for `kvorum.open_sync`. All threads of a process get the same store, and a forked process can
-    go on using it. Do not close it. Its calls block, so an async view makes them with
-    `sync_to_async`.
+    The setting is a dict with `target`, and optionally `namespace`, `tls`, `token`, `history`,
+    `timeout` and `circuit_breaker`, as for `kvorum.open_sync`. All threads of a process get the
+    same store, and a forked process can go on using it. Do not close it. Its calls block, so an
+    async view makes them with `sync_to_async`.
 
     Raises `ImproperlyConfigured` if the setting is missing or has other keys, and the errors of
     `kvorum.open_sync`.
@@ -83,20 +84,20 @@ def store_arguments() -> dict[str, Any]:
 def cache_arguments(location: str, options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the target and the options of a cache. Without a location, it uses the project's.
 
-    The first user of an embedded store decides its history. A cache in the store of the project
-    must therefore not open it with the short history of caches.
+    A cache in the store of the project opens it as the project does. Otherwise, it would get its
+    own connection to a cluster, or give an embedded store the short history of caches.
     """
-    if not location:
-        project = store_arguments()
-        project["store_namespace"] = project.pop("namespace", None)
-        if options.get("store_namespace") is not None:
-            project["target"] = without_namespace(project["target"])
-        return {**project, **options, "history": project["history"]}
-    if has_store():
-        project = store_arguments()
-        if is_same_store(location, project["target"]):
-            options = {**options, "history": project["history"]}
-    return {"target": location, **options}
+    if location and not (has_store() and is_same_store(location, store_arguments()["target"])):
+        return {"target": location, **options}
+    project = store_arguments()
+    waiting = {key: project.pop(key) for key in ("timeout", "circuit_breaker") if key in project}
+    shared = {"history": project["history"], "open_store": partial(shared_store, **waiting)}
+    if location:
+        return {"target": location, **options, **shared}
+    project["store_namespace"] = project.pop("namespace", None)
+    if options.get("store_namespace") is not None:
+        project["target"] = without_namespace(project["target"])
+    return {**project, **options, **shared}
 
 
 class SizedCache(NamedTuple):
