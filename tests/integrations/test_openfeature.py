@@ -104,17 +104,26 @@ async def test_flags_can_be_evaluated_in_threads(
     assert said == [True]
 
 
-async def test_a_provider_without_loaded_flags_is_not_ready(kv: KV) -> None:
+async def test_the_first_evaluation_loads_the_flags(kv: KV) -> None:
+    async with FeatureFlags(kv) as others:
+        await others.turn_off("checkout")
     provider = KvorumProvider(FeatureFlags(kv))
     try:
         with pytest.raises(ProviderNotReadyError):
             api.set_provider_and_wait(provider)
         assert api.get_client().get_provider_status() == ProviderStatus.ERROR
         assert api.get_client().get_boolean_value("checkout", True) is True
+        await eventually(lambda: not api.get_client().get_boolean_value("checkout", True))
+        assert api.get_client().get_provider_status() == ProviderStatus.READY
     finally:
         api.clear_providers()
-    with pytest.raises(ProviderNotReadyError):
-        await provider.__aenter__()
+
+
+async def test_the_block_of_a_provider_waits_for_the_flags(kv: KV) -> None:
+    async with KvorumProvider(flags := FeatureFlags(kv)):
+        assert not flags.is_stale
+    with pytest.raises(ProviderNotReadyError, match="absent"):
+        await KvorumProvider(FeatureFlags(kv.namespace("absent"))).__aenter__()
 
 
 async def test_a_provider_can_be_registered_before_its_flags_are_loaded(kv: KV) -> None:

@@ -1,6 +1,6 @@
 """A provider for the OpenFeature SDK, which evaluates feature flags without a round trip.
 
-    async with FeatureFlags(kv) as flags, KvorumProvider(flags) as provider:
+    async with KvorumProvider(FeatureFlags(kv)) as provider:
         api.set_provider_and_wait(provider)
         client = api.get_client()
         client.get_boolean_value("checkout", False, EvaluationContext("alice"))
@@ -16,7 +16,14 @@ import math
 from collections.abc import Mapping, Sequence
 from typing import Any, Final, Self, TypeVar
 
-from kvorum.errors import Closed, DeadlineExceeded, DecodeError, InvalidArgument, UnknownFlag
+from kvorum.errors import (
+    Closed,
+    DeadlineExceeded,
+    DecodeError,
+    InvalidArgument,
+    KvorumError,
+    UnknownFlag,
+)
 from kvorum.integrations import missing
 from kvorum.patterns.flags import FeatureFlags
 from kvorum.patterns.flags.rules import Context
@@ -45,15 +52,18 @@ class KvorumProvider(AbstractProvider):
     code is FLAG_NOT_FOUND, TYPE_MISMATCH, PARSE_ERROR (the stored flag is invalid) or
     INVALID_CONTEXT. `initialize` fails with PROVIDER_NOT_READY if the flags are not loaded.
 
-    The SDK can get the provider before the flags are loaded. `async with provider` sends events to
-    the SDK: PROVIDER_READY at the beginning, PROVIDER_STALE when the flags become stale,
-    PROVIDER_READY when the store is available again, and PROVIDER_ERROR when the flags are no
-    longer updated. Flags are evaluated in all of these states.
+    The SDK can get the provider before the flags are loaded. The first evaluation begins to load
+    them. `async with provider` waits for them, and raises `ProviderNotReadyError` if that fails. It
+    sends events to the SDK: PROVIDER_READY at the beginning, PROVIDER_STALE when the flags become
+    stale, PROVIDER_READY when the store is available again, and PROVIDER_ERROR when the flags are
+    no longer updated. Flags are evaluated in all of these states.
     """
 
     def __init__(self, flags: FeatureFlags) -> None:
         super().__init__()
         self._flags = flags
+        self._has_refused = False
+        """The SDK then considers the provider broken until it gets PROVIDER_READY."""
         self._sending: asyncio.Task[None] | None = None
 
     def get_metadata(self) -> Metadata:
@@ -106,10 +116,11 @@ class KvorumProvider(AbstractProvider):
         return self._resolve(flag_key, default_value, evaluation_context)
 
     async def __aenter__(self) -> Self:
-        self._check_ready()
-        # If the SDK called `initialize` before the flags were loaded, it considers the provider
-        # broken until it gets this event.
-        self.emit_provider_ready(ProviderEventDetails())
+        try:
+            await self._flags.wait_for(0)
+        except KvorumError as error:
+            raise ProviderNotReadyError(str(error)) from error
+        self._report_ready()
         self._sending = asyncio.get_running_loop().create_task(
             self._send_events(), name="kvorum provider"
         )
@@ -139,20 +150,28 @@ class KvorumProvider(AbstractProvider):
                     ProviderEventDetails(message=f"no message from the store for {seconds:.0f} s")
                 )
             elif was_stale and not is_stale:
-                self.emit_provider_ready(ProviderEventDetails())
+                self._report_ready()
             was_stale = is_stale
 
     def _check_ready(self) -> None:
         if math.isinf(self._flags.staleness):
-            raise ProviderNotReadyError("the feature flags are not loaded: use `async with`")
+            self._has_refused = True
+            raise ProviderNotReadyError("the feature flags are not loaded yet: use `async with`")
+
+    def _report_ready(self) -> None:
+        self._has_refused = False
+        self.emit_provider_ready(ProviderEventDetails())
 
     def _resolve(
         self, name: str, default: T, evaluation_context: EvaluationContext | None
     ) -> FlagResolutionDetails[T]:
-        self._check_ready()
         evaluation_context = evaluation_context or EvaluationContext()
         context = Context(evaluation_context.targeting_key, evaluation_context.attributes)
         explained = self._flags.explain(name, context, default)
+        if explained.error is not None:
+            self._check_ready()
+        if self._has_refused and not explained.stale:
+            self._report_ready()
         details: FlagResolutionDetails[Any] = FlagResolutionDetails(
             value=explained.value,
             reason=Reason(explained.reason.value),

@@ -16,6 +16,7 @@ from kvorum.patterns import FeatureFlags, sync
 from kvorum.patterns.flags import flags as module
 from kvorum.patterns.flags import local_copy
 from kvorum.patterns.flags.records import FlagSet, Records
+from kvorum.patterns.flags.rules import Flag
 from tests.support.client.outages import connect
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.programs import run_program
@@ -47,6 +48,23 @@ async def test_objects_share_one_task_that_ends_with_the_store(
     async with kv:
         await flags.wait_for(await flags.turn_on("new"))
         assert flags.is_enabled("new")
+
+
+async def test_checks_see_recent_writes_before_the_copy_is_loaded(memory: KV) -> None:
+    flags = FeatureFlags(memory)
+    for name in "set", "updated", "deleted":
+        await flags.set(name, percentage=100)
+    await flags.update("updated", enabled=False)
+    await flags.delete("deleted")
+    assert (flags.is_enabled("set"), flags.is_enabled("updated")) == (True, False)
+    with pytest.raises(kvorum.UnknownFlag):
+        flags.is_enabled("deleted")
+    later = local_copy.monotonic() + module.DEFAULT_STALE_SECONDS
+    with patch.object(local_copy, "monotonic", return_value=later), pytest.raises(Unavailable):
+        flags.is_enabled("set")
+    await flags.wait_for(0)
+    await memory.delete("flag:set")
+    await eventually(lambda: not flags.is_enabled("set", default=False))
 
 
 async def test_checks_return_defaults_until_an_outage_ends(
@@ -139,7 +157,7 @@ def test_only_a_check_without_a_default_waits_for_a_slow_store(
     monkeypatch.setattr(module, "BRIEF_WAIT_SECONDS", 0.01)
     with kvorum.open_sync("memory:", timeout=DEADLINE_SECONDS) as kv:
         flags = sync.FeatureFlags(kv)
-        flags.turn_on("sale")
+        kv.put("flag:sale", Flag("sale", salt="sale", percentage=100).encode(), type="bytes")
         assert not flags.is_enabled("sale", default=False)
         with patch.object(kv, "run", side_effect=AssertionError):
             assert not flags.is_enabled("sale", default=False)

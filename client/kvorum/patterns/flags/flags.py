@@ -79,7 +79,8 @@ class FeatureFlags:
     the copy is loaded. With `open_sync`, they wait during the first two seconds of the loading, and
     `is_enabled` without a default waits during the timeout of the store.
 
-    With asyncio, a check cannot wait. `await flags.wait_for(0)` waits for the copy.
+    With asyncio, a check cannot wait. `await flags.wait_for(0)` waits for the copy. Without a copy,
+    checks only know the flags that this object has written within `stale_after`.
 
     An object in an `async with` block has its own copy. The block begins when the copy is loaded,
     raises an error if that fails, and ends the updates at its end.
@@ -147,7 +148,7 @@ class FeatureFlags:
             )
         copy = None
         try:
-            copy = self._copy.state()
+            copy = self._copy.state(name)
             decision = self._decide(_flag(copy, name), context)
             value = default if decision.variant is None else decision.value
             _check_value(self._records.prefix + name, value, default)
@@ -353,7 +354,7 @@ class FeatureFlags:
                 txn.put(key, new.encode(), type="bytes")
                 if not new.enabled:
                     txn.use_headroom()
-        revision = await self._copy.wait_for_write(attempt.revision or 0, deadline.seconds_left)
+        revision = await self._on_write(name, new, attempt.revision or 0, deadline)
         return replace(new, revision=revision)
 
     async def delete(
@@ -366,7 +367,7 @@ class FeatureFlags:
         deadline = Deadline.of(self._kv, timeout)
         result = await deleting.commit(timeout=deadline.left())
         if result.results[0]:
-            await self._copy.wait_for_write(result.revision, deadline.seconds_left)
+            await self._on_write(name, None, result.revision, deadline)
         return bool(result.results[0])
 
     async def get(self, name: str, *, timeout: float | None = None) -> Flag | None:
@@ -401,7 +402,14 @@ class FeatureFlags:
             if revision is not None:
                 writing.check(key, revision=revision)
             written = (await writing.commit(timeout=left)).revision
-        return await self._copy.wait_for_write(written, deadline.seconds_left)
+        return await self._on_write(flag.name, flag, written, deadline)
+
+    async def _on_write(
+        self, name: str, flag: Flag | None, revision: int, deadline: Deadline
+    ) -> int:
+        """Let the next check see the write, and return its revision."""
+        self._copy.remember(name, flag, revision, self._stale_seconds)
+        return await self._copy.wait_for_write(revision, deadline.seconds_left)
 
     # Opening and closing.
 

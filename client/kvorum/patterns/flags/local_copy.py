@@ -8,6 +8,8 @@ Rules of this file:
 - One task at a time updates a copy. Any thread may start this task, and read the copy.
 - Objects outside a `with` block share a copy, so creating one for each request costs nothing. Its
   task ends with the store or the namespace. A later check starts another one if it can.
+- A write does not load the copy, because programs that only write need no watch. Until the copy is
+  loaded, checks see the recent writes of this process instead.
 - A check that uses no copy, or one that cannot be updated, causes one warning.
 """
 
@@ -69,6 +71,8 @@ class LocalCopy:
         self.is_shared: Final = is_shared
         self._records = records
         self._state: FlagSet | None = None
+        self._written: dict[str, tuple[FlagSet, float]] = {}
+        """The last write of each flag while there is no `_state`, and when it is outdated."""
         self._last_message_at = self._started_at = -math.inf
         self._running: ProcessStamp | None = None
         """The process in which the task was started. None if there is no task."""
@@ -91,9 +95,20 @@ class LocalCopy:
     def staleness(self) -> float:
         return monotonic() - self._last_message_at
 
-    def state(self) -> FlagSet:
-        """Return the flags for a check. If there are none yet, raise the reason."""
+    def remember(self, name: str, flag: Flag | None, revision: int, seconds: float) -> None:
+        """Note a write for the checks of the next `seconds`. None stands for a deleted flag."""
+        earlier, _ = self._written.get(name, (None, 0.0))
+        if self._state is None and (earlier is None or earlier.revision <= revision):
+            written = FlagSet({} if flag is None else {name: flag}, revision)
+            self._written[name] = written, monotonic() + seconds
+
+    def state(self, name: str) -> FlagSet:
+        """Return the flags for a check of this one. If there are none yet, raise the reason."""
         state, failure = self._state, self._failure
+        if state is None and name in self._written:
+            written, outdated_at = self._written[name]
+            if monotonic() < outdated_at:
+                return written
         if failure is not None:
             used = "their defaults" if state is None else "the last copy"
             self.warn_once(
