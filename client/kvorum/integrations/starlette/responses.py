@@ -1,5 +1,6 @@
 """Responses that a middleware sends instead of the application."""
 
+from collections.abc import Iterator
 from copy import copy
 from typing import Any, Final
 
@@ -56,7 +57,7 @@ async def respond(
         await WebSocketClose(_TRY_AGAIN_LATER)(scope, receive, send)
         return
     answer: ASGIApp = response
-    cors = _cors_middleware(app)
+    cors = next((one for one in layers_of(app) if isinstance(one, CORSMiddleware)), None)
     if cors is not None:
         answer = copy(cors)
         answer.app = response
@@ -71,12 +72,12 @@ def headers_of(message: Message) -> MutableHeaders | None:
     return MutableHeaders(scope=message)
 
 
-def _cors_middleware(app: Any) -> CORSMiddleware | None:
-    """Find the CORSMiddleware of an application.
+def layers_of(app: Any) -> Iterator[Any]:
+    """Yield an application and its middlewares.
 
     Each middleware has the next application as `app`. Starlette has the first one as
     `middleware_stack`.
     """
-    while app is not None and not isinstance(app, CORSMiddleware):
+    while app is not None:
+        yield app
         app = getattr(app, "middleware_stack", None) or getattr(app, "app", None)
-    return app

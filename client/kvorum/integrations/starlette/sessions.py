@@ -8,8 +8,10 @@ Rules of this file:
   set.
 """
 
+import logging
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
+from copy import deepcopy
 from enum import Enum, auto
 from math import ceil
 from typing import Any, Literal
@@ -25,11 +27,33 @@ from kvorum.integrations.circuit_breaker import guard
 from kvorum.integrations.starlette.responses import (
     check_given,
     headers_of,
+    layers_of,
     respond,
     service_unavailable,
 )
 from kvorum.patterns import Session, SessionStore
 from kvorum.patterns.sessions import UNTIL_CLOSED, Fields
+
+log = logging.getLogger(__name__)
+
+
+class _NotSaved(Exception):
+    """Ends an application whose response was replaced, because `request.session` was not saved."""
+
+
+class _SessionDict(dict[str, Any]):
+    """`request.session`: a copy of the data that finds its changes, also those in nested values."""
+
+    def reset(self, data: Mapping[str, Any]) -> None:
+        self.clear()
+        self.update(deepcopy(dict(data)))
+        self._stored = {name: repr(value) for name, value in self.items()}  # 1 would equal True
+
+    async def save(self, session: "RequestSession") -> None:
+        changed = {name: one for name, one in self.items() if repr(one) != self._stored.get(name)}
+        removed = self._stored.keys() - self.keys()
+        if changed or removed:
+            await session.update(changed, remove=removed)
 
 
 class _Cookie(Enum):
@@ -68,6 +92,7 @@ class RequestSession:
         self._cookie = _Cookie.KEEP
         self._has_response = False
         """The response has begun, and can no longer set a cookie."""
+        self._dict: _SessionDict | None = None
 
     async def load(self) -> Session | None:
         """Read and refresh the session, once for each request. None if there is no session."""
@@ -110,6 +135,8 @@ class RequestSession:
         if the middleware has a `max_age`.
         """
         self._check_cookie_can_be_set()
+        if self._dict is not None:
+            await self._dict.save(self)
         with await self._guard():
             try:
                 token, session = await self._store.create(user, data=data, replaces=self._token)
@@ -118,6 +145,8 @@ class RequestSession:
         self._token, self._session, self._cookie = token, session, _Cookie.SET
         self._is_loaded = True
         self._is_remembered = remember
+        if self._dict is not None:
+            self._dict.reset(session.data)
         return session
 
     async def update(
@@ -171,6 +200,8 @@ class RequestSession:
         token = None if self._is_loaded and self._session is None else self._token
         self._token, self._session, self._cookie = None, None, _Cookie.DELETE
         self._is_loaded = self._is_remembered = True
+        if self._dict is not None:
+            self._dict.reset({})
         if token is not None:
             with await self._guard(), suppress(InvalidToken):  # the cookie can contain any text
                 await self._store.destroy(token, retire=True)
@@ -227,6 +258,10 @@ class SessionMiddleware:
     Loading needs one round trip, or two if the session is refreshed, after a tenth of its idle
     time. A request that does not load its session needs none.
 
+    With `request_session`, the data is also the dict `request.session`, which libraries such as
+    Authlib expect. This implies `eager`. Changed fields are saved when the response begins. If the
+    store is unavailable then, the response has the status 503. Clearing the dict is no `logout`.
+
     An invalid cookie, or one whose session has ended, is treated like a missing one. If the store
     is unavailable, an eager request gets the status 503. Otherwise `load` raises the error. After a
     timeout, further requests do not wait until the store answers again. The cookie is kept.
@@ -249,6 +284,7 @@ class SessionMiddleware:
         store: SessionStore | Callable[[HTTPConnection], SessionStore],
         cookie: str = "session",
         eager: bool = False,
+        request_session: bool = False,
         max_age: Duration | None = None,
         path: str = "/",
         domain: str | None = None,
@@ -265,7 +301,9 @@ class SessionMiddleware:
         self.app = app
         self._store = store
         self._name = cookie
-        self._eager = eager
+        self._eager = eager or request_session
+        self._has_dict = request_session
+        self._has_warned = False
         self._max_age = (
             None if max_age is None else ceil(to_seconds(to_milliseconds("max_age", max_age)))
         )
@@ -294,10 +332,20 @@ class SessionMiddleware:
                 refusal = service_unavailable(connection, error)
                 await respond(refusal, self.app, scope, receive, send)
                 return
+        outer_app, data = scope.get("app"), self._add_dict(scope, session)
 
         async def send_with_cookie(message: Message) -> None:
             headers = headers_of(message)
             if headers is not None:
+                if scope.get("session") is not data and not self._has_warned:
+                    self._warn_of_same_cookie(outer_app, self.app, scope.get("app"))
+                try:
+                    if data is not None:
+                        await data.save(session)
+                except STORE_IS_AWAY as error:
+                    refusal = service_unavailable(connection, error)
+                    await respond(refusal, self.app, scope, receive, send)
+                    raise _NotSaved from error
                 session._has_response = True  # noqa: SLF001 - both are of this file
                 if session._is_loaded:  # noqa: SLF001 - as above
                     headers.add_vary_header("Cookie")
@@ -307,7 +355,28 @@ class SessionMiddleware:
                     headers.setdefault("Cache-Control", "no-store")
             await send(message)
 
-        await self.app(scope, receive, send_with_cookie)
+        with suppress(_NotSaved):
+            await self.app(scope, receive, send_with_cookie)
+
+    def _add_dict(self, scope: Scope, session: RequestSession) -> _SessionDict | None:
+        if not self._has_dict:
+            return None
+        if "session" in scope:
+            raise InvalidArgument("another middleware provides request.session: remove that one")
+        scope["session"] = session._dict = data = _SessionDict()  # noqa: SLF001 - of this file
+        data.reset(session.data)
+        return data
+
+    def _warn_of_same_cookie(self, *apps: object) -> None:
+        """Starlette's middleware can be before this one, behind it, or in a mounted application."""
+        names = (getattr(one, "session_cookie", None) for app in apps for one in layers_of(app))
+        if self._name in names:
+            self._has_warned = True
+            log.warning(
+                "two session middlewares use the cookie %r, so logins get lost: replace that of "
+                "Starlette by request_session=True, or give one of them another cookie",
+                self._name,
+            )
 
     async def _cookie_of(self, session: RequestSession) -> str | None:
         """The header Set-Cookie of the response; None if the browser keeps what it has."""
