@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 TABLES: Final = ("keys", "prefixes", "clients")
 """Fields of the message SampleCallsResponse."""
 
+_LONG_PATH: Final = re.compile(r"[A-Za-z0-9_+=%/-]{20,}")
+_NAMES: Final = re.compile(r"(([a-z0-9]*([A-Z][a-z]+)*[0-9]*|[A-Z0-9]+)([/_-]|$))*")
+"""The beginning of a path that consists of names, such as `/app/EU/maxSize2/`."""
 _LONG_WORD: Final = re.compile(r"[A-Za-z0-9_+=%-]{20,}")
 _PLAIN_WORDS: Final = re.compile(r"([a-z]{1,15}[_-])+[a-z]{0,15}[0-9]{0,6}")
 
@@ -65,9 +68,18 @@ async def find_busiest(
 
 def without_tokens(key: str) -> str:
     """Shorten the parts of a key that look like tokens. Their beginnings can still be listed."""
+    key = _LONG_PATH.sub(lambda path: _without_base64(path[0]), key)
     return _LONG_WORD.sub(
         lambda word: word[0] if _PLAIN_WORDS.fullmatch(word[0]) else word[0][:6] + "...", key
     )
+
+
+def _without_base64(path: str) -> str:
+    """Base64 contains slashes as a path does, but its parts are no names."""
+    token = _NAMES.sub("", path, count=1)
+    # The beginning of a token can look like a name, so its rest can be short.
+    is_base64 = "/" in path and len(token) > 12
+    return path.removesuffix(token[6:]) + "..." if is_base64 else path
 
 
 def _add_up(samples: "Iterable[SampleCallsResponse]", table: str, *, is_full: bool) -> list[Row]:

@@ -17,8 +17,14 @@ from kvorumpb.v1.kv_pb2 import Call, ListRequest
 MAX_NAME_BYTES: Final = 256
 """A sample keeps only this beginning of a key."""
 
-_PREFIX: Final = re.compile(rb"((cache|queue|rate_limit):|/)?[A-Za-z_{][\w.{}-]{0,18}[:/]")
-"""The first part of a key, if it is too short for a token. Three patterns add their name."""
+_NAME: Final = rb"[A-Za-z_{][\w.{}-]{0,18}"
+"""It is too short for a token."""
+_PREFIX: Final = re.compile(
+    rb"(django:%b|%b:):\d{1,9}:(%b[:/]|[a-z]{1,19}[._-])?" % (_NAME, _NAME, _NAME)
+    + rb"|((cache|queue|rate_limit):|/)?%b[:/]" % _NAME
+)
+"""The first part of a key. Three patterns add their name. In a cache of Django, the key of the
+program follows `PREFIX:KEY_PREFIX:VERSION:`."""
 
 
 class Subject(NamedTuple):

@@ -1,9 +1,11 @@
 """`kvorum top`: rates and quantiles between two readings, the output, and the end of the
 command."""
 
+import base64
 import json
 import os
 import pty
+import random
 import signal
 import subprocess
 import termios
@@ -20,7 +22,7 @@ from kvorum.admin import Status, Survey
 from kvorum.cli.nodes import top as top_module
 from kvorum.errors import KvorumError, PermissionDenied
 from kvorum.local_cluster.processes import free_ports
-from kvorum.monitoring.busiest import Busiest
+from kvorum.monitoring.busiest import Busiest, without_tokens
 from kvorum.monitoring.placement import ClusterState
 from kvorum.monitoring.readings import HistogramPair, Reading, read
 from kvorumpb.v1 import cluster_pb2
@@ -328,6 +330,17 @@ def test_keys_show_no_tokens_and_do_not_control_the_terminal(admin: FakeAdmin) -
     assert "the clients of n2 are missing: too old" in out
     assert names[0].decode() not in top("--once", "--json").out
     assert names[0].decode() in top("--once", "--full-keys").out
+
+
+def test_base64_is_shortened_although_paths_are_not() -> None:
+    chance = random.Random(1)
+    for _ in range(1000):
+        token = base64.b64encode(chance.randbytes(32)).decode()
+        for prefix in "rate_limit:api:", "/api/keys/":
+            shown = without_tokens(prefix + token)
+            assert (shown.startswith(prefix), token[-8:] in shown) == (True, False), shown
+    for path in "/registry/pods/kube-system/web-5d78c9869d", "app/EU/maxSize2/DB_HOST/default":
+        assert without_tokens(path) == path
 
 
 def test_no_samples_are_asked_for_without_rows_or_after_a_denial(admin: FakeAdmin) -> None:
