@@ -8,7 +8,8 @@ The texts are those of `kvorum COMMAND --help`. The defaults of `kvorum node` co
 
 import inspect
 import sys
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import Any, Final
 
@@ -40,28 +41,58 @@ to a cluster also use the variables for [TLS and tokens](../operations/security.
 A `TIME` is a number of seconds, or has a unit: `500ms`, `90`, `5m`, `1h30m`, `7d`.
 """
 
+COMMON: Final = ("--target", "--namespace", "--timeout", "--json")
+"""The usual form of these options is described once. A command describes any other form itself."""
+TABLE: Final = "| argument or option | default | description |\n|---|---|---|"
+CLUSTER_TARGET: Final = "host:port,... of any nodes."
+"""The beginning of the help of `--target` in the commands that accept no directory."""
+
 
 def render() -> str:
-    return "\n".join([INTRODUCTION, *_describe("kvorum", typer.main.get_command(app), level=1)])
+    commands = dict(_commands("kvorum", typer.main.get_command(app)))
+    rows: dict[str, Counter[str]] = {}
+    for command in commands.values():
+        for param in command.params:
+            if param.opts[0] in COMMON:
+                rows.setdefault(_usage(param), Counter())[_row(param, is_setting=False)] += 1
+    usual = (found.most_common(1)[0] for found in rows.values())
+    common = sorted(row for row, uses in usual if uses > 1)
+    lines = [INTRODUCTION, "## Common options\n", "A command has those that its usage shows.\n"]
+    lines += [TABLE, *common, ""]
+    for path, command in commands.items():
+        lines += _describe(path, command, common)
+    return "\n".join(lines)
 
 
-def _describe(path: str, command: Any, *, level: int) -> Iterator[str]:
-    """The sections of a command and its subcommands."""
-    if level > 1:
-        yield f"{'#' * level} {path}\n\n{inspect.cleandoc(command.help)}\n"
-    subcommands = getattr(command, "commands", None)
-    if subcommands is not None:
-        for name, subcommand in subcommands.items():
-            yield from _describe(f"{path} {name}", subcommand, level=level + 1)
+def _commands(path: str, group: Any) -> Iterator[tuple[str, Any]]:
+    for name, command in getattr(group, "commands", {}).items():
+        yield f"{path} {name}", command
+        yield from _commands(f"{path} {name}", command)
+
+
+def _describe(path: str, command: Any, common: Collection[str]) -> Iterator[str]:
+    """The section of a command, without the `common` rows."""
+    yield f"{'#' * len(path.split())} {path}\n\n{inspect.cleandoc(command.help)}\n"
+    if hasattr(command, "commands"):
         return
-    arguments = [param for param in command.params if param.param_type_name == "argument"]
-    options = [param for param in command.params if param.param_type_name == "option"]
-    usage = [path, *(["[OPTIONS]"] if options else []), *map(_argument, arguments)]
-    yield f"    {' '.join(usage)}\n"
-    if command.params:
-        yield "| argument or option | default | description |\n|---|---|---|"
-        yield from (_row(param, is_setting=path == "kvorum node") for param in command.params)
-        yield ""
+    rows = {param: _row(param, is_setting=path == "kvorum node") for param in command.params}
+    own = [param for param in rows if rows[param] not in common]
+    arguments = [_argument(param) for param in own if param.param_type_name == "argument"]
+    options = ["[OPTIONS]"] if len(own) > len(arguments) else []
+    options += [f"[{_usage(param)}]" for param in rows if param not in own]
+    yield f"    {' '.join([path, *options, *arguments])}\n"
+    if own:
+        yield from (TABLE, *(rows[param] for param in own), "")
+
+
+def _usage(option: Any) -> str:
+    return f"{option.opts[0]}{_value(option)}"
+
+
+def _value(option: Any) -> str:
+    if option.help.startswith(CLUSTER_TARGET):
+        return " NODES"
+    return "" if option.is_flag else f" {option.metavar or option.name.upper()}"
 
 
 def _argument(parameter: Any) -> str:
@@ -74,9 +105,8 @@ def _row(parameter: Any, *, is_setting: bool) -> str:
     if parameter.param_type_name == "argument":
         name = f"`{_argument(parameter).strip('[]')}`"
     else:
-        value = "" if parameter.is_flag else f" {parameter.metavar or parameter.name.upper()}"
         options = parameter.opts + parameter.secondary_opts
-        name = ", ".join(f"`{option}{value}`" for option in options)
+        name = ", ".join(f"`{option}{_value(parameter)}`" for option in options)
     default = _setting_default(parameter.name) if is_setting else _default(parameter)
     variable = f" Variable: `{parameter.envvar}`." if parameter.envvar else ""
     return f"| {name} | {default} | {parameter.help}{_range(parameter)}{variable} |"
