@@ -102,7 +102,7 @@ class LocalCopy:
             written = FlagSet({} if flag is None else {name: flag}, revision)
             self._written[name] = written, monotonic() + seconds
 
-    def state(self, name: str) -> FlagSet:
+    def state(self, name: str = "") -> FlagSet:
         """Return the flags for a check of this one. If there are none yet, raise the reason."""
         state, failure = self._state, self._failure
         if state is None and name in self._written:
