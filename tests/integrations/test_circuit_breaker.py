@@ -1,7 +1,6 @@
 """In a long outage, only the first call of an integration waits for its timeout."""
 
 import asyncio
-import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any
@@ -21,6 +20,7 @@ from kvorum.patterns import RateLimiter, SessionStore
 from kvorum.toolkit import ProcessStamp
 from tests.integrations.asgi import bare_response, client_of
 from tests.integrations.silence import silent
+from tests.support.client.outages import unreachable_target
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 
 TIMEOUT = DeadlineExceeded("no answer", maybe_applied=False)
@@ -142,9 +142,7 @@ async def test_the_probe_ends_without_calls_or_with_another_error(
 
 @pytest.mark.parametrize("has_option", [False, True])
 async def test_a_store_learns_from_an_integration_only_with_its_option(has_option: bool) -> None:
-    with socket.socket() as refusing:
-        refusing.bind(("127.0.0.1", 0))
-        target = f"127.0.0.1:{refusing.getsockname()[1]}"
+    with unreachable_target() as target:
         async with kvorum.open(target, timeout=0.1, circuit_breaker=has_option) as kv:
             await time_out(kv)
             for store in kv, kv.namespace("shop"):

@@ -1,7 +1,7 @@
 // Reads and writes one namespace. Calls can run concurrently, and each write is applied once.
 import { randomBytes } from "node:crypto";
 import { checkChoice, checkOptions, optionsOf } from "./arguments.js";
-import { Connection, KvorumError } from "./connection.js";
+import { type Call, Connection, KvorumError } from "./connection.js";
 import {
   checkName,
   type Entry,
@@ -55,30 +55,55 @@ export class Kvorum {
   private sequence = 0n;
   /** The numbers of the writes that are in progress, in ascending order. */
   private readonly pending = new Set<bigint>();
+  /** The kind of the namespace. Undefined until a node has told it. */
+  private kind?: { isPartitioned: boolean; evicts: boolean };
+  private lookup?: Promise<void>;
+  /** The patterns that were created before `kind` was known, and whether they allow eviction. */
+  private readonly unchecked = new Map<string, boolean>();
 
   private constructor(
     private readonly connection: Connection,
     readonly namespace: string,
-    readonly isPartitioned: boolean,
-    readonly evicts: boolean,
   ) {}
 
   /** Connect once, and share the result in the whole program. */
   static async connect(given: Options = {}): Promise<Kvorum> {
-    const options = complete(given);
-    const connection = new Connection(options);
-    const name = options.namespace || "default";
+    const kv = Kvorum.open(given);
     try {
-      const found = await connection.call(KVService.getNamespaces, () => ({
-        name,
-        linearizable: true,
-      }));
-      const [{ partitions, settings }] = found.namespaces;
-      return new Kvorum(connection, name, partitions > 1, settings?.evict ?? false);
+      await kv.ready();
+      return kv;
     } catch (error) {
-      connection.close();
+      kv.close();
       throw error;
     }
+  }
+
+  /** Like `connect`, but the first call connects. A program can thus start during an outage. */
+  static open(given: Options = {}): Kvorum {
+    const options = complete(given);
+    const kv = new Kvorum(new Connection(options), options.namespace || "default");
+    if (options.circuitBreaker) kv.connection.guard((call) => kv.probe(call));
+    return kv;
+  }
+
+  /** Connects if necessary. Throws if the namespace does not suit a pattern from before that. */
+  async ready(): Promise<void> {
+    if (!this.kind) {
+      const call: Call = (...given) => this.connection.call(...given);
+      await (this.lookup ??= this.lookUp(call).finally(() => (this.lookup = undefined)));
+    }
+    for (const [name, allowEviction] of this.unchecked) this.checkPattern(name, { allowEviction });
+    this.unchecked.clear();
+  }
+
+  /** False until the client has connected. */
+  get isPartitioned(): boolean {
+    return this.kind?.isPartitioned ?? false;
+  }
+
+  /** False until the client has connected. */
+  get evicts(): boolean {
+    return this.kind?.evicts ?? false;
   }
 
   close(): void {
@@ -102,6 +127,7 @@ export class Kvorum {
     }
     checkOptions(options, []);
     const request = GetRequest.create({ namespace: this.namespace, key });
+    await this.ready();
     return (await this.connection.call(KVService.get, () => request)).record;
   }
 
@@ -131,6 +157,7 @@ export class Kvorum {
     if (typeof given.prefix !== "string" && !isPaged) {
       const fields = checkOptions(given as DeepPartial<ListRequest>, LIST_FIELDS);
       const request = ListRequest.create({ ...fields, namespace: this.namespace });
+      await this.ready();
       return this.connection.call(KVService.list, () => request);
     }
     const options = given as ListOptions;
@@ -165,6 +192,7 @@ export class Kvorum {
       throw new RangeError("deleteRange without an end could delete all keys: use deletePrefix");
     }
     const isRead = steps.every((step) => step.get || step.list);
+    await this.ready();
     if (isRead) return this.send(() => request);
     return this.write(request).catch(async (refusal) => {
       if (!useHeadroom || !isRefusal(refusal, "QUOTA_EXCEEDED")) throw refusal;
@@ -188,12 +216,28 @@ export class Kvorum {
   /** Throws if the namespace does not suit a pattern whose keys belong together. */
   checkPattern(name: string, { allowEviction = false } = {}): void {
     checkName(name);
+    if (!this.kind) this.unchecked.set(name, allowEviction && (this.unchecked.get(name) ?? true));
     if (this.isPartitioned && !/^[^{]*\{[^}]+\}/.test(name)) {
       throw new Error(`"${this.namespace}" has partitions, so use a hash tag: "{${name}}"`);
     }
     if (this.evicts && !allowEviction) {
       throw new Error(`"${this.namespace}" evicts records, but "${name}" must not lose any`);
     }
+  }
+
+  private async lookUp(call: Call): Promise<void> {
+    const request = { name: this.namespace, linearizable: true };
+    const found = await call(KVService.getNamespaces, () => request);
+    const [{ partitions, settings }] = found.namespaces;
+    this.kind ??= { isPartitioned: partitions > 1, evicts: settings?.evict ?? false };
+  }
+
+  /** Reads only the revision, which any permission in the namespace allows. */
+  private probe(call: Call): Promise<unknown> {
+    // A list needs all partitions, so one without a leader would keep the others from being used.
+    if (!this.kind || this.isPartitioned) return this.lookUp(call);
+    const range = { start: Buffer.of(0), end: Buffer.of(0) };
+    return call(KVService.list, () => ListRequest.create({ namespace: this.namespace, range }));
   }
 
   private async write(request: TxnRequest): Promise<TransactionResult> {

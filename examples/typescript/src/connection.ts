@@ -1,9 +1,10 @@
 // Sends a call to one node after the other, until it is answered or its deadline has passed.
 import { randomInt } from "node:crypto";
 import { readFileSync } from "node:fs";
-import { setTimeout as sleep } from "node:timers/promises";
+import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 import { Client, credentials, Metadata, status } from "@grpc/grpc-js";
 import type { MethodDefinition, ServiceError } from "@grpc/grpc-js";
+import { CircuitBreaker } from "./circuit-breaker.js";
 import { ErrorInfo, RetryInfo } from "./generated/google/rpc/error_details.js";
 import { Status } from "./generated/google/rpc/status.js";
 import { Semaphore } from "./semaphore.js";
@@ -20,6 +21,8 @@ export interface ConnectionOptions {
   tokenFile?: string;
   /** The time for a call with all its retries. The default is 30 seconds. */
   timeoutMs?: number;
+  /** After a call has timed out, further calls fail at once until the cluster answers again. */
+  circuitBreaker?: boolean;
 }
 
 const CHANNEL_OPTIONS = {
@@ -84,6 +87,11 @@ function notSent(): KvorumError {
   return refusal(status.RESOURCE_EXHAUSTED, details);
 }
 
+/** Whether a call has failed with an error that it would have retried if it had had more time. */
+const isTimeout = (error: unknown): error is KvorumError =>
+  error instanceof KvorumError && error.retryMs !== undefined;
+
+export type Call = <In, Out>(method: MethodDefinition<In, Out>, request: () => In) => Promise<Out>;
 type Channel = { address: string; client: Client; openedAt: number };
 
 export class Connection {
@@ -92,6 +100,7 @@ export class Connection {
   private readonly readToken: () => string | undefined;
   private readonly calls = new Semaphore(MAX_CONCURRENT_CALLS);
   private readonly timeoutMs: number;
+  private breaker?: CircuitBreaker;
   private current: number;
   private isClosed = false;
 
@@ -115,19 +124,44 @@ export class Connection {
     this.timeoutMs = timeoutMs ?? 30_000;
   }
 
+  /** Adds a circuit breaker. Its probe is `read`, whose calls are never refused. */
+  guard(read: (call: Call) => Promise<unknown>): void {
+    const call: Call = (...given) => this.send(...given, performance.now() + this.timeoutMs);
+    this.breaker = new CircuitBreaker(() =>
+      read(call).then(
+        () => true,
+        (error) => !isTimeout(error),
+      ),
+    );
+  }
+
   /** `request` runs for each attempt. A write needs an origin, or it could be applied twice. */
   async call<In, Out>(method: MethodDefinition<In, Out>, request: () => In): Promise<Out> {
     const began = performance.now();
+    if (this.breaker) await this.admit();
     // Waiting needs no timer, because all calls ahead of this one have earlier deadlines.
-    return this.calls.run(() => {
+    return this.calls.run(async () => {
+      if (this.breaker) await this.admit(); // It may have opened while this call was waiting.
       if (performance.now() - began > this.timeoutMs * MAX_WAITING_SHARE) throw notSent();
-      return this.send(method, request, began + this.timeoutMs);
+      try {
+        return await this.send(method, request, began + this.timeoutMs);
+      } catch (error) {
+        if (isTimeout(error)) void this.breaker?.onTimeout(error, began);
+        throw error;
+      }
     });
   }
 
   close(): void {
     this.isClosed = true;
     for (const { client } of this.channels) client.close();
+  }
+
+  private async admit(): Promise<void> {
+    const details = this.breaker?.refuse();
+    if (!details) return;
+    await setImmediate(); // A caller that retries at once must let the probe run.
+    throw Object.assign(refusal(UNAVAILABLE, details), { mayBeApplied: false });
   }
 
   private async send<In, Out>(method: MethodDefinition<In, Out>, request: () => In, end: number) {
@@ -151,7 +185,10 @@ export class Connection {
           (...answer) => resolve(answer),
         ),
       );
-      if (!failure) return response!;
+      if (!failure) {
+        this.breaker?.onAnswer();
+        return response!;
+      }
       error = new KvorumError(failure, error);
       if (error.retryMs === undefined) throw error;
       this.leave(channel, error);

@@ -1,6 +1,6 @@
 // The options of `Kvorum.connect`, and the environment variables that it shares with Python.
 import { readFileSync } from "node:fs";
-import { checkOptions } from "./arguments.js";
+import { checkOptions, wrongType } from "./arguments.js";
 import type { ConnectionOptions } from "./connection.js";
 
 export interface Options extends Partial<ConnectionOptions> {
@@ -9,13 +9,16 @@ export interface Options extends Partial<ConnectionOptions> {
   namespace?: string;
 }
 
-const NAMES = "target addresses namespace tls serverName token tokenFile timeoutMs".split(" ");
+const NAMES =
+  "target addresses namespace tls serverName token tokenFile timeoutMs circuitBreaker".split(" ");
 const DEFAULT_PORT = 7100;
 const ADDRESS = /^(\w[\w.-]*|\[[^\]]+\])(:\d+)?$/;
 
 /** Completes the options from the target and the environment, unless they have `addresses`. */
 export function complete(options: Options, env = process.env): Options & ConnectionOptions {
   checkOptions(options, NAMES);
+  const { circuitBreaker = false } = options;
+  if (typeof circuitBreaker !== "boolean") throw wrongType("a boolean", circuitBreaker);
   if (options.addresses) {
     if (options.target) throw new Error("give either a target or addresses");
     return { ...options, addresses: options.addresses };

@@ -3,9 +3,10 @@ import { readdirSync, readFileSync } from "node:fs";
 import { createInterface } from "node:readline";
 import { Kvorum } from "../client.js";
 
-const options = JSON.parse(process.argv[2]);
+const { opening = "connect", ...options } = JSON.parse(process.argv[2]);
 for (const name in options.tls) options.tls[name] = readFileSync(options.tls[name]);
-const kv = await Kvorum.connect({ serverName: options.tls && "localhost", ...options });
+const open = Kvorum[opening as "connect" | "open"];
+const kv = await open({ serverName: options.tls && "localhost", ...options });
 const warnings: string[] = [];
 process.on("warning", ({ name, message }) => name === "KvorumWarning" && warnings.push(message));
 Object.assign(globalThis, { kv, warnings });

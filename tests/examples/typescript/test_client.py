@@ -1,6 +1,7 @@
 """The calls, the connections and the package of examples/typescript."""
 
 import asyncio
+import json
 import os
 import re
 import socket
@@ -22,6 +23,7 @@ from kvorum.patterns import (
     Unique,
     batch_put,
 )
+from tests.support.client.outages import unreachable_target
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import SecuredNode
 from tests.support.sources import ROOT
@@ -65,18 +67,18 @@ async def behind_proxy(
     before_answer: Callable[[Any], Awaitable[None]],
     **options: Any,
 ) -> AsyncIterator[TypeScript]:
-    """`before_answer` gets the gRPC context of each transaction that the node has applied."""
+    """`before_answer` gets the gRPC context of each transaction or list of the node."""
 
     async def forward(method: str, request: bytes, context: Any) -> Any:
         call: Any = wire.channel.unary_unary(f"/kvorumpb.v1.KV/{method}")
         answer = await call(request)
-        if method == "Txn":
+        if method in ("Txn", "List"):
             await before_answer(context)
         return answer
 
     methods: dict[str, Any] = {
         method: grpc.unary_unary_rpc_method_handler(partial(forward, method))
-        for method in ("GetNamespaces", "RegisterClient", "Txn")
+        for method in ("GetNamespaces", "RegisterClient", "Txn", "List")
     }
     proxy = grpc.aio.server(
         handlers=[grpc.method_handlers_generic_handler("kvorumpb.v1.KV", methods)]
@@ -134,6 +136,40 @@ async def test_a_burst_waits_in_the_client(example: Path, node: SecuredNode) -> 
         assert await ts(attempt) == "done"
 
 
+async def test_the_circuit_breaker_refuses_calls_until_its_probe_is_answered(
+    example: Path, node: SecuredNode
+) -> None:
+    answering = asyncio.Event()
+
+    async def hold(_: Any) -> None:
+        await answering.wait()
+
+    attempt = f"{ADD}.then(() => 'done', (error) => error.mayBeApplied ? 'sent' : error.reason)"
+    async with behind_proxy(example, node, hold, timeoutMs=5000, circuitBreaker=True) as ts:
+        assert [await ts(attempt) for _ in range(3)] == ["sent", "UNAVAILABLE", "UNAVAILABLE"]
+        answering.set()
+        await ts(f"(async () => {{ while (await {attempt} !== 'done'); }})()")
+        assert (await ts(ADD))["results"][0]["add"]["value"] == "3"
+
+
+async def test_open_learns_the_kind_of_the_namespace_later(
+    example: Path, node: SecuredNode
+) -> None:
+    tls, token = {"ca": node.certificates.tls().ca}, node.tokens["administrator"]
+    options = {"target": f"{node.address}/shop", "tls": tls, "token": token, "opening": "open"}
+    async with (
+        node.store("administrator") as kv,
+        connected(example, **options) as caching,
+        connected(example, **options) as unsuited,
+    ):
+        with pytest.raises(Thrown, match="NAMESPACE_NOT_FOUND"):
+            await caching("(globalThis.pages = new Cache(kv, 'pages', {ttlMs: 1e6})).get('a')")
+        await kv.namespaces.create("shop", quota=2**30, evict=True)
+        assert await caching("(await pages.set('a', 1, ['tag']), pages.get('a'))") == 1
+        with pytest.raises(Thrown, match="evicts records"):
+            await unsuited("new SessionStore(kv, {ttlMs: 1e6}).create('ann')")
+
+
 async def test_a_token_file_is_read_again(example: Path, node: SecuredNode, tmp_path: Path) -> None:
     file, tls = tmp_path / "token", {"ca": node.certificates.tls().ca}
     file.write_text(node.tokens["writer"])
@@ -167,9 +203,15 @@ def examples_of_the_manual() -> dict[str, str]:
     }
 
 
-async def test_the_examples_work_in_an_empty_project(node: SecuredNode, tmp_path: Path) -> None:
-    project, checkout = tmp_path / "project", tmp_path / "checkout"
-    await asyncio.to_thread(install, project, checkout)
+@pytest.fixture(scope="module")
+def project(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    root = tmp_path_factory.mktemp("installed")
+    install(root / "project", root / "checkout")
+    return root / "project"
+
+
+async def test_the_examples_work_in_an_empty_project(node: SecuredNode, project: Path) -> None:
+    checkout = project.with_name("checkout")
     assert (project / f"kvorum-{kvorum.__version__}.tgz").exists(), "update package.json"
     [program] = re.findall(r"```ts\n(.*?)```", README, re.S)
     (project / "main.ts").write_text(program)
@@ -202,7 +244,7 @@ async def test_the_examples_work_in_an_empty_project(node: SecuredNode, tmp_path
 
     tsc = checkout / "examples/typescript/node_modules/.bin/tsc"
     flags = ("--strict", "--module", "nodenext", "--types", "node")
-    await asyncio.to_thread(run, tsc, *flags, *project.glob("*.ts"))
+    await asyncio.to_thread(lambda: run(tsc, *flags, *project.glob("*.ts")))
     async with node.store("administrator") as kv:
         await kv.namespaces.create("shop")
         assert await asyncio.to_thread(run, "node", "main.js") == "<h1>hello</h1>\n"
@@ -210,6 +252,49 @@ async def test_the_examples_work_in_an_empty_project(node: SecuredNode, tmp_path
     for name, code in examples.items():
         printed = await asyncio.to_thread(run, "node", f"{name}.js")
         assert printed.splitlines() == re.findall(r"console\.log.*; // (.*)", code) != []
+
+
+BROWSER = """
+const server = app.listen(0, "127.0.0.1", async () => {
+  let cookie = "";
+  const answers = [];
+  for (const path of process.argv.slice(2)) {
+    const request = { method: path === "/" ? "GET" : "POST", headers: { cookie } };
+    const response = await fetch(`http://127.0.0.1:${server.address().port}${path}`, request);
+    cookie = response.headers.get("set-cookie")?.split(";")[0] ?? cookie;
+    answers.push([response.status, await response.text()]);
+  }
+  console.log(JSON.stringify(answers));
+  server.close();
+  kv.close();
+});
+"""
+
+
+async def test_the_express_application(node: SecuredNode, project: Path) -> None:
+    async def run(command: str, **variables: str) -> subprocess.CompletedProcess[str]:
+        env = os.environ | {"SESSION_SECRET": "test"} | variables
+        ended = await asyncio.to_thread(
+            subprocess.run, command.split(), cwd=project, env=env, capture_output=True, text=True
+        )
+        assert ended.returncode == 0, ended.stderr
+        return ended
+
+    [program] = re.findall(r"```js\n(.*?)```", README, re.S)
+    (project / "site.js").write_text(program + BROWSER)
+    await run("npm install --no-audit express@5.1.0 express-session@1.18.2")
+    ended = await run(
+        "node site.js / /login / /logout /",
+        KVORUM_TARGET=f"localhost:{node.address.rpartition(':')[2]}",
+        KVORUM_TLS_CA=str(node.certificates.tls().ca),
+        KVORUM_TOKEN=node.tokens["administrator"],
+    )
+    assert json.loads(ended.stdout) == [[200, text] for text in ("null", "", '"ann"', "", "null")]
+    assert ended.stderr == ""
+    with unreachable_target() as target:
+        ended = await run("node site.js / /login /login /", KVORUM_TARGET=target)
+    assert [status for status, _ in json.loads(ended.stdout)] == [200, 503, 503, 503]
+    assert {"earlier call" in line for line in ended.stderr.splitlines()[1:]} == {True}
 
 
 def test_the_vectors(example: Path) -> None:

@@ -1,6 +1,9 @@
 """Simulates a program that cannot reach the store, while other programs still can."""
 
 import asyncio
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 from kvorum import KV, KvorumError, ResultForgotten, Unavailable
@@ -39,3 +42,11 @@ def connect(kv: KV) -> tuple[KV, Connection]:
     connection = Connection(kv._backend.call)
     other._backend.call = connection.call
     return other, connection
+
+
+@contextmanager
+def unreachable_target() -> Iterator[str]:
+    """A cluster that refuses connections."""
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        yield f"kvorum://127.0.0.1:{refusing.getsockname()[1]}"

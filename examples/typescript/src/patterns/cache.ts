@@ -29,10 +29,8 @@ function recordsOf({ results }: TransactionResult) {
 
 export class Cache<T> {
   private readonly ttlMs: bigint;
-  private readonly tagMs: bigint;
+  private readonly maxTtlMs: number;
   private readonly leaseMs: bigint;
-  /** Whether a new entry is only valid while all its tags have records. */
-  private readonly needsRecords: boolean;
   /** Tags that probably have a record. A wrong guess costs a round trip. */
   private readonly recorded = new Set<string>();
 
@@ -46,9 +44,18 @@ export class Cache<T> {
     kv.checkPattern(name, { allowEviction: true });
     if (ttlMs > maxTtlMs) throw new RangeError("ttlMs is longer than maxTtlMs");
     this.ttlMs = positive(ttlMs);
-    this.tagMs = positive(kv.evicts ? maxTtlMs : Math.max(maxTtlMs, MIN_TAG_MS));
-    this.needsRecords = kv.evicts || ttlMs > MIN_TAG_MS;
+    positive(Math.max(maxTtlMs, MIN_TAG_MS));
+    this.maxTtlMs = maxTtlMs;
     this.leaseMs = positive(Math.min(30_000, maxTtlMs));
+  }
+
+  private get tagMs(): bigint {
+    return positive(this.kv.evicts ? this.maxTtlMs : Math.max(this.maxTtlMs, MIN_TAG_MS));
+  }
+
+  /** Whether a new entry is only valid while all its tags have records. */
+  private get needsRecords(): boolean {
+    return this.kv.evicts || this.ttlMs > MIN_TAG_MS;
   }
 
   async get(id: string): Promise<T | undefined> {
@@ -157,6 +164,7 @@ export class Cache<T> {
 
   /** Reads the tags, and creates the records that a new entry needs. */
   private async capture(keys: Buffer[]): Promise<TransactionResult> {
+    await this.kv.ready();
     if (!this.needsRecords) return this.kv.txn(reading(keys));
     if (this.recorded.size > REMEMBERED_TAGS) this.recorded.clear();
     let absent = keys.filter((key) => !this.recorded.has(`${key}`));
