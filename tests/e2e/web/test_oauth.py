@@ -41,7 +41,7 @@ def provider() -> Iterator[str]:
 
 
 async def test_a_login_works_once_and_only_in_its_browser(provider: str) -> None:
-    from authlib.integrations import starlette_client  # noqa: PLC0415 - `make test` lacks it
+    from authlib.integrations import starlette_client  # noqa: PLC0415 - only in the extra test-all
 
     app, kv = FastAPI(), kvorum.open("memory:")
     app.add_middleware(SessionMiddleware, store=SessionStore(kv, ttl=1800), request_session=True)
