@@ -259,7 +259,8 @@ const server = app.listen(0, "127.0.0.1", async () => {
   let cookie = "";
   const answers = [];
   for (const path of process.argv.slice(2)) {
-    const request = { method: path === "/" ? "GET" : "POST", headers: { cookie } };
+    const headers = { cookie, connection: "close" };
+    const request = { method: path === "/" ? "GET" : "POST", headers };
     const response = await fetch(`http://127.0.0.1:${server.address().port}${path}`, request);
     cookie = response.headers.get("set-cookie")?.split(";")[0] ?? cookie;
     answers.push([response.status, await response.text()]);
@@ -294,7 +295,8 @@ async def test_the_express_application(node: SecuredNode, project: Path) -> None
     with unreachable_target() as target:
         ended = await run("node site.js / /login /login /", KVORUM_TARGET=target)
     assert [status for status, _ in json.loads(ended.stdout)] == [200, 503, 503, 503]
-    assert {"earlier call" in line for line in ended.stderr.splitlines()[1:]} == {True}
+    errors = [line for line in ended.stderr.splitlines() if "ECONNREFUSED" in line]
+    assert [line for line in errors if "earlier call" not in line] == [errors[0]]
 
 
 def test_the_vectors(example: Path) -> None:
