@@ -16,6 +16,7 @@ Keys are UTF-8 with surrogateescape, like in `os.fsencode`. Every key of bytes t
 one str, which is encoded to the same bytes again.
 
 codecs.py has the code. value_models.py converts the models of pydantic and msgspec.
+shapes.py describes their fields, with one reader for each library.
 """
 
 from kvorum.codecs.codecs import (
@@ -24,6 +25,7 @@ from kvorum.codecs.codecs import (
     TEXT,
     Codec,
     Key,
+    ModelCodec,
     Typed,
     ValueType,
     codec_of,
@@ -37,6 +39,8 @@ from kvorum.codecs.codecs import (
     is_model,
     model_codec,
 )
+from kvorum.codecs.shapes import Member, Shape
+from kvorum.codecs.value_models import shape_of
 
 __all__ = [
     "BYTES",
@@ -44,6 +48,9 @@ __all__ = [
     "TEXT",
     "Codec",
     "Key",
+    "Member",
+    "ModelCodec",
+    "Shape",
     "Typed",
     "ValueType",
     "codec_of",
@@ -56,4 +63,5 @@ __all__ = [
     "encode_value",
     "is_model",
     "model_codec",
+    "shape_of",
 ]

@@ -43,6 +43,13 @@ class Codec(Generic[T]):
     time limit, so that it is not mistaken for an invalid value."""
 
 
+@dataclass(frozen=True, kw_only=True)
+class ModelCodec(Codec[T]):
+    """What `codec_of` returns for the class of a model."""
+
+    model: type[T]
+
+
 _ERRORS: Final = (
     ArithmeticError,
     AttributeError,
@@ -361,4 +368,4 @@ def _codec_of_model(kind: type) -> Codec[Any] | None:
             raise InvalidValue(f"it is {value.__class__.__name__}")
         return _encode_json(value)
 
-    return Codec(kind.__name__, encode, model.from_json, _ERRORS)
+    return ModelCodec(kind.__name__, encode, model.from_json, _ERRORS, model=kind)

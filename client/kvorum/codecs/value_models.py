@@ -15,6 +15,8 @@ from functools import lru_cache
 from inspect import signature
 from typing import Any, Final, get_args
 
+from kvorum.codecs.shapes import Shape
+
 
 class InvalidValue(ValueError):
     """Says why a value does not have a type. The message does not contain the value."""
@@ -43,6 +45,27 @@ def model_in(annotation: Any) -> Model | None:
     """Return the model of a type such as `User`, `list[User]` or `User | None`, if it has one."""
     builders = {build for part in _parts_of(annotation) if (build := _builder_of(part))}
     return builders.pop()(annotation) if len(builders) == 1 else None
+
+
+def shape_of(kind: type) -> Shape | None:
+    """Describe the fields of a model. None if it names a class that is not defined yet."""
+    try:
+        return _shape_of(kind)
+    except NameError:  # Unlike a result, an error is not cached.
+        return None
+
+
+@lru_cache(maxsize=1024)
+def _shape_of(kind: type) -> Shape:
+    if _builder_of(kind) is _pydantic_model:
+        from kvorum.codecs import pydantic_shapes  # noqa: PLC0415 - an optional library
+
+        return pydantic_shapes.read(kind)
+    if _builder_of(kind) is _msgspec_model:
+        from kvorum.codecs import msgspec_shapes  # noqa: PLC0415 - an optional library
+
+        return msgspec_shapes.read(kind)
+    return Shape()
 
 
 def _parts_of(annotation: Any) -> Iterator[Any]:
