@@ -16,6 +16,7 @@ from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns import Collection, Index, Paginator, Unique, sync
 from kvorum.patterns.collection import Catalogs, reindexing
 from tests.support import releases
+from tests.support.client.round_trips import counting
 from tests.support.node.served import config_at, serving
 
 EMAIL = {"email": Unique("email")}
@@ -106,6 +107,17 @@ async def test_another_definition_with_the_same_name(kv: KV) -> None:
             await program.reindex()
 
 
+async def test_writes_share_one_sample_until_a_reindex(memory: KV) -> None:
+    await users(memory, EMAIL).create("ann", ANN)
+    await as_version_050_wrote_it(memory)
+    for reads in (["get", "list"], ["get"]):
+        app = users(memory, EMAIL)
+        with counting(memory) as trips:
+            await asyncio.gather(*(app.put(str(n), {"email": str(n)}) for n in range(20)))
+        assert [one for one in trips.requests if one != "txn"] == reads
+        await app.reindex()
+
+
 # Races
 
 
@@ -160,7 +172,8 @@ async def test_no_write_overtakes_the_creation_of_the_catalog(kv: KV) -> None:
         return await read(*arguments, **options)
 
     with patch.object(kv, "list", overtaken):
-        await app.create("ann", ANN)
+        await app.put_to(atomic := kv.atomic(), "ann", ANN)
+        await atomic.commit()
     assert await ids(app, "email") == ["ann", "bob"]
 
 

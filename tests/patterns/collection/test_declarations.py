@@ -96,7 +96,10 @@ async def test_types_have_their_natural_order(memory: KV, library: str, values: 
     assert (await ids(app), await ids(app, start=values[1], end=values[2])) == ("cba", "b")
     with pytest.raises(UniqueViolation):
         await users(memory).create("d", {"v": plain[1]})
-    for wrong in (app.find("i", "x"), users(memory, Unique("v")).put("d", {"v": "x"})):
+    if model:
+        assert await ids(app, "x") == ""
+    explicit = users(memory, Unique("v", type=kind), model)
+    for wrong in (explicit.find("i", "x"), users(memory, Unique("v")).put("d", {"v": "x"})):
         with pytest.raises(InvalidArgument, match="the index 'i'"):
             await wrong
     assert (await app.reindex()).changed == 0
@@ -152,7 +155,7 @@ async def test_a_contradiction_names_both_definitions(memory: KV) -> None:
         other.find("i"),
         other.put("2", {"v": "1"}),
         other.reindex(),
-        users(memory, Unique("v"), model).put("2", model()),
+        users(memory, Unique("v"), model).find("i"),
     ):
         errors = (IndexIncomplete, IndexRequired, InvalidArgument)
         with pytest.raises(errors, match=r"type integer.*type text.*another name"):
@@ -314,3 +317,21 @@ async def test_an_emptied_collection_gets_a_catalog(memory: KV) -> None:
     await memory.delete_range(start="")
     await app.create("1", {"v": 1})
     assert await ids(app, 1) == "1"
+
+
+async def test_a_failed_change_of_the_encoding_leaves_the_catalog_alone(memory: KV) -> None:
+    await (old := users(memory, Index("v"))).put("1", {"v": "x"})
+    with pytest.raises(InvalidArgument):
+        await users(memory, Index("v", type=Decimal)).reindex()
+    assert await ids(old, "x") == "1"
+
+
+async def test_an_update_tells_nested_fields_from_flat_keys(memory: KV) -> None:
+    app = Collection(memory, "user", indexes={one: Index(one) for one in ("a.b", "os.name")})
+    await app.put("1", {"os.name": "bsd", "a": [{}]})
+    await app.put("2", {"c": {"d": 1}})
+    await users(memory).update("2", {"a.b": 1, "os.name": "mac", "c.e": 2, "x.org": 3})
+    nested = {"a": {"b": 1}, "c": {"d": 1, "e": 2}}
+    assert (await app.get("2")).value == nested | {"os.name": "mac", "x.org": 3}
+    with pytest.raises(InvalidArgument, match="not an object"):
+        await app.update("1", {"a.b": 1})

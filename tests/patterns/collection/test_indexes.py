@@ -125,8 +125,9 @@ def test_index_entries_of_a_record() -> None:
     assert indexed_values(Index("tags"), {}) == []
 
 
-def test_an_object_without_the_field_is_an_error() -> None:
-    for value in (Person("ann"), "text", None, 5):
+def test_only_an_object_can_lack_a_field() -> None:
+    assert indexed_values(Unique("mail"), Person("ann")) == []
+    for value in ("text", None, 5):
         with pytest.raises(InvalidArgument, match="no field 'mail'"):
             indexed_values(Unique("mail"), value)
 

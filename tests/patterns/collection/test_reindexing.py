@@ -115,6 +115,23 @@ async def test_reindex_works_if_counting_takes_too_long(kv: KV) -> None:
         assert await new(kv).reindex() == Reindexed(seen=3, total=None, changed=3, conflicts=())
 
 
+@pytest.mark.usefixtures("small_pages")
+async def test_each_list_between_longer_keys_gets_the_whole_timeout(kv: KV) -> None:
+    await fill(new(kv), 2)
+    for number in range(12):
+        await kv.put(f"user:0000:{number}", 1)
+    read, timeouts = kv.list, set()
+
+    async def slow(*arguments: Any, **options: Any) -> Any:
+        timeouts.add(options["timeout"])
+        await asyncio.sleep(0.02)
+        return await read(*arguments, **options)
+
+    with patch.object(kv, "list", slow):
+        await new(kv).reindex(timeout=60)
+    assert timeouts == {60}
+
+
 async def test_correct_records_are_not_written(kv: KV) -> None:
     users = new(kv)
     await fill(users, 5)

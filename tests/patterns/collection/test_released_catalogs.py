@@ -115,9 +115,15 @@ async def test_each_released_catalog_works_without_reindex(tmp_path: Path, commi
             await old(f"app({name!r}).put('3', {make}(3))")
             assert [entry.key for entry in await app.find("i", start=value(2))] == ["2", "3"]
             assert (await app.reindex()).changed == 0
+            await old(f"app({name!r}).put('4', {make}(2))", "UniqueViolation")
             if name != "dotted":  # The release can also use a new catalog.
                 await program["app"](f"new-{name}", name).put("1", record(1))
                 await old(f"app('new-{name}', {name!r}).put('2', {make}(1))", "UniqueViolation")
+
+        await old("app('nested', 'dotted').put('1', {'a': {'b': 1}})")
+        assert (await program["app"]("nested", "dotted").reindex()).changed == 1
+        if commit == BEFORE_DECLARATIONS:
+            await old("app('nested', 'dotted').put('2', {'a': {'b': 1}})", "IndexRequired")
 
         await old("for n in range(3): kv.put(f'building:{n}', {'v': n})")
         await old("app('building', 'dict').reindex(progress=lambda _: 1 / 0)", "ZeroDivisionError")

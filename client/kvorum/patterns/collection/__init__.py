@@ -24,6 +24,8 @@ Modules:
     query.py        searches, also those of `Paginator`
     records.py      reads records by their keys
     reindexing.py   updates the index entries of all records
+    redefinition.py chooses the definitions that `reindex` stores
+    samples.py      tells nested fields from flat keys with a dot
     legacy.py       indexes whose stored definition is not enough to compute them
 
 These modules do not use the store:
@@ -31,6 +33,7 @@ These modules do not use the store:
     indexes.py      `Index`, and the names of keys and entries
     values.py       the types and the encoding of index values
     declarations.py derives a definition from an `Index` and a model
+    model_fields.py what a model declares about one field
     definitions.py, versions.py     the stored form of an index, and of the catalog
     rules.py        computes the entries of a record
     updates.py      changes some fields of a value, and keeps the others

@@ -13,18 +13,18 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Final
 
-from kvorum.codecs import JSON, encode_key
+from kvorum.codecs import JSON, ModelCodec, encode_key, shape_of
 from kvorum.entry import Entry, IndexEntry
-from kvorum.errors import Conflict, IndexRequired, InvalidArgument, PermissionDenied
+from kvorum.errors import Conflict, IndexRequired, InvalidArgument, LimitExceeded, PermissionDenied
 from kvorum.kv import KV
 from kvorum.patterns.collection import legacy
 from kvorum.patterns.collection.declarations import declare
 from kvorum.patterns.collection.definitions import Definition
-from kvorum.patterns.collection.indexes import IndexedValue, Schema
+from kvorum.patterns.collection.indexes import IndexedValue, Schema, check_limits
 from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.patterns.collection.versions import Version
-from kvorum.toolkit import Deadline, has_hash_tag, partition_count
+from kvorum.toolkit import Deadline, has_hash_tag, partition_count, take_turn
 
 _CREATION_ATTEMPTS: Final = 4
 
@@ -33,7 +33,8 @@ class Catalog:
     """What a program knows about the indexes of a collection."""
 
     def __init__(self, kv: KV, schema: Schema, type: Any, *, may_write: bool = True) -> None:
-        self.kv, self.schema, self.type, self.key = kv, schema, type, schema.catalog_key
+        self.kv, self.schema, self.key = kv, schema, schema.catalog_key
+        self.type = type.model if isinstance(type, ModelCodec) else type
         self.records = Records(kv, schema)
         self.version: Version | None = None
         self.obstacle: str | None = None
@@ -48,10 +49,16 @@ class Catalog:
 
     def declared(self, written: Any = None) -> dict[str, Definition]:
         """The indexes of this program. `written` is the class of a value."""
-        if written not in self._declared:
+        if (declared := self._declared.get(written)) is None:
             indexes = self.schema.indexes.items()
-            self._declared[written] = {n: declare(one, self.type, written) for n, one in indexes}
-        return self._declared[written]
+            declared = {name: declare(one, self.type, written) for name, one in indexes}
+            if not declared or self._knows_model():
+                self._declared[written] = declared
+        return declared
+
+    def _knows_model(self) -> bool:
+        """False while the model names a class that its library cannot find yet."""
+        return not isinstance(self.type, type) or shape_of(self.type) is not None
 
     async def read(self, deadline: Deadline) -> Version:
         return self.adopt(await self.kv.get(self.key, type="bytes", timeout=deadline.left()))
@@ -84,7 +91,7 @@ class Catalog:
             if (version := await self.read(deadline)).revision or not indexes:
                 return version
             self.obstacle, revision = await self.records.first(deadline)
-            if self.obstacle is not None or not self.may_write:
+            if self.obstacle is not None or not (self.may_write and self._knows_model()):
                 break
             with suppress(Conflict):
                 return await self.store(Version(0, indexes), deadline, revision)
@@ -119,29 +126,58 @@ class Catalog:
 
         `kept` and `trusted` are as in `Catalogs.demand`.
         """
-        version = self.version
+        must_read = False
         while True:
-            is_fresh, (planned, rules) = version is None, self._plans.get(value.kind, (None, []))
-            try:
-                if version is None or version is not planned:
-                    version, rules = await self._plan(version, value, deadline)
-                computed = [
-                    indexed
-                    for rule in rules
-                    for indexed in rule.index_entries(value, kept, trusted)
-                ]
-                taken = version.building and await self._taken(rules, value, computed, deadline)
-                if not (taken and await self._give_up(version, taken, deadline)):
+            with suppress(Conflict):
+                if must_read:
+                    version, rules = await self._plan(None, value, deadline)
+                else:
+                    version, rules = await self._shared_plan(value, deadline)
+                computed = await self._compute(
+                    version, rules, value, deadline, kept=kept, trusted=trusted, is_fresh=must_read
+                )
+                if computed is not None:
                     return version, computed
-            except Conflict:
-                pass
+            must_read = True
+
+    async def _compute(
+        self,
+        version: Version,
+        rules: list[Rule],
+        value: Value,
+        deadline: Deadline,
+        *,
+        kept: Iterable[IndexEntry],
+        trusted: Container[str] | None,
+        is_fresh: bool,
+    ) -> list[IndexedValue] | None:
+        """Return None if the catalog must be read again."""
+        computed: list[IndexedValue] = []
+        for rule in rules:
+            try:
+                computed += rule.index_entries(value, kept, trusted)
             except (IndexRequired, InvalidArgument) as error:
-                name = error.metadata.get("index")
-                if is_fresh and not (
-                    version and name and await self._give_up(version, name, deadline)
+                is_foreign = isinstance(error, IndexRequired) or rule.is_dispensable
+                if not is_fresh or (
+                    is_foreign and await self._give_up(version, rule.name, deadline)
                 ):
-                    raise
-            version = None
+                    return None
+                raise
+        if version.building:
+            name = self._oversized(rules, computed, kept)
+            name = name or await self._taken(rules, value, computed, deadline)
+            if name and await self._give_up(version, name, deadline):
+                return None
+        return computed
+
+    async def _shared_plan(self, value: Value, deadline: Deadline) -> tuple[Version, list[Rule]]:
+        """Concurrent writes wait for the plan of the first one, which can need many reads."""
+        if (plan := self._plans.get(value.kind)) and plan[0] is self.version:
+            return plan
+        async with take_turn(self.kv, f"{self.key}:{id(self)}", deadline.left()):
+            if (plan := self._plans.get(value.kind)) and plan[0] is self.version:
+                return plan
+            return await self._plan(self.version, value, deadline)
 
     async def _plan(
         self, version: Version | None, value: Value, deadline: Deadline
@@ -156,7 +192,9 @@ class Catalog:
             rule = given
             if rule.name in version.binding:
                 if rule.stored.is_open or rule.stored.codec == value.codec.name:
-                    rule = await legacy.resolve(self.kv, rule, value, deadline)
+                    rule = await legacy.resolve(self.kv, rule, value.codec, value.kind, deadline)
+                elif rule.lacks_time:
+                    rule = await legacy.with_overlooked_times(self.kv, rule, deadline)
                 indexes[rule.name] = await self._published(rule, indexes[rule.name], deadline)
             rules.append(rule)
         changed = replace(version, indexes=indexes)
@@ -185,11 +223,25 @@ class Catalog:
                 return rule.stored
         return stored
 
+    def _oversized(
+        self, rules: list[Rule], computed: list[IndexedValue], kept: Iterable[IndexEntry]
+    ) -> str | None:
+        """A new index that this program lacks, if the entries exceed a limit of the store."""
+        try:
+            check_limits(self.schema.entries_of(computed, kept))
+        except LimitExceeded:
+            return next((rule.name for rule in rules if rule.is_dispensable), None)
+        return None
+
     async def _taken(
         self, rules: list[Rule], value: Value, computed: list[IndexedValue], deadline: Deadline
     ) -> str | None:
         """A new unique index that this program lacks, and that would refuse the value."""
-        new = {r.name for r in rules if r.stored.is_new and not (r.is_defined and r.is_unique)}
+        new = {
+            r.name
+            for r in rules
+            if r.stored.is_new and not (r.is_defined and r.own and r.own.unique)
+        }
         for indexed in computed:
             if indexed.index in new and (entry := indexed.entry).unique and self.may_write:
                 with suppress(PermissionDenied):
@@ -203,7 +255,7 @@ class Catalog:
     async def _give_up(self, version: Version, name: str, deadline: Deadline) -> bool:
         """Remove an index that has never been complete. Return whether the catalog has changed."""
         with suppress(Conflict):
-            is_new = version.indexes[name].is_new
+            is_new = name in version.binding and version.indexes[name].is_new
             return is_new and await self._try_store(version.without(name), deadline) is not None
         return True
 

@@ -28,7 +28,8 @@ from kvorum.patterns.collection.reindexing import (
     differences,
 )
 from kvorum.patterns.collection.rules import Value
-from kvorum.patterns.collection.updates import updated
+from kvorum.patterns.collection.samples import nested_paths
+from kvorum.patterns.collection.updates import AmbiguousName, updated
 from kvorum.patterns.collection.versions import Version
 from kvorum.patterns.shared.arguments import check_function, check_text, check_writes
 from kvorum.toolkit import Deadline, check_one_partition, check_partition_of_writes, take_turn
@@ -196,13 +197,18 @@ class Collection(Generic[T]):
         `change` is a mapping with new values of fields, or a function from the old value to the new
         one. The function runs again if another client has written the record in the meantime. TTL
         and metadata stay, and so do stored fields that the model of this program does not know,
-        except in a nested object that has changed.
+        except in a nested object that has changed. A dot leads to a nested field if the record has
+        its object or an index reads it, unless the records have this name as a flat key.
         Raises `UniqueViolation`, and `Conflict` after as many attempts as `KV.transaction` makes.
         """
         key, deadline = self._schema.key_of_any(id), Deadline.of(self._kv, timeout)
         async with take_turn(self._kv, key, deadline.left()):
             while old := await self._kv.get(key, type="bytes", timeout=deadline.left()):
-                new = updated(old, change, codec_of(self._type))
+                try:
+                    new = updated(old, change, codec_of(self._type))
+                except AmbiguousName:
+                    paths = await nested_paths(self._catalog, deadline)
+                    new = updated(old, change, codec_of(self._type), paths)
                 try:
                     return await self._write(new, old.revision, None, deadline, old=old)
                 except Conflict as error:
@@ -250,7 +256,9 @@ class Collection(Generic[T]):
         Other keys between the records, such as `user:1:profile`, need further round trips.
         """
         deadline = Deadline.of(self._kv, timeout)
-        page = await self._records.page(limit, cursor, deadline, reverse=reverse, snapshot=snapshot)
+        page = await self._records.page(
+            limit, cursor, deadline.left, reverse=reverse, snapshot=snapshot
+        )
         return replace(page, entries=tuple(map(self._decode, page)))
 
     async def find(
@@ -274,7 +282,8 @@ class Collection(Generic[T]):
         selected values is returned once for each of them. Cursors work as in `KV.list`. A record
         whose index value changes between two pages can appear again, or not at all.
 
-        Raises `InvalidArgument` for a value that does not have the declared type.
+        Raises `InvalidArgument` for a value that does not have the `type` of the `Index`, and if
+        the catalog sorts the values differently than the model.
         """
         bounds = _bounds(index, value, start, end, prefix)
         options = {
@@ -358,7 +367,7 @@ class Collection(Generic[T]):
         This reads all values, and needs one round trip for each record whose entries differ.
         `progress` is awaited after each page. `timeout` applies to each call. Raises `Conflict` if
         another run has begun in the meantime. If a value has another type, or if the function of an
-        index fails, the error is raised and names the record.
+        index fails, the error is raised and names the record, and the new indexes are removed.
         """
         if progress is not None:
             check_function("progress", progress)
@@ -411,7 +420,7 @@ class Collection(Generic[T]):
         """Put a record with its entries. Repeat that if the catalog has changed."""
         kept, metadata = ((), None) if old is None else (old.index_entries, old.metadata)
         while True:
-            version, computed = await self._catalog.prepare(value, deadline)
+            version, computed = await self._catalog.prepare(value, deadline, kept)
             atomic = self._kv.atomic()
             if has_condition := revision is not None or exists is not None:
                 atomic.check(value.key, revision=revision, exists=exists)

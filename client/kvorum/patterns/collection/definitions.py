@@ -1,14 +1,25 @@
 """The definition of an index, and its stored form (docs/patterns/protocol.md)."""
 
-from dataclasses import dataclass, replace
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from typing import Any, Final, NamedTuple, Self
 
 from kvorum.errors import InvalidArgument
 from kvorum.patterns.collection.indexes import Index
-from kvorum.patterns.collection.values import PLAIN, convert, kinds_of, parts_of, type_name
+from kvorum.patterns.collection.values import (
+    PLAIN,
+    convert,
+    convert_own,
+    kinds_of,
+    parts_of,
+    type_name,
+)
 
 _WRAPPER: Final = "@0.7.0"
+
+Unchecked = Mapping[int, str | None]
+"""The positions of the fields whose type only selects the encoding, with their annotated types."""
 
 
 class Source(NamedTuple):
@@ -40,6 +51,8 @@ class Definition:
     is_wrapped: bool = False
     """Version 0.6.0 would compute wrong entries. It drops unknown members of a definition, so this
     one is stored as the `codec` of an index on a field that no program has."""
+    has_unknown_name: bool = field(default=False, compare=False)
+    """No class of the model of this program declares one of the fields. This is not stored."""
 
     @classmethod
     def of(cls, index: Index) -> Self:
@@ -114,6 +127,10 @@ class Definition:
         return not (self.complete or self.was_complete)
 
     @property
+    def has_dot(self) -> bool:
+        return any("." in name for name in self.fields or ())
+
+    @property
     def keys(self) -> tuple[str, ...]:
         return tuple(source.key for source in self.json or ())
 
@@ -131,20 +148,25 @@ class Definition:
     def without_checks(self) -> Self:
         return replace(self, types=tuple(None if one in PLAIN else one for one in self.types))
 
-    def convert(self, value: Any, name: str) -> Any:
+    def convert(self, value: Any, name: str, unchecked: Unchecked | None = None) -> Any:
         """Apply the types and `ignore_case` to a value, or to the first parts of one."""
         if not (self.ignore_case or any(self.types)):
             return value
         try:
             if not isinstance(value, tuple):
-                return convert(value, self.types[0] if self.types else None, self.ignore_case)
-            pairs = zip_longest(value, self.types[: len(value)])
-            return tuple([convert(part, kind, self.ignore_case) for part, kind in pairs])
+                return self._convert(value, 0, unchecked)
+            return tuple([self._convert(part, at, unchecked) for at, part in enumerate(value)])
         except (ArithmeticError, ValueError):
             hint = "; a time looks like 2030-01-07T09:00:00Z" if "time" in self.types else ""
             raise InvalidArgument(
                 f"the index {name!r} is {self}, and does not accept this {kinds_of(value)}{hint}"
             ) from None
+
+    def _convert(self, part: Any, at: int, unchecked: Unchecked | None) -> Any:
+        kind = self.types[at] if at < len(self.types) else None
+        if unchecked and at in unchecked:
+            return convert_own(part, kind, self.ignore_case, unchecked[at])
+        return convert(part, kind, self.ignore_case)
 
 
 def _present(**members: Any) -> dict[str, Any]:

@@ -1,13 +1,14 @@
 """The indexes that a program declares, and the names of keys and entries in the store."""
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, replace
+from functools import cached_property
 from typing import Any, ClassVar, Final, TypeAlias, TypeVar
 
 from kvorum import keys, limits
 from kvorum.codecs import encode_bound
 from kvorum.entry import Entry, IndexEntry
-from kvorum.errors import InvalidArgument, UniqueViolation
+from kvorum.errors import InvalidArgument, LimitExceeded, UniqueViolation
 from kvorum.patterns.collection.values import TYPED, TYPES, encode, parts_of, type_name
 from kvorum.patterns.collection.values import IndexValue as IndexValue  # noqa: PLC0414 - released
 from kvorum.patterns.shared.arguments import check_text, check_type
@@ -41,14 +42,15 @@ class Index:
 
     If the result is a list or a set, the record is found by each of its elements. If it is None,
     the record is not in the index. This is also the case if one of several fields is None. A key
-    that is missing in a mapping is None.
+    or an attribute that is missing is None.
     """
 
     by: IndexedBy
     _: KW_ONLY
     type: Any = None
     """`str`, `int`, `bool`, `datetime`, `date`, `UUID`, `float`, `Decimal` or an enum, or a tuple
-    with one of them or None for each field. The default is the annotation of the model."""
+    with one of them or None for each field. Other values are refused. Without it, the annotation
+    of the model selects the encoding."""
     ignore_case: bool = False
     """Whether writes and searches treat text that differs only in case as equal."""
 
@@ -235,6 +237,18 @@ class Schema:
         return selected
 
 
+def check_limits(entries: Iterable[IndexEntry]) -> None:
+    """Raise `LimitExceeded` if the store would refuse these entries of one record."""
+    sizes = [len(encode_bound(entry.value)) for entry in entries]
+    for limit, maximum, actual in (
+        ("MAX_INDEX_ENTRIES", limits.MAX_INDEX_ENTRIES, len(sizes)),
+        ("MAX_INDEX_VALUE_BYTES", limits.MAX_INDEX_VALUE_BYTES, max(sizes, default=0)),
+    ):
+        if actual > maximum:
+            message = f"the index entries of a record exceed {limit}: {actual} instead of {maximum}"
+            raise LimitExceeded(message, limit=limit, maximum=maximum, actual=actual)
+
+
 def _searchable(value: str) -> str:
     """Return the index value. If it is too long for an index, return one that no record has.
 
@@ -247,29 +261,35 @@ def _searchable(value: str) -> str:
     return value if is_possible else TYPED
 
 
-def field_of(value: Any, path: str, defaults: tuple[Any, ...] = ()) -> Any:
+def field_of(
+    value: Any, path: str, defaults: tuple[Any, ...] = (), must_exist: bool = False
+) -> Any:
     """Read a field, with one default for each level. A key that has a dot itself has priority."""
     if (is_mapping := isinstance(value, _MAPPINGS)) and path in value:
         return value[path]
     name, _, rest = path.partition(".")
-    if is_mapping:
-        if not rest or name not in value:
-            return value.get(path, defaults[0] if defaults else None)
-        return _nested(value[name], rest, defaults[1:])
-    try:
-        found = getattr(value, name)
-    except AttributeError:
-        raise InvalidArgument(
-            f"{value.__class__.__name__} has no field {name!r}, which an index needs"
-        ) from None
-    return _nested(found, rest, ()) if rest else found
+    found = value.get(name, ...) if is_mapping else _attribute(value, name, must_exist)
+    if found is ...:
+        return defaults[0] if defaults else None
+    return _nested(found, rest, defaults[1:], must_exist) if rest else found
 
 
-def _nested(value: Any, path: str, defaults: tuple[Any, ...]) -> Any:
+def _attribute(value: Any, name: str, must_exist: bool) -> Any:
+    if (found := getattr(value, name, ...)) is ...:
+        has_failed = isinstance(getattr(type(value), name, None), property | cached_property)
+        if must_exist or has_failed or isinstance(value, Sequence | int | float | None):
+            raise InvalidArgument(
+                f"{value.__class__.__name__} has no field {name!r}, which an index needs"
+            )
+    return found
+
+
+def _nested(value: Any, path: str, defaults: tuple[Any, ...], must_exist: bool) -> Any:
     if isinstance(value, _LISTS):
-        return [one for item in value for one in values_of([_nested(item, path, defaults)])]
+        found = (_nested(item, path, defaults, must_exist) for item in value)
+        return [one for field in found for one in values_of([field])]
     is_scalar = value is None or isinstance(value, str | int | float)
-    return None if is_scalar else field_of(value, path, defaults)
+    return None if is_scalar else field_of(value, path, defaults, must_exist)
 
 
 def values_of(fields: list[Any]) -> list[Any]:

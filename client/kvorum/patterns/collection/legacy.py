@@ -3,25 +3,30 @@
 Version 0.5.0 has created only such indexes. A program with its own codec or serializer still does.
 A dict does not show that a model has an alias or a time, so a writer could free a unique value.
 It therefore compares its way to read the fields with one record of the index. The result stays in
-the program, and searches do not use it.
+the program until `reindex` stores it.
+
+Version 0.7.0 has overlooked some times of models, such as those in a `TypedDict`. Their index has
+`json` without a type, but times as entries. Only a record shows that, too.
 """
 
 from contextlib import suppress
 from dataclasses import replace
 from itertools import product
+from typing import Any
 
-from kvorum.codecs import JSON
+from kvorum.codecs import JSON, Codec
+from kvorum.entry import Entry
 from kvorum.errors import IndexRequired, PermissionDenied
 from kvorum.kv import KV
-from kvorum.patterns.collection.definitions import Source
+from kvorum.patterns.collection.definitions import Definition, Source
 from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.toolkit import Deadline
 
 
-async def resolve(kv: KV, rule: Rule, value: Value, deadline: Deadline) -> Rule:
+async def resolve(kv: KV, rule: Rule, codec: Codec[Any], written: type, deadline: Deadline) -> Rule:
     """Return a rule that gives a stored record its entries. Otherwise only the owner can write."""
     stored, own = rule.stored, rule.own if rule.is_defined else None
-    if own and (stored.codec or own.json is None):
+    if own and (stored.codec or own.json is None or (stored.unproven and codec is not JSON)):
         return rule
     times = product(*([kind] if kind else [None, "time"] for kind in stored.types))
     sources = stored.unproven or tuple(map(Source, stored.fields or ()))
@@ -31,22 +36,42 @@ async def resolve(kv: KV, rule: Rule, value: Value, deadline: Deadline) -> Rule:
     elif own and not (own.is_wrapped or stored.unproven):
         merged = tuple(kind or other for kind, other in zip(stored.types, own.types, strict=True))
         choices.insert(0, replace(stored, json=own.json, types=merged))
-    elif value.codec is not JSON:
-        choices.insert(0 if value.kind is dict else 1, replace(stored, codec=value.codec.name))
-    index = rule.schema.stored_name(rule.name)
+    elif codec is not JSON:
+        choices.insert(0 if written is dict else 1, replace(stored, codec=codec.name))
     try:
-        page = await kv.list(index=index, limit=1, type="bytes", timeout=deadline.left())
+        sample = await _sample(kv, rule, deadline)
     except PermissionDenied:  # A role can cover only some of the records.
         return rule
-    for entry in page:
-        has = {one for one in entry.index_entries if one.index == index}
-        for choice in choices:
-            reader = Rule(rule.schema, rule.name, choice.without_checks(), None)
-            with suppress(IndexRequired):
-                computed = reader.index_entries(Value(entry.key, entry.value, value.codec))
-                if {indexed.entry for indexed in computed} == has:
-                    return Rule(rule.schema, rule.name, choice, rule.own)
-        return Rule(rule.schema, rule.name, replace(stored, codec=None), rule.own)
-    assumed = Rule(rule.schema, rule.name, choices[0], rule.own)
-    assumed.is_certain = False
-    return assumed
+    if sample is None:
+        assumed = Rule(rule.schema, rule.name, choices[0], rule.own)
+        assumed.is_certain = False
+        return assumed
+    found = (choice for choice in choices if _explains(rule, choice, sample, codec))
+    return Rule(rule.schema, rule.name, next(found, replace(stored, codec=None)), rule.own)
+
+
+async def with_overlooked_times(kv: KV, rule: Rule, deadline: Deadline) -> Rule:
+    """Return a rule with the times of the model, if a stored record has them as its entries."""
+    pairs = zip(rule.stored.types, rule.own.types if rule.own else (), strict=True)
+    timed = replace(rule.stored, types=tuple(b if b == "time" else a for a, b in pairs))
+    with suppress(PermissionDenied):
+        if (sample := await _sample(kv, rule, deadline)) and _explains(rule, timed, sample, JSON):
+            return Rule(rule.schema, rule.name, timed, rule.own)
+    return rule
+
+
+async def _sample(kv: KV, rule: Rule, deadline: Deadline) -> Entry[bytes] | None:
+    index = rule.schema.stored_name(rule.name)
+    page = await kv.list(index=index, limit=1, type="bytes", timeout=deadline.left())
+    return next(iter(page), None)
+
+
+def _explains(rule: Rule, choice: Definition, sample: Entry[bytes], codec: Codec[Any]) -> bool:
+    index = rule.schema.stored_name(rule.name)
+    reader = Rule(rule.schema, rule.name, choice.without_checks(), None)
+    try:
+        computed = reader.index_entries(Value(sample.key, sample.value, codec))
+    except IndexRequired:
+        return False
+    has = {one for one in sample.index_entries if one.index == index}
+    return {indexed.entry for indexed in computed} == has

@@ -8,18 +8,36 @@ the catalog is read at the same time.
 import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import datetime
-from typing import Any
+from typing import Any, Final
 
 from kvorum.entry import Page
 from kvorum.errors import IndexIncomplete, InvalidArgument, PermissionDenied
+from kvorum.patterns.collection import legacy
 from kvorum.patterns.collection.catalog import Catalog
-from kvorum.patterns.collection.definitions import Definition
+from kvorum.patterns.collection.definitions import Definition, Unchecked
 from kvorum.patterns.collection.rules import Rule
-from kvorum.patterns.collection.values import TYPED, encode, fold, parts_of
+from kvorum.patterns.collection.values import (
+    PLAIN,
+    TYPED,
+    encode,
+    fold,
+    is_like_time,
+    parts_of,
+    with_ordered_times,
+)
 from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import NO_REVISION, Deadline
 
 Arguments = dict[str, Any]
+
+_OTHER_ORDER: Final = {
+    ("decimal", None),
+    ("decimal", "text"),
+    ("float", "text"),
+    ("integer", "text"),
+    ("text", "integer"),
+}
+"""Pairs of the type of a model, and a type of the catalog that sorts its values wrongly."""
 
 
 async def search(
@@ -38,9 +56,10 @@ async def search(
             raise _incomplete(catalog, name, rule.contradiction)
         has_only_json = bool(stored and stored.json and writes_json)
         try:
-            for bound in bounds.values():
-                _check_times(rule.definition, name, bound, has_only_json=has_only_json)
-            return catalog.schema.selection(name, **_converted(rule.definition, name, bounds))
+            _check_order(rule, bounds)
+            _check_times(rule, bounds, has_only_json=has_only_json)
+            converted = _converted(rule.definition, name, bounds, rule.unchecked)
+            return catalog.schema.selection(name, **converted)
         except InvalidArgument as error:
             raise InvalidArgument(error.message + rule.contradiction) from None
 
@@ -50,6 +69,11 @@ async def search(
             if version.revision:
                 if not options.get("cursor"):
                     _check_result(name, bounds, page)
+                if "time" in own.types and own.types != version.indexes[name].types:
+                    rule = Rule(catalog.schema, name, version.indexes[name], own)
+                    await _check_times_as_text(
+                        catalog, rule, bounds, page, deadline, options=options
+                    )
                 return page
             try:  # A program may write all records with `index_entries`, which creates no catalog.
                 if (await catalog.open(deadline)).revision:
@@ -72,7 +96,7 @@ async def list_index(
         texts = {n: b for n, b in bounds.items() if b and isinstance(b, str) and b[0] != TYPED}
         if stored is None or not stored.is_wrapped:
             return bounds
-        return bounds | {n: encode(b, name) for n, b in _converted(stored, name, texts).items()}
+        return bounds | {n: encode(b, name) for n, b in _converted(stored, name, texts, {}).items()}
 
     page, version = await _read(catalog, select, deadline, options)
     # Another name can be an index that the program maintains itself, on other keys.
@@ -112,15 +136,17 @@ async def _read(
             return page, version
 
 
-def _converted(index: Definition, name: str, bounds: Arguments) -> Arguments:
+def _converted(index: Definition, name: str, bounds: Arguments, unchecked: Unchecked) -> Arguments:
     converted, kind = {}, next(iter(index.types), None)
     for side, bound in bounds.items():
         if side in ("start", "end") and (kind, type(bound)) in (("date", str), ("boolean", int)):
             converted[side] = bound  # A range can end between two values, such as at "2030-02".
         elif side != "prefix" or isinstance(bound, tuple):
-            converted[side] = index.convert(bound, name)
+            converted[side] = index.convert(bound, name, unchecked)
         elif isinstance(bound, str) and (kind in (None, "text", "date", "uuid") or not bound):
             converted[side] = fold(bound) if index.ignore_case or kind == "uuid" else bound
+        elif isinstance(bound, str) and 0 in unchecked and _is_only_text(bound, kind):
+            converted[side] = fold(bound) if index.ignore_case else bound
         else:
             raise InvalidArgument(
                 f"a prefix must be a tuple, or text for an index of text: {index}"
@@ -128,12 +154,60 @@ def _converted(index: Definition, name: str, bounds: Arguments) -> Arguments:
     return converted
 
 
-def _check_times(index: Definition, name: str, bound: Any, *, has_only_json: bool) -> None:
+def _is_only_text(prefix: str, kind: str | None) -> bool:
+    """Whether a prefix can neither mean a time, nor match the stored form of a number."""
+    return not is_like_time(prefix) if kind == "time" else kind in PLAIN or not prefix[0].isdigit()
+
+
+def _check_order(rule: Rule, bounds: Arguments) -> None:
+    """Allow only exact values for a field that the catalog sorts differently than the model."""
+    own, stored = rule.own, rule.stored
+    if own is None or own.types == stored.types or (own.codec and stored.codec):
+        return
+    prefix = bounds.get("prefix")
+    exact = parts_of(bounds.get("value", prefix if isinstance(prefix, tuple) else ()))
+    for at, pair in enumerate(zip(own.types, stored.types, strict=False)):
+        is_exact = at < len(exact) and (pair[0] in PLAIN or isinstance(exact[at], str))
+        lacks_floats = pair == ("float", None) and stored.has_dot
+        if lacks_floats or (pair in _OTHER_ORDER and not is_exact):
+            raise _other_encoding(rule.name)
+
+
+def _check_times(rule: Rule, bounds: Arguments, *, has_only_json: bool) -> None:
     """Refuse to compare a time with text. All times sort before all text, whatever it says."""
-    for part, kind in zip(parts_of(bound), index.types, strict=False):
-        is_time = isinstance(part, datetime)
-        if (kind == "time" and part and not is_time) or (is_time and not kind and has_only_json):
-            raise _mismatch(name, is_time=is_time)
+    for bound in bounds.values():
+        for at, (part, kind) in enumerate(
+            zip(parts_of(bound), rule.definition.types, strict=False)
+        ):
+            if isinstance(part, datetime):
+                if kind != "time" and has_only_json:
+                    raise _mismatch(rule.name, is_time=True)
+            elif kind == "time" and (is_like_time(part) if at in rule.unchecked else part):
+                raise _mismatch(rule.name, is_time=False)
+
+
+async def _check_times_as_text(
+    catalog: Catalog,
+    rule: Rule,
+    bounds: Arguments,
+    page: Page[Any],
+    deadline: Deadline,
+    *,
+    options: Arguments,
+) -> None:
+    """Programs search the times of a model as text, which is right if all have the same zone."""
+    if not rule.lacks_time:
+        return
+    values = [with_ordered_times(entry.index_value or "") for entry in page]
+    if values != sorted(values, reverse=bool(options.get("reverse"))):
+        raise _other_encoding(rule.name, rule.contradiction)
+    has_text = any(is_like_time(part) for bound in bounds.values() for part in parts_of(bound))
+    if has_text and await legacy.with_overlooked_times(catalog.kv, rule, deadline) is not rule:
+        raise _other_encoding(rule.name, rule.contradiction)
+
+
+def _other_encoding(name: str, advice: str = "") -> InvalidArgument:
+    return InvalidArgument(f"the index {name!r} has another encoding than the model{advice}")
 
 
 def _check_result(name: str, bounds: Arguments, page: Page[Any]) -> None:
@@ -143,7 +217,7 @@ def _check_result(name: str, bounds: Arguments, page: Page[Any]) -> None:
         values = (entry.index_value or "" for entry in page)
         if is_time and not any(one.startswith(TYPED) for one in values):
             raise _mismatch(name, is_time=True)
-        if bound and isinstance(bound, str) and all(one.startswith(TYPED + "d") for one in values):
+        if is_like_time(bound) and all(one.startswith(TYPED + "d") for one in values):
             raise _mismatch(name, is_time=False)
 
 

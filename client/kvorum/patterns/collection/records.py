@@ -26,13 +26,13 @@ class Records:
         self._schema = schema
 
     async def page(
-        self, limit: int, cursor: str | None, deadline: Deadline, **options: Any
+        self, limit: int, cursor: str | None, left: Callable[[], float | None], **options: Any
     ) -> Page[Any]:
-        """Read a page like `KV.list`. Only the last page can be empty."""
+        """Read a page like `KV.list`. Only the last page can be empty. `left` gives timeouts."""
         found: list[Entry[bytes]] = []
         size = limit
         while True:
-            options["timeout"] = deadline.left()
+            options["timeout"] = left()
             page = await self._kv.list(
                 self._schema.prefix, limit=size, cursor=cursor, type="bytes", **options
             )

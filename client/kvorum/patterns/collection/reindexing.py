@@ -31,7 +31,10 @@ from kvorum.errors import (
     Compacted,
     Conflict,
     DeadlineExceeded,
+    DecodeError,
+    IndexRequired,
     InvalidArgument,
+    KvorumError,
     PermissionDenied,
     UniqueViolation,
 )
@@ -39,6 +42,7 @@ from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.indexes import IndexedValue
+from kvorum.patterns.collection.redefinition import Redefinition, naming_record
 from kvorum.patterns.collection.rules import Value
 from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import Deadline, check_timeout
@@ -92,6 +96,8 @@ class Difference:
 
 Progress = Callable[[Reindexed], Awaitable[None]]
 
+_OF_RECORDS: Final = (DecodeError, IndexRequired, InvalidArgument)
+
 _START: Final[dict[str, Any]] = {"cursor": None, "seen": 0, "changed": 0, "conflicted": []}
 """The progress in the catalog. Version 0.5.0 needs it there, and then begins at the start."""
 
@@ -110,6 +116,7 @@ class Reindexing:
         self._cursor: str | None = None
         self._seen = self._changed = 0
         self._total: int | None = None
+        self._final: dict[str, Definition] = {}
         self._rivals: dict[IndexedValue, dict[str, int]] = {}
         """For each value with a conflict: the keys that have it, with their `created_revision`."""
 
@@ -119,11 +126,17 @@ class Reindexing:
                 self._total = await self._records.count(self._timeout)
         await self._commit(lambda version: self._begin(version, restart=restart))
         while True:
-            deadline = Deadline.of(self._kv, self._timeout)
-            page = await self._records.page(PAGE_RECORDS, self._cursor, deadline)
+            page = await self._records.page(PAGE_RECORDS, self._cursor, lambda: self._timeout)
             # The oldest records begin, so that few index entries have to be moved again.
             by_age = sorted(page, key=lambda entry: entry.created_revision)
-            await _all(self._repair(entry.key, entry) for entry in by_age)
+            try:
+                await _all(self._repair(entry.key, entry) for entry in by_age)
+            except Exception as error:
+                # Another run can continue after an outage, but would stop at the same record.
+                if isinstance(error, _OF_RECORDS) or not isinstance(error, KvorumError):
+                    with suppress(KvorumError):
+                        await self._commit(self._withdraw)
+                raise
             self._seen += len(page)
             self._cursor = page.cursor
             if page.complete:
@@ -150,7 +163,8 @@ class Reindexing:
 
     async def _begin(self, version: Version, *, restart: bool) -> Atomic:
         """Make the indexes binding. Continue an interrupted run if it had the same definition."""
-        own = {name: self._define(name, version.indexes.get(name)) for name in self._schema.indexes}
+        change = Redefinition(self._catalog, version, self._codec, self._timeout)
+        own, self._final = await change.choose()
         left = _START
         is_same = version.building == set(own) and own.items() <= version.indexes.items()
         if version.run is not None and is_same and not restart:
@@ -163,29 +177,6 @@ class Reindexing:
         others = {name: index for name, index in version.indexes.items() if index.complete}
         begun = Version(0, others | own, frozenset(own), _START | {"run": self._id})
         return (await self._save(begun)).put(self._catalog.key, begun.dump(), type="json")
-
-    def _define(self, name: str, stored: Definition | None) -> Definition:
-        """The definition that the catalog gets. It stays complete if its encoding is the same."""
-        own = self._catalog.declared(dict)[name]
-        if stored is None:
-            return own
-        if own.unique == stored.unique:
-            if isinstance(self._catalog.type, type) and _can_replace(own, stored):
-                return replace(own, complete=stored.complete, was_complete=stored.was_complete)
-            is_comparable = isinstance(self._catalog.type, type) and own.json and stored.json
-            given = own if own.is_wrapped else Definition.of(self._schema.indexes[name])
-            if given.fits(stored) and not is_comparable:
-                if (own.is_wrapped or own.unproven) and stored.is_open:
-                    stored = replace(stored, json=own.json, codec=own.codec, unproven=own.unproven)
-                is_wrapped = own.is_wrapped or stored.is_wrapped
-                return replace(stored.with_checks_of(own), is_wrapped=is_wrapped)
-        if stored.complete and stored.unique:
-            raise InvalidArgument(
-                f"the index {name!r} of {self._schema.name!r} is {stored} in the catalog, and its "
-                f"values would not be protected during a change to {own}: give the new index "
-                f"another name, or call drop_index({name!r}) first"
-            )
-        return own
 
     async def _save(self, version: Version) -> Atomic:
         self._require_own(version)
@@ -201,7 +192,20 @@ class Reindexing:
             name: replace(index, complete=name not in conflicted, was_complete=name in damaged)
             for name, index in version.binding.items()
         }
-        ended = Version(0, indexes, frozenset(damaged), _START if damaged else None)
+        if not conflicted:
+            indexes |= {
+                name: indexes[name].with_checks_of(one) for name, one in self._final.items()
+            }
+        return self._ending(indexes)
+
+    async def _withdraw(self, version: Version) -> Atomic:
+        """Remove the new indexes of a run that has failed."""
+        self._require_own(version)
+        return self._ending({name: one for name, one in version.indexes.items() if not one.is_new})
+
+    def _ending(self, indexes: dict[str, Definition]) -> Atomic:
+        damaged = frozenset(name for name, one in indexes.items() if one.was_complete)
+        ended = Version(0, indexes, damaged, _START if damaged else None)
         atomic = self._kv.atomic().delete(self._progress_key)
         return atomic.put(self._catalog.key, ended.dump(), type="json")
 
@@ -309,15 +313,6 @@ class Reindexing:
         return Reindexed(self._seen, self._total, self._changed, tuple(conflicts))
 
 
-def _can_replace(model: Definition, stored: Definition) -> bool:
-    """Whether the declaration of a model finds the same fields, and encodes them the same way."""
-    if stored.codec:  # With an alias, older records can have the field under another key.
-        types = tuple(None if one == "time" else one for one in model.types)
-        return model.keys == model.fields and replace(model, types=types).fits(stored)
-    new, old = model.without_checks(), stored.without_checks()
-    return bool(new.json) and (new.keys, new.types) == (old.keys, old.types) and new.fits(old)
-
-
 async def _all(calls: Iterable[Coroutine[Any, Any, None]]) -> None:
     try:
         async with asyncio.TaskGroup() as group:
@@ -343,13 +338,9 @@ async def _index_entries(
     catalog: Catalog, entry: Entry[bytes], codec: Codec[Any], timeout: float | None
 ) -> tuple[Version, list[IndexedValue]]:
     """The index entries of a stored record. It keeps those that this program cannot compute."""
-    value, schema = Value(entry.key, entry.value, codec), catalog.schema
-    try:
-        deadline = Deadline.of(catalog.kv, timeout)
+    value, deadline = Value(entry.key, entry.value, codec), Deadline.of(catalog.kv, timeout)
+    with naming_record(catalog.schema, entry.key):
         return await catalog.prepare(value, deadline, entry.index_entries, trusted=None)
-    except Exception as error:
-        error.add_note(f"the record is {schema.name} {schema.id_of(entry.key)!r}")
-        raise
 
 
 async def differences(known: Catalog, codec: Codec[Any]) -> AsyncIterator[Difference]:

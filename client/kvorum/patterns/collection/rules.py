@@ -1,21 +1,24 @@
 """How a program computes the entries of a record in one index.
 
-- A program that defines the index reads the fields of its own objects, or calls its function.
-- Any other program follows the stored definition, or gets `IndexRequired`.
-- Both apply the types of the catalog.
+`Role` has the cases, in the order of the rules in docs/patterns/collection.md. All of them apply
+the types of the catalog. Only the `type` of an `Index` refuses the text or the integers of a model.
 """
 
-from collections.abc import Container, Iterable
+import logging
+from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
+from enum import Enum, auto
 from functools import cached_property
 from typing import Any, Final
 
 from kvorum.codecs import JSON, Codec, decode_value, is_model
 from kvorum.entry import IndexEntry
 from kvorum.errors import DecodeError, IndexRequired, InvalidArgument
-from kvorum.patterns.collection.definitions import Definition, Source
+from kvorum.patterns.collection.definitions import Definition, Source, Unchecked
 from kvorum.patterns.collection.indexes import IndexedValue, Schema, field_of, values_of
+from kvorum.patterns.collection.values import parts_of
 
+_logger: Final = logging.getLogger("kvorum.patterns")
 _SCALARS: Final = frozenset((str, int, bool, float, type(None)))
 
 
@@ -42,6 +45,19 @@ class Value:
         return self.decoded if self.codec is JSON else decode_value(self.data, JSON, self.key)
 
 
+class Role(Enum):
+    """How the declarations of a program relate to an index of the catalog."""
+
+    OWNER = auto()
+    """It defines the index, and reads the fields of its own objects or calls its function."""
+    FOLLOWER = auto()
+    """It lacks the index, and follows the stored definition or gets `IndexRequired`."""
+    OTHER_INDEX = auto()
+    """Its `Index` of this name has other arguments. It writes like a follower."""
+    OTHER_MODEL = auto()
+    """It defines the index, but its model has other types. The entries come from the JSON."""
+
+
 class Rule:
     """One index, as one program writes and searches it.
 
@@ -55,69 +71,83 @@ class Rule:
         self.schema, self.name, self.stored, self.own = schema, name, stored, own
         self.is_certain = True
         """False if `stored` is an assumption (legacy.py). Trusted entries are then preferred."""
-        self.is_defined = own is not None and Definition.of(schema.indexes[name]).fits(stored)
-        """Whether the `Index` of the program is the stored one. Its model can still differ."""
-        self.is_unique = own is not None and own.unique
+        self.role = self._role()
+        self.is_defined = self.role in (Role.OWNER, Role.OTHER_MODEL)
         self.definition = stored.with_checks_of(own) if own and self.is_defined else stored
-        self.contradiction = ""
-        """The end of an error message, if the program declares something else than the catalog."""
-        self._uses_program = self.is_defined
-        if own and not own.fits(stored):
-            self.contradiction = (
-                f". The catalog has {stored}, but this program declares {own}: declare the "
-                "same, or give the new index another name and call reindex"
-            )
-            if stored.keys and own.keys in ((), stored.keys):
-                # The model has other types. The catalog would not find another alias.
-                self._uses_program = False
-        self._needs_codec = stored.codec not in (None, JSON.name)
         self._sources = stored.json or tuple(map(Source, stored.fields or ()))
+        self._has_warned = False
+
+    def _role(self) -> Role:
+        own, stored = self.own, self.stored
+        if own is None:
+            return Role.FOLLOWER
+        if not Definition.of(self.schema.indexes[self.name]).fits(stored):
+            return Role.OTHER_INDEX
+        # The catalog would not find a field that the model stores under another alias.
+        is_in_json = stored.keys and own.keys in ((), stored.keys)
+        return Role.OTHER_MODEL if is_in_json and not own.fits(stored) else Role.OWNER
+
+    @property
+    def contradiction(self) -> str:
+        """The end of an error message, if the program declares something else than the catalog."""
+        if self.own is None or self.own.fits(self.stored):
+            return ""
+        return (
+            f". The catalog has {self.stored}, but this program declares {self.own}: declare the "
+            "same, or give the new index another name and call reindex"
+        )
+
+    @property
+    def is_dispensable(self) -> bool:
+        """Whether the index was never complete, and this program does not declare it so."""
+        is_own = self.own and self.is_defined and self.own.types == self.stored.types
+        return self.stored.is_new and not is_own
+
+    @property
+    def lacks_time(self) -> bool:
+        """Whether the model has a time where the catalog has text or no type."""
+        pairs = zip(self.own.types if self.own else (), self.stored.types, strict=False)
+        return self.role is Role.OTHER_MODEL and bool({("time", None), ("time", "text")} & {*pairs})
+
+    @cached_property
+    def unchecked(self) -> Unchecked:
+        """The fields for which the `Index` of this program has no `type`."""
+        positions = range(len(self.stored.fields or ()))
+        if not (self.own and self.is_defined):
+            return dict.fromkeys(positions)
+        given = Definition.of(self.schema.indexes[self.name]).types
+        has_changed = self.role is Role.OTHER_MODEL
+        return {
+            at: self.own.types[at] if has_changed else None for at in positions if not given[at]
+        }
 
     def index_entries(
         self, value: Value, kept: Iterable[IndexEntry] = (), trusted: Container[str] | None = ()
     ) -> list[IndexedValue]:
         """Raises `IndexRequired`, or `InvalidArgument` if the program defines the index."""
-        if self._uses_program and not (self._needs_codec and value.codec is JSON):
-            return self._by_program(value)
+        lacks_type = value.codec is JSON and self.stored.codec not in (None, JSON.name)
+        if self.role is Role.OWNER and not lacks_type:
+            return self._by_program(value, kept)
         index = self.schema.stored_name(self.name)
-        if self.own or not (trusted is None or index in trusted):
-            return self._by_catalog(value)
+        if self.role is not Role.FOLLOWER or not (trusted is None or index in trusted):
+            return self._by_catalog(value, kept)
         if self.is_certain:
             with suppress(IndexRequired):
-                return self._by_catalog(value)
+                return self._by_catalog(value, kept)
         return [IndexedValue(self.name, str(one.value), one) for one in kept if one.index == index]
 
-    def _by_catalog(self, value: Value) -> list[IndexedValue]:
-        stored = self.stored
-        try:
-            if stored.json:
-                is_object = isinstance(value.document, dict)
-                return self._encode(values_of(self._fields(value.document)) if is_object else ())
-            if stored.fields and stored.codec == value.codec.name != JSON.name:
-                return self._encode(values_of(self._fields(value.decoded)))
-        except (DecodeError, InvalidArgument) as error:
-            if self.is_defined:
-                raise InvalidArgument(error.message + self.contradiction) from None
-            with suppress(DecodeError, InvalidArgument):
-                if is_model(value.decoded):  # It can store a time in its own format.
-                    fields = [field_of(value.decoded, name) for name in stored.fields or ()]
-                    return self._encode(values_of(fields))
-            raise self._required(error.message) from None
-        if stored.fields is None:
-            raise self._required("a function computes it")
-        raise self._required(f"only the type {stored.codec or 'of the records'} has its fields")
-
-    def _by_program(self, value: Value) -> list[IndexedValue]:
+    def _by_program(self, value: Value, kept: Iterable[IndexEntry]) -> list[IndexedValue]:
         """Refuses entries that the next update would lose."""
         if value.codec is JSON and value.kind is dict and self.stored.json:
             fields = self._fields(value.given)
             if _SCALARS.issuperset(map(type, fields)):  # JSON returns them unchanged.
-                return self._encode(values_of(fields))
-        computed = self._encode(values := self._values(value.given))
+                return self._checked(values_of(fields), kept)
+        values = self._values(value.given, value.codec)
+        computed = self._of_record(value.given, values, kept)
         if value.codec is not JSON and self.own and self.own.json:
             return computed  # The codec of a model has already compared the fields.
         try:
-            again = self._values(value.decoded)
+            again = self._values(value.decoded, value.codec)
             if again == values or _entries(self._encode(again)) == _entries(computed):
                 return computed
         except Exception:  # noqa: BLE001 - an update then fails too, and loses nothing
@@ -128,18 +158,93 @@ class Rule:
             "index from what is stored"
         )
 
-    def _values(self, record: Any) -> list[Any]:
+    def _by_catalog(self, value: Value, kept: Iterable[IndexEntry]) -> list[IndexedValue]:
+        stored = self.stored
+        try:
+            if stored.json:
+                is_object = isinstance(value.document, dict)
+                values = values_of(self._fields(value.document)) if is_object else []
+                if self.role is Role.OTHER_MODEL:
+                    return self._encode(values, self.unchecked)
+                return self._checked(values, kept)
+            if stored.fields and stored.codec == value.codec.name != JSON.name:
+                return self._of_record(value.decoded, values_of(self._fields(value.decoded)), kept)
+        except (DecodeError, InvalidArgument) as error:
+            if self.is_defined:
+                raise InvalidArgument(error.message + self.contradiction) from None
+            with suppress(DecodeError, InvalidArgument):
+                if is_model(model := value.decoded):  # It can store a time in its own format.
+                    fields = [field_of(model, one, must_exist=True) for one in stored.fields or ()]
+                    return self._encode(values_of(fields))
+            raise self._required(error.message) from None
+        if stored.fields is None:
+            raise self._required("a function computes it")
+        raise self._required(f"only the type {stored.codec or 'of the records'} has its fields")
+
+    def _values(self, record: Any, codec: Codec[Any]) -> list[Any]:
+        names = self.stored.fields or ()
+        if self.own and self.own.has_unknown_name:
+            for name in names:  # An object can have attributes that its class does not declare.
+                field_of(record, name, must_exist=True)
         if self.stored.json and isinstance(record, dict):
             return values_of(self._fields(record))
+        if self.stored.json and codec is JSON:  # It is read back as a dict, which gets defaults.
+            each = zip(names, self._sources, strict=True)
+            return values_of([field_of(record, name, one.defaults) for name, one in each])
         return list(self.schema.indexes[self.name].values(record))
 
     def _fields(self, record: Any) -> list[Any]:
-        return [field_of(record, one.key, one.defaults) for one in self._sources]
+        # An older model of the same name must not remove the entries of a field that it lacks.
+        must_exist = self.stored.json is None and not self.stored.has_dot
+        return [field_of(record, one.key, one.defaults, must_exist) for one in self._sources]
 
-    def _encode(self, values: Iterable[Any]) -> list[IndexedValue]:
+    def _of_record(
+        self, record: Any, values: list[Any], kept: Iterable[IndexEntry]
+    ) -> list[IndexedValue]:
+        if isinstance(record, Mapping):
+            return self._checked(values, kept)
+        return self._encode(values, self.unchecked)
+
+    def _checked(self, values: list[Any], kept: Iterable[IndexEntry]) -> list[IndexedValue]:
+        """Without the model, a value of another type must already have its entry."""
+        try:
+            return self._encode(values)
+        except InvalidArgument:
+            for annotated in (None, "text", "integer", "decimal"):
+                with suppress(InvalidArgument):
+                    computed = self._encode(values, dict.fromkeys(self.unchecked, annotated))
+                    if _entries(computed).issubset(kept):
+                        return computed
+            raise
+
+    def _encode(self, values: list[Any], unchecked: Unchecked | None = None) -> list[IndexedValue]:
+        if self._undeclared_nested:
+            values = [one for one in values if not self._skips(one)]
         return self.schema.index_entries_in(
-            self.name, values, self.stored.unique, self.definition.convert
+            self.name,
+            values,
+            self.stored.unique,
+            lambda one, name: self.definition.convert(one, name, unchecked),
         )
+
+    @cached_property
+    def _undeclared_nested(self) -> set[int]:
+        each = enumerate(zip(self.stored.fields or (), self.definition.types, strict=False))
+        return {at for at, (name, kind) in each if "." in name and not kind}
+
+    def _skips(self, value: Any) -> bool:
+        """Version 0.6.0 ignored nested fields, so its programs can have floats in them."""
+        floats = {at for at, part in enumerate(parts_of(value)) if isinstance(part, float)}
+        if not floats & self._undeclared_nested:
+            return False
+        if not self._has_warned:
+            self._has_warned = True
+            _logger.warning(
+                "the index %r of %r leaves out floats: add an index with type=float instead",
+                self.name,
+                self.schema.name,
+            )
+        return True
 
     def _required(self, reason: str) -> IndexRequired:
         return IndexRequired(

@@ -12,7 +12,7 @@ from functools import partial
 from inspect import isawaitable
 from typing import Any, Final
 
-from kvorum.codecs import JSON, Codec, decode_value, encode_value
+from kvorum.codecs import JSON, Codec, decode_value, encode_value, is_model
 from kvorum.entry import Entry
 from kvorum.errors import DecodeError, InvalidArgument
 from kvorum.patterns.collection.rules import Value
@@ -34,14 +34,25 @@ _EXACT: Final[Codec[Any]] = Codec("json", _write, _read, (ValueError, RecursionE
 """JSON whose decimal numbers remain bytes, because a float would round them."""
 
 
-def updated(old: Entry[bytes], change: object, codec: Codec[Any]) -> Value:
-    """Return the new value of a record."""
+class AmbiguousName(Exception):
+    """The record does not show whether a name with a dot is a flat key or a nested field."""
+
+
+def updated(
+    old: Entry[bytes], change: object, codec: Codec[Any], paths: set[str] | None = None
+) -> Value:
+    """Return the new value of a record.
+
+    `paths` are the nested fields that indexes read. Raises `AmbiguousName` if they are needed.
+    """
     key, before = old.key, decode_value(old.value, codec, old.key)
     known = old.value
     if codec is not JSON:
         with suppress(InvalidArgument):  # the change may repair the value
             known = encode_value(before, codec, key)
-    after = _with_fields(before, change) if isinstance(change, Mapping) else _call(change, before)
+    after = (
+        with_paths(before, change, paths) if isinstance(change, Mapping) else _call(change, before)
+    )
     data = encode_value(after, codec, key)
     if known != old.value:
         with suppress(DecodeError):  # of a codec that does not write JSON
@@ -85,6 +96,36 @@ def _call(change: object, value: Any) -> Any:
         kind = changed.__class__.__name__
         raise InvalidArgument(f"the function of an update must return the new value, not {kind}")
     return changed
+
+
+def with_paths(value: Any, fields: Mapping[Any, Any], paths: set[str] | None) -> Any:
+    """Return a copy with new values of fields, which can be nested."""
+    flat = {name: one for name, one in fields.items() if not _may_be_path(value, name)}
+    groups: dict[str, dict[str, Any]] = {}
+    for name in (name for name in fields if name not in flat):
+        head, _, rest = name.partition(".")
+        groups.setdefault(head, {})[rest] = fields[name]
+    for head, group in groups.items():
+        old = value.get(head) if isinstance(value, Mapping) else getattr(value, head, None)
+        inner, start = flat.get(head, old), f"{head}."
+        below = paths and {one.removeprefix(start) for one in paths if one.startswith(start)}
+        if isinstance(inner, Mapping) or is_model(inner) or dataclasses.is_dataclass(inner):
+            flat[head] = with_paths(inner, group, below)
+        elif below is None:
+            raise AmbiguousName
+        elif not below:
+            flat |= {start + rest: one for rest, one in group.items()}
+        elif inner is None:
+            flat[head] = with_paths({}, group, below)
+        else:
+            raise InvalidArgument(f"{head!r} is not an object, so it cannot get a nested field")
+    return _with_fields(value, flat)
+
+
+def _may_be_path(value: Any, name: object) -> bool:
+    if not (isinstance(name, str) and "." in name):
+        return False
+    return not (name in value if isinstance(value, Mapping) else hasattr(value, name))
 
 
 def _with_fields(value: Any, fields: Mapping[str, Any]) -> Any:

@@ -37,6 +37,8 @@ PLAIN: Final = (None, "text", "boolean", "integer", "date")
 
 _UNCHANGED: Final = frozenset((("text", str), ("integer", int), ("time", datetime)))
 _TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d\d)")
+_LIKE_TIME: Final = re.compile(r"\d{4}(-\d\d|$)")
+_INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
 _DECIMAL: Final = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", re.ASCII)
 _STABLE_CASE: Final = re.compile(r"[\0-\u1c88\u1c90-\ua7ca\uff21-\uff3a]+")
 """Leaves out the ranges in which newer versions of Unicode have added capital letters."""
@@ -84,6 +86,45 @@ def convert(part: Any, kind: str | None, ignore_case: bool) -> Any:
         case _:
             raise ValueError(kind)
     return part
+
+
+def convert_own(part: Any, kind: str | None, ignore_case: bool, annotated: str | None) -> Any:
+    """Like `convert`, but text, integers and times of another type count as undeclared.
+
+    If the `annotated` type has changed, old and new models get the same entry for 7 and "7".
+    """
+    part = part.value if isinstance(part, Enum) else part
+    match annotated, kind, part:
+        case "text", "integer", str() if _INTEGER.fullmatch(part) and abs(int(part)) < 2**63:
+            return int(part)
+        case "float" | "decimal", "integer", _ if _DECIMAL.fullmatch(str(part)):
+            if abs(number := Decimal(str(part))) >= 2**63 or number % 1:
+                raise ValueError(kind)
+            return int(number)
+        case "integer" | "float", "text", int() | float():
+            return str(part)
+        case _, "float", str() | Decimal() if _DECIMAL.fullmatch(str(part)):
+            part = float(part)
+    try:
+        return convert(part, kind, ignore_case)
+    except ValueError:
+        # A time without a zone must not become text, which sorts after all times.
+        if not isinstance(part, str | int | datetime) or (kind == "time" and is_like_time(part)):
+            raise
+    return convert(part, None, ignore_case)
+
+
+def is_like_time(part: object) -> bool:
+    """Whether it is text that begins with a date, or that is a year."""
+    return isinstance(part, str) and _LIKE_TIME.match(part) is not None
+
+
+def with_ordered_times(stored: str) -> str:
+    """Change the times in the text of an entry, so that they sort by their instants."""
+    try:
+        return _TIME.sub(lambda found: keys.ordered(datetime.fromisoformat(found[0])), stored)
+    except (InvalidArgument, ValueError):
+        return stored
 
 
 def _ordered_number(number: Decimal) -> str:

@@ -164,7 +164,8 @@ class Collection(Generic[T]):
         `change` is a mapping with new values of fields, or a function from the old value to the new
         one. The function runs again if another client has written the record in the meantime. TTL
         and metadata stay, and so do stored fields that the model of this program does not know,
-        except in a nested object that has changed.
+        except in a nested object that has changed. A dot leads to a nested field if the record has
+        its object or an index reads it, unless the records have this name as a flat key.
         Raises `UniqueViolation`, and `Conflict` after as many attempts as `KV.transaction` makes.
         """
         return self._kv.run(lambda _: self._inner.update(id, change, timeout=timeout))
@@ -224,7 +225,8 @@ class Collection(Generic[T]):
         selected values is returned once for each of them. Cursors work as in `KV.list`. A record
         whose index value changes between two pages can appear again, or not at all.
 
-        Raises `InvalidArgument` for a value that does not have the declared type.
+        Raises `InvalidArgument` for a value that does not have the `type` of the `Index`, and if
+        the catalog sorts the values differently than the model.
         """
         return self._kv.run(
             lambda _: self._inner.find(
@@ -312,7 +314,7 @@ class Collection(Generic[T]):
         This reads all values, and needs one round trip for each record whose entries differ.
         `progress` is called after each page. `timeout` applies to each call. Raises `Conflict` if
         another run has begun in the meantime. If a value has another type, or if the function of an
-        index fails, the error is raised and names the record.
+        index fails, the error is raised and names the record, and the new indexes are removed.
         """
         thread = threads.calling_thread(self._kv)
         return thread.run(

@@ -1,0 +1,186 @@
+"""What the annotations of a model declare, and which values and catalogs they accept."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, date, datetime
+from decimal import Decimal
+from pathlib import Path
+from typing import Annotated, Any, Literal, NamedTuple, NewType
+from uuid import UUID
+
+import msgspec
+import pydantic
+import pytest
+from pydantic import AfterValidator, BaseModel, Field, PlainSerializer, PlainValidator, create_model
+from typing_extensions import TypeAliasType, TypedDict
+
+import kvorum
+from kvorum import KV, IndexEntry, IndexRequired, InvalidArgument, UniqueViolation
+from kvorum.patterns import Collection, Index, Unique
+from kvorum.patterns.collection.declarations import declare
+from kvorum.patterns.collection.values import encode
+
+NINE = datetime(2030, 1, 7, 9, tzinfo=UTC)
+Stamp = TypeAliasType("Stamp", Annotated[datetime, Field(description="Stamp, Serializer(")])
+Tree = TypeAliasType("Tree", "int | list[Tree]")
+
+
+class Slot(TypedDict):
+    at: datetime
+
+
+@dataclass
+class Price:
+    sum: Decimal
+
+
+class Point(NamedTuple):
+    x: int
+
+
+class Card(BaseModel):
+    number: int = 1
+
+
+class Transfer(BaseModel):
+    iban: str = "none"
+    next: "Transfer | None" = None
+
+
+def users(kv: KV, index: Index | None = None, type: Any = None) -> Collection[Any]:
+    return Collection(kv, "user", indexes={"i": index} if index else {}, type=type)
+
+
+async def ids(collection: Collection[Any], *value: Any, **bounds: Any) -> str:
+    return "".join(entry.key for entry in await collection.find("i", *value, **bounds))
+
+
+# An annotation, the indexed field, its type, and whether other writers can read it from the JSON.
+FOR_BOTH = [
+    (Stamp, "v", "time", True),
+    (NewType("Id", UUID) | None, "v", "uuid", True),
+    (Literal["a", None], "v", "text", True),  # noqa: PYI061 - programs write it so
+    (Sequence[date], "v", "date", True),
+    (frozenset[bool], "v", "boolean", True),
+    (int | str, "v", None, True),
+    (datetime | int, "v", None, False),
+    (Any, "v.a.b", None, True),
+    (Slot, "v.at", "time", True),
+    (list[Price], "v.sum", "decimal", True),
+    (dict[str, float], "v.a", "float", True),
+    (tuple[int, ...], "v", None, False),
+    (Point, "v.x", None, False),
+    (date, "v.year", None, False),
+]
+FOR_PYDANTIC = [
+    (Tree, "v", "integer", True),
+    (pydantic.PastDate, "v", "date", True),
+    (pydantic.Json[int], "v", "integer", False),
+    (pydantic.SkipValidation[float], "v", "float", True),
+    (pydantic.SerializeAsAny[Card], "v.number", "integer", True),
+    (pydantic.RootModel[int], "v.root", "integer", False),
+    (Annotated[Decimal, PlainValidator(Decimal)], "v", "decimal", True),
+    (Annotated[Decimal, PlainValidator(Decimal), PlainSerializer(str)], "v", "decimal", False),
+    (Annotated[int, PlainSerializer(str), PlainValidator(int)], "v", "integer", False),
+    (Annotated[int, pydantic.WrapSerializer(lambda one, _: one)], "v", "integer", False),
+    (Annotated[str, AfterValidator(lambda one: one), Field(pattern="a")], "v", "text", True),
+    (Annotated[int, Field(exclude=True)], "v", "integer", False),
+    (Card | Transfer, "v.next.iban", "text", True),
+    (Path, "v.name", None, False),
+    (pydantic.HttpUrl, "v.host", None, False),
+]
+
+
+@pytest.mark.parametrize("case", FOR_BOTH + FOR_PYDANTIC)
+def test_the_definition_of_an_annotation(case: Any) -> None:
+    annotation, path, kind, has_json = case
+    models = [create_model("User", v=(annotation, ...))]
+    if case in FOR_BOTH:
+        models.append(msgspec.defstruct("User", [("v", annotation)]))
+    for model in models:
+        found = declare(Index(path), model)
+        assert (found.types, bool(found.json), found.has_unknown_name) == ((kind,), has_json, False)
+
+
+async def test_a_search_before_pydantic_can_find_a_class(memory: KV) -> None:
+    class Order(BaseModel):
+        paid: "Later"
+
+    app = users(memory, Index("paid.sum"), Order)
+    assert await ids(app) == ""
+
+    class Later(BaseModel):
+        sum: Decimal
+
+    for key, amount in (("a", 100), ("b", 9)):
+        await app.put(key, Order(paid=Later(sum=amount)))
+    assert await ids(app) == "ba"
+
+
+async def test_the_model_can_be_the_type_of_the_store() -> None:
+    model = create_model("User", v=(str, Field(alias="V")))
+    async with kvorum.open("memory:", type=model) as kv:
+        await (app := users(kv, Index("v"))).put("1", model(V="a"))
+        await users(kv, type="json").put("2", {"V": "a"})
+        assert await ids(app, "a") == "12"
+
+
+async def test_only_an_explicit_type_refuses_the_values_of_a_model(memory: KV) -> None:
+    model = create_model("User", v=Annotated[str, AfterValidator(int), PlainSerializer(str)])
+    await (app := users(memory, Unique("v"), model)).put("1", model(v="042"))
+    await users(memory, type=model).put("2", model(v="43"))
+    assert (await app.reindex()).changed == 0
+    assert await ids(app, start=42, end="~") == "12"
+    with pytest.raises(InvalidArgument, match="does not accept this int"):
+        await users(memory, Unique("v", type=str), model).put("3", model(v="7"))
+
+
+async def test_other_writers_keep_a_value_that_only_the_model_may_write(memory: KV) -> None:
+    model, app = create_model("User", v=datetime | Literal["never"]), users(memory, Index("v"))
+    for key, value in (("1", "never"), ("2", NINE)):
+        await app.put(key, model(v=value))
+        await users(memory).update(key, {"seen": True})
+    assert (await app.reindex()).changed == 0
+    assert (await ids(app, start=NINE, end="~"), await ids(app, prefix="n")) == ("21", "1")
+    with pytest.raises(IndexRequired):
+        await users(memory).update("2", {"v": "soon"})
+
+
+async def test_a_class_can_lack_a_field_that_another_one_has(memory: KV) -> None:
+    model = create_model("User", v=Transfer | Card)
+    app = users(memory, Unique("v.iban"), model)
+    for key, value in enumerate((Card(), Transfer(), Card())):
+        await app.put(str(key), model(v=value))
+        await users(memory).update(str(key), {})
+    assert await ids(app) == "1"
+    typo = Collection(memory, "typo", indexes={"i": Index("v.ibna")}, type=model)
+    with pytest.raises(InvalidArgument, match="no field 'ibna'"):
+        await typo.put("1", model(v=Card()))
+    untyped = Collection(memory, "untyped", indexes={"i": Index("iban")})
+    for key, value in enumerate((Transfer(), Card(), {})):
+        await untyped.put(str(key), value)
+    assert await ids(untyped, "none") == "012"
+
+
+async def test_an_undeclared_nested_float_gets_one_warning(memory: KV, caplog: Any) -> None:
+    app = users(memory, Index("a.b"))
+    for key in "12":
+        await app.put(key, {"a": {"b": 4.5}})
+    assert (await ids(app), caplog.text.count("type=float")) == ("", 1)
+
+
+@pytest.mark.parametrize("entry", [NINE, "2030-01-07T09:00:00Z"], ids=["time", "text"])
+async def test_a_time_that_the_catalog_lacks_keeps_its_entries(memory: KV, entry: Any) -> None:
+    """Version 0.7.0 has written both kinds of entries under this catalog."""
+    text, model = "2030-01-07T09:00:00Z", create_model("User", v=Slot)
+    await users(memory, Unique("v.at")).reindex()
+    entries = [IndexEntry("user:i", encode(entry, "i"), unique=True)]
+    await memory.put("user:1", {"v": {"at": text}}, index_entries=entries)
+    app = users(memory, Unique("v.at"), model)
+    with pytest.raises(UniqueViolation):
+        await app.put("2", model(v={"at": NINE}))
+    assert ((await app.reindex()).changed, await ids(app)) == (0, "1")
+    await app.put("2", model(v={"at": "2030-01-07T10:00:00+05:00"}))
+    for wrong in ({"value": NINE}, {} if entry == text else {"value": text}):
+        with pytest.raises(InvalidArgument, match="another name and call reindex"):
+            await app.find("i", **wrong)
