@@ -75,9 +75,37 @@ def test_cells_get_the_declared_types(place, file: str) -> None:
     values = [41, "10115", True, 1.5, "2.5", "2030-01-31T09:00:00+01:00"]
     for options in ((), ("--typed",)):
         ran = load_rows("1; 41.0;10115;TRUE;1.50;2.5;2030-01-31 09:00:00+01\n2;;;;;;", *options)
-        assert (ran.status, "warning" in ran.err) == (0, False), ran.err
+        assert (ran.status, ran.err.count("warning")) == (0, 1), ran.err
+        assert "column 'zip' has text" in ran.err
         assert orders.get_by("n", 41).value == dict(zip(types, values, strict=True))
         assert orders.get("2").value == dict.fromkeys(types) | {"zip": ""}
+
+
+def test_columns_with_dots_and_empty_cells_follow_the_records(place, file: str) -> None:
+    users = collection(place, {one: Index(one) for one in ("home.city", "os.name", "age", "nick")})
+    users.put("x", {"os.name": "bsd", "age": 7, "nick": "x"})
+    Path(file).write_text("key,home.city,home.zip,os.name,No.,age,nick\n1,Rome,1,mac,2,,\n")
+    assert place("import", file, "--prefix", f"{NAME}:").status == 0
+    flat = {"os.name": "mac", "No.": "2", "age": None, "nick": ""}
+    assert users.get("1").value == {"home": {"city": "Rome", "zip": "1"}} | flat
+
+
+def test_list_finds_the_values_of_declared_indexes(place) -> None:
+    types = {"n": int, "age": None, "zip": None, "sum": Decimal, "at": datetime}
+    indexes = {one: Index(one, type=kind) for one, kind in types.items()}
+    indexes |= {"mail": Unique("mail", ignore_case=True), "pair": Index(("mail", "n"))}
+    record = {"mail": "Ann", "n": 4, "age": 7, "zip": "1", "sum": 9.5, "at": "2030-01-31T09:00:00Z"}
+    collection(place, indexes).put("1", record)
+
+    def listed(index: str, *words: str):
+        ran = place("list", "--keys", "--index", f"{NAME}:{index}", *words)
+        return ran.status, ran.out.split()
+
+    for index, value in record.items():
+        assert listed(index, "--value", str(value)) == (0, [f"{NAME}:1"]), index
+    assert listed("mail", "AN") == (0, [f"{NAME}:1"])
+    assert listed("n", "--value", "5") == listed("mail", "--value", "5") == (0, [])
+    assert listed("n", "--value", "x") == listed("pair", "--value", "Ann") == (1, [])
 
 
 def test_columns_that_do_not_suit_their_index_get_a_warning(place, file: str) -> None:

@@ -174,14 +174,18 @@ def list_(
     The records are sorted by key, or by index value with --index. If the output goes to a pipe or a
     file, each line consists of the key, a tab and the value.
     """
-    page = with_store(
-        target,
-        namespace,
-        timeout,
-        lambda kv: kv.list(
-            prefix,
+
+    async def read(kv: "KV") -> "Page[Any]":
+        start, exact = prefix, value
+        if index is not None and (prefix or value is not None):
+            # The patterns would slow down the start of each command.
+            from kvorum.cli.data.index_bounds import stored_bounds  # noqa: PLC0415 - see above
+
+            start, exact = await stored_bounds(kv, index, prefix, value, revision)
+        return await kv.list(
+            start,
             index=index,
-            value=value,
+            value=exact,
             limit=limit,
             cursor=cursor,
             reverse=reverse,
@@ -189,8 +193,9 @@ def list_(
             count=count,
             revision=revision,
             type="bytes",
-        ),
-    )
+        )
+
+    page = with_store(target, namespace, timeout, read)
     if as_json:
         _print_page_as_json(page, keys_only=keys_only)
     else:

@@ -6,6 +6,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Container, Mapping
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import date, datetime
 from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
@@ -14,13 +15,31 @@ from kvorum import limits
 from kvorum.cli.data.importing.collections import CATALOGS
 from kvorum.errors import InvalidArgument, PermissionDenied
 from kvorum.patterns.collection import Catalogs, IndexedField
+from kvorum.patterns.collection.catalog import catalog_named
+from kvorum.patterns.collection.indexes import field_of
+from kvorum.patterns.collection.samples import nested_paths, sample_of
+from kvorum.patterns.collection.updates import with_paths
+from kvorum.toolkit import Deadline
 
 if TYPE_CHECKING:
     from kvorum import KV
 
-FieldsOf = Callable[[str], tuple[IndexedField, ...]]
+
+@dataclass(frozen=True, slots=True)
+class Indexed:
+    """The indexed fields of a collection."""
+
+    fields: tuple[IndexedField, ...] = ()
+    texts: frozenset[str] = frozenset()
+    """The keys that are declared as text, or that have no type and text in a stored record."""
+    nested: frozenset[str] = frozenset()
+    """The keys whose dot leads to a nested field."""
+
+
+FieldsOf = Callable[[str], Indexed]
 """Returns the indexed fields of the record with a key."""
 
+_NONE: Final = Indexed()
 _NUMBER: Final = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", re.ASCII)
 _INTEGER: Final = re.compile(r"[+-]?\d+(\.00?)?", re.ASCII)
 """pandas writes 41.0 if the column has an empty cell. But 1.000 can be a thousand."""
@@ -41,63 +60,90 @@ _EXAMPLES: Final = {
 async def indexed_fields(kv: "KV") -> FieldsOf:
     """Return a function for the thread that reads the file. It reads each catalog once."""
     loop, catalogs = asyncio.get_running_loop(), Catalogs(kv, may_write=False)
-    known: dict[str, tuple[IndexedField, ...]] = {}
+    known: dict[str, Indexed] = {}
     # Each key of a file can have another first part, which must not cost a round trip.
     existing: Container[str] | None = None
     with suppress(PermissionDenied):
         page = await kv.list(CATALOGS, limit=limits.DEFAULT_PAGE_RECORDS, keys_only=True)
         existing = {entry.key for entry in page} if page.complete else None
 
-    def fields_of(key: str) -> tuple[IndexedField, ...]:
+    def fields_of(key: str) -> Indexed:
         name, _, rest = key.partition(":")
         if not rest or ":" in rest or (existing is not None and CATALOGS + name not in existing):
-            return ()
+            return _NONE
         if name not in known:
-            known[name] = asyncio.run_coroutine_threadsafe(catalogs.fields(key), loop).result()
+            known[name] = asyncio.run_coroutine_threadsafe(_read(kv, catalogs, key), loop).result()
         return known[name]
 
     return fields_of
+
+
+async def _read(kv: "KV", catalogs: Catalogs, key: str) -> Indexed:
+    fields, deadline = await catalogs.fields(key), Deadline.of(kv, None)
+    if not (fields and (catalog := await catalog_named(kv, key.partition(":")[0], deadline))):
+        return _NONE
+    texts = {field.key for field in fields if field.type == "text"}
+    for field in fields:
+        sample = None if field.type else await sample_of(kv, field.index, "json", deadline)
+        if isinstance(sample, dict) and isinstance(field_of(sample, field.key), str):
+            texts.add(field.key)
+    return Indexed(fields, frozenset(texts), frozenset(await nested_paths(catalog, deadline)))
 
 
 class Columns:
     """Converts the indexed cells of rows, and notices columns that do not suit their index."""
 
     def __init__(self, prefix: str) -> None:
-        self.fields_of: FieldsOf = lambda _: ()
+        self.fields_of: FieldsOf = lambda _: _NONE
         self.may_have_thousands = False
         """Whether 1.234 can be an integer, as in the countries that separate cells with `;`."""
         self._prefix = prefix
         self._filled = Counter[IndexedField]()
         self._numbers = Counter[IndexedField]()
+        self._empty = Counter[str]()
         self._names: tuple[str, ...] = ()
 
-    def convert(self, key: str, cells: Mapping[str, str], values: dict[str, Any]) -> None:
-        """Change `values`, which has the cells as they would be stored without an index."""
+    def convert(self, key: str, cells: Mapping[str, str], values: dict[str, Any]) -> Any:
+        """Return the record. `values` has the cells as they would be stored without an index."""
         self._names = self._names or tuple(values)
-        fields = self.fields_of(self._prefix + key)
+        indexed = self.fields_of(self._prefix + key)
+        fields = indexed.fields
         for field in fields:
             if field.type and not isinstance(value := values.get(field.key), list | None):
                 text = value if isinstance(value, str) else cells[field.key]
                 values[field.key] = self._typed(text, field) if field.type in _EXAMPLES else text
+        for name in {field.key for field in fields if values.get(field.key) == ""}:
+            if name in indexed.texts:
+                self._empty[name] += 1
+            else:
+                values[name] = None
         for field in fields:
             value = values.get(field.key)
             is_nested = isinstance(values.get(field.key.partition(".")[0]), dict | list)
             self._filled[field] += value is not None or is_nested
             if not field.type and isinstance(value, str) and _NUMBER.fullmatch(value.strip()):
                 self._numbers[field] += 1
+        return with_paths({}, values, set(indexed.nested)) if indexed.nested else values
 
     def warnings(self) -> list[str]:
-        return [
+        unfilled = [
             f"warning: no row has a value for the field {field.key!r} of the index {field.index!r};"
             f" the stored columns are {', '.join(map(repr, self._names)):.200}"
             for field, count in self._filled.items()
             if not count
-        ] + [
+        ]
+        numbers = [
             f"warning: the index {field.index!r} declares no type, so the numbers in {field.key!r}"
             f" are text, which never equals a number (rows: {count:,}); declare the type, or give"
             " --typed"
             for field, count in self._numbers.items()
         ]
+        empty = [
+            f"warning: the indexed column {name!r} has text, so its empty cells are empty text"
+            f" (rows: {count:,}); if the field is an enum, fill them or import JSON with null"
+            for name, count in sorted(self._empty.items())
+        ]
+        return unfilled + numbers + empty
 
     def _typed(self, cell: str, field: IndexedField) -> object:
         text, kind = cell.strip(), str(field.type)
@@ -107,7 +153,7 @@ class Columns:
                 " it, or give --typed if it is a decimal point"
             )
         try:
-            return _parse(text, kind) if text else None
+            return parse_cell(text, kind) if text else None
         except ValueError:
             advice = "; a list needs --typed" if text.startswith("[") else ""
             raise InvalidArgument(
@@ -116,7 +162,7 @@ class Columns:
             ) from None
 
 
-def _parse(text: str, kind: str) -> object:
+def parse_cell(text: str, kind: str) -> object:
     """Return the value for JSON. Raises `ValueError`."""
     value: object
     match kind:

@@ -36,8 +36,7 @@ def parse_row(
         return Record(key, values.encode(cells["value"][1], key), read_ttl({"ttl": ttl.strip()}))
     read = infer_value.read_typed if values is ValueEncoding.TYPED else str
     stored = {name: read(cell) for name, cell in cells.values()}
-    columns.convert(key, row, stored)
-    return Record(key, infer_value.encode(stored, key))
+    return Record(key, infer_value.encode(columns.convert(key, row, stored), key))
 
 
 def parse_variable(variable: dict[str, str], values: ValueEncoding) -> Record:
