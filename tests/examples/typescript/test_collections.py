@@ -77,6 +77,9 @@ async def test_declarations_give_the_catalog_and_the_results_of_python(
             "'at', {start: [1, new Date(0)]}": ["1"],
         }.items():
             assert [one["id"] for one in (await ts(f"a.find({search})"))["entries"]] == ids
+        untyped = "(await Collection.open(kv, 'a', {at: {fields: ['n', 'at']}}))"
+        for bounds, count in {"{start: [1, new Date(0)], end: [1, '~']}": 1, "['x', 0]": 0}.items():
+            assert len((await ts(f"{untyped}.find('at', {bounds})"))["entries"]) == count
         other = "(await Collection.open(kv, 'a', {sum: {fields: ['sum'], types: ['text']}}))"
         for code, message in {
             f"{other}.put('3', {{profile: {{mail: 'aNN'}}}})": "UNIQUE_VIOLATION",
@@ -105,6 +108,8 @@ async def test_only_an_index_that_was_complete_stops_a_program_without_it(
             assert await ts(put)
             [catalog] = await kv.list("collection:")
             assert catalog.value == {"indexes": {}, "reindexing": None}
+        await kv.put("collection:a", {"reindexing": {"indexes": {"m": {"fields": ["m"]}}}})
+        assert await ts(f"{collection('a')}.put('eve', {{m}})", m=[*range(70)])
 
 
 async def test_an_update_keeps_a_time_in_its_index(example: Path, node: SecuredNode) -> None:

@@ -22,6 +22,10 @@ import type { IndexRange, IndexValue } from "./index-values.js";
 
 export type { Index } from "./index-definitions.js";
 
+/** The limits of the store for the index entries of one record. */
+const MAX_ENTRIES = 64;
+const MAX_VALUE_BYTES = 4096;
+
 type Definitions = Record<string, StoredDefinition>;
 type Content = { indexes?: Definitions | null; reindexing?: { indexes?: Definitions } | null };
 
@@ -96,12 +100,12 @@ export class Catalog<T> {
 
   /** Returns the stored bounds. Throws unless the index is complete, and that of this program. */
   select(index: string, wanted: IndexValue | IndexRange) {
-    const { definition, contradiction = "" } = this.rules.get(index)!;
+    const { definition, own, contradiction = "" } = this.rules.get(index)!;
     if (!definition.complete || contradiction) {
       throw new Error(`the index "${index}" needs Python's reindex${contradiction}`);
     }
     try {
-      return { index: `${this.name}:${index}`, ...selection(definition, wanted) };
+      return { index: `${this.name}:${index}`, ...selection(definition, wanted, own) };
     } catch (error) {
       const kind = error instanceof RangeError ? RangeError : TypeError;
       throw new kind(`the index "${index}" refuses this search: ${(error as Error).message}`);
@@ -128,6 +132,9 @@ export class Catalog<T> {
             `Python's drop_index${contradiction}`,
         );
       }
+    }
+    if (entries.length > MAX_ENTRIES || entries.some((one) => one.value.length > MAX_VALUE_BYTES)) {
+      for (const [index, { own }] of this.rules) if (!own) await this.removeIfNew(index);
     }
     return entries;
   }

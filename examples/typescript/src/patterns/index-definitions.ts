@@ -1,8 +1,16 @@
 // The definition of an index, its stored form, and the entries and bounds that follow from it.
 import { isDeepStrictEqual } from "node:util";
-import { checkOptions } from "../arguments.js";
+import { checkOptions, warn } from "../arguments.js";
 import { typeOf } from "../json.js";
-import { checkType, convert, fold, type IndexType, isPlain } from "./index-types.js";
+import {
+  checkType,
+  convert,
+  convertUnchecked,
+  fold,
+  type IndexType,
+  isLikeTime,
+  isPlain,
+} from "./index-types.js";
 import {
   distinct,
   type IndexRange,
@@ -137,25 +145,44 @@ export function valuesOf<T>(index: Definition, record: T, own?: Index<T> | Field
   }
   // Python refuses null in a list, but `values` of a program may contain it.
   if (!own?.values && values.includes(null)) throw new TypeError("a list contains null");
-  return distinct(values.map((one) => (one == null ? null : converted(index, one as IndexValue))));
+  const indexed = values.filter((one) => one != null && !isLeftOut(index, one)) as IndexValue[];
+  return distinct(indexed.map((one) => converted(index, one, index.json ? undefined : own)));
 }
 
+/** Version 0.6.0 ignored nested fields, so its programs can have floats in them. */
+function isLeftOut({ fields, types }: Definition, value: unknown): boolean {
+  const isFloat = (part: unknown) => typeof part === "number" && !Number.isInteger(part);
+  const parts = [value].flat();
+  const field = fields?.find((name, i) => name.includes(".") && !types[i] && isFloat(parts[i]));
+  if (field) warn(`the index on "${field}" leaves out floats: add an index with the type "float"`);
+  return Boolean(field);
+}
+
+/** Whether a type of the catalog only selects the encoding, because the program omits it. */
+const isUnchecked = (index: Definition, i: number, own?: Declaration) =>
+  Boolean(own && index.fields && !own.types?.[i]);
+
 /** Returns the stored value or range of a search. */
-export function selection(index: Definition, wanted: IndexValue | IndexRange) {
+export function selection(index: Definition, wanted: IndexValue | IndexRange, own?: Declaration) {
   const bound = (value: IndexValue) => {
     for (const [i, part] of [value].flat().entries()) {
-      if (index.types[i] === "time" && !(part instanceof Date)) {
+      const isNoDate = isUnchecked(index, i, own) ? isLikeTime(part) : !(part instanceof Date);
+      if (index.types[i] === "time" && isNoDate) {
         throw new TypeError("it has times: search it with a Date");
       }
-      if (!index.types[i] && index.json && part instanceof Date) {
+      if (index.types[i] !== "time" && index.json && part instanceof Date) {
         throw new TypeError('it has no times: search it with text, or declare the type "time"');
       }
     }
-    return converted(index, value);
+    return converted(index, value, own);
   };
   const start = (text: string) => {
     const type = index.types[0] ?? "text";
-    if (!["text", "date", "uuid"].includes(type)) throw new TypeError(`a ${type} has no prefix`);
+    // Other prefixes would mean a time, or match the stored form of a number.
+    const isOnlyText = type === "time" ? !isLikeTime(text) : isPlain(type) || !/^\d/.test(text);
+    if (!["text", "date", "uuid"].includes(type) && !(isOnlyText && isUnchecked(index, 0, own))) {
+      throw new TypeError(`a ${type} has no prefix`);
+    }
     return index.ignoreCase || type === "uuid" ? fold(text) : text;
   };
   if (typeOf(wanted) !== "Object") return { value: indexValue(bound(wanted as IndexValue)) };
@@ -174,9 +201,12 @@ function mapParts(value: IndexValue, change: (part: Part, i: number) => Part): I
   return Array.isArray(value) ? value.map(change) : change(value, 0);
 }
 
-function converted({ types, ignoreCase }: Definition, value: IndexValue): IndexValue {
+function converted(index: Definition, value: IndexValue, own?: Declaration): IndexValue {
+  const { types, ignoreCase } = index;
   types.forEach(checkType);
-  return mapParts(value, (part, i) => convert(part, types[i], ignoreCase));
+  return mapParts(value, (part, i) =>
+    (isUnchecked(index, i, own) ? convertUnchecked : convert)(part, types[i], ignoreCase),
+  );
 }
 
 /** Reads a field. A key with a dot in its name has priority over a nested field. */

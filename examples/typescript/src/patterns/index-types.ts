@@ -52,6 +52,21 @@ export function convert(part: Part, type: IndexType | null, ignoreCase: boolean)
   return converted;
 }
 
+/** Whether it is text that begins with a date, or that is a year. */
+export const isLikeTime = (part: unknown) => isText(part) && /^\d{4}(-\d\d|$)/.test(part);
+
+/** Like `convert`, but text, integers and times of another type count as undeclared. */
+export function convertUnchecked(part: Part, type: IndexType | null, ignoreCase: boolean): Part {
+  const isFloatText = type === "float" && isText(part) && DECIMAL.test(part);
+  try {
+    return convert(isFloatText ? Number(part) : part, type, ignoreCase);
+  } catch (error) {
+    const hasEntry = isText(part) || isInteger(part) || part instanceof Date;
+    if (!hasEntry || (type === "time" && isLikeTime(part))) throw error;
+    return convert(part, null, ignoreCase);
+  }
+}
+
 /** Returns the sign, the exponent and the digits. The "~" sorts -1.2 after the longer -1.25. */
 function orderedNumber(text: string): string | null {
   const [isValid, sign, whole, fraction = "", power = 0] = DECIMAL.exec(text) ?? [];
