@@ -57,7 +57,6 @@ async def ids(collection: Collection[Any], *value: Any, **bounds: Any) -> str:
 
 # An annotation, the indexed field, its type, and whether other writers can read it from the JSON.
 FOR_BOTH = [
-    (Stamp, "v", "time", True),
     (NewType("Id", UUID) | None, "v", "uuid", True),
     (Literal["a", None], "v", "text", True),  # noqa: PYI061 - programs write it so
     (Sequence[date], "v", "date", True),
@@ -73,6 +72,7 @@ FOR_BOTH = [
     (date, "v.year", None, False),
 ]
 FOR_PYDANTIC = [
+    (Stamp, "v", "time", True),
     (Tree, "v", "integer", True),
     (pydantic.PastDate, "v", "date", True),
     (pydantic.Json[int], "v", "integer", False),

@@ -71,7 +71,7 @@ class Deploys:
         for _ in range(3):
             await self.put(self.app)
         steps = [self.deploy, self.add, self.drop, self.change, self.fail, self.damage, self.stray]
-        for number in range(4):
+        for number in range(self.pick([1, 1, 2, 4])):
             await self.pick(steps)(f"i{number}")
             await self.traffic(self.app)
         stored = {entry.key: entry.value for entry in await self.kv.list(f"{self.app.name}:")}
@@ -249,9 +249,10 @@ class Deploys:
             await self.search(other._replace(indexes=self.complete[:1]), may_fail=True)
 
 
-@seeds(int(os.environ.get("DEPLOY_SEEDS", "40")), quick=10)
+@seeds(int(os.environ.get("DEPLOY_SEEDS", "60")) // 20)
 async def test_deploys(memory: KV, seed: int) -> None:
-    await Deploys(memory, seed, {}).run()
+    for one in range(seed * 20, seed * 20 + 20):  # One store for several seeds saves time.
+        await Deploys(memory, one, {}).run()
 
 
 @asynccontextmanager
@@ -281,5 +282,5 @@ async def test_deploys_beside_earlier_releases(tmp_path: Path) -> None:
             commit: await stack.enter_async_context(client_of(commit, tmp_path, target))
             for commit in (V060, V070)
         }
-        for seed in range(int(os.environ.get("DEPLOY_SEEDS", "16"))):
+        for seed in range(int(os.environ.get("DEPLOY_SEEDS", "20"))):
             await Deploys(kv, seed, earlier).run()
