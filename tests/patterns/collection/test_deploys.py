@@ -9,6 +9,7 @@ import os
 import random
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -141,6 +142,7 @@ class Deploys:
         side = self.pick(["value", "start", "end", None])
         found = await self.call(program, "find", name, field, {side: bound} if side else {})
         if isinstance(found, str):
+            may_fail |= (program.release, field, bound) == (V070, "tags", "x")  # its known fault
             is_retyped = field == "v" and program.kind != self.app.kind
             has_order = side != "value" or program.kind == "decimal"
             is_allowed = may_fail or index not in self.complete or (is_retyped and has_order)
@@ -284,3 +286,25 @@ async def test_deploys_beside_earlier_releases(tmp_path: Path) -> None:
         }
         for seed in range(int(os.environ.get("DEPLOY_SEEDS", "20"))):
             await Deploys(kv, seed, earlier).run()
+        await overlooked_types(Workers(kv), earlier[V070])
+
+
+async def overlooked_types(new: Any, old: Any) -> None:
+    """Version 0.7.0 derives no type from these models. Either version can create the catalog."""
+    models = [("typed dict", kind) for kind in ("time", "integer", "text")]
+    models += [("later class", kind) for kind in ("time", "decimal")]
+    for number, ((container, kind), (first, second)) in enumerate(
+        product(models, ((old, new), (new, old)))
+    ):
+        program = (f"overlooked{number}", "box.v", kind, container, (("v", "v", True),))
+        assert await first(program, "find", "v", "v", {}) == []
+        for owner, rival, v in ((first, second, 100), (second, first, 9)):
+            record = {"v": v, "mail": "", "code": 1, "tags": []}
+            assert await owner(program, "put", str(v), record) is None
+            assert "UniqueViolation" in await rival(program, "put", "x", record)
+            assert await new(program, "reindex") == 0
+        found = await new(program, "find", "v", "v", {})
+        if (first, kind) == (old, "decimal"):
+            assert "another name and call reindex" in found
+        else:
+            assert found == sorted(["9", "100"], key=lambda key: value_of(kind, int(key)))
