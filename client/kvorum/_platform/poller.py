@@ -4,11 +4,12 @@ The poller is a thread that waits for the events of all channels and servers of 
 each event, it writes one byte to a socket, which wakes the event loops. gRPC has no options for the
 thread or the socket, so this module replaces two functions in gRPC's extension module.
 
-- The write must not block. The socket is full after 278 writes in Linux. Freeing the last channel
-  stops the reads and joins the poller, which would wait forever (grpc/grpc#40989). A failed write
-  loses nothing: the socket has unread bytes, and an event loop handles all events after each read.
-- For the same reason, a read takes all bytes. gRPC asks for one, and each further byte would cost
-  an iteration of the event loop without any work.
+- The write must not block. An event loop reads one byte in each iteration, and the socket is full
+  after 278 writes in Linux. Freeing the last channel stops the reads and joins the poller, which
+  would wait forever (grpc/grpc#40989). A failed write loses nothing: the socket has unread bytes,
+  and an event loop handles all events after each byte.
+- A read must take only one byte. gRPC stops at an event whose event loop is closed, and only the
+  remaining bytes make it handle the later events.
 - The read must not fail. Each byte wakes all event loops that use gRPC, and only one of them gets
   it. With older versions of gRPC, the others would log a BlockingIOError (grpc/grpc#25364).
   The thread that frees the last channel can also close the socket just before a read.
@@ -26,15 +27,12 @@ import sys
 import threading
 import traceback
 from types import SimpleNamespace
-from typing import Any, Final
+from typing import Any
 
 from kvorum._platform.fork_handlers import initialize_grpc
 from kvorum._platform.forks import POLLER
 from kvorum._platform.greenlets import active_gevent
 from kvorum._platform.os_threads import OSThread
-
-_WAKE_BYTES: Final = 1024
-"""More than the socket can hold."""
 
 
 def prepare_poller() -> None:
@@ -70,7 +68,7 @@ def log_unless_spurious(loop: asyncio.AbstractEventLoop, context: dict[str, Any]
 class _Reader(_socket.socket):
     def recv(self, size: int, flags: int = 0, /) -> bytes:
         try:
-            return super().recv(max(size, _WAKE_BYTES), flags)
+            return super().recv(size, flags)
         except OSError:
             return b""
 

@@ -410,9 +410,10 @@ def test_workers_of_uwsgi(
     assert [line[-len(result) :] for line in lines] == [result] * 2
 
 
-def test_one_read_takes_the_bytes_of_all_events() -> None:
+def test_a_read_leaves_the_bytes_of_later_events() -> None:
+    """Without them, an event of a closed event loop would block those of the other loops."""
     reader, writer = poller._create_sockets()
     with writer:
         writer.send(b"111")
-        assert reader.recv(1) == b"111"
+        assert reader.recv(1) == b"1"
     reader.close()
