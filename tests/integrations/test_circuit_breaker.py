@@ -10,7 +10,7 @@ import pytest
 from starlette.types import Receive, Scope, Send
 
 import kvorum
-from kvorum import KV, DeadlineExceeded, PermissionDenied, QuotaExceeded
+from kvorum import KV, DeadlineExceeded, NoNodeReachable, PermissionDenied, QuotaExceeded
 from kvorum.integrations import STORE_IS_AWAY, cachelib, django
 from kvorum.integrations.circuit_breaker import guard
 from kvorum.integrations.limits import AsyncKvorumStorage, KvorumStorage
@@ -144,7 +144,8 @@ async def test_the_probe_ends_without_calls_or_with_another_error(
 async def test_a_store_learns_from_an_integration_only_with_its_option(has_option: bool) -> None:
     with unreachable_target() as target:
         async with kvorum.open(target, timeout=0.1, circuit_breaker=has_option) as kv:
-            await time_out(kv)
+            with suppress(NoNodeReachable), await guard(kv, 5):
+                raise NoNodeReachable("no answer", nodes=(target,))
             for store in kv, kv.namespace("shop"):
                 with pytest.raises(STORE_IS_AWAY) as raised:
                     await store.get("a")

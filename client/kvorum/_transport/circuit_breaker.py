@@ -10,7 +10,8 @@ Rules:
   calls of a store through it, and the integrations their own calls.
 - The circuit breakers of one `open` are peers. One that opens makes the others suspect. Otherwise,
   an outage would block a worker once for each namespace, partition and integration.
-- This does not apply to peers with a longer timeout, whose calls may outlast a failover.
+- This does not apply to peers with a longer timeout, whose calls may outlast a failover. Calls that
+  need no leader are suspect only if no node has answered, because finding one can take longer.
 - The probe is a read in the background, and its answer closes the circuit breaker. If requests
   tried the store instead, a worker that serves one at a time would be blocked for most of the
   outage. The probe also ends when no call has needed the store for PROBE_SECONDS.
@@ -93,12 +94,15 @@ class CircuitBreaker:
     All threads may use it. At worst, a race starts a second probe or lets another call wait.
     """
 
-    def __init__(self, peers: Peers, timeout_seconds: float, read: Read) -> None:
+    def __init__(
+        self, peers: Peers, timeout_seconds: float, read: Read, *, needs_leader: bool = True
+    ) -> None:
         self.stamp: Final = ProcessStamp()
         """A forked process needs a new circuit breaker, because it has no probe."""
         self.outage: _Outage | None = None
         """Why the probe runs. None if the circuit breaker is closed."""
         self._peers, self._timeout_seconds, self._read = peers, timeout_seconds, read
+        self._needs_leader = needs_leader
         self._suspect_until = 0.0
         self._is_needed = False
         """A call has failed since the last read of the probe began."""
@@ -147,7 +151,8 @@ class CircuitBreaker:
     def suspect(self, outage: _Outage, start: Start) -> None:
         """Start the probe if the outage of a peer may affect the calls."""
         is_news = self.outage is None and self._answered_at < outage.moment
-        if is_news and self._timeout_seconds <= outage.timeout_seconds:
+        is_affected = self._needs_leader or outage.unreachable
+        if is_news and is_affected and self._timeout_seconds <= outage.timeout_seconds:
             self._suspect_until = monotonic() + min(SUSPECT_SECONDS, self._timeout_seconds)
             self._start_probe(outage, start)
 

@@ -44,7 +44,12 @@ class GuardedBackend(RootBackend):
         self._timeout_seconds = timeout_seconds
         self._peers = peers or Peers()
         self._leader, self._any_node = (
-            CircuitBreaker(self._peers, timeout_seconds, partial(_read, inner, is_stale=is_stale))
+            CircuitBreaker(
+                self._peers,
+                timeout_seconds,
+                partial(_read, inner, is_stale=is_stale),
+                needs_leader=not is_stale,
+            )
             for is_stale in (False, True)
         )
 

@@ -26,9 +26,9 @@ class Group(RootBackend):
         self.has_leader = has_leader
 
     async def call(self, call: Call, *, timeout_seconds: float) -> Reply:
-        if timeout_seconds == PROBE_SECONDS and call.list.consistency != STALE:
+        if timeout_seconds == PROBE_SECONDS:
             await self.has_leader.wait()
-        if self.has_leader.is_set() or is_stale(call, call.WhichOneof("request")):
+        if self.has_leader.is_set() or is_stale(call, "get"):
             return Reply()
         raise DeadlineExceeded("waited", maybe_applied=True)
 
