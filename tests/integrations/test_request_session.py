@@ -69,6 +69,16 @@ async def test_a_change_that_is_not_saved_is_no_success(kv: KV, steps: str) -> N
             assert (await client.get(f"/?{steps}")).status_code == 503
 
 
+async def test_the_cookie_follows_the_token_even_if_a_change_is_not_saved(kv: KV) -> None:
+    async with client_of(site(ours(kv, request_session=True))) as client:
+        with patch.object(SessionStore, "update", side_effect=Unavailable("no")):
+            assert (await client.get("/?add=a&login=ann&add=b")).status_code == 503
+        assert (await client.get("/")).json() == {"cart": ["a"]}
+        with patch.object(SessionStore, "create", side_effect=Unavailable("no")):
+            assert (await client.get("/?logout&add=bye")).status_code == 503
+        assert not client.cookies
+
+
 async def test_the_dict_of_another_middleware_is_not_replaced(kv: KV) -> None:
     async with client_of(site(THEIRS, ours(kv, request_session=True))) as client:
         with pytest.raises(InvalidArgument, match="another middleware"):

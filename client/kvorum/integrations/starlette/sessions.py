@@ -344,6 +344,9 @@ class SessionMiddleware:
                         await data.save(session)
                 except STORE_IS_AWAY as error:
                     refusal = service_unavailable(connection, error)
+                    is_replaced = session._cookie in (_Cookie.SET, _Cookie.DELETE)  # noqa: SLF001 - of this file
+                    if is_replaced and (cookie := await self._cookie_of(session)):
+                        refusal.headers.append("Set-Cookie", cookie)
                     await respond(refusal, self.app, scope, receive, send)
                     raise _NotSaved from error
                 session._has_response = True  # noqa: SLF001 - both are of this file
