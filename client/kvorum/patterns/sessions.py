@@ -42,7 +42,7 @@ from kvorum.atomic import Atomic
 from kvorum.codecs import JSON
 from kvorum.durations import Duration, to_milliseconds, to_seconds, ttl_to_milliseconds
 from kvorum.entry import Entry, IndexEntry, Page, instant
-from kvorum.errors import InvalidArgument, InvalidToken, LimitExceeded
+from kvorum.errors import InvalidArgument, InvalidToken, LimitExceeded, QuotaExceeded
 from kvorum.kv import KV
 from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.toolkit import (
@@ -244,7 +244,8 @@ class SessionStore:
         """Read a session, and restart its idle time. Return None if the session does not exist.
 
         This writes only after a tenth of the idle time has passed, so most requests only read. The
-        session still ends at its maximum age.
+        session still ends at its maximum age. A full store returns the session without refreshing
+        it, so that its user can still log out.
         """
         parsed = _Token.parse(token)
         deadline = Deadline.of(self._kv, timeout)
@@ -262,7 +263,10 @@ class SessionStore:
                 atomic.check(self._life(parsed), revision=found.life_revision)
                 atomic.put(self._end(parsed.id), True, ttl=found.new_end, type="json")
                 self._put_life(atomic, parsed, {**found.rewritten_life, "ends": True})
-            result = await atomic.otherwise().commit(timeout=deadline.left())
+            try:
+                result = await atomic.otherwise().commit(timeout=deadline.left())
+            except QuotaExceeded:
+                return found.session
             if result.succeeded:
                 expires_at = found.expires_at(result.at)
                 return replace(found.session, expires_at=expires_at, refreshed=True)

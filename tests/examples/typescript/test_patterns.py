@@ -253,7 +253,11 @@ async def test_with_partitions(example: Path, node: SecuredNode) -> None:
 
 async def test_at_the_quota(example: Path, node: SecuredNode) -> None:
     async with both(example, node, quota=100_000) as (kv, ts):
+        sessions = "new SessionStore(kv, {ttlMs: 3600_000})"
+        token = await ts(f"{sessions}.create('ann')")
+        assert await kv.delete(f"session:{token[:16]}:refreshed")
         await kv.put("ballast", Random(1).randbytes(110_000), type="bytes")
+        assert (await ts(f"{sessions}.refresh(token)", token=token))["user"] == "ann"
         with pytest.raises(Thrown, match="quota"):
             await ts("setFlag(kv, 'new', {percentage: 100})")
         await ts("setFlag(kv, 'new', {enabled: false})")

@@ -63,13 +63,16 @@ async def test_withdrawals_succeed_and_additions_are_refused(kv):
     cache, sessions = Cache(kv, "{a}", ttl=60), SessionStore(kv, name="{a}", ttl=60)
     flags, lock = FeatureFlags(kv, "flag{a}"), Lock(kv, "{a}")
     await cache.set("page", 1, tags=["tag"])
-    (token, _), held = await sessions.create("ann"), await lock.acquire()
+    (token, session), held = await sessions.create("ann"), await lock.acquire()
     await flags.turn_on("one")
     await flags.turn_on("two")
     await fill(kv)
 
     await cache.invalidate("tag")
     assert await cache.get("page") is None
+    await kv.delete(f"{{a}}:{session.id}:refreshed")
+    loaded = await sessions.refresh(token)  # A request does this before it can log out.
+    assert (loaded, loaded.refreshed) == (session, False)
     assert await sessions.destroy(token, retire=True)
     assert await held._ticket.lease._renew(DEADLINE_SECONDS)
     assert await lock.release(held)

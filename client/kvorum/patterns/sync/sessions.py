@@ -98,7 +98,8 @@ class SessionStore:
         """Read a session, and restart its idle time. Return None if the session does not exist.
 
         This writes only after a tenth of the idle time has passed, so most requests only read. The
-        session still ends at its maximum age.
+        session still ends at its maximum age. A full store returns the session without refreshing
+        it, so that its user can still log out.
         """
         return self._kv.run(lambda _: self._inner.refresh(token, timeout=timeout), start_here=True)
 

@@ -3,6 +3,7 @@ import { randomBytes } from "node:crypto";
 import { crc32 } from "node:zlib";
 import { checkOptions, checkText, positive } from "../arguments.js";
 import type { Kvorum } from "../client.js";
+import { KvorumError } from "../connection.js";
 import { escapePart, fromJson, prefixRange, sha256, toJson, utf8 } from "../encoding.js";
 
 type Data = Record<string, unknown>;
@@ -85,7 +86,7 @@ export class SessionStore {
       const [key, ttlMs] = [keys.life, positive(life.idle_ms)];
       const value = toJson({ ...life, ends: true, created_ms: createdMs(stored) });
       const put = { key, value, ttlMs, indexEntries: stored.indexEntries };
-      const { succeeded } = await this.kv.txn({
+      const writing = this.kv.txn({
         checks: needsEnd ? [...checks, { key, revision: stored.revision }] : checks,
         operations: [
           ...(needsEnd ? [{ put }, putMark(keys.end, leftMs)] : [{ touch: { key, ttlMs } }]),
@@ -93,8 +94,12 @@ export class SessionStore {
           putMark(keys.refreshed, life.idle_ms / 10),
         ],
       });
+      // A full store does not refresh the session, but its user must still be able to log out.
+      const result = await writing.catch((error) => {
+        if (!(error instanceof KvorumError && error.reason === "QUOTA_EXCEEDED")) throw error;
+      });
       // A concurrent request may have stored the new end first.
-      if (!succeeded) return needsEnd ? this.refresh(token) : undefined;
+      if (result && !result.succeeded) return needsEnd ? this.refresh(token) : undefined;
     }
     return { id: keys.id, user: life.user ?? null, data: fromJson<Data>(data.value) };
   }
