@@ -79,6 +79,17 @@ async def test_the_cookie_follows_the_token_even_if_a_change_is_not_saved(kv: KV
         assert not client.cookies
 
 
+async def test_a_subclass_of_the_store_can_keep_its_arguments(kv: KV) -> None:
+    class Logins(SessionStore):
+        def __init__(self, kv: KV, name: str) -> None:
+            super().__init__(kv, ttl=3600, name=name)
+            self.kv, self.name = kv, name
+
+    own = Middleware(SessionMiddleware, store=Logins(kv, "login"), request_session=True)
+    async with client_of(site(own)) as client:
+        assert (await client.get("/?login=ann")).cookies
+
+
 async def test_the_dict_of_another_middleware_is_not_replaced(kv: KV) -> None:
     async with client_of(site(THEIRS, ours(kv, request_session=True))) as client:
         with pytest.raises(InvalidArgument, match="another middleware"):

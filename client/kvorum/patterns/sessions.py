@@ -158,6 +158,7 @@ class SessionStore:
     ) -> None:
         self._kv = check_one_partition(kv, name, "the session store")
         self._name = keys.check_name(name, "a session store")
+        self.kv, self.name = self._kv, self._name  # not properties, because subclasses set them
         self._consistency = check_strong_consistency(consistency)
         self._index = f"{self._name}.user"
         self._idle_ms = ttl_to_milliseconds(ttl)
@@ -170,16 +171,6 @@ class SessionStore:
             raise InvalidArgument(
                 f"the lifetime of a session, {lifetime!r}, is shorter than its ttl, {ttl!r}"
             )
-
-    @property
-    def kv(self) -> KV:
-        """The store that has the sessions."""
-        return self._kv
-
-    @property
-    def name(self) -> str:
-        """The first part of their keys."""
-        return self._name
 
     @property
     def ttl(self) -> float:

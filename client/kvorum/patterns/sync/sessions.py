@@ -55,16 +55,6 @@ class SessionStore:
         )
 
     @property
-    def kv(self) -> SyncKV:
-        """The store that has the sessions."""
-        return self._kv
-
-    @property
-    def name(self) -> str:
-        """The first part of their keys."""
-        return self._inner.name
-
-    @property
     def ttl(self) -> float:
         """The idle time of new sessions in seconds."""
         return self._inner.ttl
