@@ -213,7 +213,6 @@ class Replica:
             history_seconds=history_seconds,
             flush=partial(driver.flush_state, group),
             guests_history_seconds=partial(guests_history_seconds, storage.path),
-            stats=stats,
         )
         self.watches = WatchHub(
             group.machine, connected=self.hears_leader, fail=driver.fail, stats=stats
@@ -408,7 +407,7 @@ class Replica:
         if applied.transitions:
             self.watches.observe(applied.transitions)
         self.watches.observe_compaction()
-        if not self._is_default and self.group.leads:
+        if not self._is_default:
             self.housekeeper.events.notify()
         self._observe_size()
         if applied.must_hash:

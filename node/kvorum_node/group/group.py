@@ -15,6 +15,7 @@ Rules:
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from time import thread_time
 from typing import Protocol
 
 from kvorum import limits
@@ -151,6 +152,8 @@ class Group:
         self.logger = GroupLogger(raft, lambda: self.role)
         self.ticked_at = 0.0
         """When the last tick was handled, on the event loop's clock."""
+        self.work_seconds = 0.0
+        """The CPU time of applying entries, since the Housekeeper last took it."""
         self.apply_seconds = 0.0
         """How long it took to apply the last batch of entries."""
         self.evicted = 0
@@ -367,8 +370,10 @@ class Group:
             # metrics need a finer clock.
             began = loop.time() - (self.apply_seconds if self.machine.has_paused else 0)
             exactly, must_pause = clock(), begin_slice(share * _APPLY_SLICES)
+            used = thread_time()
             with stalls:
                 applied = self.machine.apply_run(ready.committed, proposals.keys(), must_pause)
+            self.work_seconds += thread_time() - used
             if applied is not None:
                 self._listener.on_applied(applied)
             self.apply_seconds = loop.time() - began
@@ -400,7 +405,9 @@ class Group:
 
     def apply_alone(self, ready: Ready) -> list[TransactionResult]:
         """Apply that entry without a pause, and return its results."""
+        used = thread_time()
         applied = self.machine.apply_run(ready.committed)
+        self.work_seconds += thread_time() - used
         assert applied is not None  # noqa: S101 - it does not pause
         self._listener.on_applied(applied)
         self.clock.observe(self.machine.log_time_ms)

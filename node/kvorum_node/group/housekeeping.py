@@ -11,8 +11,8 @@ Rules:
   therefore still served while a million records expire at once.
 - The pause ends when new writes have added the work for a whole command. This keeps rounds short.
 
-Every node stores its clock for its next start (log_clock.py). It also flushes its state after much
-history was deleted, which frees disk space, and regularly while processes share its directory.
+Every node stores its clock for its next start (log_clock.py). It also flushes its state when the
+engine asks for it (storage/rocks/garbage.py).
 """
 
 import asyncio
@@ -26,7 +26,6 @@ from kvorum_node.group.submissions import Write
 from kvorum_node.listeners import Listeners
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import DEFAULT_GROUP
-from kvorum_node.stats import Stats
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, Compaction, Sweep
 
 SWEEP_RECORDS: Final = 100
@@ -40,9 +39,9 @@ PERIOD_SECONDS: Final = 0.1
 QUIET_PERIOD_SECONDS: Final = 0.5
 """How often a replica without urgent work checks for work.
 
-This applies to a follower of the default group that has stored its clock. It also applies to the
-leader of another group that has no writes, if work is due within CLOCK_SECONDS. All other idle
-replicas of those groups check only every CLOCK_SECONDS.
+This applies to a follower of the default group that has stored its clock. In another group, it
+applies to a follower with writes, and to a leader without writes if work is due within
+CLOCK_SECONDS. All other idle replicas of those groups check only every CLOCK_SECONDS.
 """
 PAUSES: Final = 8.0
 """How many times longer a pause is than the work before it. Each node then spends a ninth of its
@@ -64,12 +63,6 @@ CLOCK_SECONDS: Final = 5.0
 CLOCK_DRIFT_MS: Final = 250
 """The clock is stored again if it differs by more. Each time costs a flush of the state."""
 
-REPLAY_SECONDS: Final = 0.5
-"""If the owner of a shared directory is killed, its guests wait until the next owner has applied
-the entries since the last flush again. The state is flushed when that would take this long."""
-ENTRY_SECONDS: Final = 50e-6
-"""The estimated time to read and apply one small entry."""
-
 COMMAND_SECONDS: Final = 10.0
 """The timeout for committing a command."""
 
@@ -84,7 +77,6 @@ class Housekeeper:
         history_seconds: float,
         flush: Callable[[], Awaitable[None]],
         guests_history_seconds: Callable[[], int] = lambda: 0,
-        stats: Stats | None = None,
     ) -> None:
         """Prepare the work, which `run` starts.
 
@@ -98,7 +90,7 @@ class Housekeeper:
         self._guests_history_seconds = guests_history_seconds
         self._flush = flush
         self.events: Final = Listeners()
-        """The events that end a long pause: the leader has changed, or it has applied entries."""
+        """The events that end a long pause: the leader has changed, or entries were applied."""
         self.quota_bytes = 0
         """The size of the state at which the group refuses writes; 0 is no limit."""
         self._history_ms, self._is_history_fixed = 0, False
@@ -111,8 +103,6 @@ class Housekeeper:
         self._added_events = group.machine.added_events
         """The counters of the machine at the start of the last round."""
         self._stored = group.machine.clock
-        self._stats = stats or Stats()
-        self._flushed_seconds = self._work_seconds()
 
     def set_history(self, seconds: float, *, is_fixed: bool = False) -> None:
         """Change how long old revisions remain readable. Guests extend it unless it `is_fixed`."""
@@ -154,9 +144,9 @@ class Housekeeper:
                     self._next_clock = began + CLOCK_SECONDS
                 if self.store_clock(drift_ms=CLOCK_DRIFT_MS):
                     await self._flush()
-            if self._group.state.engine.review_garbage(self.quota_bytes):
+            work_seconds, self._group.work_seconds = self._group.work_seconds, 0.0
+            if self._group.state.engine.review_garbage(self.quota_bytes, work_seconds):
                 await self._flush()
-            await self._limit_replay()
             if pause_until is not None:
                 await self._pause(pause_until)
             elif (period := self._period()) > QUIET_PERIOD_SECONDS:
@@ -251,6 +241,8 @@ class Housekeeper:
                 return PERIOD_SECONDS
             if min(until_expiry, self._next_compaction - now) < CLOCK_SECONDS:
                 seconds = QUIET_PERIOD_SECONDS
+        elif before != machine.applied:
+            seconds = QUIET_PERIOD_SECONDS
         # All quiet groups of a node wake up in the same iteration of the event loop.
         return seconds - (now + MIN_PAUSE_SECONDS) % seconds + MIN_PAUSE_SECONDS
 
@@ -269,18 +261,6 @@ class Housekeeper:
         )
         pauses = LATE_PAUSES if is_late else PAUSES
         return max(pauses * group.apply_seconds, MIN_PAUSE_SECONDS)
-
-    async def _limit_replay(self) -> None:
-        if len(self._group.raft.configuration.voters) > 1:
-            return  # only a store without peers can have guests, and looking for them is slow
-        work = self._work_seconds()
-        if work - self._flushed_seconds > REPLAY_SECONDS and self._guests_history_seconds():
-            self._flushed_seconds = work
-            await self._flush()
-
-    def _work_seconds(self) -> float:
-        """Estimate the time for replaying all applied entries. Only differences are meaningful."""
-        return self._stats.apply.total + self._group.machine.applied * ENTRY_SECONDS
 
 
 async def compact(group: Group, revision: int, *, deadline: float) -> int:

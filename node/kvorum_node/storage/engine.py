@@ -150,11 +150,12 @@ class Engine(Protocol):
     def sync(self) -> None:
         """Return once everything that was written before the call is durable."""
 
-    def review_garbage(self, quota_bytes: int = 0) -> bool:
+    def review_garbage(self, quota_bytes: int = 0, work_seconds: float = 0.0) -> bool:
         """Adapt the background work to the amount of deleted history. Call this regularly.
 
-        Returns whether a `sync` would free enough space to be worth its cost. `quota_bytes` is the
-        limit for `data_bytes`, or 0.
+        Returns whether a `sync` would save enough space or work to be worth its cost. `quota_bytes`
+        is the limit for `data_bytes`, or 0. `work_seconds` is the CPU time that was needed to
+        compute the writes since the last call.
         """
 
     def reclaim(self) -> None:

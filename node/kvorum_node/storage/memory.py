@@ -61,7 +61,7 @@ class MemoryEngine:
     def sync(self) -> None:
         pass
 
-    def review_garbage(self, quota_bytes: int = 0) -> bool:
+    def review_garbage(self, quota_bytes: int = 0, work_seconds: float = 0.0) -> bool:
         return False
 
     def reclaim(self) -> None:

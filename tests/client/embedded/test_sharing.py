@@ -16,6 +16,7 @@ from kvorum._transport.embedded.backend import EmbeddedBackend
 from kvorum_node.group import housekeeping
 from kvorum_node.services.guests import GuestServer
 from kvorum_node.sharing.owner import Owner
+from kvorum_node.storage.rocks import garbage
 from kvorum_node.storage.sharing_folder import guests_history_seconds
 from tests.support.client.backends import backend_of
 from tests.support.eventually import DEADLINE_SECONDS, eventually
@@ -139,14 +140,15 @@ async def test_the_longest_history_counts(tmp_path: Path, monkeypatch: pytest.Mo
                     await asyncio.sleep(0.01)
 
 
-async def test_an_owner_with_guests_leaves_little_to_apply_after_a_crash(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("has_guest", [False, True])
+async def test_an_owner_leaves_little_to_apply_after_a_crash(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_guest: bool
 ) -> None:
-    monkeypatch.setattr(housekeeping, "REPLAY_SECONDS", 0.0)
-    async with kvorum.open(tmp_path), kvorum.open(tmp_path) as guest:
+    monkeypatch.setattr(garbage, "REPLAY_SECONDS", 0.0)
+    async with kvorum.open(tmp_path) as owner, kvorum.open(tmp_path) if has_guest else owner as kv:
         for number in range(3):  # The first flush is that of the clock.
             before = set((tmp_path / "state").glob("*.sst"))
-            await guest.put("a", number)
+            await kv.put("a", number)
             await eventually(lambda old=before: set((tmp_path / "state").glob("*.sst")) - old)
 
 

@@ -156,6 +156,21 @@ async def test_a_write_ends_the_long_pause_of_a_quiet_leader(
         await eventually(lambda: replica.group.machine.swept)
 
 
+async def test_a_follower_with_writes_takes_no_long_pause(monkeypatch: pytest.MonkeyPatch) -> None:
+    """It would flush too late, and have the work of the whole pause to repeat after a crash."""
+    monkeypatch.setattr(housekeeping, "CLOCK_SECONDS", 1e9)
+    async with NodeGroup(3, report=NEWEST) as nodes:
+        shop = GroupId((await nodes.create("shop")).id)
+        await nodes.call(Call(put=PutRequest(namespace="shop", key=b"a")))
+        await eventually(lambda: all(shop in one.node.replicas for one in nodes.members.values()))
+        replicas = (one.node.replicas[shop] for one in nodes.members.values())
+        follower = next(replica for replica in replicas if not replica.group.leads)
+        await eventually(lambda: follower.housekeeper.events._functions)
+        await nodes.call(Call(put=PutRequest(namespace="shop", key=b"b")))
+        await eventually(lambda: follower.group.machine.get(b"b"))
+        await eventually(lambda: follower.group.work_seconds == 0)
+
+
 async def test_looking_up_a_namespace_does_not_make_heartbeats_frequent() -> None:
     async with NodeGroup(2, report=NEWEST) as nodes:
         await nodes.create("shop")

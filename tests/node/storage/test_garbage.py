@@ -1,7 +1,7 @@
-"""Tests when a state frees the space of deleted history, and how many bytes it writes for that."""
+"""Tests when a state is flushed to save space or work, and how many bytes it writes for that."""
 
 from collections.abc import Iterable, Iterator
-from contextlib import closing
+from contextlib import ExitStack, closing
 from pathlib import Path
 from random import Random
 
@@ -10,7 +10,8 @@ import pytest
 
 from kvorum.limits import KIB, MIB
 from kvorum_node.storage.engine import Batch, Family
-from kvorum_node.storage.rocks import RocksEngine, Role, garbage, options
+from kvorum_node.storage.memory_budget import EngineBudget
+from kvorum_node.storage.rocks import RocksEngine, Role, SharedMemory, garbage, options
 from tests.support.eventually import eventually
 
 
@@ -95,3 +96,50 @@ def test_files_that_only_a_scan_needs_do_not_count(state: RocksEngine) -> None:
     state.reclaim()
     assert 1_000_000 < state.size_bytes() < 1_500_000
     assert len(list(scan)) == 100
+
+
+@pytest.mark.parametrize("how", ["forward", "reverse", "count"])
+async def test_tombstones_are_removed_if_scans_keep_passing_them(
+    state: RocksEngine, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    def read(times: int) -> bool:
+        for _ in range(times):
+            if how == "count":
+                sum(state.count(Family.DATA, b"", None))
+            else:
+                list(state.scan(Family.DATA, b"", None, reverse=how == "reverse"))
+        return state.review_garbage()
+
+    monkeypatch.setattr(garbage, "PASSED_TOMBSTONES", 20_000)
+    batch = Batch()
+    batch.put(Family.DATA, bytes(4), b"")
+    batch.put(Family.META, b"", b"")
+    state.write(batch)
+    state.sync()  # RocksDB would only move a file that overlaps no other one.
+    for _ in range(3):
+        delete(state, range(1, 2_000), Family.DATA)
+    for _ in range(50):  # These scans do not reach the tombstones.
+        next(state.scan(Family.DATA, b"", None))
+        list(state.scan(Family.INDEX, b"", None))
+    assert not read(5)
+    assert read(10)
+    await flush_and_compact(state)
+    assert sum(file["num_deletions"] for file in state._database.live_files()) == 0
+    assert not read(50)
+
+
+def test_the_states_of_a_node_share_one_limit_for_their_replay(tmp_path: Path) -> None:
+    memory, limit = SharedMemory(EngineBudget()), garbage.REPLAY_SECONDS
+    with ExitStack() as stack:
+        idle, busy, quiet = states = [
+            stack.enter_context(closing(RocksEngine.open(tmp_path / n, Role.STATE, budget=memory)))
+            for n in "abc"
+        ]
+        for state, share in zip(states, (0.5, 0.3, 0.1), strict=True):
+            put(state, [0], 1)
+            assert not state.review_garbage(work_seconds=share * limit)
+        assert busy.review_garbage(work_seconds=0.2 * limit)
+        assert idle.review_garbage()
+        assert not quiet.review_garbage()
+        idle.start_flush()
+        assert not any(state.review_garbage() for state in states)

@@ -79,8 +79,8 @@ class ScriptedDisk:
         self.syncs_done += 1
         self.events.append(f"{self.name} sync")
 
-    def review_garbage(self, quota_bytes: int = 0) -> bool:
-        return self.engine.review_garbage(quota_bytes)
+    def review_garbage(self, quota_bytes: int = 0, work_seconds: float = 0.0) -> bool:
+        return self.engine.review_garbage(quota_bytes, work_seconds)
 
     def reclaim(self) -> None:
         self.engine.reclaim()

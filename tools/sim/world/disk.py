@@ -163,7 +163,7 @@ class DiskEngine:
             raise StorageError("simulated: the disk could not be synced")
         disk.finish_sync(mark)
 
-    def review_garbage(self, quota_bytes: int = 0) -> bool:
+    def review_garbage(self, quota_bytes: int = 0, work_seconds: float = 0.0) -> bool:
         return False
 
     def reclaim(self) -> None:

@@ -75,9 +75,12 @@ from kvorum_node.storage.memory_budget import MAX_WRITE_BUFFERS, EngineBudget
 from kvorum_node.storage.pinned_folder import PinnedFolder
 from kvorum_node.storage.rocks.errors import is_of_rocksdb, storage_error
 from kvorum_node.storage.rocks.garbage import (
+    Unflushed,
     estimate_garbage,
     is_worth_copying,
     is_worth_flushing,
+    slows_scans,
+    slows_start,
     wastes_quota,
 )
 from kvorum_node.storage.rocks.options import (
@@ -171,8 +174,7 @@ class RocksEngine:
             options.disable_wal = True
         self._written_bytes = self._flushed_bytes = 0
         """The size of all writes, and of those in files. RocksDB counts only in large steps."""
-        self._garbage_bytes = self._buffered_deletes = 0
-        """The size of the history that the write buffer deletes, and all its deletes so far."""
+        self.unflushed = Unflushed()
         self._blob_cutoff = BLOB_AGE_CUTOFF
         self._write_number = 0
         self._scans: WeakScans[Scan] = WeakScans()
@@ -260,8 +262,9 @@ class RocksEngine:
         self, family: Family, start: bytes, end: bytes | None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
         lower, upper = family + start, _upper_bound(family, end)
+        tombstones = self.unflushed.tombstones
         try:
-            scan = Scan(self._database, self._folder, lower, upper, reverse=reverse)
+            scan = Scan(self._database, self._folder, lower, upper, tombstones, reverse=reverse)
         except Exception as error:  # rocksdict raises nothing more precise
             if not is_of_rocksdb(error):
                 raise
@@ -320,16 +323,15 @@ class RocksEngine:
         size = native.size_in_bytes()
         self._memory.make_room(size)
         self._written_bytes += size
-        garbage = estimate_garbage(batch, self.get) if batch.deletes else 0
-        if garbage:
-            garbage += self._unflushed_garbage_bytes()
+        if batch.deletes and self._role is Role.STATE:
+            unflushed = self._current_unflushed()
+            unflushed.garbage_bytes += estimate_garbage(batch, self.get)
+            unflushed.tombstones.add(batch)
         try:
             self._database.write(native, self._write_options)
         except Exception as error:  # rocksdict raises nothing more precise
             raise self._fail("write", error) from error
         self._write_number = number
-        if garbage:
-            self._garbage_bytes, self._buffered_deletes = garbage, self._count_buffered_deletes()
         if batch.range_deletes:
             self._must_reclaim = True
 
@@ -341,7 +343,7 @@ class RocksEngine:
                     case Role.LOG:
                         self._sync_log()
                     case Role.STATE:
-                        written, self._garbage_bytes = self._written_bytes, 0
+                        written, self.unflushed = self._written_bytes, Unflushed()
                         self._database.flush(wait=True)
                         self._flushed_bytes = written
                         system.flush_drive(self._files)
@@ -437,17 +439,23 @@ class RocksEngine:
         self._flushed_bytes = max(self._flushed_bytes, self._written_bytes - buffers)
         return self._written_bytes - self._flushed_bytes
 
-    def review_garbage(self, quota_bytes: int = 0) -> bool:
+    def review_garbage(self, quota_bytes: int = 0, work_seconds: float = 0.0) -> bool:
         cutoff = BLOB_AGE_CUTOFF if is_worth_copying(*self._blob_bytes()) else 0.0
         if cutoff != self._blob_cutoff and not self._reclaiming.locked():
             try:
                 self._set_blob_cutoff(cutoff)
             except Exception as error:  # rocksdict raises nothing more precise
                 raise self._fail("configure", error) from error
-        if quota_bytes and wastes_quota(self._unflushed_bytes(), quota_bytes):
-            return True
-        garbage = self._unflushed_garbage_bytes()
-        return garbage > 0 and is_worth_flushing(garbage, self.data_bytes())
+        unflushed = self._current_unflushed()
+        unflushed.replay_seconds += work_seconds
+        return (
+            (quota_bytes > 0 and wastes_quota(self._unflushed_bytes(), quota_bytes))
+            or slows_scans(unflushed)
+            or slows_start(unflushed, [engine.unflushed for engine in self._memory.engines.copy()])
+            or (
+                (size := unflushed.garbage_bytes) > 0 and is_worth_flushing(size, self.data_bytes())
+            )
+        )
 
     def _blob_bytes(self) -> tuple[int, int]:
         """The garbage in the blob files, and their whole size."""
@@ -459,14 +467,13 @@ class RocksEngine:
         self._database.set_options({"blob_garbage_collection_age_cutoff": str(cutoff)})
         self._blob_cutoff = cutoff
 
-    def _unflushed_garbage_bytes(self) -> int:
-        # RocksDB does not report its flushes, but a new write buffer has fewer deletes.
-        if self._garbage_bytes and self._count_buffered_deletes() < self._buffered_deletes:
-            self._garbage_bytes = 0
-        return self._garbage_bytes
-
-    def _count_buffered_deletes(self) -> int:
-        return self._property("rocksdb.num-deletes-active-mem-table")
+    def _current_unflushed(self) -> Unflushed:
+        """RocksDB does not report its flushes, so look whether it has a new write buffer."""
+        rows = self._property("rocksdb.num-entries-active-mem-table")
+        buffer = self._database.latest_sequence_number() - rows
+        if buffer != self.unflushed.buffer:
+            self.unflushed = Unflushed(buffer)
+        return self.unflushed
 
     def _live_file_bytes(self) -> int:
         tables = self._property("rocksdb.live-sst-files-size")

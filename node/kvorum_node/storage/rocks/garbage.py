@@ -1,12 +1,18 @@
-"""Decides when the disk space of deleted history (garbage) is worth freeing.
+"""Decides when a state is flushed early, and when its blob files are copied.
 
-Freeing it rewrites the live data beside it, which costs about as much for little garbage as for
-much. The amount of garbage therefore decides, and never the time. Disk writes then follow the load
-instead of the size of the state. Deleted records are no garbage while they are in the history.
+A flush leads to compactions that rewrite live data, which costs about as much for a small write
+buffer as for a large one. A state is therefore flushed only if this saves enough:
+
+- disk space of deleted history (garbage). Deleted records are no garbage while in the history
+- the work of scans that pass the tombstones of deleted rows
+- the work of applying the same entries again after a crash (replay)
+
+The age of a write buffer never decides. Disk writes then follow the load, and end with it.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
+from dataclasses import dataclass, field
 from typing import Final
 from zlib import crc32
 
@@ -14,12 +20,17 @@ from kvorum.errors import StorageError
 from kvorum.limits import KIB, MIB
 from kvorum_node.storage.engine import Batch, Family
 from kvorum_node.storage.memory_budget import DEFAULT_WRITE_BUFFER_BYTES
+from kvorum_node.storage.rocks.tombstones import Tombstones
 
 GARBAGE_SHARE: Final = 0.2
 """Freeing this share of some files rewrites four bytes for each freed byte."""
 MIN_FLUSH_BYTES: Final = 256 * KIB
 MAX_FLUSH_BYTES: Final = DEFAULT_WRITE_BUFFER_BYTES
-"""The bounds for the garbage that causes a flush. Until the flush, scans read the garbage."""
+"""The bounds for the garbage that causes a flush."""
+PASSED_TOMBSTONES: Final = 500_000
+"""Passing these takes about as long as a compaction. One lock reaches them in 1,000 uses."""
+REPLAY_SECONDS: Final = 1.5
+"""The limit for the replay of all states of a node together, in CPU time."""
 QUOTA_SHARE: Final = 0.05
 """The write buffer may use this share of a quota. RocksDB merges its files after four flushes."""
 CHEAP_BLOB_BYTES: Final = 8 * DEFAULT_WRITE_BUFFER_BYTES
@@ -31,6 +42,28 @@ _SAMPLE_BYTES: Final = MIB
 """The sample of a family ends after this many rows or bytes."""
 _ROW_BYTES: Final = 128
 """The approximate size of the key of a row, of its event, and of their tombstones."""
+
+
+@dataclass(slots=True)
+class Unflushed:
+    """What the flush of one write buffer would save."""
+
+    buffer: int = 0
+    """Identifies the buffer: the sequence number of RocksDB before its first row."""
+    garbage_bytes: int = 0
+    replay_seconds: float = 0.0
+    tombstones: Tombstones = field(default_factory=Tombstones)
+
+
+def slows_scans(unflushed: Unflushed) -> bool:
+    """Tombstones that no scan passes cost nothing, however many they are."""
+    return unflushed.tombstones.passed >= PASSED_TOMBSTONES
+
+
+def slows_start(unflushed: Unflushed, of_node: Iterable[Unflushed]) -> bool:
+    """A start replays all states. Those with the most work are flushed, which saves flushes."""
+    seconds = [one.replay_seconds for one in of_node]
+    return sum(seconds) > REPLAY_SECONDS and unflushed.replay_seconds >= max(seconds) / 2
 
 
 def is_worth_flushing(garbage_bytes: int, data_bytes: int) -> bool:

@@ -10,6 +10,7 @@ from kvorum.errors import StorageError
 from kvorum_node.storage.engine import COUNTED_ROWS
 from kvorum_node.storage.pinned_folder import PinnedFolder
 from kvorum_node.storage.rocks.errors import is_of_rocksdb, storage_error
+from kvorum_node.storage.rocks.tombstones import Tombstones
 
 
 class Scan:
@@ -21,13 +22,16 @@ class Scan:
 
     __slots__ = (
         "__weakref__",
+        "_end",
         "_folder",
         "_has_begun",
         "_iterator",
         "_keys",
         "_lower",
         "_options",
+        "_position",
         "_reverse",
+        "_tombstones",
     )
 
     def __init__(
@@ -36,6 +40,7 @@ class Scan:
         folder: PinnedFolder | None,
         lower: bytes,
         upper: bytes,
+        tombstones: Tombstones,
         *,
         reverse: bool,
     ) -> None:
@@ -50,6 +55,9 @@ class Scan:
         self._has_begun = False
         self._lower = lower
         self._reverse = reverse
+        self._tombstones = tombstones if tombstones.between(lower, upper) else None
+        self._position, self._end = (upper, lower) if reverse else (lower, upper)
+        """The tombstones up to the position are counted."""
 
     def __iter__(self) -> "Scan":
         return self
@@ -71,6 +79,8 @@ class Scan:
                 else:
                     iterator.next()
             if iterator.valid() and (key := iterator.key()) >= self._lower:
+                if self._tombstones:
+                    self._count_tombstones(self._tombstones, key)
                 return key[1:], iterator.value()
             iterator.status()  # a failed iterator also looks like one at its end
         except Exception as error:  # rocksdict raises nothing more precise
@@ -78,7 +88,13 @@ class Scan:
             if not is_of_rocksdb(error):
                 raise
             raise storage_error("a scan failed", error, self._folder) from error
+        if self._tombstones:
+            self._count_tombstones(self._tombstones, self._end)
         raise StopIteration
+
+    def _count_tombstones(self, tombstones: Tombstones, reached: bytes) -> None:
+        tombstones.passed += tombstones.between(self._position, reached)
+        self._position = reached
 
     def count(self, database: Rdict) -> Iterator[int]:
         """Count the keys instead of returning rows. Call it before the next write."""
