@@ -13,7 +13,14 @@ from tools.support import slow_disk
 
 pytestmark = pytest.mark.slow
 
-FAULTS = ("kill-leader", "isolate-leader", "full-disk", "kill-all", "add-and-remove")
+FAULTS = (
+    "kill-leader",
+    "isolate-leader",
+    "full-disk",
+    "kill-all",
+    "power-failure",
+    "add-and-remove",
+)
 RUN_SECONDS = 240
 
 
@@ -42,7 +49,7 @@ def test_faults_leave_every_promise_standing(tmp_path: Path) -> None:
     assert report["passed"]
     struck = {kind for event in report["events"] for kind in event["fault"].split("+")}
     assert struck == set(FAULTS) - set(report["left_out"])
-    assert set(report["left_out"]) <= {"full-disk"}
+    assert set(report["left_out"]) <= {"full-disk", "power-failure"}
     assert report["log_lines"]["snapshots sent as files"] > 0
     assert report["moves"] > 0
     assert report["dropped_namespaces"] > 0

@@ -1,4 +1,4 @@
-"""Tests full disks and wrong clocks with a process of the test."""
+"""Tests full disks, power failures and wrong clocks with single processes."""
 
 import errno
 import os
@@ -6,13 +6,17 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from random import Random
+from unittest.mock import Mock
 
 import pytest
 
+import kvorum
+from kvorum.local_cluster.processes import free_ports
 from tools.chaos.disks import Disks
-from tools.chaos.faults import FAKE_TIME, find_fake_time
+from tools.chaos.faults import FAKE_TIME, Arena, find_fake_time, power_failure
 from tools.chaos.network import Place
-from tools.chaos.nodes import Nodes
+from tools.chaos.nodes import PATIENCE_SECONDS, Nodes
 
 pytestmark = pytest.mark.slow
 
@@ -42,6 +46,34 @@ def test_a_full_disk_takes_nothing_until_it_is_freed(disks: Disks) -> None:
     assert file.stat().st_size == 100_000
     disks.wipe("n1")
     assert not disks.data_dir("n1").exists()
+
+
+@pytest.mark.parametrize("fsync", ["on", "off"])
+async def test_writes_survive_a_power_failure_only_with_fsync(
+    disks: Disks, tmp_path: Path, fsync: str
+) -> None:
+    """Without fsync, writes would survive a mere SIGKILL."""
+    address = f"127.0.0.1:{free_ports(1)[0]}"
+    nodes = Nodes(
+        tmp_path, {"n1": Place("n1", address, address)}, ["n1"], disks, ["--fsync", fsync]
+    )
+    nodes.start("n1")
+    try:
+        async with kvorum.open(nodes.target, timeout=PATIENCE_SECONDS) as kv:
+            for number in range(20):
+                await kv.put(f"k:{number}", number)
+        async with power_failure(Arena(nodes, Mock(), disks, ()), Random(1)):
+            pass
+        await nodes.answers("n1")
+        if nodes.running:
+            async with kvorum.open(nodes.target, timeout=PATIENCE_SECONDS) as kv:
+                assert (len(await kv.list("k:")) == 20) == (fsync == "on")
+        else:  # The node has noticed the loss, because it had flushed its state.
+            assert fsync == "off"
+            assert "the log was lost" in nodes.nodes["n1"].log_file.read_text()
+    finally:
+        nodes.kill_all()
+        await nodes.admin.close()
 
 
 def test_without_a_mount_namespace_nothing_is_mounted(tmp_path: Path) -> None:

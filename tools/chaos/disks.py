@@ -1,6 +1,7 @@
-"""Provides a disk for each node, which can be full or slow.
+"""Provides a disk for each node, which can be full or slow, or lose its power.
 
     full    a filled file system in a file of IMAGE_BYTES (ext4, on a loop device)
+    power   that file system is shut down, which drops all data that is not synced
     slow    the fsyncs of the node wait, or hang (tools/support/slow_disk.py)
 
 If the machine does not support this, the nodes have ordinary directories, and `lacks_full` and
@@ -9,8 +10,11 @@ netns.py), and disappear together with it.
 """
 
 import contextlib
+import fcntl
+import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Collection, Sequence
 from pathlib import Path
 from typing import Final
@@ -19,6 +23,8 @@ from kvorum.limits import KIB, MIB
 from tools.support import slow_disk
 
 IMAGE_BYTES: Final = 256 * MIB
+EXT4_IOC_SHUTDOWN: Final = 0x8004587D
+EXT4_GOING_FLAGS_NOLOGFLUSH: Final = (2).to_bytes(4, sys.byteorder)
 
 
 class Disks:
@@ -50,6 +56,27 @@ class Disks:
 
     def free(self, name: str) -> None:
         self._filler(name).unlink(missing_ok=True)
+
+    def cut_power(self, name: str) -> None:
+        """Drop the unsynced data of the node. Its disk fails until `restore_power`."""
+        path = self._directory / name
+        if path not in self._mounted or not path.is_mount():
+            # The call would shut down the file system of the machine.
+            raise RuntimeError(f"{name} has no file system of its own")
+        root = os.open(path, os.O_DIRECTORY)
+        try:
+            fcntl.ioctl(root, EXT4_IOC_SHUTDOWN, EXT4_GOING_FLAGS_NOLOGFLUSH)
+        finally:
+            os.close(root)
+
+    def restore_power(self, name: str) -> None:
+        """Mount the disk again, which recovers its journal. The node must have ended."""
+        path = self._directory / name
+        image, copy = path.with_suffix(".ext4"), path.with_suffix(".copy")
+        _run("umount", "--lazy", path)
+        # While anything refers to the failed file system, a mount of its image would return it.
+        _run("cp", "--sparse=always", image, copy)
+        _run("mount", "-o", "loop", copy.replace(image), path)
 
     def set_delay(self, name: str, seconds: float) -> None:
         self._slow[name].set_delay(seconds)
@@ -85,9 +112,10 @@ class Disks:
         image = path.with_suffix(".ext4")
         with image.open("wb") as file:
             file.truncate(IMAGE_BYTES)
-        for command in (
-            ["mkfs.ext4", "-q", "-F", str(image)],
-            ["mount", "-o", "loop", str(image), str(path)],
-        ):
-            subprocess.run(command, capture_output=True, text=True, check=True)
+        _run("mkfs.ext4", "-q", "-F", image)
+        _run("mount", "-o", "loop", image, path)
         self._mounted.append(path)
+
+
+def _run(*command: str | Path) -> None:
+    subprocess.run(command, capture_output=True, text=True, check=True)

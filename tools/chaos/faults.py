@@ -254,6 +254,20 @@ async def full_disk(arena: Arena, chance: Random) -> AsyncIterator[str]:
 
 
 @asynccontextmanager
+async def power_failure(arena: Arena, _: Random) -> AsyncIterator[str]:
+    """Let all nodes lose their unsynced data, so that none can repair the others."""
+    nodes, names = arena.nodes, tuple(arena.nodes.members)
+    nodes.look_for_accidents()
+    for name in names:
+        nodes.nodes[name].may_be_down = True  # it may notice the failure before it is killed
+        arena.disks.cut_power(name)
+    async with _killed(arena, *names) as what:
+        yield what
+        for name in names:
+            arena.disks.restore_power(name)
+
+
+@asynccontextmanager
 async def slow_disk(arena: Arena, chance: Random) -> AsyncIterator[str]:
     """Delay the fsyncs of one node. Messages then arrive while it syncs."""
     name = await chance.choice((arena.leader, arena.follower))(chance)
@@ -428,6 +442,7 @@ FAULTS: Final = {
     "loss": Fault(loss, (3, 7)),
     "delay": Fault(delay, (3, 7), lambda arena: arena.network.lacks_delay),
     "full-disk": Fault(full_disk, (2, 5), lambda arena: arena.disks.lacks_full),
+    "power-failure": Fault(power_failure, (0.5, 2), lambda arena: arena.disks.lacks_full),
     "slow-disk": Fault(slow_disk, (2, 12), lambda arena: arena.disks.lacks_slow),
     "slow-disks": Fault(slow_disks, (2, 6), lambda arena: arena.disks.lacks_slow),
     "hung-disk": Fault(hung_disk, (0.5, 8), lambda arena: arena.disks.lacks_slow),
