@@ -78,9 +78,10 @@ test: WORKERS := 4
 test: $(call with,test)  ## Run the tests that are not marked as slow, with WORKERS=4 processes
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --durations=10 --durations-min=3 -m 'not slow'
 
-# These tests take long, and check tools, scripts and packaging, which few changes affect.
+# These tests take long, and check parts that few changes affect.
 RELEASE_TESTS := tests/sim/test_mutants.py tests/bench/test_benchmarks.py \
-	tests/kubernetes/test_operations.py tests/e2e/local/test_install.py
+	tests/kubernetes/test_operations.py tests/e2e/local/test_install.py \
+	tests/e2e/web/test_web_servers.py tests/e2e/failures/test_large_values.py
 
 test-slow: $(call with,test-all)  ## Run the tests that are marked as slow, except those of test-release
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --durations=20 -m slow $(RELEASE_TESTS:%=--ignore %)
@@ -90,6 +91,7 @@ test-release: PROGRAMS = $(or $(KUBERNETES_PROGRAMS),$(VENV)/kubernetes/bin)
 test-release: $(call with,test-all)  ## Run the long checks that continuous integration leaves to a release
 	@$(MAKE) --silent $(PROGRAMS)
 	KUBERNETES_PROGRAMS=$(abspath $(PROGRAMS)) $(BIN)/python -m pytest $(PYTEST_OPTIONS) $(RELEASE_TESTS)
+	$(MAKE) test-lowest
 	$(MAKE) sim SEEDS=1000:1200 BUDGET=5400
 
 test-all: $(call with,test-all)  ## Run all tests
