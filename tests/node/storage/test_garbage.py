@@ -142,4 +142,20 @@ def test_the_states_of_a_node_share_one_limit_for_their_replay(tmp_path: Path) -
         assert idle.review_garbage()
         assert not quiet.review_garbage()
         idle.start_flush()
+        assert [state.review_garbage() for state in states] == [False, True, False]
+        busy.sync()
         assert not any(state.review_garbage() for state in states)
+
+
+def test_idle_states_leave_half_of_the_replay_limit_to_a_busy_one() -> None:
+    limit = garbage.REPLAY_SECONDS
+    states = [garbage.Unflushed(replay_seconds=limit / 21) for _ in range(20)]
+    flushes = 0
+    for _ in range(1_000):
+        states[0].replay_seconds += limit / 100
+        for number, state in enumerate(states):
+            if garbage.slows_start(state, states):
+                states[number] = garbage.Unflushed()
+                flushes += number == 0
+        assert sum(state.replay_seconds for state in states) <= limit
+    assert 10 <= flushes <= 21

@@ -10,7 +10,7 @@ buffer as for a large one. A state is therefore flushed only if this saves enoug
 The age of a write buffer never decides. Disk writes then follow the load, and end with it.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -52,6 +52,8 @@ class Unflushed:
     """Identifies the buffer: the sequence number of RocksDB before its first row."""
     garbage_bytes: int = 0
     replay_seconds: float = 0.0
+    is_chosen: bool = False
+    """Set by `slows_start`. An idle state sees it only seconds later, at its next review."""
     tombstones: Tombstones = field(default_factory=Tombstones)
 
 
@@ -60,10 +62,18 @@ def slows_scans(unflushed: Unflushed) -> bool:
     return unflushed.tombstones.passed >= PASSED_TOMBSTONES
 
 
-def slows_start(unflushed: Unflushed, of_node: Iterable[Unflushed]) -> bool:
-    """A start replays all states. Those with the most work are flushed, which saves flushes."""
-    seconds = [one.replay_seconds for one in of_node]
-    return sum(seconds) > REPLAY_SECONDS and unflushed.replay_seconds >= max(seconds) / 2
+def slows_start(unflushed: Unflushed, of_node: Sequence[Unflushed]) -> bool:
+    """A start replays all states. At the limit, those with the most work are chosen for a flush.
+
+    The others keep at most half of the limit. Idle states could otherwise keep nearly all of it,
+    and a busy state would be flushed after every few writes.
+    """
+    if sum(one.replay_seconds for one in of_node) > REPLAY_SECONDS:
+        seconds = 0.0
+        for one in sorted(of_node, key=lambda one: one.replay_seconds):
+            seconds += one.replay_seconds
+            one.is_chosen |= seconds > REPLAY_SECONDS / 2
+    return unflushed.is_chosen
 
 
 def is_worth_flushing(garbage_bytes: int, data_bytes: int) -> bool:
