@@ -3,12 +3,13 @@
 from collections.abc import Iterator
 from datetime import date, datetime
 from decimal import Decimal
+from enum import Enum
 from functools import partial
 from types import NoneType
-from typing import Annotated, Any, Final, get_args, get_origin
+from typing import Annotated, Any, Final, NewType, get_args, get_origin
 from uuid import UUID
 
-from pydantic import TypeAdapter
+from pydantic import EncodedStr, Json, PlainSerializer, TypeAdapter, WrapSerializer
 
 from kvorum.codecs.shapes import Member, Shape
 
@@ -23,6 +24,7 @@ _CLASSES: Final[dict[str, type]] = {
     "date": date,
     "tuple": tuple,
 }
+_SERIALIZERS: Final[Any] = (PlainSerializer, WrapSerializer, Json, EncodedStr)
 
 
 def read(model: type) -> Shape:
@@ -77,10 +79,10 @@ class _Reader:
         if (field := _fields(body).get(name)) is None:
             has_extras = owner.get("config", {}).get("extra_fields_behavior") == "allow"
             return Member(name) if has_extras and not hasattr(owner.get("cls"), name) else None
-        schema = field["schema"]
-        shapes = _with_own_classes(self.shapes(schema), owner.get("cls"), name)
-        key = self._key(name, field)
-        return Member(key, tuple(shapes), schema.get("default"), schema.get("default_factory"))
+        schema, key = field["schema"], self._key(name, field)
+        shapes = tuple(self.shapes(schema))
+        member = Member(key, shapes, schema.get("default"), schema.get("default_factory"))
+        return _as_annotated(member, owner.get("cls"), name)
 
     def _key(self, name: str, field: Any) -> str | None:
         """The codec stores a model by its aliases, unless it cannot read one of them back."""
@@ -109,23 +111,40 @@ def _alternatives(schema: Any) -> list[Any]:
 
 
 def _has_serializer(schema: Any) -> bool:
-    """pydantic's own serializers, as for `Sequence`, only pass the value to another schema."""
+    """pydantic's own serializers, as for `Sequence` or an enum, leave the value as it is."""
     serializer = schema.get("serialization", {"type": "any"})
-    return schema["type"] == "json" or not (serializer["type"] == "any" or "schema" in serializer)
+    is_plain = serializer["type"] in ("any", "str", "int", "float") or "schema" in serializer
+    return schema["type"] == "json" or not is_plain
 
 
-def _with_own_classes(shapes: list[Shape], model: Any, name: str) -> list[Shape]:
-    """For a plain validator or a class such as `Path`, the schema describes only the input."""
-    field = getattr(model, "__pydantic_fields__", {}).get(name)
-    if field and shapes and {one.kind for one in shapes} <= {object, str, int}:
-        classes = _leaves(field.annotation)
-        if all(isinstance(one, type) and one is not Any for one in classes):
-            first = shapes[0]._replace(has_serializer=any(one.has_serializer for one in shapes))
-            return [first._replace(kind=one) for one in classes]
-    return shapes
+def _as_annotated(member: Member, model: Any, name: str) -> Member:
+    """For a plain validator or a custom class, the schema describes only the input.
+
+    A serializer of such a class, or in `json_encoders`, writes the usual JSON of the class.
+    """
+    if not ((field := getattr(model, "__pydantic_fields__", {}).get(name)) and member.shapes):
+        return member
+    methods = model.__pydantic_decorators__.field_serializers.values()
+    is_named = any({name, "*"} & {*one.info.fields} for one in methods) or any(
+        map(_names_serializer, (field.annotation, *field.metadata))
+    )
+    shapes, classes = member.shapes, _leaves(field.annotation)
+    is_object = any(one.member for one in shapes)
+    if not is_object and all(isinstance(one, type) and one is not Any for one in classes):
+        is_scalar = all(issubclass(one, (Enum, *_CLASSES.values())) for one in classes)
+        if is_scalar or {one.kind for one in shapes} <= {object, str, int}:
+            shapes = tuple(shapes[0]._replace(kind=one, has_serializer=is_named) for one in classes)
+    return member._replace(shapes=shapes, names_serializer=is_named)
+
+
+def _names_serializer(part: Any) -> bool:
+    is_one = part is Json or isinstance(part, _SERIALIZERS)
+    return is_one or any(map(_names_serializer, get_args(part)))
 
 
 def _leaves(annotation: Any) -> list[Any]:
+    if isinstance(annotation, NewType):
+        return _leaves(annotation.__supertype__)
     origin = get_origin(annotation)
     parts = get_args(annotation)[: 1 if origin is Annotated else None]
     if not parts or origin in (tuple, dict) or hasattr(origin, "__value__"):  # a generic alias

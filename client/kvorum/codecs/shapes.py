@@ -25,3 +25,5 @@ class Member(NamedTuple):
     """The alternatives of its annotation, without None."""
     default: Any = None
     factory: Callable[[], Any] | None = None
+    names_serializer: bool = False
+    """Whether the model itself gives it a serializer, and not an alias or a `TypedDict`."""

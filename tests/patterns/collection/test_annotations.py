@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from enum import IntEnum
 from pathlib import Path
 from typing import Annotated, Any, Literal, NamedTuple, NewType
 from uuid import UUID
@@ -184,3 +185,29 @@ async def test_a_time_that_the_catalog_lacks_keeps_its_entries(memory: KV, entry
     for wrong in ({"value": NINE}, {} if entry == text else {"value": text}):
         with pytest.raises(InvalidArgument, match="another name and call reindex"):
             await app.find("i", **wrong)
+
+
+class Money(Decimal):
+    @classmethod
+    def __get_pydantic_core_schema__(cls, _: Any, handler: Any) -> Any:
+        return handler(Annotated[float, AfterValidator(cls), PlainSerializer(float)])
+
+
+@pytest.mark.filterwarnings("ignore:`json_encoders` is deprecated")
+@pytest.mark.parametrize(
+    ("annotation", "config", "kind"),
+    [
+        (IntEnum("Level", "low high"), {"use_enum_values": True}, "integer"),
+        (Decimal, {"json_encoders": {Decimal: float}}, "decimal"),
+        (Money, {}, "decimal"),
+        (TypeAliasType("Sum", Annotated[Decimal, PlainSerializer(float)]), {}, "decimal"),
+    ],
+)
+async def test_the_serializer_of_a_type_admits_other_writers(
+    memory: KV, annotation: Any, config: Any, kind: str
+) -> None:
+    model = create_model("User", a=create_model("Box", __config__=config, v=annotation))
+    assert declare(Index("a.v"), model).types == (kind,)
+    await (app := users(memory, Index("a.v"), model)).put("2", model(a={"v": 2}))
+    await users(memory).put("1", {"a": {"v": 1}})
+    assert await ids(app) == "12"

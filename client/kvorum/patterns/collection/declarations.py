@@ -46,7 +46,9 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
         return _with_json(own, fields)
     if _may_stay_open(index, own):
         return replace(own, unproven=_sources(own, fields))
-    return _with_codec(index, own, model.__name__)
+    if _is_tuple_of_one(index) or any(one.needs_model for one in fields):
+        return _with_codec(index, own, model.__name__)
+    return replace(own, unproven=_sources(own, fields), is_wrapped=True)
 
 
 def _for_json(index: Index, own: Definition, written: type | None) -> Definition:

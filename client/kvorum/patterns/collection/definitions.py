@@ -134,6 +134,11 @@ class Definition:
     def keys(self) -> tuple[str, ...]:
         return tuple(source.key for source in self.json or ())
 
+    @property
+    def paths(self) -> tuple[str, ...]:
+        """Where a writer without the model puts the fields."""
+        return tuple(one.key for one in self.json or self.unproven or ()) or self.fields or ()
+
     def fits(self, stored: Self) -> bool:
         """Whether this is the stored index. It may omit types, and add those that only check."""
         return (self.fields, self.ignore_case) == (stored.fields, stored.ignore_case) and all(

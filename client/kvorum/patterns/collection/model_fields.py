@@ -24,6 +24,8 @@ class Field(NamedTuple):
     has_serializer: bool = False
     exists: bool = True
     """False if no class of the model has the name."""
+    names_serializer: bool = False
+    """As in `Member`, or an object around the field has a serializer."""
 
     @property
     def type(self) -> str | None:
@@ -32,7 +34,13 @@ class Field(NamedTuple):
     @property
     def is_opaque(self) -> bool:
         """Whether the JSON of the field may give other entries than its value."""
-        return self.has_serializer or ("time" in self.types and len(self.types) > 1)
+        return self.has_serializer or self.needs_model
+
+    @property
+    def needs_model(self) -> bool:
+        """Unlike other opaque fields, version 0.7.0 has not offered these to other writers."""
+        is_mixed = "time" in self.types and len(self.types) > 1
+        return is_mixed or (self.has_serializer and self.names_serializer)
 
 
 def field_in(shapes: tuple[Shape, ...], path: str) -> Field:
@@ -46,6 +54,7 @@ def field_in(shapes: tuple[Shape, ...], path: str) -> Field:
         first.defaults if has_one_default else (None,) * len(first.defaults),
         any(one.has_serializer for one in found),
         first.exists,
+        any(one.names_serializer for one in found),
     )
 
 
@@ -55,10 +64,12 @@ def _field(shape: Shape, path: str) -> Field:
         if hasattr(shape.kind, name) and not callable(getattr(shape.kind, name)):
             return Field(None)
         absent = (None,) * len(path.split("."))
-        unknown = Field(path, defaults=absent, has_serializer=shape.has_serializer)
-        return unknown._replace(exists=shape.kind is object)
-    field = _nested(member, name, rest) if rest else _last(member)
-    return field._replace(has_serializer=field.has_serializer or shape.has_serializer)
+        field = Field(path, defaults=absent, exists=shape.kind is object)
+    else:
+        field = _nested(member, name, rest) if rest else _last(member)
+    if shape.has_serializer:
+        return field._replace(has_serializer=True, names_serializer=True)
+    return field
 
 
 def _last(member: Member) -> Field:
@@ -67,7 +78,8 @@ def _last(member: Member) -> Field:
     types = frozenset(type_name(one.kind) for one in member.shapes)
     # A time in another format than RFC 3339 is refused, so it cannot give a wrong entry.
     has_serializer = types != {"time"} and any(one.has_serializer for one in member.shapes)
-    return Field(member.key, types, (_plain(_default(member)),), has_serializer)
+    field = Field(member.key, types, (_plain(_default(member)),), has_serializer)
+    return field._replace(names_serializer=member.names_serializer)
 
 
 def _nested(member: Member, name: str, rest: str) -> Field:

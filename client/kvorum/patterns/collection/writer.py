@@ -111,7 +111,7 @@ class Catalogs:
         return tuple(
             IndexedField(catalog.schema.stored_name(index), *field)
             for index, one in catalog.version.binding.items()
-            for field in zip(one.keys or one.fields or (), one.types, strict=False)
+            for field in zip(one.paths, one.types, strict=False)
         )
 
     def forget(self, catalog: str) -> None:
