@@ -211,3 +211,34 @@ async def test_the_serializer_of_a_type_admits_other_writers(
     await (app := users(memory, Index("a.v"), model)).put("2", model(a={"v": 2}))
     await users(memory).put("1", {"a": {"v": 1}})
     assert await ids(app) == "12"
+
+
+@pytest.mark.parametrize(
+    ("annotation", "path", "entry"),
+    [(Slot, "v.at", NINE), (Stamp, "v", NINE), (datetime | None, "v", "2030-01-07T09:00:00Z")],
+)
+async def test_the_first_entry_of_an_undeclared_time_is_that_of_070(
+    memory: KV, annotation: Any, path: str, entry: Any
+) -> None:
+    await users(memory, Unique(path)).reindex()
+    model = create_model("User", v=annotation)
+    record = model(v=NINE if path == "v" else {"at": NINE})
+    await users(memory, Unique(path), model).put("1", record)
+    assert (await memory.get("user:1")).index_entries[0].value == encode(entry, "i")
+
+
+async def test_reindex_accepts_a_nested_alias_that_the_catalog_lacks(memory: KV) -> None:
+    await users(memory, Unique("v.number")).reindex()
+    box = create_model("Box", number=(int, Field(alias="No")))
+    app = users(memory, Unique("v.number"), model := create_model("User", v=box))
+    await app.reindex()
+    await app.put("1", model(v={"No": 7}))
+    assert ((await app.reindex()).changed, await ids(app, 7)) == (0, "1")
+
+
+async def test_a_count_of_a_whole_index_needs_no_order(memory: KV) -> None:
+    await users(memory, Index("v")).put("1", {"v": "1.5"})
+    app = users(memory, Index("v"), create_model("User", v=Decimal))
+    assert await app.count("i") == 1
+    with pytest.raises(InvalidArgument, match="another encoding"):
+        await app.count("i", start="1")

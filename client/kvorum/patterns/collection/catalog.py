@@ -194,7 +194,7 @@ class Catalog:
                 if rule.stored.is_open or rule.stored.codec == value.codec.name:
                     rule = await legacy.resolve(self.kv, rule, value.codec, value.kind, deadline)
                 elif rule.lacks_time:
-                    rule = await legacy.with_overlooked_times(self.kv, rule, deadline)
+                    rule = await legacy.with_overlooked_times(self.kv, rule, deadline, self.type)
                 indexes[rule.name] = await self._published(rule, indexes[rule.name], deadline)
             rules.append(rule)
         changed = replace(version, indexes=indexes)

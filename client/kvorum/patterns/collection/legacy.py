@@ -6,7 +6,7 @@ It therefore compares its way to read the fields with one record of the index. T
 the program until `reindex` stores it.
 
 Version 0.7.0 has overlooked some times of models, such as those in a `TypedDict`. Their index has
-`json` without a type, but times as entries. Only a record shows that, too.
+`json` without a type, but times as entries. A record shows that, or else overlooked.py.
 """
 
 from contextlib import suppress
@@ -19,6 +19,7 @@ from kvorum.entry import Entry
 from kvorum.errors import IndexRequired, PermissionDenied
 from kvorum.kv import KV
 from kvorum.patterns.collection.definitions import Definition, Source
+from kvorum.patterns.collection.overlooked import is_overlooked
 from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.toolkit import Deadline
 
@@ -50,14 +51,21 @@ async def resolve(kv: KV, rule: Rule, codec: Codec[Any], written: type, deadline
     return Rule(rule.schema, rule.name, next(found, replace(stored, codec=None)), rule.own)
 
 
-async def with_overlooked_times(kv: KV, rule: Rule, deadline: Deadline) -> Rule:
-    """Return a rule with the times of the model, if a stored record has them as its entries."""
+async def with_overlooked_times(kv: KV, rule: Rule, deadline: Deadline, model: Any = None) -> Rule:
+    """Return a rule with the times of the model, if a stored record has them as its entries.
+
+    Without a record, a writer of the `model` must choose like the workers of 0.7.0 beside it.
+    """
     pairs = zip(rule.stored.types, rule.own.types if rule.own else (), strict=True)
     timed = replace(rule.stored, types=tuple(b if b == "time" else a for a, b in pairs))
+    each = zip(timed.fields or (), timed.types, rule.stored.types, strict=True)
+    has_times = isinstance(model, type) and all(
+        new == old or (old is None and is_overlooked(model, path)) for path, new, old in each
+    )
     with suppress(PermissionDenied):
-        if (sample := await _sample(kv, rule, deadline)) and _explains(rule, timed, sample, JSON):
-            return Rule(rule.schema, rule.name, timed, rule.own)
-    return rule
+        if sample := await _sample(kv, rule, deadline):
+            has_times = _explains(rule, timed, sample, JSON)
+    return Rule(rule.schema, rule.name, timed, rule.own) if has_times else rule
 
 
 async def _sample(kv: KV, rule: Rule, deadline: Deadline) -> Entry[bytes] | None:

@@ -47,6 +47,7 @@ async def search(
     catalog.schema.index_of(name)
     own = catalog.declared()[name]
     writes_json = catalog.declared(dict)[name].json is not None
+    only_counts = options.get("count") and options.get("keys_only")
 
     def select(version: Version) -> Arguments:
         stored = version.indexes.get(name)
@@ -56,7 +57,7 @@ async def search(
             raise _incomplete(catalog, name, rule.contradiction)
         has_only_json = bool(stored and stored.json and writes_json)
         try:
-            _check_order(rule, bounds)
+            _check_order(rule, bounds, has_order=bool(bounds) or not only_counts)
             _check_times(rule, bounds, has_only_json=has_only_json)
             converted = _converted(rule.definition, name, bounds, rule.unchecked)
             return catalog.schema.selection(name, **converted)
@@ -159,7 +160,7 @@ def _is_only_text(prefix: str, kind: str | None) -> bool:
     return not is_like_time(prefix) if kind == "time" else kind in PLAIN or not prefix[0].isdigit()
 
 
-def _check_order(rule: Rule, bounds: Arguments) -> None:
+def _check_order(rule: Rule, bounds: Arguments, *, has_order: bool) -> None:
     """Allow only exact values for a field that the catalog sorts differently than the model."""
     own, stored = rule.own, rule.stored
     if own is None or own.types == stored.types or (own.codec and stored.codec):
@@ -169,7 +170,7 @@ def _check_order(rule: Rule, bounds: Arguments) -> None:
     for at, pair in enumerate(zip(own.types, stored.types, strict=False)):
         is_exact = at < len(exact) and (pair[0] in PLAIN or isinstance(exact[at], str))
         lacks_floats = pair == ("float", None) and stored.has_dot
-        if lacks_floats or (pair in _OTHER_ORDER and not is_exact):
+        if lacks_floats or (has_order and pair in _OTHER_ORDER and not is_exact):
             raise _other_encoding(rule.name)
 
 

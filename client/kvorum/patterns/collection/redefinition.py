@@ -88,8 +88,9 @@ class Redefinition:
                 stored = replace(stored, json=own.json, codec=own.codec, unproven=own.unproven)
             is_wrapped = own.is_wrapped or stored.is_wrapped
             return replace(stored.with_checks_of(own), is_wrapped=is_wrapped)
-        # An earlier version may have overlooked the annotation of the same model.
-        is_overlooked = not own.fits(stored) and all(old is None for _, old in changes)
+        # An earlier version may have overlooked an annotation or a nested alias of the same model.
+        lacks_alias = stored.has_dot and own.keys != stored.keys  # Writes then publish the codec.
+        is_overlooked = (lacks_alias or not own.fits(stored)) and not any(old for _, old in changes)
         return stored if stored.complete and stored.unique and is_overlooked else None
 
     def _has_successor(self, name: str) -> bool:
