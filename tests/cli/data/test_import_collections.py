@@ -82,11 +82,12 @@ def test_cells_get_the_declared_types(place, file: str) -> None:
 
 
 def test_columns_with_dots_and_empty_cells_follow_the_records(place, file: str) -> None:
-    users = collection(place, {one: Index(one) for one in ("home.city", "os.name", "age", "nick")})
+    names = ("home.city", "os.name", "age", "nick", "job")
+    users = collection(place, {one: Index(one) for one in names})
     users.put("x", {"os.name": "bsd", "age": 7, "nick": "x"})
-    Path(file).write_text("key,home.city,home.zip,os.name,No.,age,nick\n1,Rome,1,mac,2,,\n")
+    Path(file).write_text("key,home.city,home.zip,os.name,No.,age,nick,job\n1,Rome,1,mac,2,,,\n")
     assert place("import", file, "--prefix", f"{NAME}:").status == 0
-    flat = {"os.name": "mac", "No.": "2", "age": None, "nick": ""}
+    flat = {"os.name": "mac", "No.": "2", "age": None, "nick": "", "job": ""}
     assert users.get("1").value == {"home": {"city": "Rome", "zip": "1"}} | flat
 
 

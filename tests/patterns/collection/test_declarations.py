@@ -335,3 +335,8 @@ async def test_an_update_tells_nested_fields_from_flat_keys(memory: KV) -> None:
     assert (await app.get("2")).value == nested | {"os.name": "mac", "x.org": 3}
     with pytest.raises(InvalidArgument, match="not an object"):
         await app.update("1", {"a.b": 1})
+    await app.put("first", {"a": {"b": 5}, "a.b": 0})  # as an update of 0.7.0 has left it
+    for old, new in (({"a": "x"}, {"a.b": 1}), ({"a.c": 2}, {"a.b": 1}), ({}, {"a": {"b": 1}})):
+        await app.put("3", old)
+        await app.update("3", {"a.b": 1})
+        assert (await app.get("3")).value == old | new

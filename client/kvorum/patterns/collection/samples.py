@@ -33,8 +33,12 @@ async def nested_paths(catalog: Catalog, deadline: Deadline) -> set[str]:
             catalog.kv, catalog.schema.stored_name(name), catalog.type, deadline
         )
         if sample is not None or index.is_wrapped:  # Version 0.6.0 had only flat keys.
-            flat = sample if isinstance(sample, Mapping) else ()
-            found |= {
-                one for one in index.keys or index.fields or () if "." in one and one not in flat
-            }
+            found |= {one for one in index.paths if "." in one and not _is_flat(one, sample)}
     return found
+
+
+def _is_flat(path: str, record: Any) -> bool:
+    """An update of version 0.7.0 has left a flat key beside the object that it should change."""
+    if not (isinstance(record, Mapping) and path in record):
+        return False
+    return not isinstance(record.get(path.partition(".")[0]), Mapping)

@@ -111,15 +111,19 @@ def with_paths(value: Any, fields: Mapping[Any, Any], paths: set[str] | None) ->
         below = paths and {one.removeprefix(start) for one in paths if one.startswith(start)}
         if isinstance(inner, Mapping) or is_model(inner) or dataclasses.is_dataclass(inner):
             flat[head] = with_paths(inner, group, below)
+        elif below == set() or isinstance(inner, str | int | float) or _has_flat(value, start):
+            flat |= {start + rest: one for rest, one in group.items()}
         elif below is None:
             raise AmbiguousName
-        elif not below:
-            flat |= {start + rest: one for rest, one in group.items()}
         elif inner is None:
             flat[head] = with_paths({}, group, below)
         else:
             raise InvalidArgument(f"{head!r} is not an object, so it cannot get a nested field")
     return _with_fields(value, flat)
+
+
+def _has_flat(value: Any, start: str) -> bool:
+    return isinstance(value, Mapping) and any(str(name).startswith(start) for name in value)
 
 
 def _may_be_path(value: Any, name: object) -> bool:

@@ -31,7 +31,7 @@ class Indexed:
 
     fields: tuple[IndexedField, ...] = ()
     texts: frozenset[str] = frozenset()
-    """The keys that are declared as text, or that have no type and text in a stored record."""
+    """The keys that are declared as text, and those without a type unless a record has no text."""
     nested: frozenset[str] = frozenset()
     """The keys whose dot leads to a nested field."""
 
@@ -85,7 +85,8 @@ async def _read(kv: "KV", catalogs: Catalogs, key: str) -> Indexed:
     texts = {field.key for field in fields if field.type == "text"}
     for field in fields:
         sample = None if field.type else await sample_of(kv, field.index, "json", deadline)
-        if isinstance(sample, dict) and isinstance(field_of(sample, field.key), str):
+        stored = field_of(sample, field.key) if isinstance(sample, dict) else None
+        if not field.type and isinstance(stored, str | None):
             texts.add(field.key)
     return Indexed(fields, frozenset(texts), frozenset(await nested_paths(catalog, deadline)))
 
