@@ -220,7 +220,7 @@ async def test_the_serializer_of_a_type_admits_other_writers(
 async def test_the_first_entry_of_an_undeclared_time_is_that_of_070(
     memory: KV, annotation: Any, path: str, entry: Any
 ) -> None:
-    await users(memory, Unique(path)).reindex()
+    await users(memory, Unique(path)).put("0", {})
     model = create_model("User", v=annotation)
     record = model(v=NINE if path == "v" else {"at": NINE})
     await users(memory, Unique(path), model).put("1", record)
