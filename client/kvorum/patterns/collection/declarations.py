@@ -37,7 +37,7 @@ def declare(index: Index, value_type: Any, written: type | None = None) -> Defin
 def _for_model(index: Index, own: Definition, model: type) -> Definition:
     if (shape := shape_of(model)) is None:
         return own if _may_stay_open(index, own) else _with_codec(index, own, model.__name__)
-    fields = [field_in((shape,), name) for name in own.fields or ()]
+    fields = [field_in(shape, name) for name in own.fields or ()]
     types = tuple(given or field.type for given, field in zip(own.types, fields, strict=True))
     own = replace(own, types=types, has_unknown_name=not all(one.exists for one in fields))
     if not all(one.key for one in fields):
@@ -54,7 +54,7 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
 def _for_json(index: Index, own: Definition, written: type | None) -> Definition:
     """Models are read back as dicts, so their class gives only aliases, defaults and times."""
     shape = (shape_of(written) if written else None) or Shape()
-    fields = [field_in((shape,), name) for name in own.fields or ()]
+    fields = [field_in(shape, name) for name in own.fields or ()]
     times = ("time" if "time" in one.types else None for one in fields)
     own = replace(own, types=tuple(a or b for a, b in zip(own.types, times, strict=True)))
     if _is_tuple_of_one(index):

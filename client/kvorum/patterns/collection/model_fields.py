@@ -4,6 +4,7 @@ from contextlib import suppress
 from datetime import date
 from decimal import Decimal
 from enum import Enum
+from functools import lru_cache
 from typing import Any, NamedTuple
 from uuid import UUID
 
@@ -43,7 +44,12 @@ class Field(NamedTuple):
         return is_mixed or (self.has_serializer and self.names_serializer)
 
 
-def field_in(shapes: tuple[Shape, ...], path: str) -> Field:
+@lru_cache(maxsize=1024)  # Some programs create a collection for each request.
+def field_in(shape: Shape, path: str) -> Field:
+    return _in_union((shape,), path)
+
+
+def _in_union(shapes: tuple[Shape, ...], path: str) -> Field:
     """Return what the alternatives of a union agree on. Some of them may lack the field."""
     fields = [_field(shape, path) for shape in shapes] or [Field(path)]
     first, *others = found = [one for one in fields if one.exists] or fields
@@ -83,7 +89,7 @@ def _last(member: Member) -> Field:
 
 
 def _nested(member: Member, name: str, rest: str) -> Field:
-    inner, default = field_in(member.shapes, rest), None
+    inner, default = _in_union(member.shapes, rest), None
     if [member.factory] == [one.kind for one in member.shapes]:
         default = inner.defaults[0]
     else:
