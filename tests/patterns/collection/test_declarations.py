@@ -329,7 +329,7 @@ async def test_a_failed_change_of_the_encoding_leaves_the_catalog_alone(memory: 
 async def test_an_update_tells_nested_fields_from_flat_keys(memory: KV) -> None:
     app = Collection(memory, "user", indexes={one: Index(one) for one in ("a.b", "os.name")})
     await app.put("1", {"os.name": "bsd", "a": [{}]})
-    await app.put("2", {"c": {"d": 1}})
+    await app.put("2", {"a": None, "c": {"d": 1, "e": 1}})
     await users(memory).update("2", {"a.b": 1, "os.name": "mac", "c.e": 2, "x.org": 3})
     nested = {"a": {"b": 1}, "c": {"d": 1, "e": 2}}
     assert (await app.get("2")).value == nested | {"os.name": "mac", "x.org": 3}
@@ -340,3 +340,20 @@ async def test_an_update_tells_nested_fields_from_flat_keys(memory: KV) -> None:
         await app.put("3", old)
         await app.update("3", {"a.b": 1})
         assert (await app.get("3")).value == old | new
+
+
+@pytest.mark.parametrize(
+    ("other", "old", "name"),
+    [
+        ({}, {}, "os.name"),
+        ({"os.name": "bsd", "os": {}}, {"os": {}}, "os.name"),
+        ({"os": {"name": "bsd"}}, {"os": {"name": "mac"}}, "os.path"),
+    ],
+)
+async def test_an_update_sets_a_flat_key_if_nothing_shows_a_nested_field(
+    memory: KV, other: Any, old: Any, name: str
+) -> None:
+    await (app := users(memory, Index("os.name"))).put("1", other)
+    await app.put("2", old)
+    await app.update("2", {name: "x"})
+    assert (await app.get("2")).value == old | {name: "x"}

@@ -198,7 +198,7 @@ class Collection(Generic[T]):
         one. The function runs again if another client has written the record in the meantime. TTL
         and metadata stay, and so do stored fields that the model of this program does not know,
         except in a nested object that has changed. A dot leads to a nested field if the record has
-        its object or an index reads it, unless the records have this name as a flat key.
+        this field or an index reads it, unless the records have this name as a flat key.
         Raises `UniqueViolation`, and `Conflict` after as many attempts as `KV.transaction` makes.
         """
         key, deadline = self._schema.key_of_any(id), Deadline.of(self._kv, timeout)
@@ -207,7 +207,8 @@ class Collection(Generic[T]):
                 try:
                     new = updated(old, change, codec_of(self._type))
                 except AmbiguousName:
-                    paths = await nested_paths(self._catalog, deadline)
+                    record = Value(key, old.value, codec_of(self._type)).decoded
+                    paths = await nested_paths(self._catalog, deadline, record)
                     new = updated(old, change, codec_of(self._type), paths)
                 try:
                     return await self._write(new, old.revision, None, deadline, old=old)

@@ -8,6 +8,7 @@ from kvorum.codecs import codec_of
 from kvorum.errors import DecodeError, PermissionDenied
 from kvorum.kv import KV
 from kvorum.patterns.collection.catalog import Catalog
+from kvorum.patterns.collection.updates import has_nested
 from kvorum.toolkit import Deadline
 
 
@@ -21,8 +22,11 @@ async def sample_of(kv: KV, index: str, type: Any, deadline: Deadline) -> Any:
     return None
 
 
-async def nested_paths(catalog: Catalog, deadline: Deadline) -> set[str]:
-    """The indexed fields with a dot, except those that the records have as flat keys."""
+async def nested_paths(catalog: Catalog, deadline: Deadline, record: Any = None) -> set[str]:
+    """The indexed fields with a dot, except those that the records have as flat keys.
+
+    If an index is empty, the `record` of an update must have the first part of the name.
+    """
     with catalog.naming_prefixes("--write"):
         version = await catalog.read(deadline)
     found = set[str]()
@@ -32,13 +36,18 @@ async def nested_paths(catalog: Catalog, deadline: Deadline) -> set[str]:
         sample = await sample_of(
             catalog.kv, catalog.schema.stored_name(name), catalog.type, deadline
         )
-        if sample is not None or index.is_wrapped:  # Version 0.6.0 had only flat keys.
-            found |= {one for one in index.paths if "." in one and not _is_flat(one, sample)}
+        paths = [one for one in index.paths if "." in one]
+        if sample is not None:
+            found |= {one for one in paths if not _is_flat(one, sample)}
+        elif index.is_wrapped:  # Version 0.6.0 had only flat keys.
+            found |= {
+                one
+                for one in paths
+                if not isinstance(record, Mapping) or one.partition(".")[0] in record
+            }
     return found
 
 
 def _is_flat(path: str, record: Any) -> bool:
-    """An update of version 0.7.0 has left a flat key beside the object that it should change."""
-    if not (isinstance(record, Mapping) and path in record):
-        return False
-    return not isinstance(record.get(path.partition(".")[0]), Mapping)
+    """An update of version 0.7.0 has left a flat key beside the field that it should change."""
+    return isinstance(record, Mapping) and path in record and not has_nested(record, path)

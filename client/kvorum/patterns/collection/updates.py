@@ -99,7 +99,29 @@ def _call(change: object, value: Any) -> Any:
 
 
 def with_paths(value: Any, fields: Mapping[Any, Any], paths: set[str] | None) -> Any:
-    """Return a copy with new values of fields, which can be nested."""
+    """Return a copy of a record with new values of fields, which can be nested.
+
+    A mapping gets flat keys, unless one of the names with the same first part is a nested field.
+    """
+    dotted = [name for name in fields if isinstance(value, Mapping) and _may_be_path(value, name)]
+    heads = {
+        name.partition(".")[0]
+        for name in dotted
+        if has_nested(value, name) or any(f"{one}.".startswith(f"{name}.") for one in paths or ())
+    }
+    flat = {name: fields[name] for name in dotted if name.partition(".")[0] not in heads}
+    if flat and paths is None:
+        raise AmbiguousName
+    return _with_nested({**value, **flat} if flat else value, fields, paths)
+
+
+def has_nested(record: Mapping[str, Any], path: str) -> bool:
+    head, _, rest = path.partition(".")
+    inner = record.get(head)
+    return isinstance(inner, Mapping) and (rest in inner or has_nested(inner, rest))
+
+
+def _with_nested(value: Any, fields: Mapping[Any, Any], paths: set[str] | None) -> Any:
     flat = {name: one for name, one in fields.items() if not _may_be_path(value, name)}
     groups: dict[str, dict[str, Any]] = {}
     for name in (name for name in fields if name not in flat):
@@ -110,13 +132,13 @@ def with_paths(value: Any, fields: Mapping[Any, Any], paths: set[str] | None) ->
         inner, start = flat.get(head, old), f"{head}."
         below = paths and {one.removeprefix(start) for one in paths if one.startswith(start)}
         if isinstance(inner, Mapping) or is_model(inner) or dataclasses.is_dataclass(inner):
-            flat[head] = with_paths(inner, group, below)
+            flat[head] = _with_nested(inner, group, below)
         elif below == set() or isinstance(inner, str | int | float) or _has_flat(value, start):
             flat |= {start + rest: one for rest, one in group.items()}
         elif below is None:
             raise AmbiguousName
         elif inner is None:
-            flat[head] = with_paths({}, group, below)
+            flat[head] = _with_nested({}, group, below)
         else:
             raise InvalidArgument(f"{head!r} is not an object, so it cannot get a nested field")
     return _with_fields(value, flat)

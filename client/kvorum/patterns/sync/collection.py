@@ -165,7 +165,7 @@ class Collection(Generic[T]):
         one. The function runs again if another client has written the record in the meantime. TTL
         and metadata stay, and so do stored fields that the model of this program does not know,
         except in a nested object that has changed. A dot leads to a nested field if the record has
-        its object or an index reads it, unless the records have this name as a flat key.
+        this field or an index reads it, unless the records have this name as a flat key.
         Raises `UniqueViolation`, and `Conflict` after as many attempts as `KV.transaction` makes.
         """
         return self._kv.run(lambda _: self._inner.update(id, change, timeout=timeout))
