@@ -242,3 +242,44 @@ async def test_a_count_of_a_whole_index_needs_no_order(memory: KV) -> None:
     assert await app.count("i") == 1
     with pytest.raises(InvalidArgument, match="another encoding"):
         await app.count("i", start="1")
+
+
+@pytest.mark.parametrize("by", ["v", ("k", "v")])
+async def test_a_decimal_searches_an_untyped_index_while_it_has_only_integers(
+    memory: KV, by: Any
+) -> None:
+    for key, number in (("1", 100), ("2", 9)):
+        await users(memory, Index(by)).put(key, {"k": "c\0c", "v": number})
+    model = create_model("User", k=str, v=Decimal)
+    app, nine = users(memory, Index(by), model), 9 if by == "v" else ("c\0c", 9)
+    assert (await ids(app, nine), await ids(app, start=nine), await ids(app)) == ("2", "21", "21")
+    await app.put("3", model(k="a", v=9))
+    with pytest.raises(InvalidArgument, match="another name and call reindex"):
+        await app.find("i", nine)
+
+
+async def test_a_time_is_found_by_its_text_with_a_zone(memory: KV) -> None:
+    model = create_model("User", v=Slot)
+    await (app := users(memory, Index("v.at"), model)).put("1", model(v={"at": NINE}))
+    text = "2030-01-07T10:00:00+01:00"
+    assert [await ids(app, **{side: text}) for side in ("value", "start", "end")] == ["1", "1", ""]
+    with pytest.raises(InvalidArgument, match="search it with a datetime"):
+        await app.find("i", start="2030-01-07")
+
+
+@pytest.mark.parametrize("is_typed", [True, False])
+async def test_a_mapping_with_times_and_integers_admits_scripts(memory: KV, is_typed: bool) -> None:
+    model = create_model("User", v=dict[str, int | datetime])
+    app = users(memory, Index("v.a"), model if is_typed else None)
+    await app.put("1", model(v={"a": (first := NINE if is_typed else 8)}))
+    await users(memory).put("2", {"v": {"a": 7}})
+    assert (await ids(app), await ids(app, first)) == ("21", "1")
+
+
+async def test_a_script_does_not_lose_the_entry_of_an_overlooked_alias(memory: KV) -> None:
+    config = pydantic.ConfigDict(alias_generator=str.upper, populate_by_name=True)
+    model = create_model("User", __config__=config, v=Price)
+    for _ in range(2):
+        await users(memory, Index("v.sum"), model).reindex()
+    with pytest.raises(IndexRequired):
+        await users(memory).put("1", {"V": {"sum": "1"}})

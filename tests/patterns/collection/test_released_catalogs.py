@@ -58,6 +58,17 @@ def app(name, form=None):
     return Collection(kv, name, indexes={"i": Unique(by)}, type=type)
 """
 
+OVERLOOKED = """
+from typing import Annotated
+from typing_extensions import TypeAliasType, TypedDict
+class Stamped(pydantic.BaseModel):
+    v: TypeAliasType("Stamp", Annotated[datetime, pydantic.Field(description="Stamp")])
+class Boxed(pydantic.BaseModel):
+    a: TypedDict("Box", {"v": Annotated[int, pydantic.Field(alias="V")]})
+FORMS["stamped"] = ("v", Stamped, lambda n: Stamped(v=day(n)), day)
+FORMS["boxed"] = ("a.v", Boxed, lambda n: Boxed(a={"V": n}), int)
+"""
+
 WORKER = """
 from kvorum.patterns.collection import reindexing
 from kvorum.patterns.sync import Collection
@@ -155,3 +166,23 @@ async def test_version_060_is_refused_by_new_declarations_and_keeps_them(tmp_pat
             await old(f"Collection(kv, {name!r}).reindex()")
             assert (await kv.get(catalog.key)).value == catalog.value
             assert await app.count("i", "1E2") == 1
+
+
+async def test_version_070_reindexes_a_unique_index_that_it_reads_differently(
+    tmp_path: Path,
+) -> None:
+    async with beside("84ee90b", tmp_path) as (kv, old):
+        program: dict[str, Any] = {"kv": kv, "Collection": Collection}
+        exec(PROGRAM + OVERLOOKED, program)
+        await old(f"exec({OVERLOOKED!r})")
+        for name in ("stamped", "boxed"):
+            app, (*_, record, value) = program["app"](name), program["FORMS"][name]
+            await app.reindex()
+            await old(f"app({name!r}).put('1', FORMS[{name!r}][2](1))")
+            await Collection(kv, name).update("1", {})
+            assert (await app.reindex()).changed == 0
+            for _ in range(2):
+                await old(f"assert app({name!r}).reindex().changed == 0")
+            with pytest.raises(UniqueViolation):
+                await app.put("2", record(1))
+            assert (await app.get_by("i", value(1))).key == "1"

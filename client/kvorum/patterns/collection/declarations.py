@@ -16,6 +16,7 @@ from kvorum.codecs import JSON, Shape, shape_of
 from kvorum.patterns.collection.definitions import Definition, Source
 from kvorum.patterns.collection.indexes import Index
 from kvorum.patterns.collection.model_fields import Field, field_in
+from kvorum.patterns.collection.overlooked import sees_time
 from kvorum.patterns.collection.values import PLAIN
 
 
@@ -42,11 +43,16 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
     own = replace(own, types=types, has_unknown_name=not all(one.exists for one in fields))
     if not all(one.key for one in fields):
         return _with_codec(index, own, model.__name__)
-    if not (any(one.is_opaque for one in fields) or _is_tuple_of_one(index)):
-        return _with_json(own, fields)
+    # Only what version 0.7.0 has seen too may lock out other writers.
+    needs_model = _is_tuple_of_one(index) or any(
+        (one.is_mixed and sees_time(model, name)) or (one.has_serializer and one.names_serializer)
+        for name, one in zip(own.fields or (), fields, strict=True)
+    )
+    if not (needs_model or any(one.has_serializer for one in fields)):
+        return replace(_with_json(own, fields), is_mixed=any(one.is_mixed for one in fields))
     if _may_stay_open(index, own):
         return replace(own, unproven=_sources(own, fields))
-    if _is_tuple_of_one(index) or any(one.needs_model for one in fields):
+    if needs_model:
         return _with_codec(index, own, model.__name__)
     return replace(own, unproven=_sources(own, fields), is_wrapped=True)
 
@@ -55,7 +61,11 @@ def _for_json(index: Index, own: Definition, written: type | None) -> Definition
     """Models are read back as dicts, so their class gives only aliases, defaults and times."""
     shape = (shape_of(written) if written else None) or Shape()
     fields = [field_in(shape, name) for name in own.fields or ()]
-    times = ("time" if "time" in one.types else None for one in fields)
+    # Only programs of 0.6.0, which has no nested fields, write the times of a mixed field.
+    times = (
+        "time" if one.type == "time" or (one.is_mixed and not own.has_dot) else None
+        for one in fields
+    )
     own = replace(own, types=tuple(a or b for a, b in zip(own.types, times, strict=True)))
     if _is_tuple_of_one(index):
         is_open = fields[0].key and _may_stay_open(index, own)

@@ -53,6 +53,8 @@ class Definition:
     one is stored as the `codec` of an index on a field that no program has."""
     has_unknown_name: bool = field(default=False, compare=False)
     """No class of the model of this program declares one of the fields. This is not stored."""
+    is_mixed: bool = field(default=False, compare=False)
+    """The model of this program has times in a field without a type. This is not stored."""
 
     @classmethod
     def of(cls, index: Index) -> Self:

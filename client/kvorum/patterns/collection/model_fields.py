@@ -33,15 +33,9 @@ class Field(NamedTuple):
         return next(iter(self.types)) if len(self.types) == 1 else None
 
     @property
-    def is_opaque(self) -> bool:
-        """Whether the JSON of the field may give other entries than its value."""
-        return self.has_serializer or self.needs_model
-
-    @property
-    def needs_model(self) -> bool:
-        """Unlike other opaque fields, version 0.7.0 has not offered these to other writers."""
-        is_mixed = "time" in self.types and len(self.types) > 1
-        return is_mixed or (self.has_serializer and self.names_serializer)
+    def is_mixed(self) -> bool:
+        """Whether it can be a time or something else. The JSON does not show which."""
+        return "time" in self.types and len(self.types) > 1
 
 
 @lru_cache(maxsize=1024)  # Some programs create a collection for each request.

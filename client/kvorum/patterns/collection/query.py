@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable
 from datetime import datetime
 from typing import Any, Final
 
+from kvorum import limits
 from kvorum.entry import Page
 from kvorum.errors import IndexIncomplete, InvalidArgument, PermissionDenied
 from kvorum.patterns.collection import legacy
@@ -21,7 +22,9 @@ from kvorum.patterns.collection.values import (
     TYPED,
     encode,
     fold,
+    has_integer_at,
     is_like_time,
+    is_time_text,
     parts_of,
     with_ordered_times,
 )
@@ -46,8 +49,8 @@ async def search(
     """Search an index that the program defines. `options` are those of `KV.list`."""
     catalog.schema.index_of(name)
     own = catalog.declared()[name]
-    writes_json = catalog.declared(dict)[name].json is not None
-    only_counts = options.get("count") and options.get("keys_only")
+    writes_json = catalog.declared(dict)[name].json is not None and not own.is_mixed
+    has_order = bool(bounds) or not (options.get("count") and options.get("keys_only"))
 
     def select(version: Version) -> Arguments:
         stored = version.indexes.get(name)
@@ -57,7 +60,7 @@ async def search(
             raise _incomplete(catalog, name, rule.contradiction)
         has_only_json = bool(stored and stored.json and writes_json)
         try:
-            _check_order(rule, bounds, has_order=bool(bounds) or not only_counts)
+            _check_order(rule, bounds, has_order=has_order)
             _check_times(rule, bounds, has_only_json=has_only_json)
             converted = _converted(rule.definition, name, bounds, rule.unchecked)
             return catalog.schema.selection(name, **converted)
@@ -69,9 +72,11 @@ async def search(
             page, version = await _read(catalog, select, deadline, options)
             if version.revision:
                 if not options.get("cursor"):
-                    _check_result(name, bounds, page)
-                if "time" in own.types and own.types != version.indexes[name].types:
+                    _check_result(name, bounds, page, version.indexes[name])
+                if own.types != version.indexes[name].types:
                     rule = Rule(catalog.schema, name, version.indexes[name], own)
+                    for at in _check_order(rule, bounds, has_order=has_order):
+                        await _check_integers(catalog, rule, at, deadline)
                     await _check_times_as_text(
                         catalog, rule, bounds, page, deadline, options=options
                     )
@@ -160,18 +165,42 @@ def _is_only_text(prefix: str, kind: str | None) -> bool:
     return not is_like_time(prefix) if kind == "time" else kind in PLAIN or not prefix[0].isdigit()
 
 
-def _check_order(rule: Rule, bounds: Arguments, *, has_order: bool) -> None:
-    """Allow only exact values for a field that the catalog sorts differently than the model."""
-    own, stored = rule.own, rule.stored
+def _check_order(rule: Rule, bounds: Arguments, *, has_order: bool) -> list[int]:
+    """Allow only exact values for a field that the catalog sorts differently than the model.
+
+    Return the positions of the fields whose order is right only if all their entries are integers.
+    """
+    own, stored, doubtful = rule.own, rule.stored, list[int]()
     if own is None or own.types == stored.types or (own.codec and stored.codec):
-        return
+        return []
     prefix = bounds.get("prefix")
     exact = parts_of(bounds.get("value", prefix if isinstance(prefix, tuple) else ()))
     for at, pair in enumerate(zip(own.types, stored.types, strict=False)):
         is_exact = at < len(exact) and (pair[0] in PLAIN or isinstance(exact[at], str))
         lacks_floats = pair == ("float", None) and stored.has_dot
         if lacks_floats or (has_order and pair in _OTHER_ORDER and not is_exact):
-            raise _other_encoding(rule.name)
+            parts = (part for one in bounds.values() for part in parts_of(one)[at : at + 1])
+            if pair != ("decimal", None) or any(isinstance(part, str) for part in parts):
+                raise _other_encoding(rule.name)
+            doubtful.append(at)
+    return doubtful
+
+
+async def _check_integers(catalog: Catalog, rule: Rule, at: int, deadline: Deadline) -> None:
+    """Text sorts after all integers, so the last entry is enough for the first field."""
+    cursor, is_complete = None, False
+    while not is_complete:
+        page = await catalog.kv.list(
+            index=catalog.schema.stored_name(rule.name),
+            limit=limits.MAX_PAGE_RECORDS if at else 1,
+            cursor=cursor,
+            reverse=True,
+            keys_only=True,
+            timeout=deadline.left(),
+        )
+        if not all(has_integer_at(entry.index_value or "", at) for entry in page):
+            raise _other_encoding(rule.name, rule.contradiction)
+        cursor, is_complete = page.cursor, page.complete or not at
 
 
 def _check_times(rule: Rule, bounds: Arguments, *, has_only_json: bool) -> None:
@@ -183,6 +212,8 @@ def _check_times(rule: Rule, bounds: Arguments, *, has_only_json: bool) -> None:
             if isinstance(part, datetime):
                 if kind != "time" and has_only_json:
                     raise _mismatch(rule.name, is_time=True)
+            elif at in rule.unchecked and is_time_text(part):
+                continue  # It is converted. Version 0.7.0 had text for the time of a later class.
             elif kind == "time" and (is_like_time(part) if at in rule.unchecked else part):
                 raise _mismatch(rule.name, is_time=False)
 
@@ -211,14 +242,15 @@ def _other_encoding(name: str, advice: str = "") -> InvalidArgument:
     return InvalidArgument(f"the index {name!r} has another encoding than the model{advice}")
 
 
-def _check_result(name: str, bounds: Arguments, page: Page[Any]) -> None:
+def _check_result(name: str, bounds: Arguments, page: Page[Any], index: Definition) -> None:
     """Without a declared type, only the result can show that a time was compared with text."""
     for bound in bounds.values() if page.entries else ():
         is_time = isinstance(bound, datetime)
         values = (entry.index_value or "" for entry in page)
         if is_time and not any(one.startswith(TYPED) for one in values):
             raise _mismatch(name, is_time=True)
-        if is_like_time(bound) and all(one.startswith(TYPED + "d") for one in values):
+        is_text = is_like_time(bound) and "time" not in index.types
+        if is_text and all(one.startswith(TYPED + "d") for one in values):
             raise _mismatch(name, is_time=False)
 
 

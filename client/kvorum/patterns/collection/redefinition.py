@@ -54,7 +54,7 @@ class Redefinition:
     def _define(self, name: str) -> Definition:
         own, stored = self._own[name], self._stored.get(name)
         if stored is None:
-            return own
+            return self._catalog.stored_form(name, own)
         if self._has_same_arguments(name) and (merged := self._merged(name, own, stored)):
             return merged
         if stored.complete and stored.unique:
@@ -84,8 +84,8 @@ class Redefinition:
             return replace(own, complete=stored.complete, was_complete=stored.was_complete)
         is_comparable = self._has_model and own.json and stored.json
         if not is_comparable and (own.fits(stored) or not own.is_wrapped):
-            if (own.is_wrapped or own.unproven) and stored.is_open:
-                stored = replace(stored, json=own.json, codec=own.codec, unproven=own.unproven)
+            if stored.is_open and (self._has_model or not stored.unproven):
+                stored = _with_sources(stored, own)
             is_wrapped = own.is_wrapped or stored.is_wrapped
             return replace(stored.with_checks_of(own), is_wrapped=is_wrapped)
         # An earlier version may have overlooked an annotation or a nested alias of the same model.
@@ -148,6 +148,15 @@ def naming_record(schema: Schema, key: str) -> Iterator[None]:
     except Exception as error:
         error.add_note(f"the record is {schema.name} {schema.id_of(key)!r}")
         raise
+
+
+def _with_sources(stored: Definition, own: Definition) -> Definition:
+    """Add to an open index where the program has its fields."""
+    if stored.unproven and stored.unique and own.keys == stored.paths:
+        return replace(stored, unproven=own.json)  # It must stay open (overlooked.py).
+    if own.is_wrapped or own.unproven:
+        return replace(stored, json=own.json, codec=own.codec, unproven=own.unproven)
+    return stored
 
 
 def _is_flat(record: Any, index: Definition) -> bool:

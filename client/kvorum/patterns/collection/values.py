@@ -42,6 +42,7 @@ _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
 _DECIMAL: Final = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", re.ASCII)
 _STABLE_CASE: Final = re.compile(r"[\0-\u1c88\u1c90-\ua7ca\uff21-\uff3a]+")
 """Leaves out the ranges in which newer versions of Unicode have added capital letters."""
+_STORED_PART: Final = r"s(?:[^\0]|\0\xff)*\0|c[A-Za-z]\d+|d[\dT.]+Z"
 _EXPONENT_BIAS: Final = 5000
 _COMPLEMENT: Final = str.maketrans("0123456789", "9876543210")
 
@@ -112,6 +113,16 @@ def convert_own(part: Any, kind: str | None, ignore_case: bool, annotated: str |
         if not isinstance(part, str | int | datetime) or (kind == "time" and is_like_time(part)):
             raise
     return convert(part, None, ignore_case)
+
+
+def is_time_text(part: object) -> bool:
+    """Whether it is RFC 3339 with a zone."""
+    return isinstance(part, str) and _TIME.fullmatch(part) is not None
+
+
+def has_integer_at(stored: str, at: int) -> bool:
+    """Whether a part of the stored form of a value is an integer."""
+    return re.match(f"{TYPED}(?:{_STORED_PART}){{{at}}}c", stored) is not None
 
 
 def is_like_time(part: object) -> bool:
