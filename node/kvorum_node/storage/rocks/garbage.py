@@ -29,8 +29,9 @@ MAX_FLUSH_BYTES: Final = DEFAULT_WRITE_BUFFER_BYTES
 """The bounds for the garbage that causes a flush."""
 PASSED_TOMBSTONES: Final = 500_000
 """Passing these takes about as long as a compaction. One lock reaches them in 1,000 uses."""
-REPLAY_SECONDS: Final = 1.5
-"""The limit for the replay of all states of a node together, in CPU time."""
+REPLAY_SECONDS: Final = 2.0
+"""The limit for the replay of all states of a node together, in CPU time. With the reading of the
+log, a start then takes at most 3 s longer. A lower limit costs more disk writes."""
 QUOTA_SHARE: Final = 0.05
 """The write buffer may use this share of a quota. RocksDB merges its files after four flushes."""
 CHEAP_BLOB_BYTES: Final = 8 * DEFAULT_WRITE_BUFFER_BYTES
