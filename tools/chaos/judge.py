@@ -134,8 +134,8 @@ def judge(evidence: Evidence, *, max_steps: int = MAX_STEPS) -> Judgement:
     watches, wrong_watches = look_into_watches(evidence.watches, evidence.records, evidence.leases)
     findings += [*wrong_leases, *wrong_watches]
     near_cache = NearFigures()
-    if evidence.near_reads is not None:
-        history_told = evidence.watches.get(LATE, ())
+    # A missing history is a finding already. Without it, each read of a value would seem wrong.
+    if evidence.near_reads is not None and (history_told := evidence.watches.get(LATE)):
         near_cache, wrong = look_into_near_reads(
             evidence.near_reads, history_told, evidence.records
         )
