@@ -29,6 +29,7 @@ from tests.support.releases import (
     BEFORE_BATCHED_FORWARDING,
     BEFORE_BOOTSTRAP_NODES,
     BEFORE_CATALOGS,
+    BEFORE_DECLARATIONS,
     BEFORE_EVICTION,
     BEFORE_FEATURE_LEVELS,
     PREVIOUS,
@@ -105,6 +106,7 @@ def test_the_settings_fit_the_pod(objects: list[Object]) -> None:
         BEFORE_BOOTSTRAP_NODES,
         BEFORE_BATCHED_FORWARDING,
         BEFORE_CATALOGS,
+        BEFORE_DECLARATIONS,
         PREVIOUS,
     ],
 )

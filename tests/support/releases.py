@@ -25,8 +25,11 @@ BEFORE_BATCHED_FORWARDING = "4190609"
 BEFORE_CATALOGS = "b856256"
 """The release 0.5.0, whose writes do not check the catalog of a collection."""
 
-PREVIOUS = "bf17885"
-"""The previous release, 0.6.0."""
+BEFORE_DECLARATIONS = "bf17885"
+"""The release 0.6.0."""
+
+PREVIOUS = "84ee90b"
+"""The previous release, 0.7.0."""
 
 
 def has_commit(commit: str) -> bool:

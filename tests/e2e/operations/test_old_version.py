@@ -30,6 +30,7 @@ from tests.support.releases import (
     BEFORE_BATCHED_FORWARDING,
     BEFORE_BOOTSTRAP_NODES,
     BEFORE_CATALOGS,
+    BEFORE_DECLARATIONS,
     BEFORE_EVICTION,
     BEFORE_FEATURE_LEVELS,
     PREVIOUS,
@@ -39,6 +40,7 @@ from tools.chaos.nodes import until
 from tools.support.wire_client import WireClient
 
 NAMES = ("n1", "n2", "n3")
+RECENT = (BEFORE_BATCHED_FORWARDING, BEFORE_CATALOGS, BEFORE_DECLARATIONS, PREVIOUS)
 OLD_CLIENT = Path(__file__).with_name("old_client_program.py")
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
@@ -222,9 +224,7 @@ async def test_no_call_fails_during_an_upgrade_with_namespaces(
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize(
-    "commit", [BEFORE_BOOTSTRAP_NODES, BEFORE_BATCHED_FORWARDING, BEFORE_CATALOGS, PREVIOUS]
-)
+@pytest.mark.parametrize("commit", [BEFORE_BOOTSTRAP_NODES, *RECENT])
 async def test_calls_and_rate_limits_outlast_an_upgrade(
     empty_cluster: LocalCluster, tmp_path: Path, commit: str
 ) -> None:
@@ -253,7 +253,7 @@ async def test_calls_and_rate_limits_outlast_an_upgrade(
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("commit", [BEFORE_BATCHED_FORWARDING, BEFORE_CATALOGS, PREVIOUS])
+@pytest.mark.parametrize("commit", RECENT)
 async def test_old_and_new_nodes_forward_to_each_other(
     empty_cluster: LocalCluster, tmp_path: Path, commit: str
 ) -> None:
