@@ -147,8 +147,8 @@ LOWEST := $(VENV)/lowest
 # These tests depend most on other packages. Sessions have asynchronous methods since Django 5.1.
 # msgpack 1.1 accepts one of the damaged values, a timestamp with too many nanoseconds.
 LOWEST_TESTS := tests/integrations tests/console/test_app.py tests/etcd/server/test_json_api.py \
-	$(patsubst %,tests/cli/%.py,test_app test_certs test_lock data/test_data data/test_importing nodes/test_node_command) \
-	tests/client/test_codecs.py \
+	$(patsubst %,tests/cli/%.py,test_app test_certs test_lock data/test_data nodes/test_node_command) \
+	tests/importer/test_importing.py tests/client/test_codecs.py \
 	tests/node/process tests/node/observability/test_admin_port.py tests/patterns/queue/test_queue_schedules.py \
 	--deselect tests/client/test_codecs.py::test_a_value_of_another_type_is_a_decode_error_with_its_key \
 	--deselect tests/integrations/test_django_cache.py::test_sessions \

@@ -103,6 +103,9 @@ CLIENT_LAYERS = (
     "etcd",
     "local_cluster",
     "testing",
+    "cli.common",
+    "_importer",
+    "_apply",
     "cli",
     "__main__",
 )
@@ -115,7 +118,8 @@ BASE = set(CLIENT_LAYERS[: CLIENT_LAYERS.index("_shared") + 1]) | {"security", "
 
 def layer_name(parts: Sequence[str]) -> str:
     """The layer of the module with these parts of a name, after the name of its root package."""
-    return "_shared.network" if tuple(parts[:2]) == ("_shared", "network") else parts[0]
+    subpackage = ".".join(parts[:2])
+    return subpackage if subpackage in CLIENT_LAYERS else parts[0]
 
 
 def imported_layers(path: Path, package: str, layers: tuple[str, ...]) -> set[str]:
@@ -337,7 +341,7 @@ def test_what_commands_of_the_node_use_from_the_command_line_needs_only_the_base
     paths = [path for path in sources(CLIENT / "cli/common") if path.stem not in only_for_clients]
     assert offenders(paths, *(f"kvorum.cli.common.{name}" for name in only_for_clients)) == []
     for path in paths:
-        assert imported_layers(path, "kvorum", CLIENT_LAYERS) <= {"cli", *BASE}, path
+        assert imported_layers(path, "kvorum", CLIENT_LAYERS) <= {"cli.common", *BASE}, path
 
 
 def test_the_local_cluster_does_not_use_the_terminal() -> None:

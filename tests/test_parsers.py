@@ -13,8 +13,8 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from kvorum._calls.target import Cluster, parse_target
-from kvorum.cli.data.importing.formats import Format
-from kvorum.cli.data.importing.reader import Options, Reader
+from kvorum._importer.formats import Format
+from kvorum._importer.reader import Options, Reader
 from kvorum.errors import Compacted, FutureRevision, InvalidArgument, InvalidCursor, InvalidTarget
 from kvorum.json_lines import records
 from kvorum_node.machine import Machine, cursor

@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from kvorum import IndexEntry, IndexIncomplete, UniqueViolation
+from kvorum._importer import procedure
 from kvorum.atomic import Atomic
-from kvorum.cli.data.importing import procedure
 from kvorum.patterns import Index, Unique
 from kvorum.patterns.sync import Collection
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from kvorum import open_sync
-from kvorum.cli.data.importing.destination import MAX_LOOKUPS
+from kvorum._importer.destination import MAX_LOOKUPS
 from kvorum.patterns import Index, Unique
 from kvorum.patterns.sync import Collection, Queue
 from tests.support.command_line import Store

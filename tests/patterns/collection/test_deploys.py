@@ -17,8 +17,8 @@ import pytest
 
 import kvorum
 from kvorum import KV, IndexEntry
-from kvorum.cli.data.importing import columns, rows
-from kvorum.cli.data.importing.other_stores import ValueEncoding
+from kvorum._importer import columns, rows
+from kvorum._importer.other_stores import ValueEncoding
 from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns.collection import Catalogs, reindexing
 from tests.support import releases

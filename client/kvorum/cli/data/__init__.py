@@ -14,10 +14,6 @@
 
     directory_status.py  `kvorum status` for an embedded store
     entry_view.py    formats entries for terminals and JSON
-    importing/       reads records from files in many formats
-    bulk.py          writes many records, also during a failover
-    record_writer.py writes one chunk of them
-    progress.py      shows how many records a command has processed
 
 Rule of this package: output to a terminal is formatted for people, and output to a pipe is the raw
 data. Scripts use `--json`.

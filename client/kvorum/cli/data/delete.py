@@ -14,9 +14,9 @@ from kvorum.cli.common import console, infer_value
 from kvorum.cli.common.completion import complete_key
 from kvorum.cli.common.namespace_option import NamespaceOption
 from kvorum.cli.common.options import FAILED, JsonOption, TargetOption, TimeoutOption
+from kvorum.cli.common.progress import show_progress
 from kvorum.cli.common.store import with_store
 from kvorum.cli.data import entry_view
-from kvorum.cli.data.progress import show_progress
 from kvorum.codecs.codecs import encode_key
 from kvorum.errors import InvalidArgument, RangeTooLarge
 from kvorum.json_lines import json_text

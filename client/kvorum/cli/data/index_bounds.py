@@ -3,7 +3,7 @@
 from contextlib import suppress
 
 from kvorum import KV
-from kvorum.cli.data.importing.columns import parse_cell
+from kvorum._importer.columns import parse_cell
 from kvorum.errors import DecodeError, InvalidArgument, PermissionDenied
 from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.indexes import CATALOG

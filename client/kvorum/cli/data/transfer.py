@@ -12,19 +12,19 @@ from typing import TYPE_CHECKING, Annotated, BinaryIO, Final
 import typer
 
 from kvorum import limits, toolkit
+from kvorum._importer.formats import Format
+from kvorum._importer.other_stores import ValueEncoding
+from kvorum._importer.procedure import Import
+from kvorum._importer.reader import Options, Reader
+from kvorum._importer.record_writer import RETRY_SECONDS
 from kvorum.cli.common import console, part_file
 from kvorum.cli.common.namespace_option import NamespaceOption
 from kvorum.cli.common.options import TargetOption, TimeoutOption
 from kvorum.cli.common.partitions import ForeignOption
 from kvorum.cli.common.paths import open_source, size_of
+from kvorum.cli.common.progress import show_progress
 from kvorum.cli.common.store import choose_namespace, choose_target, with_store
-from kvorum.cli.data.importing.formats import Format
-from kvorum.cli.data.importing.other_stores import ValueEncoding
-from kvorum.cli.data.importing.procedure import Import
-from kvorum.cli.data.importing.reader import Options, Reader
-from kvorum.cli.data.progress import show_progress
 from kvorum.cli.data.reading import RevisionOption
-from kvorum.cli.data.record_writer import RETRY_SECONDS
 from kvorum.errors import InvalidArgument, KvorumError
 from kvorum.json_lines import records
 from kvorum.json_lines.export import Export

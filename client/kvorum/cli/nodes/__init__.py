@@ -14,10 +14,6 @@
     snapshot_download.py  receives a snapshot from a cluster
     namespace_upload.py   sends one namespace of a snapshot to a cluster
     lost_groups.py        recovers the groups that have lost their majority
-    declaration.py        reads and checks the file of `kvorum apply`
-    access_plan.py        computes the roles and users that follow from this file
-    reconciliation.py     changes a cluster so that it matches this file
-    applied_entries.py    records in the cluster which parts of this file are applied
 
 Rule of this package: the commands are clients of a store. The commands that run a node or change
 its data directory are in kvorum_node/commands/.

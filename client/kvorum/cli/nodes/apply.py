@@ -67,7 +67,7 @@ def apply(
     idempotent: running it again changes nothing. It never drops a namespace.
     docs/operations/apply.md describes the file.
     """
-    from kvorum.cli.nodes import declaration, reconciliation  # noqa: PLC0415 - imports grpc
+    from kvorum._apply import declaration, reconciliation  # noqa: PLC0415 - imports grpc
 
     if grace and not revoke_unusable:
         raise InvalidArgument("--grace needs --revoke-unusable")

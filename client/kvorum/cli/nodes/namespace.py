@@ -1,7 +1,6 @@
 """`kvorum namespace`: creates, shows, changes and drops the namespaces of any store."""
 
 import json
-import math
 import sys
 from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Annotated, Final, TypeVar
@@ -11,14 +10,14 @@ import typer
 from kvorum import codecs, limits
 from kvorum._shared import namespaces
 from kvorum.cli.common import console, namespace_view
-from kvorum.cli.common.durations import METAVAR, seconds
+from kvorum.cli.common.durations import METAVAR
 from kvorum.cli.common.namespace_option import complete_namespace
+from kvorum.cli.common.namespace_settings import parse_history, parse_quota
 from kvorum.cli.common.options import JsonOption, TargetOption, TimeoutOption
 from kvorum.cli.common.store import choose_target, with_path, with_store
 from kvorum.cli.nodes import namespace_repair
 from kvorum.errors import InvalidArgument
 from kvorum.monitoring import placement
-from kvorum.units import parse_size
 
 if TYPE_CHECKING:
     from kvorum.namespaces import NamespaceInfo, Namespaces, Overview
@@ -28,24 +27,6 @@ T = TypeVar("T")
 app = typer.Typer(help="Manage namespaces: separate stores in one cluster.", no_args_is_help=True)
 
 _TIMEOUT: Final = limits.DEFAULT_TIMEOUT_SECONDS
-
-
-def parse_history(text: str) -> float:
-    if text == "forever":
-        return math.inf
-    return 0.0 if text == "default" else seconds(1)(text)
-
-
-def parse_quota(text: str) -> int:
-    if text in ("none", "0"):
-        return 0
-    try:
-        size = parse_size(text)
-    except ValueError as error:
-        raise typer.BadParameter(str(error)) from None
-    if size < limits.MIB:  # most likely, the unit was forgotten
-        raise typer.BadParameter(f"{text} is less than 1 MiB: add a unit as in 2GiB, or write none")
-    return size
 
 
 NameArgument = Annotated[

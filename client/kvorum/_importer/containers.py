@@ -13,8 +13,8 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, Final
 
-from kvorum.cli.data.importing.formats import Format
-from kvorum.cli.data.importing.json_values import Item
+from kvorum._importer.formats import Format
+from kvorum._importer.json_values import Item
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines import records
 

@@ -10,16 +10,16 @@ from typing import Any, Final
 
 from kvorum import codecs
 from kvorum._calls import operations
+from kvorum._importer import containers, env_file, formats, rows, unsupported
+from kvorum._importer import other_stores as foreign
+from kvorum._importer.columns import Columns
+from kvorum._importer.formats import Format, Guess
+from kvorum._importer.json_values import PIECE_CHARACTERS, Item, read_items
+from kvorum._importer.lifetimes import Lifetimes
+from kvorum._importer.other_stores import ValueEncoding
+from kvorum._importer.source import open_content
+from kvorum._importer.table import Table
 from kvorum.cli.common.text import TextInput, detect_encoding
-from kvorum.cli.data.importing import containers, env_file, formats, rows, unsupported
-from kvorum.cli.data.importing import other_stores as foreign
-from kvorum.cli.data.importing.columns import Columns
-from kvorum.cli.data.importing.formats import Format, Guess
-from kvorum.cli.data.importing.json_values import PIECE_CHARACTERS, Item, read_items
-from kvorum.cli.data.importing.lifetimes import Lifetimes
-from kvorum.cli.data.importing.other_stores import ValueEncoding
-from kvorum.cli.data.importing.source import open_content
-from kvorum.cli.data.importing.table import Table
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines.records import Record
 

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.cli.data.importing.reader import Options, Reader
+from kvorum._importer.reader import Options, Reader
 from kvorum.errors import InvalidArgument
 
 LATER = 4_000_000_000

@@ -18,8 +18,8 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, Self
 
 from kvorum import codecs, keys, toolkit
+from kvorum._importer.record_writer import number_of
 from kvorum._shared.namespaces import split_reference
-from kvorum.cli.data.record_writer import number_of
 from kvorum.entry import Entry, IndexEntry
 from kvorum.errors import InvalidArgument, PermissionDenied
 from kvorum.json_lines.records import Partition, Record, local_unique_index

@@ -24,8 +24,8 @@ from collections.abc import (
 from tempfile import SpooledTemporaryFile
 from typing import IO, TYPE_CHECKING, BinaryIO, Final
 
-from kvorum.cli.data.importing.collections import Collections
-from kvorum.cli.data.record_writer import Put, RecordWriter
+from kvorum._importer.collections import Collections
+from kvorum._importer.record_writer import Put, RecordWriter
 from kvorum.errors import InvalidArgument, UniqueViolation
 from kvorum.json_lines.records import Record
 from kvorum.patterns.batch import CHUNK_BYTES, CHUNK_ITEMS

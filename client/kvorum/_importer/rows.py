@@ -7,9 +7,9 @@ Otherwise, all other fields are stored as one object.
 import re
 from typing import Any, Final
 
+from kvorum._importer.columns import Columns
+from kvorum._importer.other_stores import ValueEncoding
 from kvorum.cli.common import infer_value
-from kvorum.cli.data.importing.columns import Columns
-from kvorum.cli.data.importing.other_stores import ValueEncoding
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines.fields import check_object, kind_of, read_ttl
 from kvorum.json_lines.json_text import Number

@@ -15,8 +15,10 @@
     lifetimes.py     finds the TTL of a record in a column or field
     destination.py   selects the partition of a record, and finds what the store would refuse
     collections.py   gives the records of collections their index entries
+    bulk.py          writes many records, also during a failover
+    record_writer.py writes one chunk of them
 
-json_lines/records.py defines kvorum's own format.
+The command is in cli/data/transfer.py. json_lines/records.py defines kvorum's own format.
 
 Rules of this package:
 

@@ -17,7 +17,7 @@ from typing import Any
 
 import pytest
 
-from kvorum.cli.nodes import declaration, reconciliation
+from kvorum._apply import declaration, reconciliation
 from kvorum.errors import InvalidArgument
 from kvorum.security.tokens import token_hash
 from kvorum_node.access.changes import change_rules

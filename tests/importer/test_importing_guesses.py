@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from kvorum.cli.data.importing.formats import Format
-from kvorum.cli.data.importing.json_values import PIECE_CHARACTERS
-from kvorum.cli.data.importing.reader import Options, Reader
+from kvorum._importer.formats import Format
+from kvorum._importer.json_values import PIECE_CHARACTERS
+from kvorum._importer.reader import Options, Reader
 from kvorum.errors import InvalidArgument
 
 LONG = "x" * 2 * PIECE_CHARACTERS

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum import toolkit
-from kvorum.cli.data.importing.collections import CATALOGS, Collections
+from kvorum._importer.collections import CATALOGS, Collections
 from kvorum.errors import Conflict, InvalidArgument, KvorumError, OperationFailed
 from kvorum.json_lines.records import Record
 

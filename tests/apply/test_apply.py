@@ -11,8 +11,8 @@ from typing import Any
 
 import pytest
 
+from kvorum._apply import declaration
 from kvorum.access import AccessAdmin
-from kvorum.cli.nodes import declaration
 from kvorum.errors import InvalidToken
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.security.connection import read_token

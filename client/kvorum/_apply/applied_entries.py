@@ -17,7 +17,7 @@ from textwrap import wrap
 from typing import Final, NamedTuple, Self
 
 from kvorum import limits
-from kvorum.cli.nodes.declaration import MANAGED_BY, Owner
+from kvorum._apply.declaration import MANAGED_BY, Owner
 from kvorumpb.v1.access_pb2 import AccessRole, Permission
 
 _DIGITS: Final = 16

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
 from kvorum import limits
-from kvorum.cli.data.importing.collections import CATALOGS
+from kvorum._importer.collections import CATALOGS
 from kvorum.errors import InvalidArgument, PermissionDenied
 from kvorum.patterns.collection import Catalogs, IndexedField
 from kvorum.patterns.collection.catalog import catalog_named

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from kvorum import keys, limits
-from kvorum.cli.data.importing import json_values
-from kvorum.cli.data.importing.formats import Format
-from kvorum.cli.data.importing.other_stores import ValueEncoding
-from kvorum.cli.data.importing.reader import Options, Reader
+from kvorum._importer import json_values
+from kvorum._importer.formats import Format
+from kvorum._importer.other_stores import ValueEncoding
+from kvorum._importer.reader import Options, Reader
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines.records import Record
 

@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from kvorum import KV, IndexEntry
+from kvorum._importer import bulk, procedure
 from kvorum.cli.common.store import OpenStore
-from kvorum.cli.data import bulk, transfer
-from kvorum.cli.data.importing import procedure
+from kvorum.cli.data import transfer
 from kvorum.patterns import Cache, Collection, Queue, SessionStore, ShardedCounter, Unique, chunked
 from tests.support.command_line import Ran, kvorum
 

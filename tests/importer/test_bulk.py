@@ -12,7 +12,7 @@ import pytest
 
 import kvorum
 from kvorum import KV, IndexEntry
-from kvorum.cli.data import bulk
+from kvorum._importer import bulk
 from kvorum.errors import InvalidArgument, KvorumError, LimitExceeded
 from kvorum.json_lines.records import Record
 from tests.support.eventually import eventually

@@ -14,9 +14,9 @@ from itertools import chain, islice
 from typing import Final
 
 from kvorum import limits
+from kvorum._importer import unsupported
+from kvorum._importer.json_values import Item
 from kvorum.cli.common.text import TextInput
-from kvorum.cli.data.importing import unsupported
-from kvorum.cli.data.importing.json_values import Item
 from kvorum.errors import InvalidArgument
 
 SEPARATORS: Final = ",;\t|"

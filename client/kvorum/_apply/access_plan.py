@@ -12,8 +12,8 @@ from dataclasses import dataclass
 from typing import NamedTuple, Self
 
 from kvorum import limits
-from kvorum.cli.nodes.applied_entries import KnownFile, Record, digest
-from kvorum.cli.nodes.declaration import MANAGED_BY, Declaration, Mistake, Role, User
+from kvorum._apply.applied_entries import KnownFile, Record, digest
+from kvorum._apply.declaration import MANAGED_BY, Declaration, Mistake, Role, User
 from kvorumpb.v1.access_pb2 import (
     AccessChange,
     AccessRole,
