@@ -26,7 +26,6 @@ from hypothesis import settings
 from kvorum._platform.poller import prepare_poller
 from kvorum.local_cluster import processes
 from tests.support.cluster import clusters
-from tests.support.slow_groups import slow_groups
 
 reused_cluster = clusters.reused_cluster
 end_idle_cluster = clusters.end_idle_cluster
@@ -37,9 +36,6 @@ WORKERS_PORTS = range(10_000, processes.FREE_PORTS.start)
 """These ports are divided among the workers. Commands that the tests run choose other ports."""
 
 TESTS = Path(__file__).parent
-
-SLOW_GROUP = pytest.mark.slow("its file is in slow_groups.txt")
-SLOW_FILES = {path for paths in slow_groups().values() for path in paths}
 
 LONGEST_FILES = (
     *("sim/test_mutants.py", "e2e/operations/test_backup.py", "sim/test_simulation.py"),
@@ -84,9 +80,11 @@ def pytest_configure(config: pytest.Config) -> None:
 def tmp_path(request: pytest.FixtureRequest) -> Iterator[Path]:
     """Like the fixture of pytest, but in memory for IN_MEMORY if there is room.
 
-    A test that is itself marked as slow can write much data, so it always gets the disk.
+    A test that is itself marked as slow can write much data, so it always gets the disk. So do
+    the tests with the marker `disk`.
     """
-    is_small = all(mark == SLOW_GROUP.mark for mark in request.node.iter_markers("slow"))
+    is_long = any(mark.name == "slow" for mark in request.node.own_markers)
+    is_small = not is_long and not request.node.get_closest_marker("disk")
     has_room = os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free > 4 << 30
     if has_room and _name_of(request.path).startswith(IN_MEMORY) and is_small:
         with tempfile.TemporaryDirectory(dir=MEMORY, ignore_cleanup_errors=True) as directory:
@@ -106,11 +104,6 @@ def pytest_make_collect_report(
         first = len(report.result) * int(worker.removeprefix("gw")) // workers
         report.result = report.result[first:] + report.result[:first]
     return report
-
-
-def pytest_itemcollected(item: pytest.Item) -> None:
-    if item.path in SLOW_FILES:
-        item.add_marker(SLOW_GROUP)
 
 
 @pytest.hookimpl(tryfirst=True)
@@ -159,7 +152,5 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
     """
     if config.getoption("markexpr") != "not slow" or not collection_path.match("test_*.py"):
         return None
-    if collection_path in SLOW_FILES:
-        return True
     text = collection_path.read_text(encoding="utf-8")
     return re.search(r"^pytestmark = (\[[^\]]*)?pytest\.mark\.slow", text, re.M) is not None or None

@@ -64,6 +64,8 @@ from tools.support.commands import (
     transaction,
 )
 
+pytestmark = pytest.mark.slow
+
 NO_LIMITS: Final = {
     "KIB": "a unit",
     "MIB": "a unit",

@@ -27,6 +27,8 @@ from tests.support.node.snapshot_files import header_of, trailer_of, written
 from tests.support.node.snapshots import snapshot_of
 from tools.support.commands import put, run_one
 
+pytestmark = pytest.mark.slow
+
 TOKENS = [
     *(bytes([one]) for one in b'{}[]",:;=#.-\\\n\0\xff'),
     *(b"\\ud800", b"null", b"nan", b"e999", b"9" * 400, b"[" * 2000),

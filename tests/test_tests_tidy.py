@@ -5,17 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.slow_groups import slow_groups
 from tests.support.sources import imports
 
 pytestmark = pytest.mark.slow  # `make check` runs this file.
 
 TESTS = Path(__file__).parent
-
-
-def test_each_line_of_the_slow_groups_selects_a_file() -> None:
-    """A renamed file would otherwise return to `make test` unnoticed."""
-    assert [line for line, paths in slow_groups().items() if not paths] == []
 
 
 def test_no_module_imports_from_a_test_module() -> None:

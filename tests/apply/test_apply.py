@@ -22,6 +22,8 @@ from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.secured import SecuredNode, secured_node
 from tests.support.sources import ROOT
 
+pytestmark = pytest.mark.slow
+
 
 @dataclass
 class Operator:

@@ -15,6 +15,8 @@ from tools.linearizability.histories import CallOutcome, Record, Recorder
 from tools.linearizability.kvorum_model import Committed, Put, Transaction
 from tools.linearizability.search import Operation
 
+pytestmark = pytest.mark.slow
+
 HISTORY = [
     Told(1, 0, (ToldChange("put", "r", Kept("a", 1, 1, 1, None), None),)),
     Told(2, 0, (ToldChange("delete", "r", None, None),)),

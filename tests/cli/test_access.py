@@ -17,6 +17,8 @@ from tests.support.command_line import Ran, kvorum
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import Certificates, create_certificates
 
+pytestmark = pytest.mark.slow
+
 TOKEN = re.compile(r"kvorum_[0-9a-f]{12}_[\w-]{43}")
 
 

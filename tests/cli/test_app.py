@@ -15,6 +15,8 @@ from kvorum.cli.common import console
 from kvorum.cli.data import reading
 from tests.support.command_line import kvorum
 
+pytestmark = pytest.mark.slow
+
 COMMANDS = (
     *("get", "put", "delete", "list", "add", "status", "import", "export"),
     *("node", "cluster", "member", "verify", "recover", "top"),

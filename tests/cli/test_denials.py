@@ -12,7 +12,7 @@ from kvorum.access import AccessAdmin
 from kvorum.patterns import Cache, RateLimiter, SessionStore, permissions
 from tests.support.node.secured import SecuredNode, secured_node
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.disk]
 
 
 def run_as(user: str, node: SecuredNode, *arguments: str) -> "subprocess.CompletedProcess[str]":

@@ -23,6 +23,8 @@ from kvorum.toolkit import partition_of
 from tests.support.client.jobs import fail, take
 from tests.support.command_line import Ran, kvorum
 
+pytestmark = pytest.mark.slow
+
 MAILS = "{mails}"
 """A name that suits every store."""
 

@@ -24,7 +24,7 @@ from tests.support.command_line import kvorum as command
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.sources import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.disk, pytest.mark.cluster]
 
 until = partial(eventually, pause_seconds=0.02)
 """The conditions read files, which is too expensive for each millisecond."""

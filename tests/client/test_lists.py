@@ -20,6 +20,8 @@ from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.eventually import eventually
 from tests.support.node.node_group import NodeGroup
 
+pytestmark = pytest.mark.slow
+
 
 async def test_wrong_lists_by_index(store: KV) -> None:
     with pytest.raises(InvalidArgument, match="needs the name of an index"):

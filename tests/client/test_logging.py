@@ -14,6 +14,8 @@ from kvorum.errors import ClientForgotten
 from tests.support.client.fake_server import Nodes, first, silent, target_of
 from tests.support.eventually import eventually
 
+pytestmark = pytest.mark.slow
+
 SECRETS = ("a-key", "a-value", "some-metadata")
 
 

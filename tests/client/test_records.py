@@ -6,6 +6,8 @@ import pytest
 
 from kvorum import KV, LimitExceeded, RangeTooLarge, limits
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def kv(store: KV) -> KV:

@@ -38,6 +38,8 @@ from tests.support.client.backends import hold_batches, unanswered_calls
 from tests.support.client.fake_server import Nodes, silent, succeed, target_of
 from tests.support.eventually import eventually
 
+pytestmark = pytest.mark.slow
+
 TWINS = [
     (KV, SyncKV),
     (Atomic, SyncAtomic),

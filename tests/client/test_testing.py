@@ -4,6 +4,8 @@ import pytest
 
 from tests.support.pages import blocks_of
 
+pytestmark = pytest.mark.slow
+
 pytest_plugins = ["pytester"]
 
 SUITE = """

@@ -18,6 +18,8 @@ from kvorum.patterns import FeatureFlags, Lock, Queue
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.web.consoles import web_client
 
+pytestmark = pytest.mark.slow
+
 
 def addresses(page: httpx.Response) -> set[str]:
     found = re.findall(

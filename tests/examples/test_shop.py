@@ -17,6 +17,8 @@ from kvorum.local_cluster.cluster import LocalCluster
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.web.shop import running_shop
 
+pytestmark = pytest.mark.slow
+
 OWN = "http://127.0.0.1:8000"  # of an application in this process, which has no socket
 PASSWORD = "correct horse battery"
 GENJI = "/books/the-tale-of-genji"  # the shop has one copy of it

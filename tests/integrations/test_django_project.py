@@ -23,6 +23,8 @@ from tests.integrations import django_site
 from tests.integrations.silence import silent
 from tests.support.programs import run_program
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def project() -> Iterator[None]:

@@ -36,6 +36,8 @@ from tests.integrations import django_site
 from tests.support.node.secured import secured_node
 from tests.support.polling import wait_for
 
+pytestmark = pytest.mark.slow
+
 django_site.configure()  # The decorator of a task reads the settings.
 tasks = import_module("tests.integrations.django_example_tasks")
 

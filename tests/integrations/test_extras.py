@@ -6,6 +6,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.slow
+
 CLIENT = Path(__file__).parents[2] / "client/kvorum"
 LIBRARIES = ("starlette", "django", "cachelib", "limits", "openfeature", "opentelemetry")
 

@@ -36,6 +36,8 @@ from kvorum.model import RateLimitState
 from tests.integrations.asgi import client_of
 from tests.support.client import targets
 
+pytestmark = pytest.mark.slow
+
 target = targets.target
 
 STRATEGIES = (FixedWindowRateLimiter, MovingWindowRateLimiter, SlidingWindowCounterRateLimiter)

@@ -15,6 +15,8 @@ from kvorum.integrations.shared_store import close_shared_stores, shared_store
 from tests.integrations import django_site
 from tests.support.node.secured import secured_node
 
+pytestmark = pytest.mark.slow
+
 django_site.configure()
 
 MIB = 2**20

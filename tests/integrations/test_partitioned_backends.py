@@ -25,6 +25,8 @@ from tests.support.client import partitioned
 from tests.support.client.partitioned import used_partitions
 from tests.support.eventually import eventually
 
+pytestmark = pytest.mark.slow
+
 django_site.configure()
 
 kv = partitioned.kv

@@ -26,6 +26,8 @@ from tests.integrations import django_site
 from tests.integrations.asgi import bare_response, client_of
 from tests.support.client.round_trips import counting
 
+pytestmark = pytest.mark.slow
+
 django_site.configure()
 tasks = import_module("tests.integrations.django_example_tasks")
 

@@ -15,6 +15,8 @@ from kvorum.toolkit.stores import thread_of
 from tests.support.node.served import config_at, serving
 from tests.support.programs import run_program
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[str]:

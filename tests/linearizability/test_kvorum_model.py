@@ -26,6 +26,8 @@ from tools.linearizability.kvorum_model import (
 )
 from tools.linearizability.search import UNKNOWN, Operation, Outcome, Unknown, check
 
+pytestmark = pytest.mark.slow
+
 
 class History:
     """A list of operations. By default, they run one after the other, each for a second."""

@@ -8,6 +8,8 @@ import random
 from collections.abc import Sequence
 from dataclasses import replace
 
+import pytest
+
 from tests.linearizability.simulated import Simulated, Store, orders
 from tools.linearizability.kvorum_model import (
     Committed,
@@ -17,6 +19,8 @@ from tools.linearizability.kvorum_model import (
     revisions_out_of_order,
 )
 from tools.linearizability.search import UNKNOWN, Outcome, check
+
+pytestmark = pytest.mark.slow
 
 
 def fits(order: Sequence[KvorumOperation]) -> bool:

@@ -14,9 +14,10 @@ from tests.linearizability.public_histories import (
 from tools.linearizability.models import Get, Read, Register, Strings
 from tools.linearizability.search import UNKNOWN, Outcome, check
 
-pytestmark = pytest.mark.skipif(
-    not DATA.is_dir(), reason=f"the public histories are not there: {DATA}"
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not DATA.is_dir(), reason=f"the public histories are not there: {DATA}"),
+]
 
 NEVER_WRITTEN = 99
 

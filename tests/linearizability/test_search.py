@@ -20,6 +20,8 @@ from tools.linearizability.models import (
 )
 from tools.linearizability.search import UNKNOWN, Operation, Outcome, Unknown, check
 
+pytestmark = pytest.mark.slow
+
 RegisterOperation = Operation[RegisterRequest, RegisterResponse]
 
 

@@ -26,6 +26,8 @@ from kvorum_node.raft.types import NodeId
 from kvorum_node.requests import space
 from kvorum_node.storage.data_directory import Identity, Storage
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = Path(__file__).with_name("embedded_program.py")
 
 

@@ -35,6 +35,8 @@ from tests.support.eventually import eventually
 from tests.support.node import calls
 from tools.support.commands import get, indexed, put, transaction
 
+pytestmark = pytest.mark.slow
+
 T = TypeVar("T")
 
 MANY = 100

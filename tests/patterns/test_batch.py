@@ -31,6 +31,8 @@ from tests.support.client.round_trips import RoundTrips
 from tests.support.client.targets import on_every_kind
 from tests.support.eventually import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def numbered(count: int, first: int = 0) -> Iterator[tuple[str, int]]:
     for number in range(first, first + count):

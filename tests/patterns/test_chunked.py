@@ -23,6 +23,8 @@ from tests.support.client.round_trips import RoundTrips
 from tests.support.client.targets import on_every_kind
 from tests.support.eventually import DEADLINE_SECONDS
 
+pytestmark = pytest.mark.slow
+
 
 def some_bytes(size: int, seed: int = 0) -> bytes:
     return random.Random(seed).randbytes(size)

@@ -10,6 +10,8 @@ from tools.sim.mutants import MUTANTS
 from tools.sim.plan import KINDS, Plan
 from tools.sim.shrink import failure_of, shrink
 
+pytestmark = pytest.mark.slow
+
 EVENTS = 2000
 
 

@@ -22,6 +22,8 @@ from kvorum.errors import RangeTooLarge, StorageError
 from kvorum.patterns.sync import Collection, Index, Unique
 from tests.support.command_line import Store, app_with, kvorum, rest_of_terminal
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def store(tmp_path: Path) -> Store:

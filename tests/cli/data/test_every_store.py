@@ -12,6 +12,8 @@ import kvorum
 from kvorum.toolkit import partition_of
 from tests.support.command_line import Store
 
+pytestmark = pytest.mark.slow
+
 KEYS = [f"a:{number:02}" for number in range(12)]
 """They are in all of four partitions."""
 

@@ -16,6 +16,8 @@ from kvorum.cli.common.store import OpenStore
 from kvorum.cli.data.shell import Completer, split
 from tests.support.command_line import kvorum
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("line", "words"),

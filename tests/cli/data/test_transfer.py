@@ -11,6 +11,8 @@ from kvorum.patterns import Index, Unique
 from kvorum.patterns.sync import Collection, Queue
 from tests.support.command_line import Store
 
+pytestmark = pytest.mark.slow
+
 INDEXES = {"mail": Unique("mail"), "city": Index("city")}
 
 

@@ -14,6 +14,8 @@ from tests.support.command_line import Store
 from tests.support.page_commands import commands_below
 from tests.support.polling import wait_for
 
+pytestmark = pytest.mark.slow
+
 PAGE = "docs/operations/backup-and-restore.md"
 HOUR = 3600
 

@@ -19,6 +19,8 @@ from kvorum.cli.data.watch import watch
 from tests.support.command_line import kvorum
 from tests.support.eventually import DEADLINE_SECONDS
 
+pytestmark = pytest.mark.slow
+
 
 @contextmanager
 def watching(target: str, *arguments: str) -> Iterator[subprocess.Popen[str]]:

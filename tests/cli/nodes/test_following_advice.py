@@ -16,7 +16,7 @@ from tests.support.eventually import eventually
 from tests.support.node.moves import holders, leader_of, namespace_map_of, result_of, running
 from tests.support.node.node_group import NEWEST, NodeGroup
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.slow, pytest.mark.disk, pytest.mark.asyncio(loop_scope="session")]
 
 TIMING = Timing(tick_seconds=0.025, election_timeout_seconds=0.7)
 

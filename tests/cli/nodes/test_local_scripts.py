@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.command_line import kvorum
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.disk]
 
 ROOT = Path(__file__).parents[3]
 LOCAL = ROOT / "deploy/local"

@@ -12,6 +12,8 @@ from kvorum_node.bootstrap.recover import examine
 from kvorum_node.embedded import EmbeddedNode
 from tests.support.command_line import kvorum
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(scope="module")
 def store(tmp_path_factory: pytest.TempPathFactory) -> Path:

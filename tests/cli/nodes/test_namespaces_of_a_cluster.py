@@ -9,7 +9,7 @@ from kvorum.local_cluster.cluster import LocalCluster
 from tests.support.command_line import Ran, kvorum
 from tests.support.polling import wait_for
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.disk]
 
 
 def test_the_commands_report_each_group(empty_cluster: LocalCluster) -> None:

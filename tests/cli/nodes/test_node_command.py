@@ -20,6 +20,8 @@ from kvorum_node.config import NodeConfig
 from kvorum_node.process import server
 from tests.support.command_line import Ran, kvorum
 
+pytestmark = pytest.mark.slow
+
 CLUSTER = "n1=127.0.0.1:7101,n2=127.0.0.1:7102"
 REQUIRED = ["n1", "--data-dir", "d", "--listen", "127.0.0.1:7101", "--cluster", CLUSTER]
 

@@ -19,6 +19,8 @@ from kvorum.local_cluster.cluster_file import ProcessIdentity
 from kvorum.local_cluster.processes import ProcessState
 from tests.support.eventually import eventually
 
+pytestmark = pytest.mark.slow
+
 Start = Callable[[str], ProcessIdentity]
 
 SLEEP = "import time; print('ready', flush=True); time.sleep(600)"

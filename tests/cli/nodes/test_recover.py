@@ -18,6 +18,8 @@ from kvorumpb.v1.access_pb2 import AccessRules
 from kvorumpb.v1.command_pb2 import CommandBatch
 from tests.support.command_line import AdminStub, kvorum
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def data_dir(tmp_path: Path) -> Path:

@@ -15,6 +15,8 @@ from kvorum_node.bootstrap.recover import examine
 from tests.support.command_line import kvorum
 from tools.support import shell
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def store(tmp_path: Path) -> Path:

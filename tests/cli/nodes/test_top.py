@@ -31,6 +31,8 @@ from tests.support.command_line import Ran, kvorum, rest_of_terminal
 from tests.support.eventually import DEADLINE_SECONDS
 from tools.support.shell import command
 
+pytestmark = pytest.mark.slow
+
 BOUNDS = (0.001, 0.002, 0.004)
 
 

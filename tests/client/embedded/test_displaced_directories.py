@@ -18,6 +18,8 @@ from kvorum_node.storage.state_database import FIRST, DatabaseId
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.polling import wait_for
 
+pytestmark = pytest.mark.slow
+
 DISPLACED = "was deleted, moved or replaced"
 
 

@@ -23,6 +23,8 @@ from tests.support.programs import BEGINNING, run_program
 from tools.linearizability.models import Read, Register, Write
 from tools.linearizability.search import Operation, Outcome, check
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def ordered_memory(monkeypatch):

@@ -21,6 +21,8 @@ from kvorum_node.storage.sharing_folder import guests_history_seconds
 from tests.support.client.backends import backend_of
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 
+pytestmark = pytest.mark.slow
+
 
 def sockets(directory: Path) -> list[str]:
     return sorted(path.name for path in directory.rglob("*") if path.is_socket())

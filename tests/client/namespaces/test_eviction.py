@@ -13,6 +13,8 @@ from kvorum.patterns import Cache
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.node_group import NEWEST, NodeGroup
 
+pytestmark = pytest.mark.slow
+
 PAGE = bytes(20 * KIB)
 
 

@@ -16,6 +16,8 @@ from tests.support.client.backends import backend_of, node_of
 from tests.support.eventually import eventually
 from tests.support.programs import run_program
 
+pytestmark = pytest.mark.slow
+
 
 def files_of(directory: Path) -> set[str]:
     """The names in the first two levels, except for those that RocksDB chooses."""

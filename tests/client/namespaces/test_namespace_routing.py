@@ -35,6 +35,8 @@ from tests.support.node.moves import join
 from tests.support.node.node_group import NEWEST, Member, NodeGroup
 from tools.support.port_forwards import forwarding, unreachable
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 async def cluster() -> AsyncIterator[NodeGroup]:

@@ -27,6 +27,8 @@ from kvorum._threads.loop_thread import LoopThread
 from kvorum._transport.resolver import Resolver
 from tests.support.node.node_group import NEWEST, NodeGroup
 
+pytestmark = pytest.mark.slow
+
 NODES = pytest.param("nodes", marks=pytest.mark.slow)
 
 

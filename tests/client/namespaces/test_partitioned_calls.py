@@ -11,6 +11,8 @@ from kvorum.patterns import Lock, Queue
 from kvorum.transaction import Transaction
 from tests.support.client import partitioned
 
+pytestmark = pytest.mark.slow
+
 kv = partitioned.kv
 sync_kv = partitioned.sync_kv
 

@@ -3,8 +3,12 @@
 import ast
 from pathlib import Path
 
+import pytest
+
 from tests.support.programs import run_program
 from tests.support.sources import CLIENT, NODE, sources, tree_of
+
+pytestmark = pytest.mark.slow
 
 
 def test_an_owner_and_its_guest_use_no_replaced_function(tmp_path: Path) -> None:

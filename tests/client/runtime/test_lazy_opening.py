@@ -17,6 +17,8 @@ from kvorum.patterns import Cache, Collection, FeatureFlags, Index, RateLimiter,
 from tests.integrations.asgi import client_of
 from tests.support.eventually import DEADLINE_SECONDS
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(params=["memory", "directory"])
 def target(request: pytest.FixtureRequest, tmp_path: Path) -> str:

@@ -24,7 +24,7 @@ from kvorum.security.connection import Security, read_token
 from kvorum.security.diagnosis import find_tls_problem
 from tests.support.node.secured import SecuredNode, secured_node
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")

@@ -27,6 +27,8 @@ from tests.support.client.fake_server import FakeNode, Nodes, first, silent, suc
 from tests.support.eventually import eventually
 from tests.support.programs import run_program
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def _open_early(monkeypatch: pytest.MonkeyPatch) -> None:

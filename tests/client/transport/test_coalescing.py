@@ -10,6 +10,8 @@ from tests.support.client.backends import hold_batches, leader_session
 from tests.support.client.fake_server import Nodes, silent, succeed
 from tests.support.eventually import eventually
 
+pytestmark = pytest.mark.slow
+
 
 async def test_calls_of_one_iteration_of_the_event_loop_share_a_message(
     nodes: Nodes, kv: KV

@@ -15,6 +15,8 @@ from tests.support.client.backends import hold_batches
 from tests.support.client.fake_server import FakeNode, Nodes, first, silent, succeed
 from tests.support.eventually import eventually
 
+pytestmark = pytest.mark.slow
+
 LARGE = 3 * MIB
 
 

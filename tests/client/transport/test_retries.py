@@ -18,6 +18,8 @@ from tests.support.client.fake_server import FakeNode, Nodes, silent, succeed
 from tests.support.client.fake_watches import WatchingNode, as_asked
 from tests.support.eventually import eventually
 
+pytestmark = pytest.mark.slow
+
 
 def overloaded(call: Call) -> Overloaded:
     del call

@@ -20,6 +20,8 @@ from tests.support.eventually import DEADLINE_SECONDS
 from tools.support import shell
 from tools.support.plain_http import ask, until
 
+pytestmark = pytest.mark.slow
+
 SLOW_OPENING = """
 import time
 from kvorum_node.storage.data_directory import Storage

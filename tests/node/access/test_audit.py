@@ -26,7 +26,7 @@ from tests.support.cluster.file_systems import small_file_system
 from tests.support.node.secured import secured_node
 from tests.support.node.served import config_at
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 def read(path: Path) -> list[dict[str, object]]:

@@ -25,6 +25,8 @@ from tests.support.node.wire_calls import Session
 from tools.support.port_forwards import Link, Streams
 from tools.support.wire_client import WireClient
 
+pytestmark = pytest.mark.slow
+
 CLIENT = "ipv4:127.0.0.7"
 NODE = "ipv4:127.0.0.1"
 

@@ -15,6 +15,8 @@ from tests.support import command_line
 from tests.support.node.secured import create_certificates, secured_node
 from tests.support.node.served import config_at, serving
 
+pytestmark = pytest.mark.slow
+
 
 async def test_users_need_tls(tmp_path: Path) -> None:
     """Nodes of version 0.1 may be among the others, and clients send no tokens without TLS."""

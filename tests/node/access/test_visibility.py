@@ -7,6 +7,7 @@ the records that the user may read, and checks nothing. The answers must be the 
 import asyncio
 from typing import Any
 
+import pytest
 from google.protobuf.json_format import MessageToDict
 from hypothesis import given, settings
 from hypothesis import strategies as st
@@ -20,6 +21,8 @@ from kvorumpb.v1.command_pb2 import RateLimit
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.node.calls import execute
 from tests.support.node.driven_node import DrivenNode
+
+pytestmark = pytest.mark.slow
 
 PREFIXES = [b"", b"a", b"ab", b"b", b"b\xff"]
 KEYS = [b"a", b"a1", b"ab", b"ab1", b"b", b"b1", b"b\xff1", b"c"]

@@ -47,6 +47,8 @@ from tools.support.commands import (
     transaction,
 )
 
+pytestmark = pytest.mark.slow
+
 PROGRAM = Path(__file__).with_name("new_cluster_program.py")
 ADDRESS = "127.0.0.1:1"
 ALONE = Configuration.of({NodeId(1): ADDRESS})

@@ -21,6 +21,8 @@ from tests.support.node.watched_machine import on_transitions
 from tests.support.raft.raft_messages import append, heartbeat
 from tools.support.commands import add, entry, put, transaction
 
+pytestmark = pytest.mark.slow
+
 DELETE_RANGE = Operation(
     delete_range=DeleteRangeOperation(range=KeyRange(start=b"k"), limit=limits.MAX_RANGE_RECORDS)
 )

@@ -23,6 +23,8 @@ from tests.support.node.driven_node import DrivenNode
 from tests.support.raft.raft_messages import append, entries, heartbeat
 from tools.support.commands import delete, put
 
+pytestmark = pytest.mark.slow
+
 HOUR_MS = 3_600_000
 
 

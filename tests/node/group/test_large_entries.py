@@ -12,6 +12,8 @@ from tests.support.node.driven_node import DrivenNode
 from tests.support.raft.raft_messages import heartbeat
 from tools.support.commands import put
 
+pytestmark = pytest.mark.slow
+
 LARGE = bytes(limits.MAX_BATCH_BYTES + 1)
 
 

@@ -31,7 +31,7 @@ from tests.support.node.node_group import Member, NodeGroup, until_accepted
 from tests.support.raft.raft_messages import heartbeat
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 N1, N2 = NodeId(1), NodeId(2)
 

@@ -26,6 +26,8 @@ from tests.support.node.scripted_disk import ScriptedDisk
 from tests.support.raft.raft_group import Host
 from tools.support.commands import put
 
+pytestmark = pytest.mark.slow
+
 
 async def lead_alone(n1: DrivenNode, number: int) -> Group:
     group = n1.add_group(GroupId(number), [NodeId(1)])

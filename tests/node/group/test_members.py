@@ -19,7 +19,7 @@ from tests.support.node.node_group import TIMING, Member, NodeGroup, until_accep
 from tests.support.raft.raft_messages import request_vote
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 # Adding members.

@@ -39,7 +39,7 @@ from tests.support.node.node_group import Member, NodeGroup
 from tests.support.node.snapshot_files import opened
 from tests.support.node.snapshots import hash_of
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.disk]
 
 MORE = 500
 """Records of 10 kB, in total more than gRPC buffers when nobody reads."""

@@ -32,7 +32,7 @@ from tests.support.node.state_files import databases_in, files_at, fill, open_st
 from tests.support.raft.raft_messages import heartbeat
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 OLD, NEW = 20, 300
 

@@ -20,6 +20,8 @@ from tests.support.node.snapshots import snapshot_of
 from tests.support.raft.raft_messages import accepted, heartbeat, heartbeat_reply, rejected
 from tools.support.commands import put
 
+pytestmark = pytest.mark.slow
+
 N1, N2, N3 = NodeId(1), NodeId(2), NodeId(3)
 MEMBERS = Configuration.of({node: f"host{node}:7100" for node in (N1, N2, N3)})
 

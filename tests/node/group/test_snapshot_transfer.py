@@ -15,7 +15,7 @@ from tests.support.eventually import eventually
 from tests.support.node.node_group import TIMING, Member, NodeGroup
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.slow, pytest.mark.disk, pytest.mark.asyncio(loop_scope="session")]
 MAX_CHUNKS_IN_FLIGHT = 12
 """How much gRPC and the sockets buffer: about 4 MiB on either side, and some for the link between
 them."""

@@ -26,6 +26,8 @@ from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node import calls
 from tests.support.node.node_group import Member, NodeGroup
 
+pytestmark = pytest.mark.slow
+
 SAME = VerifyResponse.MemberHash.SAME
 CORRUPT = VerifyResponse.MemberHash.CORRUPT
 UNKNOWN = VerifyResponse.MemberHash.UNKNOWN

@@ -9,6 +9,8 @@ from kvorum_node.group.sync_timer import Measurement
 from kvorum_node.health.diagnosis import Check, Diagnosis, is_slower
 from kvorumpb.v1.namespace_pb2 import DiskReport
 
+pytestmark = pytest.mark.slow
+
 SECONDS = {".": 0.003, "o": 0.04, "x": 0.2, "X": 0.6}
 MEASURED = {sign: Measurement(seconds, seconds) for sign, seconds in SECONDS.items()}
 MEASURED["?"] = Measurement(0.01, 0.3)

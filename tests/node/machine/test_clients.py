@@ -39,6 +39,8 @@ from tools.support.commands import (
     transaction,
 )
 
+pytestmark = pytest.mark.slow
+
 GROUP = GroupId(1)
 SPACE = layout.Space(GROUP, 0)
 ALICE, BOB, CAROL = 7, 2**64 - 1, 1

@@ -16,6 +16,8 @@ from kvorumpb.v1.kv_pb2 import ListRequest, ListResponse
 from tests.support.node.machine_disks import GROUP, CountingEngine
 from tools.support.commands import delete, put, run, run_one, sweep, touch, transaction
 
+pytestmark = pytest.mark.slow
+
 
 def key_of(number: int) -> bytes:
     return b"k%05d" % number

@@ -29,6 +29,8 @@ from tools.support.commands import (
     transaction,
 )
 
+pytestmark = pytest.mark.slow
+
 RECEIVED_BYTES = 4 * limits.MIB
 """The default maximum of a received message in all gRPC libraries."""
 

@@ -27,6 +27,8 @@ from tools.support.commands import (
     transaction,
 )
 
+pytestmark = pytest.mark.slow
+
 
 class Held(NamedTuple):
     """The contents of a key, without the expiry time: a touch creates no revision."""

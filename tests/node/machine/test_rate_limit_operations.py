@@ -32,6 +32,8 @@ from tests.support.node.watched_machine import on_transitions
 from tests.support.seeds import seeds
 from tools.support.commands import add, entry, exists, get, put, transaction
 
+pytestmark = pytest.mark.slow
+
 LOG, COUNTER, GCRA = RateLimit.SLIDING_LOG, RateLimit.SLIDING_COUNTER, RateLimit.GCRA
 ALGORITHMS = pytest.mark.parametrize(
     "algorithm", [LOG, COUNTER, GCRA], ids=["log", "counter", "gcra"]

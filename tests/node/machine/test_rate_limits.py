@@ -14,6 +14,8 @@ from kvorum_node.machine.transactions.rate_limits import NEVER_MS, Taken, take
 from kvorumpb.v1.command_pb2 import RateLimit, RateLimitState
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.slow
+
 LOG, COUNTER, GCRA = RateLimit.SLIDING_LOG, RateLimit.SLIDING_COUNTER, RateLimit.GCRA
 ALGORITHMS = pytest.mark.parametrize(
     "algorithm", [LOG, COUNTER, GCRA], ids=["log", "counter", "gcra"]

@@ -21,6 +21,8 @@ from tests.support.node.machine_disks import CountingEngine, Disk
 from tests.support.node.snapshots import contents, hash_of, snapshot_of, stage, write_all
 from tools.support.commands import delete, entry, put, random_entries, run, run_one, transaction
 
+pytestmark = pytest.mark.slow
+
 GROUP = GroupId(1)
 HEAD = struct.Struct(">cII")
 COUNT = struct.Struct(">Q")

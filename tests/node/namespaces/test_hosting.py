@@ -21,6 +21,8 @@ from tests.support.node.moves import drop
 from tests.support.node.node_group import NEWEST, NodeGroup
 from tests.support.node.state_files import databases_in
 
+pytestmark = pytest.mark.slow
+
 
 async def put(nodes: NodeGroup, namespace: str, value: bytes) -> None:
     await nodes.call(Call(put=PutRequest(namespace=namespace, key=b"key", value=value)))

@@ -38,7 +38,7 @@ from tests.support.node.moves import (
 from tests.support.node.node_group import NEWEST, Member, NodeGroup
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 QUICK = Timing(tick_seconds=0.025, election_timeout_seconds=0.3)
 STEPS = ("listed", "learner", "voter", "leaving", "removed")

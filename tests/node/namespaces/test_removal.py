@@ -23,7 +23,7 @@ from tests.support.node.moves import (
 from tests.support.node.node_group import NEWEST, NodeGroup
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 class Interrupted(Exception):

@@ -43,6 +43,8 @@ from tests.support.node.node_group import NEWEST, Member, NodeGroup
 from tests.support.node.secured import secured_node
 from tests.support.node.state_files import databases_in
 
+pytestmark = pytest.mark.slow
+
 Parts = Sequence[SaveSnapshotResponse]
 SECRET = "a-user-of-the-source"
 

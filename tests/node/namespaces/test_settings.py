@@ -14,6 +14,8 @@ from kvorumpb.v1.namespace_pb2 import NamespaceSettings
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.node_group import NEWEST, NodeGroup
 
+pytestmark = pytest.mark.slow
+
 VALUE = Random(0).randbytes(400_000)
 """While RocksDB flushes, the measured size of a namespace can be too large by half of this."""
 

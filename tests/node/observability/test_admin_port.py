@@ -32,6 +32,8 @@ from tests.support.node.served import config_at, serving, told, until_serving
 from tools.support.plain_http import ask, ask_now, connect, exchange, until
 from tools.support.wire_client import NOT_SERVING, SERVING, WireClient
 
+pytestmark = pytest.mark.slow
+
 
 def with_admin_port(directory: Path, **changes: Any) -> NodeConfig:
     port, admin = free_ports(2)

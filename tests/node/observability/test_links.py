@@ -23,7 +23,7 @@ from tests.support.node.served import serving
 from tools.support.port_forwards import unreachable
 from tools.support.wire_client import WireClient
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.disk]
 
 
 @pytest.fixture

@@ -17,7 +17,7 @@ from tests.support.node.metrics import Reading
 from tests.support.node.node_group import NEWEST, NodeGroup, until_accepted
 
 # grpc.aio has one poller per process, which does not work with a second event loop.
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 FAST = Timing(tick_seconds=0.02, election_timeout_seconds=0.5)
 HAS_LEADER = "kvorum_namespace_has_leader"

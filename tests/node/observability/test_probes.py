@@ -28,6 +28,8 @@ from tests.support.node.node_group import NodeGroup
 from tests.support.node.scripted_disk import ScriptedDisk
 from tools.support.commands import put
 
+pytestmark = pytest.mark.slow
+
 ENOUGH_CHECKS = round(STUCK_SECONDS / CHECK_SECONDS)
 
 

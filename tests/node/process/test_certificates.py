@@ -28,6 +28,8 @@ from kvorum_node.process.certificates import NodeCertificate
 from tests.support.node.secured import Certificates, secured_node
 from tests.support.node.served import config_at
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def files(tmp_path: Path) -> CertificateDirectory:

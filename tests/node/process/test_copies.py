@@ -23,7 +23,7 @@ from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.served import config_at, failure, serving, until_serving
 from tools.support.port_forwards import Link
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.slow, pytest.mark.disk, pytest.mark.asyncio(loop_scope="session")]
 
 
 def store(node: NodeConfig) -> kvorum.KV:

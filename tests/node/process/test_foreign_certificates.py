@@ -24,6 +24,8 @@ from tests.support.node.foreign_certificates import CLIENT, SERVER, create_ca, i
 from tests.support.node.secured import Certificates
 from tests.support.node.served import config_at, serving
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("ca", "options", "message"),

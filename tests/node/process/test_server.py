@@ -35,7 +35,7 @@ from tests.support.node.served import config_at, failure, put_call, serving, tol
 from tools.support.wire_client import NOT_SERVING, SERVING, WireClient, details
 
 # grpc.aio has one poller per process, which does not work with a second event loop.
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 @pytest_asyncio.fixture(loop_scope="session")

@@ -15,6 +15,8 @@ from tests.support.node.driven_node import DrivenNode
 from tests.support.node.node_group import Member, NodeGroup
 from tests.support.raft.raft_messages import heartbeat
 
+pytestmark = pytest.mark.slow
+
 LIMIT = {
     "key": b"rate_limit:api:ann",
     "algorithm": "SLIDING_LOG",

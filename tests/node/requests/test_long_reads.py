@@ -31,6 +31,8 @@ from tests.support.node.calls import ask, ask_one, create_replies, error_of, get
 from tests.support.node.driven_node import DrivenNode
 from tools.support import commands
 
+pytestmark = pytest.mark.slow
+
 
 def count(call: int, timeout_ms: int = 0) -> Call:
     request = ListRequest(page_size=1, count=True, index=IndexSelection(index="i"))

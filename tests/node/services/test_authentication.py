@@ -21,6 +21,8 @@ from kvorum_node.services.authentication import METHODS, Throttle
 from kvorumpb.v1 import access_pb2, cluster_pb2, kv_pb2, raft_pb2, watch_pb2
 from tests.support.node.secured import CALLERS, SecuredNode, secured_node
 
+pytestmark = pytest.mark.slow
+
 FILES = (access_pb2, cluster_pb2, kv_pb2, raft_pb2, watch_pb2, health_pb2, reflection_pb2)
 KEY = b"a:1"
 

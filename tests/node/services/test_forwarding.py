@@ -34,7 +34,7 @@ from tests.support.node.wire_calls import Session
 from tools.support.port_forwards import Link
 from tools.support.wire_client import WireClient, details
 
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 Script = Callable[[Any, Any], Awaitable[Message]]
 

@@ -41,7 +41,7 @@ from tests.support.node.node_group import NEWEST, Member, NodeGroup
 from tests.support.node.wire_calls import Session, Watches, in_namespace, isolate, refusal, unary
 from tools.support.wire_client import WireClient
 
-pytestmark = pytest.mark.asyncio(loop_scope="module")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
 
 
 @dataclass

@@ -25,7 +25,7 @@ from tools.support import commands
 from tools.support.wire_client import WireClient, details, replies_of
 
 # grpc.aio has one poller per process, which does not work with a second event loop.
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 @pytest_asyncio.fixture(loop_scope="session")

@@ -31,7 +31,7 @@ from tests.support.raft.raft_messages import append, entries, position
 from tools.support.port_forwards import Link
 
 # grpc.aio has one poller per process, which does not work with a second event loop.
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.slow, pytest.mark.disk, pytest.mark.asyncio(loop_scope="session")]
 
 BYTES_PER_SECOND = 50_000
 VALUE = os.urandom(16 * BYTES_PER_SECOND)

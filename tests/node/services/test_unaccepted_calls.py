@@ -11,7 +11,7 @@ from kvorum.local_cluster.processes import free_ports
 from kvorumpb.v1.kv_pb2 import GetRequest
 from tests.support.node.served import config_at, serving, until_serving
 
-pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+pytestmark = [pytest.mark.slow, pytest.mark.disk, pytest.mark.asyncio(loop_scope="session")]
 
 
 async def test_old_calls_are_dropped_and_new_ones_are_served(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ from tests.support.node.watch_client import Client, Heard, shown
 from tools.support.wire_client import WireClient, details
 
 # grpc.aio has one poller per process, which does not work with a second event loop.
-pytestmark = pytest.mark.asyncio(loop_scope="session")
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
 
 
 class Stream:

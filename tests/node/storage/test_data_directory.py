@@ -29,6 +29,8 @@ from kvorum_node.storage.data_directory import (
 from kvorum_node.storage.engine import Batch, Engine, Family
 from kvorum_node.storage.lock_owner import explain_owner
 
+pytestmark = pytest.mark.slow
+
 MINE = Identity("cluster-a", NodeId(1))
 
 

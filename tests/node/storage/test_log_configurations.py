@@ -22,6 +22,8 @@ from kvorum_node.storage.engine import Batch, Engine, Family
 from kvorum_node.storage.raft_log import RaftLogStore
 from tests.support.seeds import seeds
 
+pytestmark = pytest.mark.slow
+
 GROUP = GroupId(1)
 
 

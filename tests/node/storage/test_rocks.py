@@ -19,6 +19,8 @@ from kvorum_node.storage.file_budget import MIN_DATABASE_FILES
 from kvorum_node.storage.memory_budget import MIN_MEMORY_BYTES, EngineBudget, MemoryBudget
 from kvorum_node.storage.rocks import MIN_BLOB_BYTES, RocksEngine, Role, SharedMemory
 
+pytestmark = pytest.mark.slow
+
 LOG = Family.LOG
 
 

@@ -21,6 +21,8 @@ from kvorum_node.storage.raft_log import RaftLogStore
 from kvorum_node.storage.rocks import RocksEngine, Role
 from tests.node.storage.writer import GROUP, record
 
+pytestmark = pytest.mark.slow
+
 WRITER = Path(__file__).with_name("writer.py")
 WRITES, SYNCED = 200, 150
 

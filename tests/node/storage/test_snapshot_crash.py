@@ -35,6 +35,8 @@ from tests.node.storage.receiver import (
 )
 from tests.support.node.snapshots import hash_of, snapshot_of, stage
 
+pytestmark = pytest.mark.slow
+
 ROOT = Path(__file__).parents[3]
 
 

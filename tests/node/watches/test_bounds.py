@@ -16,6 +16,8 @@ from tests.support.node.watch_client import Client
 from tests.support.node.watched_machine import write
 from tools.support.commands import indexed, put
 
+pytestmark = pytest.mark.slow
+
 # Slow clients, many watches, large changes.
 
 

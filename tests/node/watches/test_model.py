@@ -23,7 +23,7 @@ from tests.support.node.watch_client import Client, shown
 from tests.support.node.watched_machine import command, put_for, write
 from tools.support.commands import delete, put
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.disk]
 
 # Comparison with a model.
 

@@ -19,6 +19,8 @@ from tests.support import releases
 from tests.support.client.round_trips import counting
 from tests.support.node.served import config_at, serving
 
+pytestmark = pytest.mark.slow
+
 EMAIL = {"email": Unique("email")}
 FOLDED = {"folded": Unique(lambda user: user["email"].casefold())}
 ANN = {"email": "ann@x", "city": "Rome"}

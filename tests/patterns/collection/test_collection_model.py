@@ -14,11 +14,15 @@ from contextvars import ContextVar
 from typing import Any
 from unittest.mock import patch
 
+import pytest
+
 from kvorum import KV, Conflict, IndexIncomplete, IndexRequired, UniqueViolation
 from kvorum.patterns import Collection, Index, Unique
 from kvorum.patterns.collection import Catalogs, reindexing
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.seeds import seeds
+
+pytestmark = pytest.mark.slow
 
 OLD = {"mail": Unique("mail")}
 NEW = OLD | {"nick": Unique("nick"), "tags": Index("tags")}

@@ -16,7 +16,7 @@ from kvorum.patterns import Collection, Unique
 from tests.support import releases
 from tests.support.node.served import config_at, serving
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.disk]
 
 BEFORE_DECLARATIONS = "bf17885"
 """The release 0.6.0."""

@@ -33,6 +33,8 @@ from kvorum.patterns import (
 from tests.support.client.jobs import finish, take
 from tests.support.command_line import kvorum
 
+pytestmark = pytest.mark.slow
+
 TTL = 3600
 NAMES = ("{a}", "{b}:c")
 

@@ -18,7 +18,7 @@ from kvorum.patterns.sync import Election, Lock, Queue
 from tests.support.eventually import eventually
 
 # An exception can arrive between the creation of a coroutine and its start.
-pytestmark = pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")
+pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore:coroutine .* was never awaited")]
 
 
 class TimeLimit(Exception):

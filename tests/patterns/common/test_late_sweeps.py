@@ -12,6 +12,8 @@ from tests.support.client.jobs import worker
 from tests.support.client.outages import connect
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture(autouse=True)
 def no_sweeps(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,6 +11,8 @@ from kvorum.errors import DecodeError
 from kvorum.patterns import Cache, Collection, FeatureFlags, Flag, Job, Lock, Queue, SessionStore
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 
+pytestmark = pytest.mark.slow
+
 Log = pytest.LogCaptureFixture
 
 NO_OBJECTS = [b"", b"\xff", b"{", b"null", b"[1]", b'"x"', b"1e999", b"[" * 2000]

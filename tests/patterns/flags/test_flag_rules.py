@@ -17,6 +17,8 @@ from kvorum.errors import DecodeError, InvalidArgument
 from kvorum.patterns.flags import rules
 from kvorum.patterns.flags.rules import BUCKETS, Context, Decision, Flag, Reason, decide
 
+pytestmark = pytest.mark.slow
+
 IDS = [f"user-{number}" for number in range(20_000)]
 
 

@@ -21,7 +21,7 @@ from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns.sync import Election, Lock
 from tests.support.eventually import DEADLINE_SECONDS
 
-pytestmark = [pytest.mark.slow, pytest.mark.cluster]
+pytestmark = [pytest.mark.slow, pytest.mark.disk, pytest.mark.cluster]
 
 BEGINNING = """
 import asyncio, faulthandler, hashlib, os, signal, sys, threading, time

@@ -22,6 +22,8 @@ from tests.support.client.round_trips import RoundTrips
 from tests.support.client.targets import on_every_kind
 from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually
 
+pytestmark = pytest.mark.slow
+
 
 async def test_jobs_keep_their_order_if_the_clock_is_coarse(
     kv: KV, monkeypatch: pytest.MonkeyPatch

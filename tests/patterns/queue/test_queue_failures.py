@@ -10,6 +10,8 @@ from kvorum.patterns import Outcome, Queue, RetryLater
 from tests.patterns.queue.child_handlers import ERRORS, raise_error, raise_error_async
 from tests.support.client.jobs import take
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize(
     ("handler", "processes"),

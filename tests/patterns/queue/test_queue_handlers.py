@@ -20,6 +20,8 @@ from tests.support.client.outages import connect
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import secured_node
 
+pytestmark = pytest.mark.slow
+
 
 async def errors_of(queue: Queue[Any], handler: Any, **options: Any) -> list[str | None]:
     outcomes = list[Outcome[Any]]()

@@ -12,6 +12,8 @@ from kvorum.patterns.shared.leases import this_process
 from tests.support.client.jobs import fail, finish, take
 from tests.support.client.round_trips import counting
 
+pytestmark = pytest.mark.slow
+
 
 async def every_job(queue: Queue[Any], state: JobState, limit: int = 2) -> list[JobInfo[Any]]:
     page = await queue.jobs(state, limit=limit)

@@ -24,6 +24,8 @@ from tests.support.client.jobs import finish, take, worker
 from tests.support.client.round_trips import counting
 from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually
 
+pytestmark = pytest.mark.slow
+
 
 async def test_the_job_of_a_dead_worker_is_taken_by_another_one(kv: KV) -> None:
     queue = Queue(kv, "emails")
