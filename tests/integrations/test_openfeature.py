@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
+from unittest.mock import patch
 
 import pytest
 from openfeature import api
@@ -16,7 +17,7 @@ from openfeature.provider import ProviderStatus
 import kvorum
 from kvorum import KV
 from kvorum.integrations.openfeature import KvorumProvider
-from kvorum.patterns.flags import FeatureFlags
+from kvorum.patterns.flags import FeatureFlags, local_copy
 from tests.support.client.round_trips import RoundTrips
 from tests.support.eventually import eventually
 
@@ -124,6 +125,24 @@ async def test_the_block_of_a_provider_waits_for_the_flags(kv: KV) -> None:
         assert not flags.is_stale
     with pytest.raises(ProviderNotReadyError, match="absent"):
         await KvorumProvider(FeatureFlags(kv.namespace("absent"))).__aenter__()
+
+
+async def test_a_provider_begins_with_a_copy_that_cannot_be_loaded_again(
+    flags: FeatureFlags,
+) -> None:
+    await flags.turn_on("sale")
+    with patch.object(flags, "wait_for", side_effect=kvorum.Closed("no updates")):
+        async with KvorumProvider(flags) as provider:
+            assert provider.resolve_boolean_details("sale", False).value
+
+
+async def test_only_writes_ask_the_watch_for_progress(flags: FeatureFlags) -> None:
+    with patch.object(local_copy, "supervised") as supervised:
+        async with KvorumProvider(flags):
+            await eventually(lambda: bool(flags._copy._waiters))
+            assert not supervised.called
+            await flags.turn_on("sale")
+            assert supervised.called
 
 
 async def test_a_provider_can_be_registered_before_its_flags_are_loaded(kv: KV) -> None:

@@ -117,7 +117,8 @@ class KvorumProvider(AbstractProvider):
 
     async def __aenter__(self) -> Self:
         try:
-            await self._flags.wait_for(0)
+            if math.isinf(self._flags.staleness):  # An inherited copy also works during an outage.
+                await self._flags.wait_for(0)
         except KvorumError as error:
             raise ProviderNotReadyError(str(error)) from error
         self._report_ready()

@@ -200,22 +200,22 @@ class LocalCopy:
         # A store can be used in several event loops, and that of `open` may be paused.
         is_paused = self._updating is not None and not self._updating.get_loop().is_running()
         if self._running is not None and not self.is_inherited() and not is_paused:
+            # Other waits are not supervised, because a program may repeat them while it is idle.
+            supervision = nullcontext() if self._watch is None else supervised(self._watch)
             try:
-                await self.wait_for(revision, seconds)
+                async with supervision:
+                    await self.wait_for(revision, seconds)
             except KvorumError as error:  # raising it would hide the write
                 log.warning("a flag was written, but the local copy is behind: %s", error)
         return revision
 
     async def _wait_until(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Wait in any event loop while the task runs. Return whether the condition holds."""
-        if condition():
-            return True
         changed, waiters = asyncio.Event(), self._waiters
-        supervision = nullcontext() if self._watch is None else supervised(self._watch)
         waiters[changed] = asyncio.get_running_loop()
         try:
             with suppress(TimeoutError):
-                async with asyncio.timeout(seconds), supervision:
+                async with asyncio.timeout(seconds):
                     while self._running is not None and not condition():
                         await changed.wait()
                         changed.clear()
