@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
@@ -12,16 +13,16 @@ from starlette.types import Receive, Scope, Send
 import kvorum
 from kvorum import KV, DeadlineExceeded, NoNodeReachable, PermissionDenied, QuotaExceeded
 from kvorum.integrations import STORE_IS_AWAY, cachelib, django
-from kvorum.integrations.circuit_breaker import guard
+from kvorum.integrations.circuit_breaker import Read, guard, guard_sync
 from kvorum.integrations.limits import AsyncKvorumStorage, KvorumStorage
 from kvorum.integrations.shared_store import shared_store
-from kvorum.integrations.starlette import RateLimitMiddleware, SessionMiddleware
+from kvorum.integrations.starlette import RateLimitMiddleware, RequestSession, SessionMiddleware
 from kvorum.patterns import RateLimiter, SessionStore
-from kvorum.toolkit import ProcessStamp
+from kvorum.toolkit import ProcessStamp, tag_of_partition
 from tests.integrations.asgi import bare_response, client_of
 from tests.integrations.silence import silent
 from tests.support.client.outages import unreachable_target
-from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.eventually import DEADLINE_SECONDS
 
 TIMEOUT = DeadlineExceeded("no answer", maybe_applied=False)
 
@@ -89,36 +90,41 @@ async def test_the_session_middleware(kv: KV, method: str, has_cookie: bool) -> 
         await check_outage(kv, works)
 
 
-async def time_out(store: KV) -> None:
-    with pytest.raises(DeadlineExceeded), await guard(store, 5):
+async def no_answer(*, timeout: float) -> None:
+    await asyncio.Event().wait()
+
+
+def time_out(store: KV, read: Read = no_answer) -> None:
+    with pytest.raises(DeadlineExceeded), guard(store, 5, read):
         raise TIMEOUT
 
 
-async def refuses(store: KV, timeout: float = 5) -> bool:
-    with suppress(DeadlineExceeded), await guard(store, timeout):
+def refuses(store: KV, timeout: float = 5) -> bool:
+    with suppress(DeadlineExceeded), guard(store, timeout, no_answer):
         return False
     return True
 
 
-async def test_longer_timeouts_and_other_processes_are_not_refused(kv: KV) -> None:
-    with silent(kv):
-        await time_out(kv)
-        with pytest.raises(DeadlineExceeded, match="earlier call: no answer"):
-            await guard(kv, 5)
-        assert await refuses(kv, timeout=0.01)
-        assert not await refuses(kv, timeout=30)
-        with patch.object(ProcessStamp, "is_inherited", return_value=True):
-            assert not await refuses(kv)
+async def test_only_calls_with_the_same_timeout_in_the_same_process_are_refused(kv: KV) -> None:
+    time_out(kv)
+    with pytest.raises(DeadlineExceeded, match="earlier call: no answer"), guard(kv, 5, no_answer):
+        pass
+    assert not refuses(kv, timeout=30)
+    with patch.object(ProcessStamp, "is_inherited", return_value=True):
+        assert not refuses(kv)
 
 
 async def test_a_slow_call_and_a_full_store_are_no_outage(kv: KV) -> None:
-    with silent(kv):
-        with suppress(DeadlineExceeded), await guard(kv, 5):
-            assert not await refuses(kv)  # another call, which is answered
+    def slow_call() -> None:
+        with guard(kv, 5, no_answer):
+            assert not refuses(kv)  # another call, which is answered
             raise TIMEOUT
-        with pytest.raises(QuotaExceeded), await guard(kv, 5):
-            raise QuotaExceeded("the disk is full")
-        assert not await refuses(kv)
+
+    with pytest.raises(DeadlineExceeded):
+        slow_call()
+    with pytest.raises(QuotaExceeded), guard(kv, 5, no_answer):
+        raise QuotaExceeded("the disk is full")
+    assert not refuses(kv)
 
 
 @pytest.mark.parametrize("last_error", [TIMEOUT, PermissionDenied("no")])
@@ -130,23 +136,71 @@ async def test_the_probe_ends_without_calls_or_with_another_error(
     async def fail(*, timeout: float) -> None:
         if len(refused) == 3:
             raise last_error
-        refused.append(await refuses(kv))
+        refused.append(refuses(kv))
         raise TIMEOUT
 
-    with patch.object(KV, "revision", AsyncMock(side_effect=fail)) as read:
-        await time_out(kv)
-        await eventually(lambda: read.await_count >= 4)
-        assert not await refuses(kv)
+    read = AsyncMock(side_effect=fail)
+    time_out(kv, read)
+    await asyncio.gather(*(one for one in asyncio.all_tasks() if one.get_name() == "kvorum probe"))
     assert (refused, read.await_count) == ([True] * 3, 4)
+    assert not refuses(kv)
+
+
+async def test_a_probe_that_is_cancelled_before_it_begins_ends_the_refusals(kv: KV) -> None:
+    others = asyncio.all_tasks()
+    time_out(kv)
+    [probe] = asyncio.all_tasks() - others
+    probe.cancel()
+    await asyncio.wait([probe])
+    assert not refuses(kv)
+
+
+async def test_middlewares_share_a_timeout_only_within_its_group(kv: KV) -> None:
+    async def waits(store: KV, timeout: float, partition: int = 0) -> bool:
+        block = guard(store, timeout, no_answer, tag_of_partition(partition, 2))
+        with pytest.raises(DeadlineExceeded) as raised, await block.admit():
+            raise TIMEOUT
+        return raised.value is TIMEOUT
+
+    await kv.namespaces.create("shop", partitions=2)
+    await (shop := kv.namespace("shop")).get("a")
+    with silent(kv):
+        with pytest.raises(DeadlineExceeded):
+            await RequestSession(SessionStore(kv, ttl=60)).login("ann")
+        assert not await waits(kv, 0.01)
+        assert await waits(kv, kv.timeout + 1)
+        assert [await waits(shop, 5, number) for number in (0, 1, 0)] == [True, True, False]
+
+
+async def test_stores_that_are_created_for_each_request_share_one_probe(kv: KV) -> None:
+    others = asyncio.all_tasks()
+    for _ in range(5):
+        time_out(kv.namespace("default"))
+    assert len(asyncio.all_tasks() - others) == 1
+
+
+async def test_asynchronous_limits_wait_once_in_each_namespace(tmp_path: Path) -> None:
+    shared_store(tmp_path).namespaces.create("shop")
+    names = "default", "shop"
+    stores = [shared_store(tmp_path, namespace=name) for name in names]
+    with silent(stores[0]) as first, silent(stores[1]) as second:
+        with guard_sync(stores[1], 5):  # Its circuit breaker exists before the outage.
+            pass
+        for name in names * 2:
+            with pytest.raises(DeadlineExceeded):
+                await AsyncKvorumStorage(target=str(tmp_path), store_namespace=name).get("a")
+    assert (first.timeouts, second.timeouts) == (1, 1)
 
 
 @pytest.mark.parametrize("has_option", [False, True])
-async def test_a_store_learns_from_an_integration_only_with_its_option(has_option: bool) -> None:
-    with unreachable_target() as target:
-        async with kvorum.open(target, timeout=0.1, circuit_breaker=has_option) as kv:
-            with suppress(NoNodeReachable), await guard(kv, 5):
-                raise NoNodeReachable("no answer", nodes=(target,))
-            for store in kv, kv.namespace("shop"):
-                with pytest.raises(STORE_IS_AWAY) as raised:
-                    await store.get("a")
-                assert ("earlier call" in str(raised.value)) is has_option
+def test_a_store_learns_from_an_integration_only_with_its_option(has_option: bool) -> None:
+    with (
+        unreachable_target() as target,
+        kvorum.open_sync(target, timeout=0.1, circuit_breaker=has_option) as kv,
+    ):
+        with suppress(NoNodeReachable), guard_sync(kv, 5):
+            raise NoNodeReachable("no answer", nodes=(target,))
+        for store in kv, kv.namespace("shop"):
+            with pytest.raises(STORE_IS_AWAY) as raised:
+                store.get("a")
+            assert ("earlier call" in str(raised.value)) is has_option

@@ -1,7 +1,7 @@
 """`request.session`, from kvorum's middleware or from that of Starlette."""
 
 from typing import Any
-from unittest.mock import patch
+from unittest.mock import create_autospec, patch
 
 import pytest
 from starlette.applications import Starlette
@@ -79,15 +79,16 @@ async def test_the_cookie_follows_the_token_even_if_a_change_is_not_saved(kv: KV
         assert not client.cookies
 
 
-async def test_a_subclass_of_the_store_can_keep_its_arguments(kv: KV) -> None:
+async def test_the_store_can_be_a_subclass_or_a_mock(kv: KV) -> None:
     class Logins(SessionStore):
-        def __init__(self, kv: KV, name: str) -> None:
-            super().__init__(kv, ttl=3600, name=name)
-            self.kv, self.name = kv, name
+        kv = name = property(lambda _: "of the program")
 
-    own = Middleware(SessionMiddleware, store=Logins(kv, "login"), request_session=True)
-    async with client_of(site(own)) as client:
-        assert (await client.get("/?login=ann")).cookies
+    logins, mock = Logins(kv, ttl=3600), create_autospec(SessionStore, instance=True)
+    mock.create.return_value = await logins.create("ann")
+    for store in logins, mock:
+        own = Middleware(SessionMiddleware, store=store, request_session=True)
+        async with client_of(site(own)) as client:
+            assert (await client.get("/?login=ann")).cookies
 
 
 async def test_the_dict_of_another_middleware_is_not_replaced(kv: KV) -> None:

@@ -8,8 +8,8 @@ Rules:
 
 - A circuit breaker stands for the calls to one group that have one timeout. guarded.py passes the
   calls of a store through it, and the integrations their own calls.
-- The circuit breakers of one `open` are peers. One that opens makes the others suspect. Otherwise,
-  an outage would block a worker once for each namespace, partition and integration.
+- One that opens makes its peers suspect. Otherwise, an outage would block a worker once for each
+  namespace, partition and integration.
 - This does not apply to peers with a longer timeout, whose calls may outlast a failover. Calls that
   need no leader are suspect only if no node has answered, because finding one can take longer.
 - The probe is a read in the background, and its answer closes the circuit breaker. If requests
@@ -20,6 +20,8 @@ Rules:
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
+from contextvars import Context
+from functools import partial
 from itertools import count
 from time import monotonic
 from typing import Any, Final, NamedTuple, Protocol
@@ -43,11 +45,23 @@ SUSPECT_SECONDS: Final = 1.0
 _POLL_SECONDS: Final = 0.005
 """Calls poll for the end of a probe, because they can be in other event loops."""
 
-Start = Callable[[Callable[[], Coroutine[Any, Any, None]]], None]
-"""Starts work in the event loop of the store. It may raise `Closed`."""
+Start = Callable[[Callable[[], Coroutine[Any, Any, None]]], asyncio.Task[None] | None]
+"""Starts a probe, and returns its task if the program can cancel it. It may raise `Closed`."""
+
+_probes: Final[set[asyncio.Task[None]]] = set()
+"""An event loop has only weak references to its tasks."""
 
 now: Final = count(1).__next__
 """Returns a moment that is later than all earlier ones."""
+
+
+def start_here(probe: Callable[[], Coroutine[Any, Any, None]]) -> asyncio.Task[None]:
+    """Start a probe in the running event loop."""
+    # The context of the caller would keep the objects of its request alive.
+    task = asyncio.create_task(probe(), name="kvorum probe", context=Context())
+    _probes.add(task)
+    task.add_done_callback(_probes.discard)
+    return task
 
 
 class Read(Protocol):
@@ -73,7 +87,7 @@ class _Outage(NamedTuple):
 
 
 class Peers:
-    """The circuit breakers of one `open`. All threads may use it."""
+    """Circuit breakers that learn of outages from each other. All threads may use it."""
 
     def __init__(self) -> None:
         self.opened_at = 0
@@ -95,12 +109,15 @@ class CircuitBreaker:
     """
 
     def __init__(
-        self, peers: Peers, timeout_seconds: float, read: Read, *, needs_leader: bool = True
+        self, peers: Peers, timeout_seconds: float, read: Read | None, *, needs_leader: bool = True
     ) -> None:
+        """Without a `read`, all peers have one group, and `admit` and `open` get a read for it."""
         self.stamp: Final = ProcessStamp()
         """A forked process needs a new circuit breaker, because it has no probe."""
         self.outage: _Outage | None = None
         """Why the probe runs. None if the circuit breaker is closed."""
+        self.has_timed_out = False
+        """One of its own calls has found the outage, and not only that of a peer."""
         self._peers, self._timeout_seconds, self._read = peers, timeout_seconds, read
         self._needs_leader = needs_leader
         self._suspect_until = 0.0
@@ -114,17 +131,22 @@ class CircuitBreaker:
         """Whether a call has to await `admit` first."""
         return self.outage is not None or self._answered_at < self._peers.opened_at
 
-    async def admit(self, timeout_seconds: float, start: Start) -> None:
+    async def admit(self, timeout_seconds: float, start: Start, read: Read | None = None) -> None:
         """Return if a call with this timeout may be sent. Otherwise raise its error."""
         if self.outage is None:  # It may be younger than the outage, or its probe was not needed.
-            self._inform_peers(start)
+            self._inform_peers(start, read)
         deadline = monotonic() + timeout_seconds
         await asyncio.sleep(0)  # A caller that retries at once must let the probe run.
-        while (outage := self.outage) is not None:
+        while self.outage is not None:
             if monotonic() >= min(self._suspect_until, deadline):
-                self._is_needed = True
-                raise outage.refusal()
+                self.refuse()
             await asyncio.sleep(_POLL_SECONDS)
+
+    def refuse(self) -> None:
+        """Raise the error of the outage if the probe runs."""
+        if (outage := self.outage) is not None:
+            self._is_needed = True
+            raise outage.refusal()
 
     def on_answer(self) -> None:
         self._answered_at = now()
@@ -138,48 +160,57 @@ class CircuitBreaker:
         # If other calls were answered in the meantime, only this call was slow.
         return isinstance(error, Unavailable | DeadlineExceeded) and self._answered_at < began
 
-    def open(self, error: KvorumError, start: Start) -> None:
+    def open(self, error: KvorumError, start: Start, read: Read | None = None) -> None:
         """Refuse calls until the probe ends, and make the peers suspect."""
-        self._suspect_until = 0.0
         # A probe would keep gRPC running while uWSGI forks, which breaks all workers.
-        if self.outage is None and not may_fork_unannounced():
+        if may_fork_unannounced():
+            return
+        self._suspect_until, self.has_timed_out = 0.0, True
+        if self.outage is None:
             nodes = error.nodes if isinstance(error, NoNodeReachable) else ()
             self._peers.opened_at = moment = now()
-            self._start_probe(_Outage(moment, self._timeout_seconds, str(error), nodes), start)
-            self._inform_peers(start)
+            outage = _Outage(moment, self._timeout_seconds, str(error), nodes)
+            self._start_probe(outage, start, read)
+            self._inform_peers(start, read)
 
-    def suspect(self, outage: _Outage, start: Start) -> None:
+    def suspect(self, outage: _Outage, start: Start, read: Read | None) -> None:
         """Start the probe if the outage of a peer may affect the calls."""
         is_news = self.outage is None and self._answered_at < outage.moment
         is_affected = self._needs_leader or outage.unreachable
         if is_news and is_affected and self._timeout_seconds <= outage.timeout_seconds:
             self._suspect_until = monotonic() + min(SUSPECT_SECONDS, self._timeout_seconds)
-            self._start_probe(outage, start)
+            self._start_probe(outage, start, read)
 
-    def _inform_peers(self, start: Start) -> None:
+    def _inform_peers(self, start: Start, read: Read | None) -> None:
         peers = self._peers.in_this_process()
         for outage in filter(None, {peer.outage for peer in peers}):
             for peer in peers:
-                peer.suspect(outage, start)
+                peer.suspect(outage, start, read)
 
-    def _start_probe(self, outage: _Outage, start: Start) -> None:
+    def _start_probe(self, outage: _Outage, start: Start, read: Read | None) -> None:
+        read = self._read or read
+        assert read is not None  # noqa: S101 - see __init__
         self.outage, self._is_needed = outage, True
         try:
-            start(self._probe)
+            if task := start(partial(self._probe, read)):  # It can be cancelled before it begins.
+                task.add_done_callback(lambda ended: self._close() if ended.cancelled() else None)
         except BaseException as error:  # A signal must not leave it open without a probe.
-            self.outage = None
+            self._close()
             if not isinstance(error, Closed):
                 raise
 
-    async def _probe(self) -> None:
+    def _close(self) -> None:
+        self.has_timed_out, self.outage = False, None
+
+    async def _probe(self, read: Read) -> None:
         try:
             while self._is_needed:
                 self._is_needed = False
                 with suppress(Unavailable, DeadlineExceeded):
-                    await self._read(timeout=PROBE_SECONDS)
+                    await read(timeout=PROBE_SECONDS)
                     self.on_answer()
                     break
         except KvorumError:  # The next call can raise this error itself.
             self.on_answer()
         finally:
-            self.outage = None
+            self._close()

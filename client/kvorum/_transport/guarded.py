@@ -4,24 +4,22 @@ circuit_breaker.py has the general rules. These apply to the calls of a store:
 
 - Each group has two circuit breakers: one for calls that need its leader, and one for calls that
   any node answers. Stale reads and other groups therefore work while a group has no leader.
+- The circuit breakers of all groups are peers.
 - Only a call that has waited for about the timeout of the store opens a circuit breaker. A shorter
   timeout can also pass during a failover.
 - A call with a longer timeout is never refused, because its caller has chosen to wait. Neither is a
   renewal, which must reach the store as early as possible. Watches are not affected either.
 """
 
-import asyncio
-from collections.abc import Callable, Coroutine
 from contextlib import suppress
-from contextvars import Context
 from functools import partial
 from time import monotonic
-from typing import Any, Final, cast
+from typing import Final, cast
 
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum._shared.operations import NO_KEYS, is_renewal
 from kvorum._transport.backend import Backend, Feed, RootBackend, Wait
-from kvorum._transport.circuit_breaker import CircuitBreaker, Peers, now
+from kvorum._transport.circuit_breaker import CircuitBreaker, Peers, now, start_here
 from kvorum._transport.pending import RESOLUTION_SECONDS, is_for_any_node
 from kvorum._transport.resolver import remaining_seconds
 from kvorum.errors import Closed, KvorumError
@@ -31,9 +29,6 @@ from kvorumpb.v1.watch_pb2 import BeginWatch
 
 _FULL_WAIT: Final = 0.9
 """The share of the store's timeout that counts as all of it. A pattern passes on what is left."""
-
-_probes: Final[set[asyncio.Task[None]]] = set()
-"""An event loop has only weak references to its tasks."""
 
 
 class GuardedBackend(RootBackend):
@@ -63,14 +58,14 @@ class GuardedBackend(RootBackend):
         seconds = timeout_seconds
         if breaker.is_in_doubt and not is_patient and not is_renewal(call):
             asked_at = monotonic()
-            await breaker.admit(seconds, _start)
+            await breaker.admit(seconds, start_here)
             seconds = remaining_seconds(seconds, monotonic() - asked_at)
         began = now()
         try:
             reply = await self._inner.call(call, timeout_seconds=seconds)
         except KvorumError as error:
             if self._shows_outage(breaker, error, began, timeout_seconds):
-                breaker.open(error, _start)
+                breaker.open(error, start_here)
             raise
         breaker.on_answer()
         return reply
@@ -81,7 +76,7 @@ class GuardedBackend(RootBackend):
             return DECLINED
 
         async def report(error: KvorumError) -> Reply:
-            breaker.open(error, _start)
+            breaker.open(error, start_here)
             return Reply()
 
         began = now()
@@ -119,10 +114,3 @@ async def _read(group: Backend, *, is_stale: bool, timeout: float) -> None:
     if is_stale:
         call.list.consistency = STALE
     await group.call(call, timeout_seconds=timeout)
-
-
-def _start(probe: Callable[[], Coroutine[Any, Any, None]]) -> None:
-    # The context of the caller would keep the objects of its request alive.
-    task = asyncio.create_task(probe(), name="kvorum probe", context=Context())
-    _probes.add(task)
-    task.add_done_callback(_probes.discard)

@@ -473,7 +473,7 @@ class CacheStore:
 
     def _run_guarded(self, work: Callable[[SyncKV], T], names: list[str] | None) -> T:
         store, used = self._store(), None if names is None else map(self._key, names)
-        with guard_sync(store, self._timeout, used):
+        with guard_sync(store, self._timeout, used=used):
             if self._sizes is not None:
                 evicting_store.prepare(store, max(self._sizes), self._timeout)
             return work(store)

@@ -1,22 +1,32 @@
 """Passes the calls of the integrations through circuit breakers, whatever options their store has.
 
-_transport/circuit_breaker.py has the rules. This module only selects the circuit breakers, by the
-store, the timeout and the partition.
+_transport/circuit_breaker.py has the general rules. This module selects the circuit breakers, by
+the store, the timeout and the partition, and it selects their peers:
+
+- A timeout proves only that its own group is unavailable. A request in an event loop delays no
+  other request while it waits. The peers of a middleware are therefore those of the same group.
+- A blocking call occupies a worker. Its peers are all groups of the connection.
+- With `circuit_breaker=True`, all calls also pass through the circuit breakers of the store.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from functools import partial
+from math import inf
 from types import TracebackType
 from typing import Final
-from weakref import WeakKeyDictionary, ref
+from weakref import WeakKeyDictionary, WeakValueDictionary, ref
 
 from kvorum._transport.circuit_breaker import (
     PROBE_SECONDS,
     SUSPECT_SECONDS,
     CircuitBreaker,
+    Peers,
     Read,
+    Start,
     now,
+    start_here,
 )
 from kvorum.codecs import Key
 from kvorum.errors import KvorumError
@@ -44,60 +54,105 @@ FAILOVER_SECONDS: Final = 5.0
 """The default timeout of the integrations. With the default settings of the nodes, it leaves time
 for a failover with a second election (docs/performance.md#failover)."""
 
-_breakers = WeakKeyDictionary[KV, dict[tuple[float, int, int], list[CircuitBreaker]]]()
-"""One for each partition, by the timeout, the number of partitions and `Connection.generation`."""
+_breakers = WeakKeyDictionary[object, dict[Hashable, list[CircuitBreaker]]]()
+"""The circuit breakers that a store or a pattern uses. Each list has one for each partition."""
+
+# A program can create a store for each request. These entries exist while one of them is in use.
+_peers_of_groups = WeakValueDictionary[Hashable, Peers]()
+_breakers_of_groups = WeakValueDictionary[Hashable, CircuitBreaker]()
 
 
-async def guard(
-    kv: KV, timeout: float, keys: Iterable[Key] | None = None
-) -> AbstractContextManager[None]:
-    """Raise the error of an outage, or return the block for calls with this timeout.
+def guard(store: object, timeout: float | None, read: Read, key: Key | None = None) -> "_Guard":
+    """Guard calls of an asynchronous store or pattern. The probe is a task that calls `read`.
 
-    The calls need the partitions of the `keys`. None means all partitions.
+    The calls and the probe need the partition of the `key`. None is the timeout of the store.
     """
-    return await _Guard(kv, timeout, keys).admit()
+    kv = getattr(store, "_kv", store)
+    namespace, partitions = None, 1  # Calls whose group is unknown have no peers.
+    if isinstance(kv, KV):
+        timeout = timeout or kv.timeout
+        if (count := known_partition_count(kv)) and (key or count == 1):
+            namespace, partitions = _namespace_of(kv), count
+    seconds = timeout or inf
+
+    def find(number: int) -> CircuitBreaker:
+        group = namespace or object(), partitions, number
+        found = _breakers_of_groups.get((group, seconds))
+        if found is None or found.stamp.is_inherited():
+            peers = _peers_of_groups.setdefault(group, Peers())
+            found = _breakers_of_groups[group, seconds] = CircuitBreaker(peers, seconds, None)
+        return found
+
+    every = _breakers_of(store, (seconds, namespace), partitions, find)
+    needed = [every[partition_of(key or "", partitions)]]
+    return _Guard(needed, needed, seconds, start_here, read)
 
 
 def guard_sync(
-    store: SyncKV, timeout: float, keys: Iterable[Key] | None = None
+    store: SyncKV,
+    timeout: float,
+    key: Key | None = None,
+    used: Iterable[Key] | None = None,
+    *,
+    blocks: bool = True,
 ) -> AbstractContextManager[None]:
-    """Like `guard`, for a store for threads."""
-    block = _Guard(unwrap(store), timeout, keys)
-    for breaker in block.breakers:
-        if breaker.is_in_doubt:
-            return store.run(lambda _: block.admit())
+    """Guard calls of a store for threads. `key` has no effect, because the probe needs none.
+
+    The calls need the partitions of the keys in `used`. None means all partitions. Callers in an
+    event loop pass `blocks=False`. Timeouts in other namespaces then do not affect them.
+    """
+    kv = unwrap(store)
+    partitions = known_partition_count(kv) or 1
+
+    def create(number: int) -> CircuitBreaker:
+        peers = kv._backend.connection.breakers  # noqa: SLF001 - shared with those of the store
+        return CircuitBreaker(peers, timeout, partial(_read, ref(kv), number, partitions))
+
+    every = needed = _breakers_of(store, timeout, partitions, create)
+    if partitions > 1 and used is not None:
+        needed = [every[partition_of(one, partitions)] for one in used]
+    block = _Guard(needed, every, timeout, partial(start_in_background, kv))
+    for breaker in needed:
+        if blocks and breaker.is_in_doubt:
+            store.run(lambda _: block.admit())
+            break
     return block
 
 
-def is_partly_away(store: KV | SyncKV) -> bool:
+def is_partly_away(store: object) -> bool:
     """Whether calls to a partition of the store are refused. Other partitions may answer."""
-    kinds = tuple(_breakers.get(unwrap(store), {}).values())
+    kinds = tuple(_breakers.get(store, {}).values())
     partitions = (breaker for breakers in kinds if len(breakers) > 1 for breaker in breakers)
     return any(one.outage is not None and not one.stamp.is_inherited() for one in partitions)
 
 
+@dataclass(slots=True)
 class _Guard:
-    """The context manager that reports the result of one call.
+    """The context manager that guards one call.
 
     It is a class because `contextmanager` would take longer than a read of an embedded store.
     """
 
-    __slots__ = ("_began", "_kv", "_timeout", "breakers")
-
-    def __init__(self, kv: KV, timeout: float, keys: Iterable[Key] | None) -> None:
-        self._kv, self._timeout = kv, timeout
-        self.breakers = every = _breakers_of(kv, timeout)
-        if len(every) > 1 and keys is not None:
-            self.breakers = [every[partition_of(key, len(every))] for key in keys]
+    needed: Sequence[CircuitBreaker]
+    related: Sequence[CircuitBreaker]
+    """Without `admit`, only a timeout of one of these can refuse the call."""
+    timeout: float
+    start: Start
+    read: Read | None = None
+    began: int = 0
 
     async def admit(self) -> "_Guard":
-        for breaker in self.breakers:
+        """After the timeout of a peer, wait for the probe, or raise the error of the outage."""
+        for breaker in self.needed:
             if breaker.is_in_doubt:
-                await breaker.admit(self._timeout, partial(start_in_background, self._kv))
+                await breaker.admit(self.timeout, self.start, self.read)
         return self
 
     def __enter__(self) -> None:
-        self._began = now()
+        for breaker in self.needed:
+            if breaker.outage is not None and any(one.has_timed_out for one in self.related):
+                breaker.refuse()
+        self.began = now()
 
     def __exit__(
         self,
@@ -105,22 +160,28 @@ class _Guard:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        for breaker in self.breakers:
+        for breaker in self.needed:
             if error is None:
                 breaker.on_answer()
-            elif isinstance(error, KvorumError) and breaker.is_outage(error, self._began):
-                breaker.open(error, partial(start_in_background, self._kv))
+            elif isinstance(error, KvorumError) and breaker.is_outage(error, self.began):
+                breaker.open(error, self.start, self.read)
 
 
-def _breakers_of(kv: KV, timeout: float) -> Sequence[CircuitBreaker]:
-    connection = kv._backend.connection  # noqa: SLF001 - the store's own breakers are the peers
-    partitions = known_partition_count(kv) or 1
-    known = _breakers.get(kv) or _breakers.setdefault(kv, {})
-    found = known.get(kind := (timeout, partitions, connection.generation))
+def _breakers_of(
+    store: object, kind: Hashable, partitions: int, create: Callable[[int], CircuitBreaker]
+) -> list[CircuitBreaker]:
+    known = _breakers.get(store) or _breakers.setdefault(store, {})
+    found = known.get((kind, partitions))
     if found is None or found[0].stamp.is_inherited():
-        reads = (partial(_read, ref(kv), number, partitions) for number in range(partitions))
-        found = known[kind] = [CircuitBreaker(connection.breakers, timeout, one) for one in reads]
+        found = known[kind, partitions] = [create(number) for number in range(partitions)]
     return found
+
+
+def _namespace_of(kv: KV) -> tuple[Hashable, ...]:
+    """Like `store_identity`, but it keeps no connection alive, and changes with each opening."""
+    backend = kv._backend  # noqa: SLF001 - only its identity is used
+    connection = backend.connection
+    return ref(connection), connection.generation, backend.reference, backend.partition_key
 
 
 async def _read(store: ref[KV], number: int, partitions: int, *, timeout: float) -> None:

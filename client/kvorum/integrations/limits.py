@@ -30,8 +30,8 @@ import os
 import time
 from abc import ABC, abstractmethod
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, suppress
 from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
@@ -41,7 +41,7 @@ from kvorum.codecs import encode_key
 from kvorum.entry import Page
 from kvorum.errors import Conflict, InvalidArgument, KvorumError, OutOfBounds
 from kvorum.integrations import missing
-from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard, guard_sync, is_partly_away
+from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard_sync, is_partly_away
 from kvorum.integrations.outage import Outage, ignoring
 from kvorum.integrations.shared_store import shared_store
 from kvorum.kv import KV
@@ -58,7 +58,6 @@ from kvorum.toolkit import (
     partition_count,
     partition_of,
     tag_of_partition,
-    unwrap,
 )
 
 try:
@@ -270,9 +269,12 @@ class _Windows:
             return self._reset_key
         return f"{self._reset_key}:{tag_of_partition(partition, partitions)}"
 
-    def keys_of(self, key: str | None = None) -> Iterator[str] | None:
-        """The keys that select the circuit breaker of an operation. None if it uses all keys."""
-        return None if key is None else (self._counts + _part(one, 2) for one in [key])
+    def guard(
+        self, store: SyncKV, key: str | None = None, *, blocks: bool = True
+    ) -> AbstractContextManager[None]:
+        """The circuit breaker for an operation on one key or on all, in the caller's thread."""
+        used = None if key is None else (self._counts + _part(one, 2) for one in [key])
+        return guard_sync(store, self._timeout, used=used, blocks=blocks)
 
 
 class _Counters:
@@ -331,8 +333,7 @@ class _Options(ABC):
         self._target = _target_of(uri, target)
         split_namespace(parse_target(self._target), store_namespace)
         self._tls, self._token, self._namespace = tls, token, store_namespace
-        self._timeout = check_timeout(timeout)
-        self._windows = _Windows(key_prefix, self._timeout)
+        self._windows = _Windows(key_prefix, check_timeout(timeout))
         outage = Outage("rate limits", lambda: is_partly_away(self._store()))
         self._outage = outage if ignore_errors else None
 
@@ -426,7 +427,7 @@ class KvorumStorage(
     def _run(self, work: Callable[..., Awaitable[T]], default: T | None, *arguments: Any) -> Any:
         with ignoring(self._outage):
             store = self._store()
-            with guard_sync(store, self._timeout, self._windows.keys_of(*arguments[:1])):
+            with self._windows.guard(store, *arguments[:1]):
                 return store.run(lambda kv: work(kv, *arguments), start_here=True)
         return default
 
@@ -453,6 +454,6 @@ class AsyncKvorumStorage(
     ) -> Any:
         with ignoring(self._outage):
             store = self._store()
-            with await guard(unwrap(store), self._timeout, self._windows.keys_of(*arguments[:1])):
+            with self._windows.guard(store, *arguments[:1], blocks=False):
                 return await asyncio.wrap_future(store.submit(lambda kv: work(kv, *arguments)))
         return default

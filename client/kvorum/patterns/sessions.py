@@ -158,7 +158,6 @@ class SessionStore:
     ) -> None:
         self._kv = check_one_partition(kv, name, "the session store")
         self._name = keys.check_name(name, "a session store")
-        self.kv, self.name = self._kv, self._name  # not properties, because subclasses set them
         self._consistency = check_strong_consistency(consistency)
         self._index = f"{self._name}.user"
         self._idle_ms = ttl_to_milliseconds(ttl)

@@ -127,11 +127,11 @@ import contextlib, time
 from kvorum.integrations.circuit_breaker import guard_sync
 
 kv = shared_store(target)
-with contextlib.suppress(kvorum.DeadlineExceeded), guard_sync(kv, 5):
+with contextlib.suppress(kvorum.DeadlineExceeded), guard_sync(kv, 5, "key"):
     raise kvorum.DeadlineExceeded("no answer")
 end = time.monotonic() + 10
 while time.monotonic() < end:
-    with contextlib.suppress(kvorum.DeadlineExceeded), guard_sync(kv, 5):
+    with contextlib.suppress(kvorum.DeadlineExceeded), guard_sync(kv, 5, "key"):
         print("closed")
         break
 """

@@ -155,4 +155,5 @@ class CacheLock:
         return holding
 
     def _guard(self) -> AbstractContextManager[None]:
-        return guard_sync(self._store, min(FAILOVER_SECONDS, self._store.timeout), [self.name])
+        timeout = min(FAILOVER_SECONDS, self._store.timeout)
+        return guard_sync(self._store, timeout, used=[self.name])

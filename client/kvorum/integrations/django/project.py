@@ -52,7 +52,7 @@ def get_flags(name: str = "flag") -> FeatureFlags:
     store = get_store()
     if (store, name) not in _flags:
         # Without a mutex, threads do not wait for each other's timeouts during an outage.
-        guard = guard_sync(store, min(FAILOVER_SECONDS, store.timeout), [name])
+        guard = guard_sync(store, min(FAILOVER_SECONDS, store.timeout), used=[name])
         with guard, ExitStack() as closing:
             loaded = closing.enter_context(FeatureFlags(store, name))
             if _flags.setdefault((store, name), loaded) is loaded:

@@ -11,6 +11,7 @@ The headers are those of draft-ietf-httpapi-ratelimit-headers-10:
 import ipaddress
 import logging
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from inspect import isawaitable
 from math import ceil, inf
 from typing import Final, Literal
@@ -185,7 +186,7 @@ class RateLimitMiddleware:
     async def _decide(self, checks: list[Check]) -> RateDecisions:
         limiter, identifier, _ = checks[0]
         key = key_of_rate_limit(encode_key(limiter.rule(identifier).key))
-        with await guard(limiter.kv, self._timeout, [key]):
+        with await guard(limiter.kv, self._timeout, partial(limiter.peek, identifier), key).admit():
             return await RateLimiter.check_all(checks, timeout=self._timeout)
 
     def _log_change(self, error: KvorumError | None) -> None:

@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
 from copy import deepcopy
 from enum import Enum, auto
+from functools import partial
 from math import ceil
 from typing import Any, Literal
 
@@ -211,8 +212,8 @@ class RequestSession:
 
     async def _guard(self) -> AbstractContextManager[None]:
         """The circuit breaker, for each call that can be the first one of a request."""
-        kv = self._store.kv
-        return await guard(kv, kv.timeout, [self._store.name])
+        read = partial(self._store.of_user, "anybody", limit=1)
+        return await guard(self._store, None, read).admit()
 
     def _check_cookie_can_be_set(self) -> None:
         if self._has_response:

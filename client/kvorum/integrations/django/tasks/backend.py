@@ -207,7 +207,7 @@ class KvorumBackend(BaseTaskBackend):  # type: ignore[misc]  # Django has no typ
         await require_one_partition(kv, name, "the task backend with the prefix", FAILOVER_SECONDS)
 
     def _guard(self, key: str) -> AbstractContextManager[None]:
-        return guard_sync(get_store(), FAILOVER_SECONDS, [key])
+        return guard_sync(get_store(), FAILOVER_SECONDS, used=[key])
 
     def check(self, **_: Any) -> Iterator[Any]:
         """Check the settings, without opening the store."""
