@@ -91,6 +91,17 @@ def test_columns_with_dots_and_empty_cells_follow_the_records(place, file: str) 
     assert users.get("1").value == {"home": {"city": "Rome", "zip": "1"}} | flat
 
 
+def test_an_export_keeps_its_flat_keys_in_an_empty_index(place, file: str) -> None:
+    users = collection(place, {"os": Unique("os.name")})
+    users.put("1", record := {"os.name": "bsd", "os": {}})
+    Path(file).write_text(place("export").out)
+    for removed in (["{a}:1"], ["{a}:1", CATALOG]):
+        for key in removed:
+            place.kv.delete(key)
+        assert place("import", file).status == 0
+        assert users.get_by("os", "bsd").value == record
+
+
 def test_list_finds_the_values_of_declared_indexes(place) -> None:
     types = {"n": int, "age": None, "zip": None, "sum": Decimal, "at": datetime}
     indexes = {one: Index(one, type=kind) for one, kind in types.items()}

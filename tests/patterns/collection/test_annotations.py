@@ -18,6 +18,7 @@ from typing_extensions import TypeAliasType, TypedDict
 import kvorum
 from kvorum import KV, IndexEntry, IndexRequired, InvalidArgument, UniqueViolation
 from kvorum.patterns import Collection, Index, Unique
+from kvorum.patterns.collection import Catalogs
 from kvorum.patterns.collection.declarations import declare
 from kvorum.patterns.collection.values import encode
 
@@ -137,6 +138,7 @@ async def test_only_an_explicit_type_refuses_the_values_of_a_model(memory: KV) -
 
 
 async def test_other_writers_keep_a_value_that_only_the_model_may_write(memory: KV) -> None:
+    await users(memory, Index("v", type=datetime)).reindex()
     model, app = create_model("User", v=datetime | Literal["never"]), users(memory, Index("v"))
     for key, value in (("1", "never"), ("2", NINE)):
         await app.put(key, model(v=value))
@@ -145,6 +147,16 @@ async def test_other_writers_keep_a_value_that_only_the_model_may_write(memory: 
     assert (await ids(app, start=NINE, end="~"), await ids(app, prefix="n")) == ("21", "1")
     with pytest.raises(IndexRequired):
         await users(memory).update("2", {"v": "soon"})
+
+
+async def test_a_script_writes_both_types_of_a_union_with_a_time(memory: KV) -> None:
+    await (app := users(memory, Unique("v"))).put("1", create_model("User", v=int | datetime)(v=8))
+    for key, value in (("2", 7), ("3", NINE.isoformat())):
+        await users(memory).put(key, {"v": value})
+    assert (await ids(app), await ids(app, 7), await ids(app, NINE)) == ("213", "2", "3")
+    assert [one.type for one in await Catalogs(memory).fields("user:1")] == [None]
+    with pytest.raises(InvalidArgument, match="does not accept this int"):
+        await users(memory, Unique("v", type=datetime)).put("4", {"v": 6})
 
 
 async def test_a_class_can_lack_a_field_that_another_one_has(memory: KV) -> None:
@@ -180,11 +192,13 @@ async def test_a_time_that_the_catalog_lacks_keeps_its_entries(memory: KV, entry
     app = users(memory, Unique("v.at"), model)
     with pytest.raises(UniqueViolation):
         await app.put("2", model(v={"at": NINE}))
-    assert ((await app.reindex()).changed, await ids(app)) == (0, "1")
+    assert await ids(app) == "1"
     await app.put("2", model(v={"at": "2030-01-07T10:00:00+05:00"}))
     for wrong in ({"value": NINE}, {} if entry == text else {"value": text}):
         with pytest.raises(InvalidArgument, match="another name and call reindex"):
             await app.find("i", **wrong)
+    assert (await app.reindex()).changed == 0
+    assert await ids(app, entry) == "1"
 
 
 class Money(Decimal):
@@ -276,10 +290,13 @@ async def test_a_mapping_with_times_and_integers_admits_scripts(memory: KV, is_t
     assert (await ids(app), await ids(app, first)) == ("21", "1")
 
 
-async def test_a_script_does_not_lose_the_entry_of_an_overlooked_alias(memory: KV) -> None:
-    config = pydantic.ConfigDict(alias_generator=str.upper, populate_by_name=True)
-    model = create_model("User", __config__=config, v=Price)
-    for _ in range(2):
-        await users(memory, Index("v.sum"), model).reindex()
-    with pytest.raises(IndexRequired):
-        await users(memory).put("1", {"V": {"sum": "1"}})
+@pytest.mark.parametrize("is_old", [True, False])
+async def test_a_script_writes_an_overlooked_alias_or_its_name(memory: KV, is_old: bool) -> None:
+    config = pydantic.ConfigDict(alias_generator=lambda name: name.replace("sum", "SUM"))
+    model = create_model("User", __config__=config | {"populate_by_name": True}, v=Price)
+    if is_old:  # the catalog of 0.7.0
+        await users(memory, Unique("v.sum", type=Decimal)).reindex()
+    await (app := users(memory, Unique("v.sum"), model)).put("1", model(v={"sum": 100}))
+    for key, box in (("2", {"sum": "20"}), ("3", {"SUM": "9"})):
+        await users(memory).put(key, {"v": box})
+    assert (await ids(app), (await app.reindex()).changed) == ("321", 0)

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
 from decimal import Decimal
+from itertools import product
 from pathlib import Path
 from typing import Any
 
@@ -63,10 +64,19 @@ from typing import Annotated
 from typing_extensions import TypeAliasType, TypedDict
 class Stamped(pydantic.BaseModel):
     v: TypeAliasType("Stamp", Annotated[datetime, pydantic.Field(description="Stamp")])
-class Boxed(pydantic.BaseModel):
+class Boxed(pydantic.BaseModel, populate_by_name=True):
     a: TypedDict("Box", {"v": Annotated[int, pydantic.Field(alias="V")]})
+class Renamed(pydantic.BaseModel):
+    v: TypeAliasType("Time", datetime)
+class Nested(pydantic.BaseModel):
+    a: dict[str, datetime]
+class Outer(pydantic.BaseModel):
+    a: dict[str, datetime] = pydantic.Field(alias="A")
 FORMS["stamped"] = ("v", Stamped, lambda n: Stamped(v=day(n)), day)
+FORMS["renamed"] = ("v", Renamed, lambda n: Renamed(v=day(n)), day)
 FORMS["boxed"] = ("a.v", Boxed, lambda n: Boxed(a={"V": n}), int)
+FORMS["nested"] = ("a.v", Nested, lambda n: Nested(a={"v": day(n)}), day)
+FORMS["outer"] = ("a.v", Outer, lambda n: Outer(A={"v": day(n)}), day)
 """
 
 WORKER = """
@@ -168,21 +178,31 @@ async def test_version_060_is_refused_by_new_declarations_and_keeps_them(tmp_pat
             assert await app.count("i", "1E2") == 1
 
 
-async def test_version_070_reindexes_a_unique_index_that_it_reads_differently(
-    tmp_path: Path,
+@pytest.mark.parametrize("commit", [BEFORE_DECLARATIONS, "84ee90b"])
+async def test_a_release_reindexes_a_unique_index_that_it_reads_differently(
+    tmp_path: Path, commit: str
 ) -> None:
-    async with beside("84ee90b", tmp_path) as (kv, old):
+    nested = () if commit == BEFORE_DECLARATIONS else ("boxed", "nested", "outer")
+    async with beside(commit, tmp_path) as (kv, old):
         program: dict[str, Any] = {"kv": kv, "Collection": Collection}
         exec(PROGRAM + OVERLOOKED, program)
         await old(f"exec({OVERLOOKED!r})")
-        for name in ("stamped", "boxed"):
-            app, (*_, record, value) = program["app"](name), program["FORMS"][name]
+        for form, first in product(("stamped", "renamed", *nested), ("old", "new")):
+            name, (*_, record, value) = first + form, program["FORMS"][form]
+            app, theirs = program["app"](name, form), f"app({name!r}, {form!r})"
+            if first == "old":
+                await old(f"{theirs}.reindex()")
             await app.reindex()
-            await old(f"app({name!r}).put('1', FORMS[{name!r}][2](1))")
+            await app.put("1", record(1))
             await Collection(kv, name).update("1", {})
-            assert (await app.reindex()).changed == 0
             for _ in range(2):
-                await old(f"assert app({name!r}).reindex().changed == 0")
+                await old(f"assert {theirs}.reindex().changed == 0")
+            await old(f"{theirs}.put('2', FORMS[{form!r}][2](1))", "UniqueViolation")
             with pytest.raises(UniqueViolation):
                 await app.put("2", record(1))
+            assert (await app.reindex()).changed == 0
+            await Collection(kv, name).update("1", {})
             assert (await app.get_by("i", value(1))).key == "1"
+            if form == "boxed":
+                await old(f"Collection(kv, {name!r}).put('3', dict(a=dict(v=3)))")
+                assert (await app.get_by("i", 3)).key == "3"

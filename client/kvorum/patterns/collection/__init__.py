@@ -34,7 +34,7 @@ These modules do not use the store:
     values.py       the types and the encoding of index values
     declarations.py derives a definition from an `Index` and a model
     model_fields.py what a model declares about one field
-    overlooked.py   the times and aliases of a model that version 0.7.0 has not declared
+    overlooked.py   the times and aliases of a model that earlier versions have not declared
     definitions.py, versions.py     the stored form of an index, and of the catalog
     rules.py        computes the entries of a record
     updates.py      changes some fields of a value, and keeps the others

@@ -17,7 +17,7 @@ from kvorum.codecs import JSON, ModelCodec, encode_key, shape_of
 from kvorum.entry import Entry, IndexEntry
 from kvorum.errors import Conflict, IndexRequired, InvalidArgument, LimitExceeded, PermissionDenied
 from kvorum.kv import KV
-from kvorum.patterns.collection import legacy, overlooked
+from kvorum.patterns.collection import legacy
 from kvorum.patterns.collection.declarations import declare
 from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.indexes import IndexedValue, Schema, check_limits
@@ -56,10 +56,6 @@ class Catalog:
                 self._declared[written] = declared
         return declared
 
-    def stored_form(self, name: str, index: Definition) -> Definition:
-        given = Definition.of(self.schema.indexes[name])
-        return overlooked.acceptable(index, given, self.type)
-
     def _knows_model(self) -> bool:
         """False while the model names a class that its library cannot find yet."""
         return not isinstance(self.type, type) or shape_of(self.type) is not None
@@ -90,10 +86,7 @@ class Catalog:
 
     async def open(self, deadline: Deadline, written: Any = None) -> Version:
         """Read the catalog. Create it with complete indexes if the collection is empty."""
-        indexes = {
-            name: replace(self.stored_form(name, one), complete=True)
-            for name, one in self.declared(written).items()
-        }
+        indexes = {n: replace(one, complete=True) for n, one in self.declared(written).items()}
         for _ in range(_CREATION_ATTEMPTS):
             if (version := await self.read(deadline)).revision or not indexes:
                 return version
@@ -220,6 +213,10 @@ class Catalog:
             return replace(stored, unproven=own.unproven) if is_missing else stored
         is_comparable = has_model and (stored.json or (stored.unproven and own.json))
         if is_comparable and own.keys != stored.paths:
+            if (
+                stored.json and own.old_keys == stored.keys
+            ):  # Version 0.7.0 has overlooked an alias.
+                return replace(stored, json=own.json)
             # Old and new records store a field in different places, which only models can read.
             return replace(stored, json=None, unproven=None, codec=self.type.__name__)
         if stored.is_open and own.codec:
@@ -228,7 +225,7 @@ class Catalog:
             # A writer of dicts declares nothing about the records of other programs.
             is_model = has_model or own != self.declared(dict)[rule.name]
             if is_model or not (rule.is_certain or (await self.records.first(deadline))[0]):
-                return rule.stored
+                return replace(rule.stored, misread_model=own.misread_model)
         return stored
 
     def _oversized(

@@ -16,7 +16,7 @@ from kvorum.codecs import JSON, Shape, shape_of
 from kvorum.patterns.collection.definitions import Definition, Source
 from kvorum.patterns.collection.indexes import Index
 from kvorum.patterns.collection.model_fields import Field, field_in
-from kvorum.patterns.collection.overlooked import sees_time
+from kvorum.patterns.collection.overlooked import sees_time, with_overlooked
 from kvorum.patterns.collection.values import PLAIN
 
 
@@ -49,7 +49,8 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
         for name, one in zip(own.fields or (), fields, strict=True)
     )
     if not (needs_model or any(one.has_serializer for one in fields)):
-        return replace(_with_json(own, fields), is_mixed=any(one.is_mixed for one in fields))
+        own = replace(_with_json(own, fields), is_mixed=any(one.is_mixed for one in fields))
+        return with_overlooked(own, Definition.of(index), model)
     if _may_stay_open(index, own):
         return replace(own, unproven=_sources(own, fields))
     if needs_model:
@@ -72,7 +73,9 @@ def _for_json(index: Index, own: Definition, written: type | None) -> Definition
         return own if is_open else _with_codec(index, own, JSON.name)
     if written is None and _may_stay_open(index, own):
         return own  # The first write declares the rest.
-    return _with_json(own, fields)
+    each = zip(_sources(own, fields), fields, Definition.of(index).types, strict=True)
+    sources = (one._replace(is_mixed=field.is_mixed and not given) for one, field, given in each)
+    return replace(_with_json(own, fields), json=tuple(sources))
 
 
 def _with_json(own: Definition, fields: list[Field]) -> Definition:

@@ -6,7 +6,7 @@ from itertools import zip_longest
 from typing import Any, Final, NamedTuple, Self
 
 from kvorum.errors import InvalidArgument
-from kvorum.patterns.collection.indexes import Index
+from kvorum.patterns.collection.indexes import Index, field_of
 from kvorum.patterns.collection.values import (
     PLAIN,
     convert,
@@ -28,6 +28,32 @@ class Source(NamedTuple):
     key: str
     defaults: tuple[Any, ...] = (None,)
     """For each level of the key, the value of the field if this level is absent."""
+    old_key: str | None = None
+    """The key without the aliases that 0.7.0 overlooks. Its scripts put the field there."""
+    is_mixed: bool = False
+    """The model has times and other values in this field, so its type checks no writer."""
+
+    @classmethod
+    def parse(cls, stored: dict[str, Any]) -> Self:
+        key, alias = str(stored["key"]), stored.get("alias")
+        defaults = (stored.get("default"), *(stored.get("inner_defaults") or ()))
+        return cls(alias or key, defaults, key if alias else None, bool(stored.get("mixed")))
+
+    def dump(self, kind: str | None) -> dict[str, Any]:
+        return _present(
+            key=self.old_key or self.key,
+            alias=self.old_key and self.key,
+            time=kind == "time" or None,
+            mixed=self.is_mixed or None,
+            default=self.defaults[0],
+            inner_defaults=list(self.defaults[1:]) or None,
+        )
+
+    def key_in(self, record: Any) -> str:
+        """Like a model, prefer the alias if a record has both keys."""
+        if self.old_key and _has(record, self.old_key) and not _has(record, self.key):
+            return self.old_key
+        return self.key
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,6 +77,8 @@ class Definition:
     is_wrapped: bool = False
     """Version 0.6.0 would compute wrong entries. It drops unknown members of a definition, so this
     one is stored as the `codec` of an index on a field that no program has."""
+    misread_model: str | None = field(default=None, compare=False)
+    """The name of the model, if earlier versions overlook a time of this unique index in it."""
     has_unknown_name: bool = field(default=False, compare=False)
     """No class of the model of this program declares one of the fields. This is not stored."""
     is_mixed: bool = field(default=False, compare=False)
@@ -75,18 +103,17 @@ class Definition:
         if sources is not None:
             each = zip(sources, types, fields or (), strict=True)
             types = ["time" if one.get("time") else kind for one, kind, _ in each]
-            sources = tuple(
-                Source(str(one["key"]), (one.get("default"), *(one.get("inner_defaults") or ())))
-                for one in sources
-            )
+            sources = tuple(map(Source.parse, sources))
+        has_json = body.get("json") or body.get("misread_model")
         return cls(
             unique=bool(stored.get("unique")),
             fields=fields and tuple(fields),
             types=tuple(types),
             ignore_case=bool(body.get("ignore_case")),
-            json=sources if body.get("json") else None,
-            unproven=None if body.get("json") else sources,
-            codec=body.get("codec"),
+            json=sources if has_json else None,
+            unproven=None if has_json else sources,
+            codec=None if has_json else body.get("codec"),
+            misread_model=body.get("misread_model") or (body.get("codec") if has_json else None),
             complete=bool(stored.get("complete")),
             was_complete=bool(stored.get("was_complete")),
             is_wrapped=body is not stored,
@@ -98,20 +125,26 @@ class Definition:
         return {"unique": self.unique, "fields": fields}
 
     def dump(self) -> dict[str, Any]:
-        each = zip(self.json or self.unproven or (), self.types, strict=False)
-        sources = [
-            _present(key=key, time=kind == "time" or None, default=top, inner_defaults=rest or None)
-            for (key, (top, *rest)), kind in each
-        ]
         body = _present(
             fields=self.fields and list(self.fields),
-            **{"json" if self.json else "unproven": sources or None},
-            codec=self.codec,
+            **self._dump_sources(),
             types=list(self.types) if any(self.types) else None,
             ignore_case=self.ignore_case or None,
         )
         state = _present(complete=self.complete, was_complete=self.was_complete or None)
         return self.brief() | state | ({"codec": body} if self.is_wrapped else body)
+
+    def _dump_sources(self) -> dict[str, Any]:
+        sources = list(map(Source.dump, self.json or self.unproven or (), self.types)) or None
+        if not (self.json and self.misread_model):
+            return {"json" if self.json else "unproven": sources, "codec": self.codec}
+        # An earlier `reindex` refuses a `json` that differs from its own, but accepts these forms.
+        note = {"misread_model": self.misread_model}
+        if not self.is_wrapped:
+            return {**note, "unproven": sources}
+        if self.old_keys == self.fields:
+            return {**note, "json": sources, "codec": "json"}
+        return {**note, "unproven": sources, "codec": self.misread_model}
 
     def __str__(self) -> str:
         by = ", ".join(map(repr, self.fields or ())) or "a function"
@@ -135,6 +168,14 @@ class Definition:
     @property
     def keys(self) -> tuple[str, ...]:
         return tuple(source.key for source in self.json or ())
+
+    @property
+    def old_keys(self) -> tuple[str, ...]:
+        return tuple(source.old_key or source.key for source in self.json or ())
+
+    @property
+    def mixed_positions(self) -> set[int]:
+        return {at for at, source in enumerate(self.json or ()) if source.is_mixed}
 
     @property
     def paths(self) -> tuple[str, ...]:
@@ -174,6 +215,11 @@ class Definition:
         if unchecked and at in unchecked:
             return convert_own(part, kind, self.ignore_case, unchecked[at])
         return convert(part, kind, self.ignore_case)
+
+
+def _has(record: Any, path: str) -> bool:
+    found = field_of(record, path, defaults=(...,) * (path.count(".") + 1))
+    return any(one is not ... for one in (found if found and isinstance(found, list) else [found]))
 
 
 def _present(**members: Any) -> dict[str, Any]:

@@ -1,44 +1,39 @@
-"""Tells which times and aliases of a model version 0.7.0 has overlooked.
+"""Tells which times and aliases of a model earlier versions have overlooked.
 
-Under a catalog without a type, its workers write such times as times, and all others as text. This
-file describes a release, so it must not learn further annotations.
+Rule of this file: they must find a definition that they accept for the same model. What only this
+version knows is stored in members that they ignore. This file describes releases, so it must not
+learn further annotations.
 """
 
 from contextlib import suppress
 from dataclasses import is_dataclass, replace
 from datetime import datetime
 from types import NoneType
-from typing import Annotated, Any, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, ForwardRef, get_args, get_origin, get_type_hints
 
 from kvorum.patterns.collection.definitions import Definition
 
 
-def acceptable(index: Definition, given: Definition, model: Any) -> Definition:
-    """Return the form in which the catalog gets a new index. `given` has only its arguments.
-
-    The `reindex` of 0.7.0 refuses a unique index whose `json` differs from its own, but accepts
-    `unproven`. This does not help a time in a wrapped index, which its first run gives `json`.
-    """
-    if not (index.fields and index.json and isinstance(model, type)):
-        return index
-    lacks_alias = any(
-        _lacks_alias(model, *one) for one in zip(index.fields, index.keys, strict=True)
+def with_overlooked(index: Definition, given: Definition, model: type) -> Definition:
+    """Note what earlier versions read differently. `given` has only the arguments of the index."""
+    fields = index.fields or ()
+    sources = tuple(
+        one if (key := _key(model, path, one.key)) == one.key else one._replace(old_key=key)
+        for path, one in zip(fields, index.json or (), strict=True)
     )
-    config = getattr(model, "model_config", {})
-    if lacks_alias and (config.get("populate_by_name") or config.get("validate_by_name")):
-        # Scripts for 0.7.0 write the name, which would get no entry.
-        return replace(index, json=None, codec=model.__name__)
-    lacks_time = not index.is_wrapped and any(
-        kind == "time" and not explicit and not sees_time(model, path)
-        for path, kind, explicit in zip(index.fields, index.types, given.types, strict=True)
+    # Version 0.6.0, which cannot use a wrapped index, does not look into any alias of a type.
+    # The `reindex` of 0.7.0 damages the times of a later class without an alias. It must fail.
+    lacks_time = index.unique and not all(
+        _is_time(one) or (isinstance(one, ForwardRef | str) and sources == index.json)
+        for path, kind, explicit in zip(fields, index.types, given.types, strict=True)
+        if kind == "time" and not explicit
+        for one in _classes(_annotation(model, path), opens_aliases=index.is_wrapped)
     )
-    if index.unique and (lacks_alias or lacks_time):
-        return replace(index, json=None, unproven=index.json)
-    return index
+    return replace(index, json=sources, misread_model=model.__name__ if lacks_time else None)
 
 
 def is_overlooked(model: Any, path: str) -> bool:
-    """Only for a field that is a time."""
+    """Whether 0.7.0 writes this time as a time, and not as text, under a catalog without a type."""
     return not all(map(_is_time, _classes(_annotation(model, path))))
 
 
@@ -52,19 +47,24 @@ def _is_time(kind: Any) -> bool:
     )
 
 
-def _lacks_alias(model: Any, path: str, key: str) -> bool:
-    if path == key:
-        return False
-    if not (hasattr(model, "__pydantic_fields__") or hasattr(model, "__struct_fields__")):
-        return True
-    (name, _, rest), inner = path.partition("."), key.partition(".")[2]
-    classes = _classes(_annotation(model, name)) if rest else []
-    return any(_lacks_alias(one, rest, inner) for one in classes)
+def _key(model: Any, path: str, key: str) -> str:
+    """The key that 0.7.0 derives for a field whose real key is `key`."""
+    has_aliases = hasattr(model, "__pydantic_fields__") or hasattr(model, "__struct_fields__")
+    if path == key or not (has_aliases or is_dataclass(model)):
+        return path
+    if path.count(".") != key.count("."):  # An alias has a dot itself.
+        return key
+    (name, _, rest), (alias, _, inner) = path.partition("."), key.partition(".")
+    head = alias if has_aliases else name
+    if not rest:
+        return head
+    first, *others = {_key(one, rest, inner) for one in _classes(_annotation(model, name))}
+    return key if others else f"{head}.{first}"
 
 
 def _annotation(model: Any, path: str) -> Any:
     name, _, rest = path.partition(".")
-    found = None
+    found = model if isinstance(model, ForwardRef | str) else None
     if field := getattr(model, "__pydantic_fields__", {}).get(name):
         found = field.annotation
     elif is_dataclass(model) or hasattr(model, "__struct_fields__"):
@@ -76,8 +76,10 @@ def _annotation(model: Any, path: str) -> Any:
     return first if all(one == first for one in others) else None
 
 
-def _classes(annotation: Any) -> list[Any]:
+def _classes(annotation: Any, *, opens_aliases: bool = True) -> list[Any]:
     parts = get_args(annotation)[: 1 if get_origin(annotation) is Annotated else None]
     if alias := getattr(annotation, "__supertype__", getattr(annotation, "__value__", None)):
-        parts = () if annotation.__name__ in repr(get_args(alias)) else (alias,)
-    return [one for part in parts if part is not NoneType for one in _classes(part)] or [annotation]
+        is_open = opens_aliases and annotation.__name__ not in repr(get_args(alias))
+        parts = (alias,) if is_open else ()
+    inner = (_classes(one, opens_aliases=opens_aliases) for one in parts if one is not NoneType)
+    return [one for classes in inner for one in classes] or [annotation]

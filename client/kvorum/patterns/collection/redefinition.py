@@ -6,14 +6,14 @@ only checks values is added when the run has succeeded.
 """
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import chain, zip_longest
 from typing import Any
 
 from kvorum import limits
 from kvorum.codecs import JSON, Codec
-from kvorum.errors import InvalidArgument
+from kvorum.errors import DecodeError, InvalidArgument
 from kvorum.patterns.collection import legacy
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.definitions import Definition
@@ -38,6 +38,7 @@ class Redefinition:
     async def choose(self) -> tuple[dict[str, Definition], dict[str, Definition]]:
         """Return the definitions during the run, and those whose types apply after it."""
         after = {name: await self._closed(name, self._define(name)) for name in self._own}
+        after = {name: await self._with_times(name, one) for name, one in after.items()}
         during = {name: self._without_new_checks(name, one) for name, one in after.items()}
         relied_on = [name for name in after if name in self._stored and self._stored[name].complete]
         if changed := [name for name in relied_on if during[name] != self._stored[name]]:
@@ -54,7 +55,7 @@ class Redefinition:
     def _define(self, name: str) -> Definition:
         own, stored = self._own[name], self._stored.get(name)
         if stored is None:
-            return self._catalog.stored_form(name, own)
+            return own
         if self._has_same_arguments(name) and (merged := self._merged(name, own, stored)):
             return merged
         if stored.complete and stored.unique:
@@ -79,17 +80,19 @@ class Redefinition:
         if stored.complete and not own.fits(stored) and self._has_successor(name):
             return stored
         if self._has_model and _can_replace(own, stored):
+            own = replace(own, misread_model=(stored if stored.json else own).misread_model)
             if any({new, old} == {"text", "integer"} for new, old in changes):
                 return replace(own, was_complete=stored.unique and not stored.is_new)
             return replace(own, complete=stored.complete, was_complete=stored.was_complete)
         is_comparable = self._has_model and own.json and stored.json
         if not is_comparable and (own.fits(stored) or not own.is_wrapped):
-            if stored.is_open and (self._has_model or not stored.unproven):
-                stored = _with_sources(stored, own)
+            may_declare = stored.is_open and (self._has_model or not stored.unproven)
+            if may_declare and (own.is_wrapped or own.unproven):
+                stored = replace(stored, json=own.json, codec=own.codec, unproven=own.unproven)
             is_wrapped = own.is_wrapped or stored.is_wrapped
             return replace(stored.with_checks_of(own), is_wrapped=is_wrapped)
         # An earlier version may have overlooked an annotation or a nested alias of the same model.
-        lacks_alias = stored.has_dot and own.keys != stored.keys  # Writes then publish the codec.
+        lacks_alias = stored.has_dot and own.keys != stored.keys  # A write then publishes it.
         is_overlooked = (lacks_alias or not own.fits(stored)) and not any(old for _, old in changes)
         return stored if stored.complete and stored.unique and is_overlooked else None
 
@@ -109,6 +112,18 @@ class Redefinition:
         kv, rule = self._catalog.kv, Rule(self._schema, name, index, self._own[name])
         rule = await legacy.resolve(kv, rule, JSON, dict, Deadline.of(kv, self._timeout))
         return rule.stored if rule.is_certain else index
+
+    async def _with_times(self, name: str, index: Definition) -> Definition:
+        """Add what an earlier version has left out of a unique index, if no entry changes."""
+        own = self._own[name]
+        lacks_time = index.json and ("time", None) in zip(own.types, index.types, strict=False)
+        has_same_keys = index.paths in (own.keys, own.old_keys)
+        if own.misread_model and has_same_keys and (lacks_time or index.unproven):
+            with suppress(DecodeError, InvalidArgument):
+                different, _ = await self._try({name: own})
+                if not different:
+                    return replace(own, complete=index.complete, was_complete=index.was_complete)
+        return index
 
     def _without_new_checks(self, name: str, index: Definition) -> Definition:
         if not index.complete:
@@ -148,15 +163,6 @@ def naming_record(schema: Schema, key: str) -> Iterator[None]:
     except Exception as error:
         error.add_note(f"the record is {schema.name} {schema.id_of(key)!r}")
         raise
-
-
-def _with_sources(stored: Definition, own: Definition) -> Definition:
-    """Add to an open index where the program has its fields."""
-    if stored.unproven and stored.unique and own.keys == stored.paths:
-        return replace(stored, unproven=own.json)  # It must stay open (overlooked.py).
-    if own.is_wrapped or own.unproven:
-        return replace(stored, json=own.json, codec=own.codec, unproven=own.unproven)
-    return stored
 
 
 def _is_flat(record: Any, index: Definition) -> bool:

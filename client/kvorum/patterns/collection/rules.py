@@ -121,6 +121,10 @@ class Rule:
             at: self.own.types[at] if has_changed else None for at in positions if not given[at]
         }
 
+    @cached_property
+    def _mixed(self) -> Unchecked:
+        return {at: None for at in self.stored.mixed_positions if at in self.unchecked}
+
     def index_entries(
         self, value: Value, kept: Iterable[IndexEntry] = (), trusted: Container[str] | None = ()
     ) -> list[IndexedValue]:
@@ -196,7 +200,9 @@ class Rule:
     def _fields(self, record: Any) -> list[Any]:
         # An older model of the same name must not remove the entries of a field that it lacks.
         must_exist = self.stored.json is None and not self.stored.has_dot
-        return [field_of(record, one.key, one.defaults, must_exist) for one in self._sources]
+        return [
+            field_of(record, one.key_in(record), one.defaults, must_exist) for one in self._sources
+        ]
 
     def _of_record(
         self, record: Any, values: list[Any], kept: Iterable[IndexEntry]
@@ -208,7 +214,7 @@ class Rule:
     def _checked(self, values: list[Any], kept: Iterable[IndexEntry]) -> list[IndexedValue]:
         """Without the model, a value of another type must already have its entry."""
         try:
-            return self._encode(values)
+            return self._encode(values, self._mixed)
         except InvalidArgument:
             for annotated in (None, "text", "integer", "decimal"):
                 with suppress(InvalidArgument):

@@ -109,9 +109,11 @@ class Catalogs:
         if catalog is None or catalog.version is None or name.count(keys.SEPARATOR) > 1:
             return ()
         return tuple(
-            IndexedField(catalog.schema.stored_name(index), *field)
+            IndexedField(
+                catalog.schema.stored_name(index), path, None if at in one.mixed_positions else kind
+            )
             for index, one in catalog.version.binding.items()
-            for field in zip(one.paths, one.types, strict=False)
+            for at, (path, kind) in enumerate(zip(one.paths, one.types, strict=False))
         )
 
     def forget(self, catalog: str) -> None:
