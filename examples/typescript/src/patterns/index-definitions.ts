@@ -48,7 +48,14 @@ export interface Index<T> extends Declaration {
 
 export type Indexes<T> = Record<string, Index<T> | FieldIndex>;
 
-type Source = { key: string; time?: boolean | null; default?: unknown; inner_defaults?: unknown[] };
+type Source = {
+  key: string;
+  alias?: string | null;
+  time?: boolean | null;
+  mixed?: boolean | null;
+  default?: unknown;
+  inner_defaults?: unknown[];
+};
 
 /** Members that are null or false can be absent. */
 export type StoredDefinition = {
@@ -60,6 +67,7 @@ export type StoredDefinition = {
   ignore_case?: boolean;
   json?: Source[] | null;
   unproven?: Source[] | null;
+  misread_model?: string | null;
   codec?: string | StoredDefinition | null;
 };
 
@@ -68,6 +76,7 @@ export type Definition = ReturnType<typeof parse>;
 export function parse(stored: StoredDefinition) {
   const body = stored.codec && typeof stored.codec === "object" ? stored.codec : stored;
   const types = body.types ?? body.fields?.map(() => null) ?? [];
+  const json = body.misread_model ? (body.json ?? body.unproven) : body.json;
   return {
     unique: Boolean(stored.unique),
     complete: Boolean(stored.complete),
@@ -75,10 +84,10 @@ export function parse(stored: StoredDefinition) {
     fields: body.fields ?? null,
     types: types.map((type, i): IndexType | null => (body.json?.[i]?.time ? "time" : type)),
     ignoreCase: Boolean(body.ignore_case),
-    json: body.json,
+    json,
     unproven: body.unproven,
     /** Whether no declaration says where the fields are stored, as in a catalog of 0.5.0. */
-    isOpen: Boolean(body.fields && !body.json && !body.codec),
+    isOpen: Boolean(body.fields && !json && !body.codec),
   };
 }
 
@@ -126,9 +135,7 @@ export function valuesOf<T>(index: Definition, record: T, own?: Index<T> | Field
   const isObject = typeOf(record) === "Object";
   let values: unknown[];
   if (index.json) {
-    const found = index.json.map((one) =>
-      isObject ? read(record, one.key, [one.default, ...(one.inner_defaults ?? [])]) : null,
-    );
+    const found = index.json.map((one) => (isObject ? readSource(record, one) : null));
     if (found.some((one) => one == null)) return [];
     values = found.length > 1 ? [found] : found.flat();
     if (found.length === 1 && values.some(Array.isArray)) throw new TypeError("a list has a list");
@@ -146,7 +153,10 @@ export function valuesOf<T>(index: Definition, record: T, own?: Index<T> | Field
   // Python refuses null in a list, but `values` of a program may contain it.
   if (!own?.values && values.includes(null)) throw new TypeError("a list contains null");
   const indexed = values.filter((one) => one != null && !isLeftOut(index, one)) as IndexValue[];
-  return distinct(indexed.map((one) => converted(index, one, index.json ? undefined : own)));
+  // A record of JSON has no model, so the type checks each field unless it is mixed.
+  const types = index.json?.map((one, i) => (one.mixed ? null : index.types[i]));
+  const checked = types ? { types: types.map((type, i) => type ?? own?.types?.[i] ?? null) } : own;
+  return distinct(indexed.map((one) => converted(index, one, checked)));
 }
 
 /** Version 0.6.0 ignored nested fields, so its programs can have floats in them. */
@@ -207,6 +217,18 @@ function converted(index: Definition, value: IndexValue, own?: Declaration): Ind
   return mapParts(value, (part, i) =>
     (isUnchecked(index, i, own) ? convertUnchecked : convert)(part, types[i], ignoreCase),
   );
+}
+
+/** Like a model, prefers the alias if a record has both keys. */
+function readSource(record: unknown, source: Source): unknown {
+  const { key, alias } = source;
+  const has = (path: string) => {
+    const absent = Symbol();
+    const found = [read(record, path, Array(path.split(".").length).fill(absent))].flat();
+    return !found.length || found.some((one) => one !== absent);
+  };
+  const path = alias && (has(alias) || !has(key)) ? alias : key;
+  return read(record, path, [source.default, ...(source.inner_defaults ?? [])]);
 }
 
 /** Reads a field. A key with a dot in its name has priority over a nested field. */
