@@ -17,6 +17,7 @@ import kvorum
 from examples import demo
 from tests.support.cluster.node_processes import nodes_of
 from tests.support.eventually import eventually
+from tests.support.releases import PREVIOUS, ROOT, has_commit
 
 pytestmark = pytest.mark.slow
 
@@ -49,6 +50,13 @@ def test_a_short_demo_passes(tmp_path: Path) -> None:
     assert re.search(r"each reported once +3,787\n", told)
     assert "All checks passed" in told
     assert_nothing_is_left(tmp_path)
+
+
+def test_the_demo_of_the_previous_release_finds_its_imports() -> None:
+    if not has_commit(PREVIOUS):
+        pytest.skip(f"git does not have the commit {PREVIOUS}")
+    source = subprocess.check_output(["git", "show", f"{PREVIOUS}:examples/demo.py"], cwd=ROOT)
+    assert b"records" in subprocess.check_output([sys.executable, "-", "--help"], input=source)
 
 
 async def test_the_leader_is_killed_during_the_import() -> None:
