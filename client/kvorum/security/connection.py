@@ -1,6 +1,10 @@
 """The TLS settings and the token of one store or command.
 
-Rule: a token is only sent over TLS.
+Rules:
+
+- A token is only sent over TLS.
+- gRPC gets a plugin only for a function, which must not run in an event loop. Closing the last
+  channel can deadlock while a thread of gRPC frees a plugin (grpc/grpc#42247).
 """
 
 import json
@@ -19,6 +23,8 @@ from kvorum.security.tls import TLS
 
 TokenSource = str | os.PathLike[str] | Callable[[], str]
 """A token, the path of a file that contains one, or a function that returns one."""
+
+_Metadata = tuple[tuple[str, str], ...]
 
 _ON: Final = frozenset({"1", "true", "yes", "on", "required"})
 _OFF: Final = frozenset({"", "0", "false", "no", "off", "optional"})
@@ -45,8 +51,9 @@ class Security:
         self.names: Mapping[str, str] = {}
         """For addresses that were resolved: the host name in the certificate of the node."""
         self._files = None if tls is None else Reloader(tls, self._load, self._logger)
-        if token is not None and not callable(token):
-            read_token(token)
+        self._metadata = () if token is None or callable(token) else _authorization(token)
+        self.has_metadata: Final = bool(self._metadata)
+        self._token_problem = ""
 
     @classmethod
     def of(
@@ -101,10 +108,21 @@ class Security:
         if (files := self.files) is None:
             return reached_at, None
         credentials = grpc.ssl_channel_credentials(files.ca, files.key, files.cert)
-        if self._token is not None:
+        if callable(self._token):
             token = grpc.metadata_call_credentials(_TokenPlugin(self._token), name="kvorum")
             credentials = grpc.composite_channel_credentials(credentials, token)
         return reached_at, credentials
+
+    def metadata(self) -> _Metadata:
+        """Return what the next RPC must send. While a token file is unusable, its token stays."""
+        if isinstance(self._token, os.PathLike):
+            try:
+                self._metadata, self._token_problem = _authorization(self._token), ""
+            except InvalidToken as error:
+                if error.message != self._token_problem:
+                    self._logger.warning("%s; the previous token is used", error.message)
+                self._token_problem = error.message
+        return self._metadata
 
     def server_name(self, address: str) -> str:
         """Return the name in the certificate of the node. Empty: the host of the address."""
@@ -127,7 +145,7 @@ class Security:
 class _TokenPlugin(grpc.AuthMetadataPlugin):
     """Adds the token to each RPC. gRPC calls it in its own threads."""
 
-    def __init__(self, source: TokenSource) -> None:
+    def __init__(self, source: Callable[[], str]) -> None:
         self._source = source
 
     def __call__(
@@ -135,11 +153,15 @@ class _TokenPlugin(grpc.AuthMetadataPlugin):
     ) -> None:
         del context
         try:
-            metadata = (("authorization", f"Bearer {read_token(self._source)}"),)
+            metadata = _authorization(self._source)
         except Exception as error:  # noqa: BLE001 - gRPC raises it in the call
             callback((), error)
         else:
             callback(metadata, None)
+
+
+def _authorization(source: TokenSource) -> _Metadata:
+    return (("authorization", f"Bearer {read_token(source)}"),)
 
 
 def read_token(source: TokenSource) -> str:

@@ -16,6 +16,7 @@ import pytest_asyncio
 import kvorum
 from kvorum import TLS, CertificateInvalid, InvalidArgument, InvalidToken, Unauthenticated
 from kvorum._shared.network.channels import connect
+from kvorum.access import AccessAdmin
 from kvorum.admin import ClusterAdmin
 from kvorum.errors import KvorumError, NoNodeReachable
 from kvorum.security import certificates as module
@@ -148,6 +149,21 @@ async def test_a_store_uses_the_variables(
             await kv.put("a:variable", 2)
 
 
+async def test_each_call_has_the_last_usable_token_of_a_file(
+    node: SecuredNode, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    file = tmp_path / "token"
+    file.write_text(node.tokens["reader"])
+    security = Security(node.certificates.tls(), file)
+    async with AccessAdmin([node.address], security=security) as admin:
+        with pytest.raises(kvorum.PermissionDenied):
+            await admin.put_user("stranger")
+        for text in (node.tokens["administrator"], "", ""):
+            file.write_text(text)
+            await admin.put_user("stranger")
+    assert caplog.text.count("is empty or has spaces in it; the previous token is used") == 1
+
+
 async def test_a_certificate_is_shown_at_the_peer_port(
     node: SecuredNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -167,8 +183,6 @@ async def test_a_certificate_is_shown_at_the_peer_port(
 
 
 async def test_a_watch_ends_when_the_permission_does(node: SecuredNode) -> None:
-    from kvorum.access import AccessAdmin  # noqa: PLC0415 - imports much
-
     tls, target = node.certificates.tls(), f"kvorum://{node.address}"
     async with (
         AccessAdmin([node.address], security=node.security("administrator")) as admin,

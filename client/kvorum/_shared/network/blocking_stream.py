@@ -39,4 +39,4 @@ class BlockingChannels:
                 del self._channels[key]
                 shared.channel.close()
 
-        return BlockingStream(shared, method, metadata, release)
+        return BlockingStream(shared, method, (*metadata, *self._security.metadata()), release)

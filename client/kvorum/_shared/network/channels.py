@@ -10,13 +10,14 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, TypeVar
+from typing import Final, TypeVar, cast
 
 import grpc.aio
 
 from kvorum import limits
 from kvorum._platform import forks, uninstrumented
 from kvorum._platform.poller import prepare_poller
+from kvorum._shared.network.token_channel import TokenChannel
 from kvorum.security.connection import Security
 
 C = TypeVar("C")
@@ -90,7 +91,7 @@ def connect(
         Closed: this process was forked while gRPC was running.
     """
     prepare_poller()
-    return _connect(
+    channel = _connect(
         address,
         security,
         uninstrumented.insecure_channel,
@@ -99,10 +100,13 @@ def connect(
         attempt_seconds=attempt_seconds,
         pause_seconds=pause_seconds,
     )
+    if security is None or not security.has_metadata:
+        return channel
+    return cast("grpc.aio.Channel", TokenChannel(channel, security))
 
 
 def connect_blocking(address: str, security: Security | None = None) -> grpc.Channel:
-    """Like `connect`, for the blocking API of gRPC."""
+    """Like `connect`, for the blocking API of gRPC. Each RPC needs `Security.metadata`."""
     return _connect(
         address,
         security,
