@@ -9,7 +9,7 @@ from types import NoneType
 from typing import Annotated, Any, Final, NewType, get_args, get_origin
 from uuid import UUID
 
-from pydantic import EncodedStr, Json, PlainSerializer, TypeAdapter, WrapSerializer
+from pydantic import Json, PlainSerializer, TypeAdapter, WrapSerializer
 
 from kvorum.codecs.shapes import Member, Shape
 
@@ -24,7 +24,7 @@ _CLASSES: Final[dict[str, type]] = {
     "date": date,
     "tuple": tuple,
 }
-_SERIALIZERS: Final[Any] = (PlainSerializer, WrapSerializer, Json, EncodedStr)
+_SERIALIZERS: Final[Any] = (PlainSerializer, WrapSerializer, Json)
 
 
 def read(model: type) -> Shape:

@@ -119,6 +119,44 @@ async def test_a_search_before_pydantic_can_find_a_class(memory: KV) -> None:
     assert await ids(app) == "ba"
 
 
+@pytest.mark.parametrize("first", ["search", "reindex", "other index"])
+@pytest.mark.parametrize("zone", ["", "+09:00"])
+async def test_the_time_of_a_later_class_stays_text(
+    memory: KV, caplog: Any, monkeypatch: pytest.MonkeyPatch, first: str, zone: str
+) -> None:
+    def start() -> Any:
+        """Return the model as a new process has it."""
+        monkeypatch.delitem(globals(), "Visit", raising=False)
+        model = create_model("User", __module__=__name__, v="Visit")
+        monkeypatch.setitem(globals(), "Visit", create_model("Visit", at=datetime))
+        return model
+
+    if first == "other index":
+        await Collection(memory, "user", indexes={"other": Index("other")}).reindex()
+    app = users(memory, Index("v.at"), model := start())
+    await (app.find("i") if first == "search" else app.reindex())
+    assert "add an index with type=datetime" in caplog.text
+    for day in "78":
+        await app.put(day, model(v={"at": f"2030-01-0{day}T01:00:00{zone}"}))
+    app = users(memory, Index("v.at"), start())
+    assert (await app.reindex()).changed == 0
+    assert (await ids(app, prefix="2030-01-07"), await ids(app, start="2030-01")) == ("7", "78")
+    with pytest.raises(InvalidArgument, match="add an index with type=datetime"):
+        await app.find("i", NINE)
+    if zone:
+        renamed = Collection(memory, "user", indexes={"new": Index("v.at")}, type=start())
+        await renamed.reindex()
+        assert await renamed.count("new", start=NINE) == 1
+
+
+async def test_verify_reports_a_value_that_a_script_cannot_decode(memory: KV) -> None:
+    model = create_model("User", v=pydantic.Base64Str)
+    await (app := users(memory, Index("v"), model)).put("1", model(v="YWJj"))
+    await users(memory).put("2", {"v": "YWJj"})
+    assert [one.id async for one in app.verify()] == ["2"]
+    assert ((await app.reindex()).changed, await ids(app, "abc")) == (1, "12")
+
+
 async def test_the_model_can_be_the_type_of_the_store() -> None:
     model = create_model("User", v=(str, Field(alias="V")))
     async with kvorum.open("memory:", type=model) as kv:

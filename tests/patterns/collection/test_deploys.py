@@ -54,6 +54,8 @@ class Deploys:
     def variant(self, program: Program) -> Program:
         """The same indexes, with another container and a client that supports both."""
         container, possible = self.pick(programs.CONTAINERS), {""}
+        if (container, program.kind) == ("later class", "time") and not self.records:
+            container = "pydantic"  # Its index would have text, as in `overlooked_types`.
         kinds = ("text", "integer", "time") if container in programs.TYPED else ("text", "integer")
         if program.path == "v" and program.kind in kinds:
             possible.add(V060)

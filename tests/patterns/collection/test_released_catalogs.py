@@ -3,12 +3,14 @@
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
+from datetime import UTC, datetime
 from decimal import Decimal
 from itertools import product
 from pathlib import Path
 from typing import Any
 
 import pytest
+from pydantic import create_model
 
 import kvorum
 from kvorum import KV, IndexIncomplete, IndexRequired, UniqueViolation
@@ -203,6 +205,18 @@ async def test_a_release_reindexes_a_unique_index_that_it_reads_differently(
             assert (await app.reindex()).changed == 0
             await Collection(kv, name).update("1", {})
             assert (await app.get_by("i", value(1))).key == "1"
+            if form == "outer":
+                await old(f"Collection(kv, {name!r}).put('3', dict(A=dict()))")
             if form == "boxed":
                 await old(f"Collection(kv, {name!r}).put('3', dict(a=dict(v=3)))")
                 assert (await app.get_by("i", 3)).key == "3"
+
+
+async def test_version_070_sees_the_type_of_a_union_after_its_first_time(tmp_path: Path) -> None:
+    model, time = create_model("User", v=int | datetime), datetime(2030, 1, 7, tzinfo=UTC)
+    async with beside("84ee90b", tmp_path) as (kv, old):
+        await (app := Collection(kv, "dict", indexes={"i": Unique("v")})).put("1", model(v=1))
+        await old("app('dict').put('2', {'v': 2}); assert app('dict').get_by('i', 1)")
+        await app.put("3", model(v=time))
+        await old("app('dict').update('3', {'seen': True})")
+        assert [(await app.get_by("i", one)).key for one in (2, time)] == ["2", "3"]

@@ -70,7 +70,9 @@ class Worker:
 
     def __init__(self, kv: kvorum.KV, program: Program) -> None:
         self.program, self.is_typed = program, program.container in TYPED
-        self.model = model_of(program.path, program.kind, program.container)
+        # Like a new process, each worker begins with an unresolved class.
+        create = model_of.__wrapped__ if program.container == "later class" else model_of
+        self.model = create(program.path, program.kind, program.container)
         indexes = {name: self.index(field, unique) for name, field, unique in program.indexes}
         model = self.model if self.is_typed else None
         self.users = Collection(kv, program.name, indexes=indexes, type=model)

@@ -21,8 +21,10 @@ from kvorum.patterns.collection import legacy
 from kvorum.patterns.collection.declarations import declare
 from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.indexes import IndexedValue, Schema, check_limits
+from kvorum.patterns.collection.later_classes import LaterClasses
 from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.rules import Rule, Value
+from kvorum.patterns.collection.values import has_time_at
 from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import Deadline, has_hash_tag, partition_count, take_turn
 
@@ -44,6 +46,7 @@ class Catalog:
         because each denial adds a line to the audit log."""
         self._data: bytes | None = None
         self._declared: dict[object, dict[str, Definition]] = {}
+        self.later_classes = LaterClasses(schema, self.type)
         self._plans: dict[object, tuple[Version, list[Rule]]] = {}
         """For each class that was written, the rules of the version that it has used last."""
 
@@ -51,6 +54,7 @@ class Catalog:
         """The indexes of this program. `written` is the class of a value."""
         if (declared := self._declared.get(written)) is None:
             indexes = self.schema.indexes.items()
+            self.later_classes.look()
             declared = {name: declare(one, self.type, written) for name, one in indexes}
             if not declared or self._knows_model():
                 self._declared[written] = declared
@@ -93,8 +97,11 @@ class Catalog:
             self.obstacle, revision = await self.records.first(deadline)
             if self.obstacle is not None or not (self.may_write and self._knows_model()):
                 break
+            texts = self.later_classes.with_text(indexes)
             with suppress(Conflict):
-                return await self.store(Version(0, indexes), deadline, revision)
+                version = await self.store(Version(0, indexes | texts), deadline, revision)
+                self.later_classes.warn(*texts)
+                return version
         return await self.read(deadline)  # The first record may have been written just now.
 
     @contextmanager
@@ -163,12 +170,30 @@ class Catalog:
                 ):
                     return None
                 raise
+            if rule.stored.hidden_times and await self._show_time(
+                version, rule, computed, deadline
+            ):
+                return None
         if version.building:
             name = self._oversized(rules, computed, kept)
             name = name or await self._taken(rules, value, computed, deadline)
             if name and await self._give_up(version, name, deadline):
                 return None
         return computed
+
+    async def _show_time(
+        self, version: Version, rule: Rule, computed: list[IndexedValue], deadline: Deadline
+    ) -> bool:
+        """Tell older writers of the first time in a mixed field. Return whether this was stored."""
+        index = version.binding.get(rule.name)
+        if index is None or not any(
+            one.index == rule.name and has_time_at(str(one.entry.value), at)
+            for at in index.hidden_times & index.mixed_positions
+            for one in computed
+        ):
+            return False
+        indexes = {**version.indexes, rule.name: replace(index, hidden_times=frozenset())}
+        return await self._try_store(replace(version, indexes=indexes), deadline) is not None
 
     async def _shared_plan(self, value: Value, deadline: Deadline) -> tuple[Version, list[Rule]]:
         """Concurrent writes wait for the plan of the first one, which can need many reads."""
@@ -225,7 +250,7 @@ class Catalog:
             # A writer of dicts declares nothing about the records of other programs.
             is_model = has_model or own != self.declared(dict)[rule.name]
             if is_model or not (rule.is_certain or (await self.records.first(deadline))[0]):
-                return replace(rule.stored, misread_model=own.misread_model)
+                return rule.stored.shown_like(own)
         return stored
 
     def _oversized(

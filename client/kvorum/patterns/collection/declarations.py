@@ -45,17 +45,15 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
         return _with_codec(index, own, model.__name__)
     # Only what version 0.7.0 has seen too may lock out other writers.
     needs_model = _is_tuple_of_one(index) or any(
-        (one.is_mixed and sees_time(model, name)) or (one.has_serializer and one.names_serializer)
+        (one.is_mixed and sees_time(model, name)) or one.has_serializer
         for name, one in zip(own.fields or (), fields, strict=True)
     )
-    if not (needs_model or any(one.has_serializer for one in fields)):
+    if not needs_model:
         own = replace(_with_json(own, fields), is_mixed=any(one.is_mixed for one in fields))
         return with_overlooked(own, Definition.of(index), model)
     if _may_stay_open(index, own):
         return replace(own, unproven=_sources(own, fields))
-    if needs_model:
-        return _with_codec(index, own, model.__name__)
-    return replace(own, unproven=_sources(own, fields), is_wrapped=True)
+    return _with_codec(index, own, model.__name__)
 
 
 def _for_json(index: Index, own: Definition, written: type | None) -> Definition:
@@ -75,7 +73,9 @@ def _for_json(index: Index, own: Definition, written: type | None) -> Definition
         return own  # The first write declares the rest.
     each = zip(_sources(own, fields), fields, Definition.of(index).types, strict=True)
     sources = (one._replace(is_mixed=field.is_mixed and not given) for one, field, given in each)
-    return replace(_with_json(own, fields), json=tuple(sources))
+    own = replace(_with_json(own, fields), json=tuple(sources))
+    # Version 0.7.0 writes only the other values of a mixed field. The first time shows the type.
+    return replace(own, hidden_times=frozenset(own.mixed_positions))
 
 
 def _with_json(own: Definition, fields: list[Field]) -> Definition:

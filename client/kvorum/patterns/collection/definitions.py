@@ -39,11 +39,12 @@ class Source(NamedTuple):
         defaults = (stored.get("default"), *(stored.get("inner_defaults") or ()))
         return cls(alias or key, defaults, key if alias else None, bool(stored.get("mixed")))
 
-    def dump(self, kind: str | None) -> dict[str, Any]:
+    def dump(self, kind: str | None, shown: str | None) -> dict[str, Any]:
         return _present(
             key=self.old_key or self.key,
             alias=self.old_key and self.key,
-            time=kind == "time" or None,
+            time=shown == "time" or None,
+            hidden_time=kind != shown or None,
             mixed=self.is_mixed or None,
             default=self.defaults[0],
             inner_defaults=list(self.defaults[1:]) or None,
@@ -79,6 +80,8 @@ class Definition:
     one is stored as the `codec` of an index on a field that no program has."""
     misread_model: str | None = field(default=None, compare=False)
     """The name of the model, if earlier versions overlook a time of this unique index in it."""
+    hidden_times: frozenset[int] = field(default=frozenset(), compare=False)
+    """The positions of the times that would make 0.7.0 refuse calls. It sees no type there."""
     has_unknown_name: bool = field(default=False, compare=False)
     """No class of the model of this program declares one of the fields. This is not stored."""
     is_mixed: bool = field(default=False, compare=False)
@@ -100,6 +103,7 @@ class Definition:
         ):
             raise TypeError("fields")
         types = body.get("types") or [None] * len(fields or ())
+        hidden = frozenset(at for at, one in enumerate(sources or ()) if one.get("hidden_time"))
         if sources is not None:
             each = zip(sources, types, fields or (), strict=True)
             types = ["time" if one.get("time") else kind for one, kind, _ in each]
@@ -108,7 +112,8 @@ class Definition:
         return cls(
             unique=bool(stored.get("unique")),
             fields=fields and tuple(fields),
-            types=tuple(types),
+            types=tuple("time" if at in hidden else kind for at, kind in enumerate(types)),
+            hidden_times=hidden,
             ignore_case=bool(body.get("ignore_case")),
             json=sources if has_json else None,
             unproven=None if has_json else sources,
@@ -128,23 +133,33 @@ class Definition:
         body = _present(
             fields=self.fields and list(self.fields),
             **self._dump_sources(),
-            types=list(self.types) if any(self.types) else None,
+            types=self._shown_types if any(self._shown_types) else None,
             ignore_case=self.ignore_case or None,
         )
         state = _present(complete=self.complete, was_complete=self.was_complete or None)
         return self.brief() | state | ({"codec": body} if self.is_wrapped else body)
 
+    @property
+    def _shown_types(self) -> list[str | None]:
+        hidden = self.hidden_times if self.json else ()
+        return [
+            None if at in hidden and one == "time" else one for at, one in enumerate(self.types)
+        ]
+
     def _dump_sources(self) -> dict[str, Any]:
-        sources = list(map(Source.dump, self.json or self.unproven or (), self.types)) or None
-        if not (self.json and self.misread_model):
+        given = self.json or self.unproven or ()
+        sources = list(map(Source.dump, given, self.types, self._shown_types)) or None
+        if self.hidden_times or not (self.json and self.misread_model):
             return {"json" if self.json else "unproven": sources, "codec": self.codec}
         # An earlier `reindex` refuses a `json` that differs from its own, but accepts these forms.
         note = {"misread_model": self.misread_model}
         if not self.is_wrapped:
             return {**note, "unproven": sources}
-        if self.old_keys == self.fields:
-            return {**note, "json": sources, "codec": "json"}
-        return {**note, "unproven": sources, "codec": self.misread_model}
+        return {**note, "json": sources, "codec": "json"}
+
+    def shown_like(self, other: Self) -> Self:
+        """Take over how the definition is stored for earlier versions."""
+        return replace(self, misread_model=other.misread_model, hidden_times=other.hidden_times)
 
     def __str__(self) -> str:
         by = ", ".join(map(repr, self.fields or ())) or "a function"

@@ -25,8 +25,6 @@ class Field(NamedTuple):
     has_serializer: bool = False
     exists: bool = True
     """False if no class of the model has the name."""
-    names_serializer: bool = False
-    """As in `Member`, or an object around the field has a serializer."""
 
     @property
     def type(self) -> str | None:
@@ -54,7 +52,6 @@ def _in_union(shapes: tuple[Shape, ...], path: str) -> Field:
         first.defaults if has_one_default else (None,) * len(first.defaults),
         any(one.has_serializer for one in found),
         first.exists,
-        any(one.names_serializer for one in found),
     )
 
 
@@ -67,9 +64,7 @@ def _field(shape: Shape, path: str) -> Field:
         field = Field(path, defaults=absent, exists=shape.kind is object)
     else:
         field = _nested(member, name, rest) if rest else _last(member)
-    if shape.has_serializer:
-        return field._replace(has_serializer=True, names_serializer=True)
-    return field
+    return field._replace(has_serializer=True) if shape.has_serializer else field
 
 
 def _last(member: Member) -> Field:
@@ -77,9 +72,8 @@ def _last(member: Member) -> Field:
         return Field(None)  # JSON has a list for a tuple, whose elements would get an entry each.
     types = frozenset(type_name(one.kind) for one in member.shapes)
     # A time in another format than RFC 3339 is refused, so it cannot give a wrong entry.
-    has_serializer = types != {"time"} and any(one.has_serializer for one in member.shapes)
-    field = Field(member.key, types, (_plain(_default(member)),), has_serializer)
-    return field._replace(names_serializer=member.names_serializer)
+    has_serializer = types != {"time"} and member.names_serializer
+    return Field(member.key, types, (_plain(_default(member)),), has_serializer)
 
 
 def _nested(member: Member, name: str, rest: str) -> Field:

@@ -23,13 +23,26 @@ def with_overlooked(index: Definition, given: Definition, model: type) -> Defini
     )
     # Version 0.6.0, which cannot use a wrapped index, does not look into any alias of a type.
     # The `reindex` of 0.7.0 damages the times of a later class without an alias. It must fail.
-    lacks_time = index.unique and not all(
-        _is_time(one) or (isinstance(one, ForwardRef | str) and sources == index.json)
-        for path, kind, explicit in zip(fields, index.types, given.types, strict=True)
+    each = enumerate(zip(fields, index.types, given.types, strict=True))
+    missed = frozenset(
+        at
+        for at, (path, kind, explicit) in each
         if kind == "time" and not explicit
         for one in _classes(_annotation(model, path), opens_aliases=index.is_wrapped)
+        if not (_is_time(one) or (isinstance(one, ForwardRef | str) and sources == index.json))
     )
-    return replace(index, json=sources, misread_model=model.__name__ if lacks_time else None)
+    index = replace(index, json=sources)
+    if not (index.unique and missed):
+        return index
+    # With an alias, only the definition of 0.7.0 admits both its `reindex` and its scripts.
+    hidden = missed if index.is_wrapped and index.old_keys != fields else frozenset()
+    return replace(index, misread_model=model.__name__, hidden_times=hidden)
+
+
+def is_unresolved(model: Any, path: str) -> bool:
+    """Whether the path leads to a later class that pydantic has not looked up yet."""
+    kinds = _classes(_annotation(model, path)) if hasattr(model, "__pydantic_fields__") else ()
+    return any(isinstance(one, ForwardRef | str) for one in kinds)
 
 
 def is_overlooked(model: Any, path: str) -> bool:

@@ -39,6 +39,8 @@ class Redefinition:
         """Return the definitions during the run, and those whose types apply after it."""
         after = {name: await self._closed(name, self._define(name)) for name in self._own}
         after = {name: await self._with_times(name, one) for name, one in after.items()}
+        for name, text in self._catalog.later_classes.with_text(self._own).items():
+            after[name] = await self._as_text(name, text) or after[name]
         during = {name: self._without_new_checks(name, one) for name, one in after.items()}
         relied_on = [name for name in after if name in self._stored and self._stored[name].complete]
         if changed := [name for name in relied_on if during[name] != self._stored[name]]:
@@ -80,7 +82,7 @@ class Redefinition:
         if stored.complete and not own.fits(stored) and self._has_successor(name):
             return stored
         if self._has_model and _can_replace(own, stored):
-            own = replace(own, misread_model=(stored if stored.json else own).misread_model)
+            own = own.shown_like(stored if stored.json else own)
             if any({new, old} == {"text", "integer"} for new, old in changes):
                 return replace(own, was_complete=stored.unique and not stored.is_new)
             return replace(own, complete=stored.complete, was_complete=stored.was_complete)
@@ -124,6 +126,17 @@ class Redefinition:
                 if not different:
                     return replace(own, complete=index.complete, was_complete=index.was_complete)
         return index
+
+    async def _as_text(self, name: str, text: Definition) -> Definition | None:
+        """Keep the times of a later class as text, if the index has text or would be empty."""
+        stored = self._stored.get(name, text)
+        if stored.unique == text.unique and _can_replace(text, stored):
+            with suppress(DecodeError, InvalidArgument):
+                different, _ = await self._try({name: text})
+                if not different:
+                    self._catalog.later_classes.warn(name)
+                    return replace(text, complete=stored.complete, was_complete=stored.was_complete)
+        return None
 
     def _without_new_checks(self, name: str, index: Definition) -> Definition:
         if not index.complete:

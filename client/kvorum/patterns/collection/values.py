@@ -125,6 +125,10 @@ def has_integer_at(stored: str, at: int) -> bool:
     return re.match(f"{TYPED}(?:{_STORED_PART}){{{at}}}c", stored) is not None
 
 
+def has_time_at(stored: str, at: int) -> bool:
+    return re.match(f"{TYPED}(?:{_STORED_PART}){{{at}}}d", stored) is not None
+
+
 def is_like_time(part: object) -> bool:
     """Whether it is text that begins with a date, or that is a year."""
     return isinstance(part, str) and _LIKE_TIME.match(part) is not None

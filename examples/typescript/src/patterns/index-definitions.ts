@@ -52,6 +52,7 @@ type Source = {
   key: string;
   alias?: string | null;
   time?: boolean | null;
+  hidden_time?: boolean | null;
   mixed?: boolean | null;
   default?: unknown;
   inner_defaults?: unknown[];
@@ -77,12 +78,13 @@ export function parse(stored: StoredDefinition) {
   const body = stored.codec && typeof stored.codec === "object" ? stored.codec : stored;
   const types = body.types ?? body.fields?.map(() => null) ?? [];
   const json = body.misread_model ? (body.json ?? body.unproven) : body.json;
+  const isTime = (i: number) => body.json?.[i]?.time || body.json?.[i]?.hidden_time;
   return {
     unique: Boolean(stored.unique),
     complete: Boolean(stored.complete),
     isNew: !stored.complete && !stored.was_complete,
     fields: body.fields ?? null,
-    types: types.map((type, i): IndexType | null => (body.json?.[i]?.time ? "time" : type)),
+    types: types.map((type, i): IndexType | null => (isTime(i) ? "time" : type)),
     ignoreCase: Boolean(body.ignore_case),
     json,
     unproven: body.unproven,
