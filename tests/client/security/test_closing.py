@@ -27,7 +27,8 @@ async def main():
     await idle.close()
 
 sys.setswitchinterval(2)
-asyncio.run(main())
+for _ in range(4):
+    asyncio.run(main())
 """
 
 
