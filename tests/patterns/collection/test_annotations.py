@@ -1,11 +1,13 @@
 """What the annotations of a model declare, and which values and catalogs they accept."""
 
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from enum import IntEnum
 from pathlib import Path
+from types import ModuleType
 from typing import Annotated, Any, Literal, NamedTuple, NewType
 from uuid import UUID
 
@@ -119,32 +121,49 @@ async def test_a_search_before_pydantic_can_find_a_class(memory: KV) -> None:
     assert await ids(app) == "ba"
 
 
+def unresolved(at: Any = datetime, **config: Any) -> Any:
+    """Return a model with a later class, as a new process has it."""
+    module = sys.modules["later_visit"] = ModuleType("later_visit")
+    model = create_model("User", __module__=module.__name__, __config__=config, v="Visit")
+    module.Visit = create_model("Visit", at=at)
+    return model
+
+
+async def test_a_later_class_with_a_generated_alias_has_times(memory: KV) -> None:
+    app = users(memory, Unique("v.at"), model := unresolved(alias_generator=str.upper))
+    await app.reindex()
+    await app.put("1", model(V={"at": "2030-01-07T10:00:00+01:00"}))
+    assert await ids(app, NINE) == "1"
+
+
+async def test_a_script_fills_a_collection_whose_later_class_has_a_serializer(memory: KV) -> None:
+    app = users(memory, Index("v.at"), model := unresolved(Annotated[str, PlainSerializer(str)]))
+    await app.reindex()
+    for key in "12":
+        await users(memory).put(key, {"v": {"at": "a"}})
+    await app.put("3", model(v={"at": "a"}))
+    assert await ids(app, "a") == "123"
+
+
 @pytest.mark.parametrize("first", ["search", "reindex", "other index"])
 @pytest.mark.parametrize("zone", ["", "+09:00"])
 async def test_the_time_of_a_later_class_stays_text(
-    memory: KV, caplog: Any, monkeypatch: pytest.MonkeyPatch, first: str, zone: str
+    memory: KV, caplog: Any, first: str, zone: str
 ) -> None:
-    def start() -> Any:
-        """Return the model as a new process has it."""
-        monkeypatch.delitem(globals(), "Visit", raising=False)
-        model = create_model("User", __module__=__name__, v="Visit")
-        monkeypatch.setitem(globals(), "Visit", create_model("Visit", at=datetime))
-        return model
-
     if first == "other index":
         await Collection(memory, "user", indexes={"other": Index("other")}).reindex()
-    app = users(memory, Index("v.at"), model := start())
-    await (app.find("i") if first == "search" else app.reindex())
+    app = users(memory, Index("v.at"), model := unresolved())
+    await (app.find("i", prefix="2030") if first == "search" else app.reindex())
     assert "add an index with type=datetime" in caplog.text
     for day in "78":
         await app.put(day, model(v={"at": f"2030-01-0{day}T01:00:00{zone}"}))
-    app = users(memory, Index("v.at"), start())
+    app = users(memory, Index("v.at"), unresolved())
     assert (await app.reindex()).changed == 0
     assert (await ids(app, prefix="2030-01-07"), await ids(app, start="2030-01")) == ("7", "78")
     with pytest.raises(InvalidArgument, match="add an index with type=datetime"):
         await app.find("i", NINE)
     if zone:
-        renamed = Collection(memory, "user", indexes={"new": Index("v.at")}, type=start())
+        renamed = Collection(memory, "user", indexes={"new": Index("v.at")}, type=unresolved())
         await renamed.reindex()
         assert await renamed.count("new", start=NINE) == 1
 

@@ -44,6 +44,8 @@ class Catalog:
         self.may_write = may_write
         """False once the store has denied an optional change of the catalog. It is not tried again,
         because each denial adds a line to the audit log."""
+        self.indexes_with_text = set[str]()
+        """A search has seen that these indexes of `version` have the times of the model as text."""
         self._data: bytes | None = None
         self._declared: dict[object, dict[str, Definition]] = {}
         self.later_classes = LaterClasses(schema, self.type)
@@ -71,6 +73,7 @@ class Catalog:
         revision, data = (0, None) if entry is None else (entry.revision, entry.value)
         if self.version is None or (revision, data) != (self.version.revision, self._data):
             self.version, self._data = Version.parse(entry), data
+            self.indexes_with_text = set()
         return self.version
 
     def forget(self, version: Version) -> None:

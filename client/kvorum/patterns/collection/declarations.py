@@ -16,7 +16,7 @@ from kvorum.codecs import JSON, Shape, shape_of
 from kvorum.patterns.collection.definitions import Definition, Source
 from kvorum.patterns.collection.indexes import Index
 from kvorum.patterns.collection.model_fields import Field, field_in
-from kvorum.patterns.collection.overlooked import sees_time, with_overlooked
+from kvorum.patterns.collection.overlooked import is_unresolved, sees_time, with_overlooked
 from kvorum.patterns.collection.values import PLAIN
 
 
@@ -53,6 +53,8 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
         return with_overlooked(own, Definition.of(index), model)
     if _may_stay_open(index, own):
         return replace(own, unproven=_sources(own, fields))
+    if not _is_tuple_of_one(index) and any(is_unresolved(model, one) for one in own.fields or ()):
+        return replace(own, unproven=_sources(own, fields), is_wrapped=True)
     return _with_codec(index, own, model.__name__)
 
 

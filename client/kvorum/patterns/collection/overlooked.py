@@ -68,7 +68,9 @@ def _key(model: Any, path: str, key: str) -> str:
     if path.count(".") != key.count("."):  # An alias has a dot itself.
         return key
     (name, _, rest), (alias, _, inner) = path.partition("."), key.partition(".")
-    head = alias if has_aliases else name
+    # An unresolved field does not have its generated alias yet.
+    field = getattr(model, "__pydantic_fields__", {}).get(name)
+    head = alias if has_aliases and (field is None or field.serialization_alias) else name
     if not rest:
         return head
     first, *others = {_key(one, rest, inner) for one in _classes(_annotation(model, name))}

@@ -54,7 +54,8 @@ async def search(
 
     def select(version: Version) -> Arguments:
         stored = version.indexes.get(name)
-        rule = Rule(catalog.schema, name, stored or own, own)
+        expected = stored or catalog.later_classes.with_text({name: own}).get(name, own)
+        rule = Rule(catalog.schema, name, expected, own)
         is_weaker = own.unique and not rule.stored.unique
         if version.revision and (is_weaker or not (rule.stored.complete and rule.is_defined)):
             raise _incomplete(catalog, name, rule.contradiction)
@@ -171,7 +172,7 @@ def _check_order(rule: Rule, bounds: Arguments, *, has_order: bool) -> list[int]
     Return the positions of the fields whose order is right only if all their entries are integers.
     """
     own, stored, doubtful = rule.own, rule.stored, list[int]()
-    if own is None or own.types == stored.types or (own.codec and stored.codec):
+    if own is None or own.types == stored.types or ((own.codec or own.unproven) and stored.codec):
         return []
     prefix = bounds.get("prefix")
     exact = parts_of(bounds.get("value", prefix if isinstance(prefix, tuple) else ()))
@@ -234,8 +235,12 @@ async def _check_times_as_text(
     if values != sorted(values, reverse=bool(options.get("reverse"))):
         raise _other_encoding(rule.name, rule.contradiction)
     has_text = any(is_like_time(part) for bound in bounds.values() for part in parts_of(bound))
-    if has_text and await legacy.with_overlooked_times(catalog.kv, rule, deadline) is not rule:
-        raise _other_encoding(rule.name, rule.contradiction)
+    checked = catalog.indexes_with_text
+    if has_text and rule.name not in checked:
+        if await legacy.with_overlooked_times(catalog.kv, rule, deadline) is not rule:
+            raise _other_encoding(rule.name, rule.contradiction)
+        if page.entries:
+            checked.add(rule.name)
 
 
 def _other_encoding(name: str, advice: str = "") -> InvalidArgument:
