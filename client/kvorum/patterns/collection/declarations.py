@@ -47,14 +47,13 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
     needs_model = _is_tuple_of_one(index) or any(
         (one.is_mixed and sees_time(model, name)) or one.has_serializer
         for name, one in zip(own.fields or (), fields, strict=True)
+        if not ("." in name and is_unresolved(model, name))
     )
     if not needs_model:
         own = replace(_with_json(own, fields), is_mixed=any(one.is_mixed for one in fields))
         return with_overlooked(own, Definition.of(index), model)
     if _may_stay_open(index, own):
         return replace(own, unproven=_sources(own, fields))
-    if not _is_tuple_of_one(index) and any(is_unresolved(model, one) for one in own.fields or ()):
-        return replace(own, unproven=_sources(own, fields), is_wrapped=True)
     return _with_codec(index, own, model.__name__)
 
 

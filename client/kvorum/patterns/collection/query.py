@@ -172,7 +172,7 @@ def _check_order(rule: Rule, bounds: Arguments, *, has_order: bool) -> list[int]
     Return the positions of the fields whose order is right only if all their entries are integers.
     """
     own, stored, doubtful = rule.own, rule.stored, list[int]()
-    if own is None or own.types == stored.types or ((own.codec or own.unproven) and stored.codec):
+    if own is None or own.types == stored.types or (own.codec and stored.codec):
         return []
     prefix = bounds.get("prefix")
     exact = parts_of(bounds.get("value", prefix if isinstance(prefix, tuple) else ()))
