@@ -18,7 +18,7 @@ from kvorum.integrations.limits import AsyncKvorumStorage, KvorumStorage
 from kvorum.integrations.shared_store import shared_store
 from kvorum.integrations.starlette import RateLimitMiddleware, RequestSession, SessionMiddleware
 from kvorum.patterns import RateLimiter, SessionStore
-from kvorum.toolkit import ProcessStamp, tag_of_partition
+from kvorum.toolkit import ProcessStamp
 from tests.integrations.asgi import bare_response, client_of
 from tests.integrations.silence import silent
 from tests.support.client.outages import unreachable_target
@@ -155,28 +155,11 @@ async def test_a_probe_that_is_cancelled_before_it_begins_ends_the_refusals(kv: 
     assert not refuses(kv)
 
 
-async def test_middlewares_share_a_timeout_only_within_its_group(kv: KV) -> None:
-    async def waits(store: KV, timeout: float, partition: int = 0) -> bool:
-        block = guard(store, timeout, no_answer, tag_of_partition(partition, 2))
-        with pytest.raises(DeadlineExceeded) as raised, await block.admit():
-            raise TIMEOUT
-        return raised.value is TIMEOUT
-
-    await kv.namespaces.create("shop", partitions=2)
-    await (shop := kv.namespace("shop")).get("a")
-    with silent(kv):
-        with pytest.raises(DeadlineExceeded):
-            await RequestSession(SessionStore(kv, ttl=60)).login("ann")
-        assert not await waits(kv, 0.01)
-        assert await waits(kv, kv.timeout + 1)
-        assert [await waits(shop, 5, number) for number in (0, 1, 0)] == [True, True, False]
-
-
-async def test_stores_that_are_created_for_each_request_share_one_probe(kv: KV) -> None:
-    others = asyncio.all_tasks()
-    for _ in range(5):
-        time_out(kv.namespace("default"))
-    assert len(asyncio.all_tasks() - others) == 1
+async def test_the_timeout_of_one_middleware_does_not_refuse_another(kv: KV) -> None:
+    with suppress(DeadlineExceeded), guard(kv, kv.timeout, no_answer):
+        raise TIMEOUT
+    await (session := RequestSession(SessionStore(kv, ttl=60))).login("ann")
+    assert (await session.load()).user == "ann"
 
 
 async def test_asynchronous_limits_wait_once_in_each_namespace(tmp_path: Path) -> None:
@@ -200,7 +183,8 @@ def test_a_store_learns_from_an_integration_only_with_its_option(has_option: boo
     ):
         with suppress(NoNodeReachable), guard_sync(kv, 5):
             raise NoNodeReachable("no answer", nodes=(target,))
-        for store in kv, kv.namespace("shop"):
-            with pytest.raises(STORE_IS_AWAY) as raised:
-                store.get("a")
-            assert ("earlier call" in str(raised.value)) is has_option
+        for consistency, is_refused in ("linearizable", has_option), ("stale", False):
+            for _ in range(4):  # The first calls pass, and are too short to open a breaker.
+                with pytest.raises(STORE_IS_AWAY) as raised:
+                    kv.get("a", timeout=0.08, consistency=consistency)
+            assert ("earlier call" in str(raised.value)) is is_refused

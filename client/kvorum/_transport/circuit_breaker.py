@@ -2,7 +2,7 @@
 
     closed: calls pass ───────────(a call times out)───────────> open: calls raise its error at once
         │                                                           ^
-        └──(a peer opens)──> suspect: calls wait for the probe ─────┘ (after SUSPECT_SECONDS)
+        └──(a peer opens)──> suspect: the probe runs ───────────────┘ (after SUSPECT_SECONDS)
 
 Rules:
 
@@ -11,7 +11,7 @@ Rules:
 - One that opens makes its peers suspect. Otherwise, an outage would block a worker once for each
   namespace, partition and integration.
 - This does not apply to peers with a longer timeout, whose calls may outlast a failover. Calls that
-  need no leader are suspect only if no node has answered, because finding one can take longer.
+  need no leader are never suspect, because finding a node that answers can take longer.
 - The probe is a read in the background, and its answer closes the circuit breaker. If requests
   tried the store instead, a worker that serves one at a time would be blocked for most of the
   outage. The probe also ends when no call has needed the store for PROBE_SECONDS.
@@ -111,7 +111,7 @@ class CircuitBreaker:
     def __init__(
         self, peers: Peers, timeout_seconds: float, read: Read | None, *, needs_leader: bool = True
     ) -> None:
-        """Without a `read`, all peers have one group, and `admit` and `open` get a read for it."""
+        """Without a `read`, it has no peers, and `open` gets a read."""
         self.stamp: Final = ProcessStamp()
         """A forked process needs a new circuit breaker, because it has no probe."""
         self.outage: _Outage | None = None
@@ -131,16 +131,16 @@ class CircuitBreaker:
         """Whether a call has to await `admit` first."""
         return self.outage is not None or self._answered_at < self._peers.opened_at
 
-    async def admit(self, timeout_seconds: float, start: Start, read: Read | None = None) -> None:
-        """Return if a call with this timeout may be sent. Otherwise raise its error."""
+    async def admit(self, start: Start, *, waits: bool) -> None:
+        """Raise the error of an outage. A suspect call passes, or `waits` for the probe."""
         if self.outage is None:  # It may be younger than the outage, or its probe was not needed.
-            self._inform_peers(start, read)
-        deadline = monotonic() + timeout_seconds
+            self._inform_peers(start)
         await asyncio.sleep(0)  # A caller that retries at once must let the probe run.
-        while self.outage is not None:
-            if monotonic() >= min(self._suspect_until, deadline):
-                self.refuse()
+        while self.outage is not None and monotonic() < self._suspect_until:
+            if not waits:
+                return
             await asyncio.sleep(_POLL_SECONDS)
+        self.refuse()
 
     def refuse(self) -> None:
         """Raise the error of the outage if the probe runs."""
@@ -171,21 +171,20 @@ class CircuitBreaker:
             self._peers.opened_at = moment = now()
             outage = _Outage(moment, self._timeout_seconds, str(error), nodes)
             self._start_probe(outage, start, read)
-            self._inform_peers(start, read)
+            self._inform_peers(start)
 
-    def suspect(self, outage: _Outage, start: Start, read: Read | None) -> None:
+    def suspect(self, outage: _Outage, start: Start) -> None:
         """Start the probe if the outage of a peer may affect the calls."""
         is_news = self.outage is None and self._answered_at < outage.moment
-        is_affected = self._needs_leader or outage.unreachable
-        if is_news and is_affected and self._timeout_seconds <= outage.timeout_seconds:
+        if is_news and self._needs_leader and self._timeout_seconds <= outage.timeout_seconds:
             self._suspect_until = monotonic() + min(SUSPECT_SECONDS, self._timeout_seconds)
-            self._start_probe(outage, start, read)
+            self._start_probe(outage, start, None)
 
-    def _inform_peers(self, start: Start, read: Read | None) -> None:
+    def _inform_peers(self, start: Start) -> None:
         peers = self._peers.in_this_process()
         for outage in filter(None, {peer.outage for peer in peers}):
             for peer in peers:
-                peer.suspect(outage, start, read)
+                peer.suspect(outage, start)
 
     def _start_probe(self, outage: _Outage, start: Start, read: Read | None) -> None:
         read = self._read or read

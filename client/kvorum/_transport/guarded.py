@@ -4,7 +4,7 @@ circuit_breaker.py has the general rules. These apply to the calls of a store:
 
 - Each group has two circuit breakers: one for calls that need its leader, and one for calls that
   any node answers. Stale reads and other groups therefore work while a group has no leader.
-- The circuit breakers of all groups are peers.
+- The circuit breakers of all groups are peers. Calls are still sent while a group is suspect.
 - Only a call that has waited for about the timeout of the store opens a circuit breaker. A shorter
   timeout can also pass during a failover.
 - A call with a longer timeout is never refused, because its caller has chosen to wait. Neither is a
@@ -13,7 +13,6 @@ circuit_breaker.py has the general rules. These apply to the calls of a store:
 
 from contextlib import suppress
 from functools import partial
-from time import monotonic
 from typing import Final, cast
 
 from kvorum._shared.declined import DECLINED, Declined
@@ -21,7 +20,6 @@ from kvorum._shared.operations import NO_KEYS, is_renewal
 from kvorum._transport.backend import Backend, Feed, RootBackend, Wait
 from kvorum._transport.circuit_breaker import CircuitBreaker, Peers, now, start_here
 from kvorum._transport.pending import RESOLUTION_SECONDS, is_for_any_node
-from kvorum._transport.resolver import remaining_seconds
 from kvorum.errors import Closed, KvorumError
 from kvorumpb.v1.kv_pb2 import STALE, Call, ListRequest, Reply
 from kvorumpb.v1.namespace_pb2 import GroupInfo
@@ -55,14 +53,11 @@ class GuardedBackend(RootBackend):
     async def call(self, call: Call, *, timeout_seconds: float) -> Reply:
         breaker = self._breaker_for(call)
         is_patient = timeout_seconds > self._timeout_seconds + RESOLUTION_SECONDS
-        seconds = timeout_seconds
         if breaker.is_in_doubt and not is_patient and not is_renewal(call):
-            asked_at = monotonic()
-            await breaker.admit(seconds, start_here)
-            seconds = remaining_seconds(seconds, monotonic() - asked_at)
+            await breaker.admit(start_here, waits=False)
         began = now()
         try:
-            reply = await self._inner.call(call, timeout_seconds=seconds)
+            reply = await self._inner.call(call, timeout_seconds=timeout_seconds)
         except KvorumError as error:
             if self._shows_outage(breaker, error, began, timeout_seconds):
                 breaker.open(error, start_here)

@@ -3,8 +3,8 @@
 _transport/circuit_breaker.py has the general rules. This module selects the circuit breakers, by
 the store, the timeout and the partition, and it selects their peers:
 
-- A timeout proves only that its own group is unavailable. A request in an event loop delays no
-  other request while it waits. The peers of a middleware are therefore those of the same group.
+- A request in an event loop delays no other request while it waits. A middleware therefore has no
+  peers, and a timeout that a rate limiter ignores does not refuse a session.
 - A blocking call occupies a worker. Its peers are all groups of the connection.
 - With `circuit_breaker=True`, all calls also pass through the circuit breakers of the store.
 """
@@ -16,7 +16,7 @@ from functools import partial
 from math import inf
 from types import TracebackType
 from typing import Final
-from weakref import WeakKeyDictionary, WeakValueDictionary, ref
+from weakref import WeakKeyDictionary, ref
 
 from kvorum._transport.circuit_breaker import (
     PROBE_SECONDS,
@@ -57,35 +57,20 @@ for a failover with a second election (docs/performance.md#failover)."""
 _breakers = WeakKeyDictionary[object, dict[Hashable, list[CircuitBreaker]]]()
 """The circuit breakers that a store or a pattern uses. Each list has one for each partition."""
 
-# A program can create a store for each request. These entries exist while one of them is in use.
-_peers_of_groups = WeakValueDictionary[Hashable, Peers]()
-_breakers_of_groups = WeakValueDictionary[Hashable, CircuitBreaker]()
 
-
-def guard(store: object, timeout: float | None, read: Read, key: Key | None = None) -> "_Guard":
+def guard(
+    store: object, timeout: float | None, read: Read, key: Key | None = None
+) -> AbstractContextManager[None]:
     """Guard calls of an asynchronous store or pattern. The probe is a task that calls `read`.
 
-    The calls and the probe need the partition of the `key`. None is the timeout of the store.
+    With a `key`, `store` is a `KV`, and the calls and the probe need the partition of this key.
     """
-    kv = getattr(store, "_kv", store)
-    namespace, partitions = None, 1  # Calls whose group is unknown have no peers.
-    if isinstance(kv, KV):
-        timeout = timeout or kv.timeout
-        if (count := known_partition_count(kv)) and (key or count == 1):
-            namespace, partitions = _namespace_of(kv), count
-    seconds = timeout or inf
-
-    def find(number: int) -> CircuitBreaker:
-        group = namespace or object(), partitions, number
-        found = _breakers_of_groups.get((group, seconds))
-        if found is None or found.stamp.is_inherited():
-            peers = _peers_of_groups.setdefault(group, Peers())
-            found = _breakers_of_groups[group, seconds] = CircuitBreaker(peers, seconds, None)
-        return found
-
-    every = _breakers_of(store, (seconds, namespace), partitions, find)
+    partitions = (known_partition_count(store) or 1) if key and isinstance(store, KV) else 1
+    every = _breakers_of(
+        store, timeout, partitions, lambda _: CircuitBreaker(Peers(), timeout or inf, None)
+    )
     needed = [every[partition_of(key or "", partitions)]]
-    return _Guard(needed, needed, seconds, start_here, read)
+    return _Guard(needed, needed, start_here, read)
 
 
 def guard_sync(
@@ -111,7 +96,7 @@ def guard_sync(
     every = needed = _breakers_of(store, timeout, partitions, create)
     if partitions > 1 and used is not None:
         needed = [every[partition_of(one, partitions)] for one in used]
-    block = _Guard(needed, every, timeout, partial(start_in_background, kv))
+    block = _Guard(needed, every, partial(start_in_background, kv))
     for breaker in needed:
         if blocks and breaker.is_in_doubt:
             store.run(lambda _: block.admit())
@@ -136,17 +121,15 @@ class _Guard:
     needed: Sequence[CircuitBreaker]
     related: Sequence[CircuitBreaker]
     """Without `admit`, only a timeout of one of these can refuse the call."""
-    timeout: float
     start: Start
     read: Read | None = None
     began: int = 0
 
-    async def admit(self) -> "_Guard":
+    async def admit(self) -> None:
         """After the timeout of a peer, wait for the probe, or raise the error of the outage."""
         for breaker in self.needed:
             if breaker.is_in_doubt:
-                await breaker.admit(self.timeout, self.start, self.read)
-        return self
+                await breaker.admit(self.start, waits=True)
 
     def __enter__(self) -> None:
         for breaker in self.needed:
@@ -175,13 +158,6 @@ def _breakers_of(
     if found is None or found[0].stamp.is_inherited():
         found = known[kind, partitions] = [create(number) for number in range(partitions)]
     return found
-
-
-def _namespace_of(kv: KV) -> tuple[Hashable, ...]:
-    """Like `store_identity`, but it keeps no connection alive, and changes with each opening."""
-    backend = kv._backend  # noqa: SLF001 - only its identity is used
-    connection = backend.connection
-    return ref(connection), connection.generation, backend.reference, backend.partition_key
 
 
 async def _read(store: ref[KV], number: int, partitions: int, *, timeout: float) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from kvorum import DeadlineExceeded
+from kvorum._transport import circuit_breaker
 from kvorum._transport.backend import Backend, Feed, RootBackend
 from kvorum._transport.circuit_breaker import PROBE_SECONDS
 from kvorum._transport.guarded import GuardedBackend
@@ -84,9 +85,14 @@ async def test_it_closes_for_a_caller_that_never_pauses() -> None:
     assert "answered" in [await outcome(guarded) for _ in range(10)]
 
 
-async def test_other_groups_are_refused_only_if_they_are_silent(guarded: GuardedBackend) -> None:
+async def test_other_groups_are_refused_only_if_they_stay_silent(
+    guarded: GuardedBackend, monkeypatch: pytest.MonkeyPatch
+) -> None:
     healthy, silent = [await guarded.group(GroupInfo(id=number)) for number in (2, 3)]
+    monkeypatch.setattr(circuit_breaker, "monotonic", lambda: 0)
     await outcome(guarded)
+    assert await outcome(silent, 1) == "waited"
+    monkeypatch.setattr(circuit_breaker, "monotonic", lambda: circuit_breaker.SUSPECT_SECONDS)
     assert (await outcome(healthy), await outcome(silent)) == ("answered", "refused")
 
 

@@ -186,7 +186,7 @@ class RateLimitMiddleware:
     async def _decide(self, checks: list[Check]) -> RateDecisions:
         limiter, identifier, _ = checks[0]
         key = key_of_rate_limit(encode_key(limiter.rule(identifier).key))
-        with await guard(limiter.kv, self._timeout, partial(limiter.peek, identifier), key).admit():
+        with guard(limiter.kv, self._timeout, partial(limiter.peek, identifier), key):
             return await RateLimiter.check_all(checks, timeout=self._timeout)
 
     def _log_change(self, error: KvorumError | None) -> None:

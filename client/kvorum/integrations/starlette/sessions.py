@@ -100,7 +100,7 @@ class RequestSession:
         if not self._is_loaded:
             if self._token is not None:
                 try:
-                    with await self._guard():
+                    with self._guard():
                         self._session = await self._store.refresh(self._token)
                 except InvalidToken:  # the cookie does not contain a token
                     self._token = None
@@ -138,7 +138,7 @@ class RequestSession:
         self._check_cookie_can_be_set()
         if self._dict is not None:
             await self._dict.save(self)
-        with await self._guard():
+        with self._guard():
             try:
                 token, session = await self._store.create(user, data=data, replaces=self._token)
             except InvalidToken:  # the cookie does not contain a token
@@ -176,7 +176,7 @@ class RequestSession:
         if not is_replaced:
             self._check_cookie_can_be_set()
         data = fields({}) if callable(fields) else fields
-        with await self._guard():
+        with self._guard():
             self._token, session = await self._store.create(data=data)
         self._session, self._cookie = session, _Cookie.LEAVE if is_replaced else _Cookie.SET
         return session
@@ -204,16 +204,16 @@ class RequestSession:
         if self._dict is not None:
             self._dict.reset({})
         if token is not None:
-            with await self._guard(), suppress(InvalidToken):  # the cookie can contain any text
+            with self._guard(), suppress(InvalidToken):  # the cookie can contain any text
                 await self._store.destroy(token, retire=True)
 
     def __repr__(self) -> str:
         return f"<RequestSession {self._session!r}>"
 
-    async def _guard(self) -> AbstractContextManager[None]:
+    def _guard(self) -> AbstractContextManager[None]:
         """The circuit breaker, for each call that can be the first one of a request."""
         read = partial(self._store.of_user, "anybody", limit=1)
-        return await guard(self._store, None, read).admit()
+        return guard(self._store, None, read)
 
     def _check_cookie_can_be_set(self) -> None:
         if self._has_response:
