@@ -5,7 +5,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar
 
 from kvorum._platform import forks
 from kvorum._platform.greenlets import Mailbox, Mutex, from_any_thread, mailbox
@@ -17,6 +17,9 @@ from kvorum._threads.caller import waits_at
 from kvorum.errors import Closed, InvalidArgument
 
 T = TypeVar("T")
+
+_STREAM_END_SECONDS: Final = 1.0
+"""How long gRPC's own tasks may take to end after the store is closed."""
 
 
 class LoopThread:
@@ -181,7 +184,15 @@ class LoopThread:
         # Coroutines that were submitted before the stop end by themselves, because the store is
         # closed.
         while others := asyncio.all_tasks() - {asyncio.current_task()}:
-            await asyncio.wait(others)
+            are_streams = all(map(_is_of_stream, others))
+            await asyncio.wait(others, timeout=_STREAM_END_SECONDS)
+            if are_streams:  # A stream with unread messages never ends after a failed write.
+                for task in others:
+                    task.cancel()
+
+
+def _is_of_stream(task: asyncio.Task[Any]) -> bool:
+    return getattr(task.get_coro(), "__qualname__", "").startswith("_AioCall.")
 
 
 class _Request(Generic[T]):

@@ -13,7 +13,7 @@ Rules:
   not count.
 - A node owes an answer after the request that begins the watch, and after a request for progress.
   The client then leaves it much sooner if it is silent (patience.py), and another node may answer.
-- If another stream of the store sees the node fail, the watch asks for progress.
+- If another stream of the store sees the node fail, a watch that reads asks for progress.
 - A watch without a start revision begins at the revision of the leader. It therefore reports no
   write that was acknowledged before, even if its own node lags behind.
 - A node without a replica of the group names the leader. The watch goes there next, through a relay
@@ -268,7 +268,12 @@ class ClusterFeed(Feed):
         self._ask(revision)
         return revision
 
-    def _ask(self, revision: int = 0) -> None:
+    def _check_node(self) -> None:
+        # After a failed write, gRPC never frees a stream that has unread messages.
+        if not self._heard:
+            self._ask(0)
+
+    def _ask(self, revision: int) -> None:
         self._requests.ask(revision)
         if self._timeouts is not None and not self._requests.is_node_too_old:
             self._timeouts.expect_answer()
@@ -391,7 +396,7 @@ class ClusterFeed(Feed):
         assembly, has_heard = Assembly(), False
         limit_seconds = max(BEGIN_SECONDS, self._watches.patience.seconds(self._timeout_seconds))
         endpoint = self._watches.cluster.endpoints[address]
-        endpoint.on_failure.add(self._ask)
+        endpoint.on_failure.add(self._check_node)
         timeouts = self._timeouts = WatchTimeouts(
             self._watches.cluster, address, self._patience_seconds
         )
@@ -432,7 +437,7 @@ class ClusterFeed(Feed):
             await self._raise_if_final(error)
             return error
         finally:
-            endpoint.on_failure.discard(self._ask)
+            endpoint.on_failure.discard(self._check_node)
             timeouts.close()
             self._timeouts = None
             self._requests.disconnect()
