@@ -3,8 +3,8 @@
 Rules:
 
 - A token is only sent over TLS.
-- gRPC gets a plugin only for a function, which must not run in an event loop. Closing the last
-  channel can deadlock while a thread of gRPC frees a plugin (grpc/grpc#42247).
+- A channel has a plugin only for a function, which must not run in an event loop. Closing the
+  last channel can deadlock while a thread of gRPC frees a plugin (grpc/grpc#42247).
 """
 
 import json
@@ -51,9 +51,7 @@ class Security:
         self.names: Mapping[str, str] = {}
         """For addresses that were resolved: the host name in the certificate of the node."""
         self._files = None if tls is None else Reloader(tls, self._load, self._logger)
-        self._metadata = () if token is None or callable(token) else _authorization(token)
-        self.has_metadata: Final = bool(self._metadata)
-        self._token_problem = ""
+        self.has_metadata: Final = bool(self.metadata())
 
     @classmethod
     def of(
@@ -109,20 +107,16 @@ class Security:
             return reached_at, None
         credentials = grpc.ssl_channel_credentials(files.ca, files.key, files.cert)
         if callable(self._token):
-            token = grpc.metadata_call_credentials(_TokenPlugin(self._token), name="kvorum")
-            credentials = grpc.composite_channel_credentials(credentials, token)
+            credentials = grpc.composite_channel_credentials(credentials, self.plugin())
         return reached_at, credentials
 
     def metadata(self) -> _Metadata:
-        """Return what the next RPC must send. While a token file is unusable, its token stays."""
-        if isinstance(self._token, os.PathLike):
-            try:
-                self._metadata, self._token_problem = _authorization(self._token), ""
-            except InvalidToken as error:
-                if error.message != self._token_problem:
-                    self._logger.warning("%s; the previous token is used", error.message)
-                self._token_problem = error.message
-        return self._metadata
+        """Return what the next RPC must send. Raises InvalidToken if a file is unusable."""
+        return () if self._token is None or callable(self._token) else _authorization(self._token)
+
+    def plugin(self) -> grpc.CallCredentials:
+        """Return credentials that read the token, or let the RPC fail as UNAVAILABLE."""
+        return grpc.metadata_call_credentials(_TokenPlugin(self._token or ""), name="kvorum")
 
     def server_name(self, address: str) -> str:
         """Return the name in the certificate of the node. Empty: the host of the address."""
@@ -145,7 +139,7 @@ class Security:
 class _TokenPlugin(grpc.AuthMetadataPlugin):
     """Adds the token to each RPC. gRPC calls it in its own threads."""
 
-    def __init__(self, source: Callable[[], str]) -> None:
+    def __init__(self, source: TokenSource) -> None:
         self._source = source
 
     def __call__(

@@ -5,6 +5,7 @@ import os
 import shutil
 import socket
 import ssl
+import threading
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
@@ -149,19 +150,16 @@ async def test_a_store_uses_the_variables(
             await kv.put("a:variable", 2)
 
 
-async def test_each_call_has_the_last_usable_token_of_a_file(
-    node: SecuredNode, tmp_path: Path, caplog: pytest.LogCaptureFixture
-) -> None:
-    file = tmp_path / "token"
-    file.write_text(node.tokens["reader"])
+async def test_each_call_reads_the_token_file(node: SecuredNode, tmp_path: Path) -> None:
+    (file := tmp_path / "token").write_text("revoked")
     security = Security(node.certificates.tls(), file)
-    async with AccessAdmin([node.address], security=security) as admin:
-        with pytest.raises(kvorum.PermissionDenied):
-            await admin.put_user("stranger")
-        for text in (node.tokens["administrator"], "", ""):
-            file.write_text(text)
-            await admin.put_user("stranger")
-    assert caplog.text.count("is empty or has spaces in it; the previous token is used") == 1
+    async with ClusterAdmin([node.address], security=security) as admin:
+        file.unlink()
+        with pytest.raises(KvorumError, match="cannot read the token") as raised:
+            await admin.status(node.address)
+        assert raised.value.retryable
+        file.write_text(node.tokens["administrator"])
+        assert await admin.status(node.address)
 
 
 async def test_a_certificate_is_shown_at_the_peer_port(
@@ -198,6 +196,28 @@ async def test_a_watch_ends_when_the_permission_does(node: SecuredNode) -> None:
             await writer.put("a:watched:2", 1)
             with pytest.raises(kvorum.PermissionDenied):
                 await anext(aiter(watch))
+
+
+async def test_a_blocking_store_closes_after_a_write_to_an_ended_watch(node: SecuredNode) -> None:
+    tls, run = node.certificates.tls(), asyncio.to_thread
+    async with (
+        AccessAdmin([node.address], security=node.security("administrator")) as admin,
+        node.store("writer") as writer,
+    ):
+        await admin.put_user("stranger", roles=["reader"])
+        kv = await run(kvorum.open_sync, node.address, tls=tls, token=node.tokens["stranger"])
+        unread, read = [await run(kv.watch("a:ended").__enter__) for _ in range(2)]
+        for number in range(5):
+            await writer.put("a:ended", number)
+            await run(next, iter(read))
+        await admin.put_user("stranger")
+        with pytest.raises(kvorum.PermissionDenied):
+            await run(list, read)
+        for _ in range(20):
+            await run(unread.request_progress, 0)
+        (closing := threading.Thread(target=kv.close, daemon=True)).start()
+        await run(closing.join, 30)
+        assert not closing.is_alive()
 
 
 async def test_garbage_and_idle_connections_do_no_harm(node: SecuredNode) -> None:

@@ -24,9 +24,10 @@ class BlockingChannels:
     def open(
         self, address: str, method: str, metadata: Sequence[tuple[str, str | bytes]]
     ) -> BlockingStream:
-        """Start an RPC. Raises `Unsupported`, and the errors of `connect_blocking`."""
+        """Start an RPC. Raises `Unsupported`, `InvalidToken`, and like `connect_blocking`."""
         if not read_switch(BLOCKING_SESSIONS_VARIABLE, default=True):
             raise Unsupported(f"{BLOCKING_SESSIONS_VARIABLE} is 0")
+        metadata = (*metadata, *self._security.metadata())
         key = address, self._security.version
         if key not in self._channels:
             self._channels[key] = BlockingChannel(connect_blocking(address, self._security))
@@ -39,4 +40,4 @@ class BlockingChannels:
                 del self._channels[key]
                 shared.channel.close()
 
-        return BlockingStream(shared, method, (*metadata, *self._security.metadata()), release)
+        return BlockingStream(shared, method, metadata, release)

@@ -6,6 +6,7 @@ from typing import Any, Self
 
 import grpc.aio
 
+from kvorum.errors import InvalidToken
 from kvorum.security.connection import Security
 
 
@@ -28,7 +29,11 @@ class TokenChannel:
         rpc = getattr(self._channel, kind)(*arguments, **options)
 
         def start(*request: Any, metadata: Iterable[Any] | None = None, **others: Any) -> Any:
-            return rpc(*request, metadata=(*(metadata or ()), *self._security.metadata()), **others)
+            try:
+                metadata = (*(metadata or ()), *self._security.metadata())
+            except InvalidToken:  # The RPC must fail like others, so that its caller tries again.
+                others["credentials"] = self._security.plugin()
+            return rpc(*request, metadata=metadata, **others)
 
         return start
 
