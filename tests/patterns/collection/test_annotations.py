@@ -137,12 +137,13 @@ async def test_a_later_class_with_a_generated_alias_has_times(memory: KV) -> Non
 
 
 async def test_a_script_fills_a_collection_whose_later_class_has_a_serializer(memory: KV) -> None:
-    app = users(memory, Index("v.at"), model := unresolved(Annotated[str, PlainSerializer(str)]))
+    app = users(memory, Index("v.at"), model := unresolved(Annotated[int, PlainSerializer(str)]))
     await app.reindex()
     for key in "12":
-        await users(memory).put(key, {"v": {"at": "a"}})
-    await app.put("3", model(v={"at": "a"}))
-    assert await ids(app, "a") == "123"
+        await users(memory).put(key, {"v": {"at": "7"}})
+    await app.reindex()
+    await app.put("3", model(v={"at": 7}))
+    assert await ids(app, 7) == "123"
 
 
 @pytest.mark.parametrize("first", ["search", "reindex", "other index"])

@@ -44,12 +44,22 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
     if not all(one.key for one in fields):
         return _with_codec(index, own, model.__name__)
     # Only what version 0.7.0 has seen too may lock out other writers.
-    needs_model = _is_tuple_of_one(index) or any(
-        (one.is_mixed and sees_time(model, name)) or one.has_serializer
-        for name, one in zip(own.fields or (), fields, strict=True)
-        if not ("." in name and is_unresolved(model, name))
-    )
-    if not needs_model:
+    names = own.fields or ()
+    opaque = {
+        name
+        for name, one in zip(names, fields, strict=True)
+        if (one.is_mixed and sees_time(model, name)) or one.has_serializer
+    }
+    if not _is_tuple_of_one(index) and all(
+        "." in one and is_unresolved(model, one) for one in opaque
+    ):
+        # The JSON of an opaque field can have another type than its annotation.
+        each = zip(names, types, Definition.of(index).types, strict=True)
+        types = tuple(
+            given if name in opaque and kind in (*PLAIN, "time") else kind
+            for name, kind, given in each
+        )
+        own = replace(own, types=types)
         own = replace(_with_json(own, fields), is_mixed=any(one.is_mixed for one in fields))
         return with_overlooked(own, Definition.of(index), model)
     if _may_stay_open(index, own):
