@@ -3,15 +3,17 @@
 Rules:
 
 - A token is only sent over TLS.
-- A channel has a plugin only for a function, which must not run in an event loop. Closing the
-  last channel can deadlock while a thread of gRPC frees a plugin (grpc/grpc#42247).
+- Closing the last channel can deadlock while a thread of gRPC frees a plugin (grpc/grpc#42247).
+  Only an unusable file gets a plugin, and a function, which must not run in an event loop.
 """
 
+import copy
 import json
 import logging
 import os
 import re
 from collections.abc import Callable, Mapping
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -51,7 +53,7 @@ class Security:
         self.names: Mapping[str, str] = {}
         """For addresses that were resolved: the host name in the certificate of the node."""
         self._files = None if tls is None else Reloader(tls, self._load, self._logger)
-        self.has_metadata: Final = bool(self.metadata())
+        self.metadata()
 
     @classmethod
     def of(
@@ -107,16 +109,23 @@ class Security:
             return reached_at, None
         credentials = grpc.ssl_channel_credentials(files.ca, files.key, files.cert)
         if callable(self._token):
-            credentials = grpc.composite_channel_credentials(credentials, self.plugin())
+            token = grpc.metadata_call_credentials(_TokenPlugin(self._token), name="kvorum")
+            credentials = grpc.composite_channel_credentials(credentials, token)
         return reached_at, credentials
+
+    @property
+    def has_metadata(self) -> bool:
+        return not (self._token is None or callable(self._token))
 
     def metadata(self) -> _Metadata:
         """Return what the next RPC must send. Raises InvalidToken if a file is unusable."""
-        return () if self._token is None or callable(self._token) else _authorization(self._token)
+        return _authorization(self._token or "") if self.has_metadata else ()
 
-    def plugin(self) -> grpc.CallCredentials:
-        """Return credentials that read the token, or let the RPC fail as UNAVAILABLE."""
-        return grpc.metadata_call_credentials(_TokenPlugin(self._token or ""), name="kvorum")
+    def with_plugin(self) -> "Security":
+        """Return a copy whose channels let gRPC read the token."""
+        other = copy.copy(self)
+        other._token = partial(read_token, self._token or "")  # noqa: SLF001 - of this class
+        return other
 
     def server_name(self, address: str) -> str:
         """Return the name in the certificate of the node. Empty: the host of the address."""

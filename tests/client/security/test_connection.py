@@ -5,6 +5,7 @@ import os
 import shutil
 import socket
 import ssl
+import sys
 import threading
 from collections.abc import AsyncIterator, Callable
 from datetime import UTC, datetime, timedelta
@@ -160,6 +161,29 @@ async def test_each_call_reads_the_token_file(node: SecuredNode, tmp_path: Path)
         assert raised.value.retryable
         file.write_text(node.tokens["administrator"])
         assert await admin.status(node.address)
+
+
+async def test_a_process_forks_after_its_token_file_was_missing(
+    node: SecuredNode, tmp_path: Path
+) -> None:
+    program = """
+import contextlib, os, pathlib, sys, kvorum
+address, ca, path, token = sys.argv[1:]
+(file := pathlib.Path(path)).write_text(token)
+with kvorum.open_sync(address, tls=ca, token=file, timeout=3) as kv:
+    kv.get("a:1", timeout=30)
+    file.unlink()
+    with contextlib.suppress(kvorum.NoNodeReachable), kv.watch("a:1"):
+        sys.exit("the watch has begun without a token")
+    file.write_text(token)
+    if not os.fork():
+        kv.get("a:1", timeout=30)
+        os._exit(0)
+    assert os.wait()[1] == 0
+"""
+    arguments = node.address, node.certificates.tls().ca, tmp_path / "token", node.tokens["reader"]
+    process = await asyncio.create_subprocess_exec(sys.executable, "-c", program, *arguments)
+    assert await process.wait() == 0
 
 
 async def test_a_certificate_is_shown_at_the_peer_port(

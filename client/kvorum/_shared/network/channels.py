@@ -10,6 +10,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, TypeVar, cast
 
 import grpc.aio
@@ -102,7 +103,7 @@ def connect(
     )
     if security is None or not security.has_metadata:
         return channel
-    return cast("grpc.aio.Channel", TokenChannel(channel, security))
+    return cast("grpc.aio.Channel", TokenChannel(channel, security, partial(connect, address)))
 
 
 def connect_blocking(address: str, security: Security | None = None) -> grpc.Channel:

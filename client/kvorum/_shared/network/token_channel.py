@@ -13,8 +13,16 @@ from kvorum.security.connection import Security
 class TokenChannel:
     """Wraps a channel. An interceptor would add a task and a queue to each stream."""
 
-    def __init__(self, channel: grpc.aio.Channel, security: Security) -> None:
-        self._channel, self._security = channel, security
+    def __init__(
+        self,
+        channel: grpc.aio.Channel,
+        security: Security,
+        connect: Callable[[Security], grpc.aio.Channel],
+    ) -> None:
+        self._channel, self._security, self._connect = channel, security, connect
+        self._spare: grpc.aio.Channel | None = None
+        """Lets RPCs fail as UNAVAILABLE while a token file is unusable, so that callers try again.
+        gRPC would never free a plugin that is passed to a single call, which prevents forks."""
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._channel, name)
@@ -23,16 +31,20 @@ class TokenChannel:
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        await self._channel.close()
+        await self.close()
+
+    async def close(self, grace: float | None = None) -> None:
+        for channel in filter(None, (self._spare, self._channel)):
+            await channel.close(grace)
 
     def _method(self, kind: str, *arguments: Any, **options: Any) -> Callable[..., Any]:
-        rpc = getattr(self._channel, kind)(*arguments, **options)
-
         def start(*request: Any, metadata: Iterable[Any] | None = None, **others: Any) -> Any:
+            channel = self._channel
             try:
                 metadata = (*(metadata or ()), *self._security.metadata())
-            except InvalidToken:  # The RPC must fail like others, so that its caller tries again.
-                others["credentials"] = self._security.plugin()
+            except InvalidToken:
+                channel = self._spare = self._spare or self._connect(self._security.with_plugin())
+            rpc = getattr(channel, kind)(*arguments, **options)
             return rpc(*request, metadata=metadata, **others)
 
         return start
