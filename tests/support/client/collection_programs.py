@@ -59,7 +59,8 @@ def model_of(path: str, kind: str, container: str) -> Any:
     box = create_model("Box", __config__=config, **inner)
     if container != "later class":
         return create_model("User", **others, box=box)
-    module = sys.modules[f"later_{kind}"] = ModuleType(f"later_{kind}")
+    module = ModuleType(f"later_{id(box)}")  # Each model must find its own class.
+    sys.modules[module.__name__] = module
     model = create_model("User", __module__=module.__name__, **others, box="Box")
     module.Box = box
     return model
