@@ -4,7 +4,8 @@ Rules:
 
 - A token is only sent over TLS.
 - Closing the last channel can deadlock while a thread of gRPC frees a plugin (grpc/grpc#42247).
-  Only an unusable file gets a plugin, and a function, which must not run in an event loop.
+  Tokens are therefore metadata. The exceptions are an unusable file (token_channel.py) and a
+  function, which must not run in an event loop.
 """
 
 import copy
@@ -53,7 +54,7 @@ class Security:
         self.names: Mapping[str, str] = {}
         """For addresses that were resolved: the host name in the certificate of the node."""
         self._files = None if tls is None else Reloader(tls, self._load, self._logger)
-        self.metadata()
+        self.metadata()  # Checks the token.
 
     @classmethod
     def of(

@@ -24,7 +24,7 @@ class BlockingChannels:
     def open(
         self, address: str, method: str, metadata: Sequence[tuple[str, str | bytes]]
     ) -> BlockingStream:
-        """Start an RPC. Raises `Unsupported`, `InvalidToken`, and like `connect_blocking`."""
+        """Start an RPC. Raises `Unsupported`, `InvalidToken`, or an error of `connect`."""
         if not read_switch(BLOCKING_SESSIONS_VARIABLE, default=True):
             raise Unsupported(f"{BLOCKING_SESSIONS_VARIABLE} is 0")
         metadata = (*metadata, *self._security.metadata())

@@ -50,9 +50,8 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
         for name, one in zip(names, fields, strict=True)
         if (one.is_mixed and sees_time(model, name)) or one.has_serializer
     }
-    if not _is_tuple_of_one(index) and all(
-        "." in one and is_unresolved(model, one) for one in opaque
-    ):
+    needs_model = any("." not in one or not is_unresolved(model, one) for one in opaque)
+    if not (needs_model or _is_tuple_of_one(index)):
         # The JSON of an opaque field can have another type than its annotation.
         each = zip(names, types, Definition.of(index).types, strict=True)
         types = tuple(
