@@ -27,7 +27,7 @@ from tests.support.client.backends import (
     has_blocking_session,
     sessions_of,
 )
-from tests.support.client.fake_server import Nodes, first, not_leader, silent, succeed, target_of
+from tests.support.client.fake_server import Nodes, not_leader, silent, succeed, target_of
 from tests.support.client.fake_watches import WatchingNode, changes
 from tests.support.cluster.workload import until
 from tests.support.eventually import eventually
@@ -254,7 +254,8 @@ async def test_outdated_redirects_do_not_hide_the_leader(
     n1, n2, _ = nodes
     for node in nodes:
         node._leadership.group, node._leadership.can_relay = 2, True
-    n1.script = first(not_leader(n2), then=succeed)
+    redirect = not_leader(n2)  # A slow client can return to n1 before it has reached n2.
+    n1.script = lambda call: succeed(call) if n2.calls else redirect(call)
     n2.script = not_leader()
     async with kvorum.open(target_of(*nodes)) as kv:
         shop = await backend_of(kv).group(GroupInfo(id=2))
