@@ -188,7 +188,9 @@ class Run:
             try:
                 await step()
             except (TooLateError, TimeoutError, KvorumError) as error:
-                self._accidents.append(f"{type(error).__name__}: {error}")
+                accident = f"{type(error).__name__}: {error}"
+                self._accidents.append(accident)
+                progress(accident)  # The report may follow only after further timeouts.
 
     # Clients.
 
