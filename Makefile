@@ -72,7 +72,10 @@ format: setup  ## Format the sources
 # One worker runs all tests of a file, because they may share a cluster. The tests often wait, so
 # three workers are needed to use two cores. The fast tests wait even more, so they get four.
 WORKERS := 3
-PYTEST_OPTIONS = --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
+PYTEST_OPTIONS = --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder --deselect $(SERIAL_TEST)
+
+# This test needs more than one core (docs/chaos.md), so it runs alone, after the others.
+SERIAL_TEST := tests/chaos/test_chaos_run.py::test_faults_leave_every_promise_standing
 
 test: WORKERS := 4
 test: $(call with,test)  ## Run the tests that are not marked as slow, with WORKERS=4 processes
@@ -85,6 +88,7 @@ RELEASE_TESTS := tests/sim/test_mutants.py tests/bench/test_benchmarks.py \
 
 test-slow: $(call with,test-all)  ## Run the tests that are marked as slow, except those of test-release
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --durations=20 -m slow $(RELEASE_TESTS:%=--ignore %)
+	$(BIN)/python -m pytest $(SERIAL_TEST)
 
 # The seeds are fixed, so that a commit always has the same result. `make sim` alone tries new ones.
 test-release: PROGRAMS = $(or $(KUBERNETES_PROGRAMS),$(VENV)/kubernetes/bin)
@@ -96,6 +100,7 @@ test-release: $(call with,test-all)  ## Run the long checks that continuous inte
 
 test-all: $(call with,test-all)  ## Run all tests
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS)
+	$(BIN)/python -m pytest $(SERIAL_TEST)
 
 coverage: setup  ## Measure the branch coverage of the client library, and fail below 95 %
 	# pytest would import the plugin of kvorum before the measurement begins, so it is disabled.
@@ -132,6 +137,7 @@ test-newest:  ## Run all tests with the newest versions of all packages, in a se
 	.venv-newest/bin/python -m pip install --quiet --editable '.[test-all]'
 	.venv-newest/bin/python -m pip list --format freeze | grep -E '^(grpcio|protobuf|rocksdict)='
 	.venv-newest/bin/python -m pytest $(PYTEST_OPTIONS)
+	.venv-newest/bin/python -m pytest $(SERIAL_TEST)
 
 # These tests depend on how gRPC handles forks, threads and the end of a process.
 GRPC_TESTS := $(patsubst %,tests/client/runtime/test_%.py,forks gevent shutdown event_loops instrumentation unannounced_forks) \
