@@ -152,11 +152,14 @@ test-newest-grpc: $(call with,test-all)  ## Run the tests of forks, threads and 
 LOWEST := $(VENV)/lowest
 # These tests depend most on other packages. Sessions have asynchronous methods since Django 5.1.
 # msgpack 1.1 accepts one of the damaged values, a timestamp with too many nanoseconds.
+# limits 5.0 clears a sliding window with more calls, and the oldest typer words one error differently.
 LOWEST_TESTS := tests/integrations tests/console/test_app.py tests/etcd/server/test_json_api.py \
 	$(patsubst %,tests/cli/%.py,test_app test_certs test_lock data/test_data nodes/test_node_command) \
 	tests/importer/test_importing.py tests/client/test_codecs.py \
 	tests/node/process tests/node/observability/test_admin_port.py tests/patterns/queue/test_queue_schedules.py \
 	--deselect tests/client/test_codecs.py::test_a_value_of_another_type_is_a_decode_error_with_its_key \
+	--deselect 'tests/integrations/test_round_trips.py::test_an_operation_makes_these_calls[sliding_window-clear]' \
+	--deselect 'tests/cli/nodes/test_node_command.py::test_an_invalid_setting_is_explained[unknown-option]' \
 	--deselect tests/integrations/test_django_cache.py::test_sessions \
 	--deselect tests/integrations/test_django_sessions.py::test_a_session_that_was_not_read_is_not_overwritten
 
@@ -168,7 +171,7 @@ test-lowest:  ## Run some tests with the lowest versions that pyproject.toml all
 	$(LOWEST)/bin/python -m pip install --quiet uv
 	$(LOWEST)/bin/python -m uv pip install --quiet --system-certs --python $(LOWEST) \
 		--constraint $(LOWEST)/constraints.txt --editable '.[test,reload]'
-	$(LOWEST)/bin/python -m pytest $(PYTEST_OPTIONS) -W ignore -m 'not slow' $(LOWEST_TESTS)
+	$(LOWEST)/bin/python -m pytest $(PYTEST_OPTIONS) -W ignore $(LOWEST_TESTS)
 
 # Python 3.11 cannot run Django 6, so constraints.txt has Django 5.2 and the package django-tasks.
 DJANGO_6 := $(VENV)/django-6

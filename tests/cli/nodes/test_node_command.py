@@ -169,7 +169,7 @@ def test_each_problem_is_one_line(started: list[NodeConfig]) -> None:
         (["--fsync", "perhaps"], "error: --fsync perhaps: "),
         (["--election-timeout-ms", "60"], "error: election_timeout_ms (60) must be"),
         (["--tick-ms", "soon"], "error: --tick-ms soon: Input should be a valid integer"),
-        (["--no-such-flag"], "No such option: --no-such-flag"),
+        pytest.param(["--no-such-flag"], "No such option: --no-such-flag", id="unknown-option"),
         (["--cluster", "n1"], "error: --cluster n1: 'n1' is not of the form name=host:port"),
         (["--cluster", "n1=a:1,n1=b:1"], "error: --cluster n1=a:1,n1=b:1: n1 is given twice"),
         (
