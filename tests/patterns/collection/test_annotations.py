@@ -89,6 +89,7 @@ FOR_PYDANTIC = [
     (Annotated[int, pydantic.WrapSerializer(lambda one, _: one)], "v", "integer", False),
     (Annotated[str, AfterValidator(lambda one: one), Field(pattern="a")], "v", "text", True),
     (Annotated[int, Field(exclude=True)], "v", "integer", False),
+    (create_model("Due", at=datetime | Literal["never"]), "v.at", None, False),
     (Card | Transfer, "v.next.iban", "text", True),
     (Path, "v.name", None, False),
     (pydantic.HttpUrl, "v.host", None, False),

@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import is_dataclass, replace
 from datetime import datetime
 from types import NoneType
-from typing import Annotated, Any, ForwardRef, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, ForwardRef, Literal, get_args, get_origin, get_type_hints
 
 from kvorum.patterns.collection.definitions import Definition
 
@@ -92,6 +92,8 @@ def _annotation(model: Any, path: str) -> Any:
 
 
 def _classes(annotation: Any, *, opens_aliases: bool = True) -> list[Any]:
+    if get_origin(annotation) is Literal:  # Its strings are values, not names of later classes.
+        return [annotation]
     parts = get_args(annotation)[: 1 if get_origin(annotation) is Annotated else None]
     if alias := getattr(annotation, "__supertype__", getattr(annotation, "__value__", None)):
         is_open = opens_aliases and annotation.__name__ not in repr(get_args(alias))
