@@ -52,18 +52,25 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
     }
     needs_model = any("." not in one or not is_unresolved(model, one) for one in opaque)
     if not (needs_model or _is_tuple_of_one(index)):
-        # The JSON of an opaque field can have another type than its annotation.
-        each = zip(names, types, Definition.of(index).types, strict=True)
-        types = tuple(
-            given if name in opaque and kind in (*PLAIN, "time") else kind
-            for name, kind, given in each
-        )
-        own = replace(own, types=types)
         own = replace(_with_json(own, fields), is_mixed=any(one.is_mixed for one in fields))
+        own = _without_inferred_checks(index, own, opaque)
         return with_overlooked(own, Definition.of(index), model)
     if _may_stay_open(index, own):
         return replace(own, unproven=_sources(own, fields))
     return _with_codec(index, own, model.__name__)
+
+
+def _without_inferred_checks(index: Index, own: Definition, opaque: set[str]) -> Definition:
+    """Accept other types in the opaque fields, whose JSON can differ from their annotations."""
+    types, sources = list(own.types), list(own.json or ())
+    explicit = Definition.of(index).types
+    for at, name in enumerate(own.fields or ()):
+        if name in opaque and not explicit[at]:
+            if types[at] in (*PLAIN, "time"):
+                types[at] = None
+            else:  # The model cannot index a UUID or a fraction without its type.
+                sources[at] = sources[at]._replace(is_mixed=True)
+    return replace(own, types=tuple(types), json=tuple(sources))
 
 
 def _for_json(index: Index, own: Definition, written: type | None) -> Definition:

@@ -31,7 +31,7 @@ class Source(NamedTuple):
     old_key: str | None = None
     """The key without the aliases that 0.7.0 overlooks. Its scripts put the field there."""
     is_mixed: bool = False
-    """The model has times and other values in this field, so its type checks no writer."""
+    """The field can have values of several types, so its type checks no writer."""
 
     @classmethod
     def parse(cls, stored: dict[str, Any]) -> Self:
