@@ -67,7 +67,7 @@ class _Reader:
             case _:
                 found = [Shape(_CLASSES.get(schema["type"], object))]
         if _has_serializer(schema):
-            return [one._replace(has_serializer=True) for one in found]
+            return [_serialized(one, schema.get("serialization", {})) for one in found]
         return found
 
     def _member(self, owner: Any, name: str) -> Member | None:
@@ -115,6 +115,16 @@ def _has_serializer(schema: Any) -> bool:
     serializer = schema.get("serialization", {"type": "any"})
     is_plain = serializer["type"] in ("any", "str", "int", "float") or "schema" in serializer
     return schema["type"] == "json" or not is_plain
+
+
+def _serialized(shape: Shape, serializer: Any) -> Shape:
+    function, result = serializer.get("function"), serializer.get("return_schema", {})
+    results = {one["type"] for one in _alternatives(result) or [result] if one}
+    is_number = function is float or results == {"float"}
+    is_usual = (is_number and shape.kind in (float, Decimal)) or (
+        function is str and shape.kind in (Decimal, UUID, date)
+    )
+    return shape._replace(has_serializer=True, has_own_format=not is_usual)
 
 
 def _as_annotated(member: Member, model: Any, name: str) -> Member:

@@ -14,6 +14,8 @@ class Shape(NamedTuple):
     is_in_list: bool = False
     has_serializer: bool = False
     """Whether a function of the program writes its JSON."""
+    has_own_format: bool = False
+    """Whether that function may write something else than the usual text or number."""
 
 
 class Member(NamedTuple):

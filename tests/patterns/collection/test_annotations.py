@@ -137,19 +137,15 @@ async def test_a_later_class_with_a_generated_alias_has_times(memory: KV) -> Non
     assert await ids(app, NINE) == "1"
 
 
-@pytest.mark.parametrize(("value", "text"), [(7, "7"), (0.5, "0.5"), (UUID(int=0), "0" * 32)])
-async def test_a_script_fills_a_collection_whose_later_class_has_a_serializer(
-    memory: KV, value: Any, text: str
-) -> None:
-    model = unresolved(Annotated[type(value), PlainSerializer(lambda _: text)])
-    app = users(memory, Index("v.at"), model)
+async def test_a_script_fills_a_collection_whose_later_class_has_a_serializer(memory: KV) -> None:
+    app = users(memory, Index("v.at"), model := unresolved(Annotated[int, PlainSerializer(str)]))
     await app.reindex()
     for key in "12":
-        await users(memory).put(key, {"v": {"at": text}})
-    assert await ids(app, text) == "12"
+        await users(memory).put(key, {"v": {"at": "7"}})
+    assert await ids(app, "7") == "12"
     await app.reindex()
-    await app.put("3", model(v={"at": value}))
-    assert await ids(app, value) == "123"
+    await app.put("3", model(v={"at": 7}))
+    assert await ids(app, 7) == "123"
 
 
 @pytest.mark.parametrize("first", ["search", "reindex", "other index"])

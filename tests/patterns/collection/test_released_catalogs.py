@@ -18,6 +18,7 @@ from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns import Collection, Unique
 from tests.support import releases
 from tests.support.node.served import config_at, serving
+from tests.support.serialized_models import FORMATS, PLACES, app_with
 
 pytestmark = [pytest.mark.slow, pytest.mark.disk]
 
@@ -220,3 +221,17 @@ async def test_version_070_sees_the_type_of_a_union_after_its_first_time(tmp_pat
         await app.put("3", model(v=time))
         await old("app('dict').update('3', {'seen': True})")
         assert [(await app.get_by("i", one)).key for one in (2, time)] == ["2", "3"]
+
+
+async def test_a_script_of_070_writes_the_format_of_a_serializer(tmp_path: Path) -> None:
+    async with beside("84ee90b", tmp_path) as (kv, old):
+        for place, (annotation, text, _) in product(PLACES, FORMATS):
+            app, record = app_with(kv, annotation, place)
+            await app.reindex()
+            put = "Collection(kv, 'user').put('1', dict(v=dict(x={!r})))"
+            await old(put.format(text.format(1)))
+            await app.put("2", record(text.format(2)))
+            await old(put.format(text.format(2)), "UniqueViolation")
+            assert (await app.get_by("i", text.format(1))).key == "1"
+            for key in ("user:1", "user:2", "collection:user"):
+                await kv.delete(key)

@@ -17,7 +17,7 @@ from kvorum.codecs import JSON, ModelCodec, encode_key, shape_of
 from kvorum.entry import Entry, IndexEntry
 from kvorum.errors import Conflict, IndexRequired, InvalidArgument, LimitExceeded, PermissionDenied
 from kvorum.kv import KV
-from kvorum.patterns.collection import legacy
+from kvorum.patterns.collection import legacy, serializers
 from kvorum.patterns.collection.declarations import declare
 from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.indexes import IndexedValue, Schema, check_limits
@@ -101,8 +101,9 @@ class Catalog:
             if self.obstacle is not None or not (self.may_write and self._knows_model()):
                 break
             texts = self.later_classes.with_text(indexes)
+            new = {n: serializers.with_deferred_types(one) for n, one in (indexes | texts).items()}
             with suppress(Conflict):
-                version = await self.store(Version(0, indexes | texts), deadline, revision)
+                version = await self.store(Version(0, new), deadline, revision)
                 self.later_classes.warn(*texts)
                 return version
         return await self.read(deadline)  # The first record may have been written just now.
@@ -143,6 +144,11 @@ class Catalog:
                     version, rules = await self._plan(None, value, deadline)
                 else:
                     version, rules = await self._shared_plan(value, deadline)
+                if version.has_deferred_types and await self._add_types(
+                    version, rules, value, deadline
+                ):
+                    must_read = False
+                    continue
                 computed = await self._compute(
                     version, rules, value, deadline, kept=kept, trusted=trusted, is_fresh=must_read
                 )
@@ -183,6 +189,37 @@ class Catalog:
             if name and await self._give_up(version, name, deadline):
                 return None
         return computed
+
+    async def _add_types(
+        self, version: Version, rules: list[Rule], value: Value, deadline: Deadline
+    ) -> bool:
+        """Give empty indexes their deferred types. Return whether `version` is outdated."""
+        for rule in rules:
+            if not rule.keeps_json and (typed := serializers.with_types_for(rule, value)):
+                async with take_turn(self.kv, f"{self.key}:{id(self)}", deadline.left()):
+                    await self._store_if_empty(version, rule, typed, deadline)
+                    if self.version is not version:
+                        return True
+                    rule.keeps_json = True
+        return False
+
+    async def _store_if_empty(
+        self, version: Version, rule: Rule, index: Definition, deadline: Deadline
+    ) -> None:
+        """A transaction cannot check an index, so it checks that no record has changed."""
+        changed = replace(version, indexes={**version.indexes, rule.name: index})
+        for _ in range(_CREATION_ATTEMPTS):
+            if self.version is not version or rule.keeps_json or not self.may_write:
+                return
+            try:
+                _, revision = await self.records.first(deadline)
+                if await legacy.first_record(self.kv, rule, deadline):
+                    return
+                await self.store(changed, deadline, revision)
+            except Conflict:
+                await self.read(deadline)
+            except PermissionDenied:
+                self.may_write = False
 
     async def _show_time(
         self, version: Version, rule: Rule, computed: list[IndexedValue], deadline: Deadline
@@ -234,7 +271,7 @@ class Catalog:
     async def _published(self, rule: Rule, stored: Definition, deadline: Deadline) -> Definition:
         """The definition that other writers need, now that this program writes."""
         own, has_model = rule.own, isinstance(self.type, type)
-        if own is None or not rule.is_defined:
+        if own is None or not rule.is_defined or rule.has_formatted_entries:
             return stored
         if own.is_open:
             is_missing = stored.is_open and not stored.unproven

@@ -13,10 +13,15 @@ from dataclasses import replace
 from typing import Any
 
 from kvorum.codecs import JSON, Shape, shape_of
-from kvorum.patterns.collection.definitions import Definition, Source
+from kvorum.patterns.collection.definitions import Definition, Formats, Source
 from kvorum.patterns.collection.indexes import Index
 from kvorum.patterns.collection.model_fields import Field, field_in
-from kvorum.patterns.collection.overlooked import is_unresolved, sees_time, with_overlooked
+from kvorum.patterns.collection.overlooked import (
+    is_unresolved,
+    sees_time,
+    sees_type,
+    with_overlooked,
+)
 from kvorum.patterns.collection.values import PLAIN
 
 
@@ -54,23 +59,34 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
     if not (needs_model or _is_tuple_of_one(index)):
         own = replace(_with_json(own, fields), is_mixed=any(one.is_mixed for one in fields))
         own = _without_inferred_checks(index, own, opaque)
-        return with_overlooked(own, Definition.of(index), model)
-    if _may_stay_open(index, own):
-        return replace(own, unproven=_sources(own, fields))
-    return _with_codec(index, own, model.__name__)
+        own = with_overlooked(own, Definition.of(index), model)
+    elif _may_stay_open(index, own):
+        own = replace(own, unproven=_sources(own, fields))
+    else:
+        own = _with_codec(index, own, model.__name__)
+    return _with_formats(index, own, fields, model)
 
 
 def _without_inferred_checks(index: Index, own: Definition, opaque: set[str]) -> Definition:
-    """Accept other types in the opaque fields, whose JSON can differ from their annotations."""
-    types, sources = list(own.types), list(own.json or ())
-    explicit = Definition.of(index).types
-    for at, name in enumerate(own.fields or ()):
-        if name in opaque and not explicit[at]:
-            if types[at] in (*PLAIN, "time"):
-                types[at] = None
-            else:  # The model cannot index a UUID or a fraction without its type.
-                sources[at] = sources[at]._replace(is_mixed=True)
-    return replace(own, types=tuple(types), json=tuple(sources))
+    """The JSON of an opaque field can have another type than its annotation."""
+    each = zip(own.fields or (), own.types, Definition.of(index).types, strict=True)
+    types = (
+        given if name in opaque and kind in (*PLAIN, "time") else kind for name, kind, given in each
+    )
+    return replace(own, types=tuple(types))
+
+
+def _with_formats(index: Index, own: Definition, fields: list[Field], model: type) -> Definition:
+    """Note the fields of serializers.py. A model needs no type to index text, integers or times."""
+    each = enumerate(zip(fields, own.types, Definition.of(index).types, strict=True))
+    positions = frozenset(
+        at
+        for at, (field, kind, given) in each
+        if field.has_own_format and kind in ("uuid", "float", "decimal", "date") and not given
+    )
+    names = enumerate(own.fields or ())
+    unseen = frozenset(at for at, name in names if at in positions and not sees_type(model, name))
+    return replace(own, formats=Formats(positions, unseen, tuple(one.key for one in fields)))
 
 
 def _for_json(index: Index, own: Definition, written: type | None) -> Definition:
@@ -96,7 +112,7 @@ def _for_json(index: Index, own: Definition, written: type | None) -> Definition
 
 
 def _with_json(own: Definition, fields: list[Field]) -> Definition:
-    return replace(own, json=_sources(own, fields), is_wrapped=not _is_known_to_060(own))
+    return replace(own, json=_sources(own, fields), is_wrapped=not own.is_known_to_060)
 
 
 def _with_codec(index: Index, own: Definition, codec: str) -> Definition:
@@ -118,10 +134,6 @@ def _is_tuple_of_one(index: Index) -> bool:
     return isinstance(index.by, tuple) and len(index.by) == 1
 
 
-def _is_known_to_060(own: Definition) -> bool:
-    return not (own.ignore_case or own.has_dot) and {*own.types} <= {*PLAIN, "time"}
-
-
 def _may_stay_open(index: Index, own: Definition) -> bool:
     """Version 0.6.0 reads a time from text only with `json`."""
-    return _is_known_to_060(own) and "time" not in Definition.of(index).types
+    return own.is_known_to_060 and "time" not in Definition.of(index).types

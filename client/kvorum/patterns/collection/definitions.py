@@ -31,7 +31,9 @@ class Source(NamedTuple):
     old_key: str | None = None
     """The key without the aliases that 0.7.0 overlooks. Its scripts put the field there."""
     is_mixed: bool = False
-    """The field can have values of several types, so its type checks no writer."""
+    """The field can have values of several types, so its type checks no writer.
+
+    Without a type, it marks the type as deferred (serializers.py)."""
 
     @classmethod
     def parse(cls, stored: dict[str, Any]) -> Self:
@@ -55,6 +57,16 @@ class Source(NamedTuple):
         if self.old_key and _has(record, self.old_key) and not _has(record, self.key):
             return self.old_key
         return self.key
+
+
+class Formats(NamedTuple):
+    """The indexed fields that a model writes in a format of its own (serializers.py)."""
+
+    positions: frozenset[int] = frozenset()
+    unseen: frozenset[int] = frozenset()
+    """Those of them whose type 0.7.0 does not see."""
+    keys: tuple[str | None, ...] = ()
+    """The keys of all fields of the index, also if its definition has no `json`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,6 +98,8 @@ class Definition:
     """No class of the model of this program declares one of the fields. This is not stored."""
     is_mixed: bool = field(default=False, compare=False)
     """The model of this program has times in a field without a type. This is not stored."""
+    formats: Formats = field(default=Formats(), compare=False)
+    """This is not stored."""
 
     @classmethod
     def of(cls, index: Index) -> Self:
@@ -191,6 +205,14 @@ class Definition:
     @property
     def mixed_positions(self) -> set[int]:
         return {at for at, source in enumerate(self.json or ()) if source.is_mixed}
+
+    @property
+    def deferred_positions(self) -> set[int]:
+        return {at for at in self.mixed_positions if not self.types[at]}
+
+    @property
+    def is_known_to_060(self) -> bool:
+        return not (self.ignore_case or self.has_dot) and {*self.types} <= {*PLAIN, "time"}
 
     @property
     def paths(self) -> tuple[str, ...]:

@@ -40,7 +40,7 @@ async def resolve(kv: KV, rule: Rule, codec: Codec[Any], written: type, deadline
     elif codec is not JSON:
         choices.insert(0 if written is dict else 1, replace(stored, codec=codec.name))
     try:
-        sample = await _sample(kv, rule, deadline)
+        sample = await first_record(kv, rule, deadline)
     except PermissionDenied:  # A role can cover only some of the records.
         return rule
     if sample is None:
@@ -63,12 +63,12 @@ async def with_overlooked_times(kv: KV, rule: Rule, deadline: Deadline, model: A
         new == old or (old is None and is_overlooked(model, path)) for path, new, old in each
     )
     with suppress(PermissionDenied):
-        if sample := await _sample(kv, rule, deadline):
+        if sample := await first_record(kv, rule, deadline):
             has_times = _explains(rule, timed, sample, JSON)
     return Rule(rule.schema, rule.name, timed, rule.own) if has_times else rule
 
 
-async def _sample(kv: KV, rule: Rule, deadline: Deadline) -> Entry[bytes] | None:
+async def first_record(kv: KV, rule: Rule, deadline: Deadline) -> Entry[bytes] | None:
     index = rule.schema.stored_name(rule.name)
     page = await kv.list(index=index, limit=1, type="bytes", timeout=deadline.left())
     return next(iter(page), None)

@@ -25,6 +25,7 @@ class Field(NamedTuple):
     has_serializer: bool = False
     exists: bool = True
     """False if no class of the model has the name."""
+    has_own_format: bool = False
 
     @property
     def type(self) -> str | None:
@@ -52,6 +53,7 @@ def _in_union(shapes: tuple[Shape, ...], path: str) -> Field:
         first.defaults if has_one_default else (None,) * len(first.defaults),
         any(one.has_serializer for one in found),
         first.exists,
+        any(one.has_own_format for one in found),
     )
 
 
@@ -64,7 +66,9 @@ def _field(shape: Shape, path: str) -> Field:
         field = Field(path, defaults=absent, exists=shape.kind is object)
     else:
         field = _nested(member, name, rest) if rest else _last(member)
-    return field._replace(has_serializer=True) if shape.has_serializer else field
+    if shape.has_serializer:
+        return field._replace(has_serializer=True, has_own_format=True)
+    return field
 
 
 def _last(member: Member) -> Field:
@@ -73,7 +77,8 @@ def _last(member: Member) -> Field:
     types = frozenset(type_name(one.kind) for one in member.shapes)
     # A time in another format than RFC 3339 is refused, so it cannot give a wrong entry.
     has_serializer = types != {"time"} and member.names_serializer
-    return Field(member.key, types, (_plain(_default(member)),), has_serializer)
+    field = Field(member.key, types, (_plain(_default(member)),), has_serializer)
+    return field._replace(has_own_format=any(one.has_own_format for one in member.shapes))
 
 
 def _nested(member: Member, name: str, rest: str) -> Field:

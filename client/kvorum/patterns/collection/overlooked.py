@@ -1,4 +1,4 @@
-"""Tells which times and aliases of a model earlier versions have overlooked.
+"""Tells which types and aliases of a model earlier versions have overlooked.
 
 Rule of this file: they must find a definition that they accept for the same model. What only this
 version knows is stored in members that they ignore. This file describes releases, so it must not
@@ -12,6 +12,7 @@ from types import NoneType
 from typing import Annotated, Any, ForwardRef, Literal, get_args, get_origin, get_type_hints
 
 from kvorum.patterns.collection.definitions import Definition
+from kvorum.patterns.collection.values import type_name
 
 
 def with_overlooked(index: Definition, given: Definition, model: type) -> Definition:
@@ -52,6 +53,10 @@ def is_overlooked(model: Any, path: str) -> bool:
 
 def sees_time(model: Any, path: str) -> bool:
     return any(map(_is_time, _classes(_annotation(model, path))))
+
+
+def sees_type(model: Any, path: str) -> bool:
+    return all(type_name(one) or _is_time(one) for one in _classes(_annotation(model, path)))
 
 
 def _is_time(kind: Any) -> bool:

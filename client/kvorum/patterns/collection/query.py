@@ -7,13 +7,14 @@ the catalog is read at the same time.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from datetime import datetime
+from datetime import date, datetime
+from decimal import Decimal
 from typing import Any, Final
+from uuid import UUID
 
-from kvorum import limits
 from kvorum.entry import Page
 from kvorum.errors import IndexIncomplete, InvalidArgument, PermissionDenied
-from kvorum.patterns.collection import legacy
+from kvorum.patterns.collection import legacy, ordering, serializers
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.definitions import Definition, Unchecked
 from kvorum.patterns.collection.rules import Rule
@@ -22,7 +23,6 @@ from kvorum.patterns.collection.values import (
     TYPED,
     encode,
     fold,
-    has_integer_at,
     is_like_time,
     is_time_text,
     parts_of,
@@ -33,14 +33,7 @@ from kvorum.toolkit import NO_REVISION, Deadline
 
 Arguments = dict[str, Any]
 
-_OTHER_ORDER: Final = {
-    ("decimal", None),
-    ("decimal", "text"),
-    ("float", "text"),
-    ("integer", "text"),
-    ("text", "integer"),
-}
-"""Pairs of the type of a model, and a type of the catalog that sorts its values wrongly."""
+_USE_JSON: Final = ": search it with the JSON, or give it another name and call reindex"
 
 
 async def search(
@@ -52,16 +45,22 @@ async def search(
     writes_json = catalog.declared(dict)[name].json is not None and not own.is_mixed
     has_order = bool(bounds) or not (options.get("count") and options.get("keys_only"))
 
+    def rule_in(version: Version) -> Rule:
+        if (stored := version.indexes.get(name)) is None:
+            text = catalog.later_classes.with_text({name: own}).get(name, own)
+            stored = serializers.with_deferred_types(text)
+        return Rule(catalog.schema, name, stored, own)
+
     def select(version: Version) -> Arguments:
-        stored = version.indexes.get(name)
-        expected = stored or catalog.later_classes.with_text({name: own}).get(name, own)
-        rule = Rule(catalog.schema, name, expected, own)
+        stored, rule = version.indexes.get(name), rule_in(version)
         is_weaker = own.unique and not rule.stored.unique
         if version.revision and (is_weaker or not (rule.stored.complete and rule.is_defined)):
             raise _incomplete(catalog, name, rule.contradiction)
+        if _needs_deferred_type(rule, bounds):
+            return catalog.schema.selection(name)  # It is refused below, unless the index is empty.
         has_only_json = bool(stored and stored.json and writes_json)
         try:
-            _check_order(rule, bounds, has_order=has_order)
+            ordering.check_types(rule, bounds, has_order=has_order)
             _check_times(rule, bounds, has_only_json=has_only_json)
             converted = _converted(rule.definition, name, bounds, rule.unchecked)
             return catalog.schema.selection(name, **converted)
@@ -72,12 +71,16 @@ async def search(
         while True:
             page, version = await _read(catalog, select, deadline, options)
             if version.revision:
+                if version.has_deferred_types and _needs_deferred_type(rule_in(version), bounds):
+                    if page.entries:
+                        raise ordering.other_encoding(name, _USE_JSON)
+                    return page
                 if not options.get("cursor"):
                     _check_result(name, bounds, page, version.indexes[name])
                 if own.types != version.indexes[name].types:
-                    rule = Rule(catalog.schema, name, version.indexes[name], own)
-                    for at in _check_order(rule, bounds, has_order=has_order):
-                        await _check_integers(catalog, rule, at, deadline)
+                    rule = rule_in(version)
+                    for at in ordering.check_types(rule, bounds, has_order=has_order):
+                        await ordering.check_entries(catalog.kv, rule, at, bounds, deadline)
                     await _check_times_as_text(
                         catalog, rule, bounds, page, deadline, options=options
                     )
@@ -166,42 +169,14 @@ def _is_only_text(prefix: str, kind: str | None) -> bool:
     return not is_like_time(prefix) if kind == "time" else kind in PLAIN or not prefix[0].isdigit()
 
 
-def _check_order(rule: Rule, bounds: Arguments, *, has_order: bool) -> list[int]:
-    """Allow only exact values for a field that the catalog sorts differently than the model.
-
-    Return the positions of the fields whose order is right only if all their entries are integers.
-    """
-    own, stored, doubtful = rule.own, rule.stored, list[int]()
-    if own is None or own.types == stored.types or (own.codec and stored.codec):
-        return []
-    prefix = bounds.get("prefix")
-    exact = parts_of(bounds.get("value", prefix if isinstance(prefix, tuple) else ()))
-    for at, pair in enumerate(zip(own.types, stored.types, strict=False)):
-        is_exact = at < len(exact) and (pair[0] in PLAIN or isinstance(exact[at], str))
-        lacks_floats = pair == ("float", None) and stored.has_dot
-        if lacks_floats or (has_order and pair in _OTHER_ORDER and not is_exact):
-            parts = (part for one in bounds.values() for part in parts_of(one)[at : at + 1])
-            if pair != ("decimal", None) or any(isinstance(part, str) for part in parts):
-                raise _other_encoding(rule.name)
-            doubtful.append(at)
-    return doubtful
-
-
-async def _check_integers(catalog: Catalog, rule: Rule, at: int, deadline: Deadline) -> None:
-    """Text sorts after all integers, so the last entry is enough for the first field."""
-    cursor, is_complete = None, False
-    while not is_complete:
-        page = await catalog.kv.list(
-            index=catalog.schema.stored_name(rule.name),
-            limit=limits.MAX_PAGE_RECORDS if at else 1,
-            cursor=cursor,
-            reverse=True,
-            keys_only=True,
-            timeout=deadline.left(),
-        )
-        if not all(has_integer_at(entry.index_value or "", at) for entry in page):
-            raise _other_encoding(rule.name, rule.contradiction)
-        cursor, is_complete = page.cursor, page.complete or not at
+def _needs_deferred_type(rule: Rule, bounds: Arguments) -> bool:
+    """Whether a bound is a value of the model, which an index of its JSON cannot compare."""
+    return rule.has_deferred_type and any(
+        isinstance(part, date | UUID | float | Decimal)
+        for bound in bounds.values()
+        for part, kind in zip(parts_of(bound), rule.stored.types, strict=False)
+        if kind is None
+    )
 
 
 def _check_times(rule: Rule, bounds: Arguments, *, has_only_json: bool) -> None:
@@ -233,18 +208,14 @@ async def _check_times_as_text(
         return
     values = [with_ordered_times(entry.index_value or "") for entry in page]
     if values != sorted(values, reverse=bool(options.get("reverse"))):
-        raise _other_encoding(rule.name, rule.contradiction)
+        raise ordering.other_encoding(rule.name, rule.contradiction)
     has_text = any(is_like_time(part) for bound in bounds.values() for part in parts_of(bound))
     checked = catalog.indexes_with_text
     if has_text and rule.name not in checked:
         if await legacy.with_overlooked_times(catalog.kv, rule, deadline) is not rule:
-            raise _other_encoding(rule.name, rule.contradiction)
+            raise ordering.other_encoding(rule.name, rule.contradiction)
         if page.entries:
             checked.add(rule.name)
-
-
-def _other_encoding(name: str, advice: str = "") -> InvalidArgument:
-    return InvalidArgument(f"the index {name!r} has another encoding than the model{advice}")
 
 
 def _check_result(name: str, bounds: Arguments, page: Page[Any], index: Definition) -> None:

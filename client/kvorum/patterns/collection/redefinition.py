@@ -14,7 +14,7 @@ from typing import Any
 from kvorum import limits
 from kvorum.codecs import JSON, Codec
 from kvorum.errors import DecodeError, InvalidArgument
-from kvorum.patterns.collection import legacy
+from kvorum.patterns.collection import legacy, serializers
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.indexes import Schema, check_limits
@@ -39,8 +39,12 @@ class Redefinition:
         """Return the definitions during the run, and those whose types apply after it."""
         after = {name: await self._closed(name, self._define(name)) for name in self._own}
         after = {name: await self._with_times(name, one) for name, one in after.items()}
-        for name, text in self._catalog.later_classes.with_text(self._own).items():
-            after[name] = await self._as_text(name, text) or after[name]
+        texts = self._catalog.later_classes.with_text(self._own)
+        for name, own in (self._own | texts).items():
+            text = serializers.with_deferred_types(own)
+            if text != self._own[name] and (kept := await self._as_text(name, text)):
+                after[name] = kept
+                self._catalog.later_classes.warn(*texts.keys() & {name})
         during = {name: self._without_new_checks(name, one) for name, one in after.items()}
         relied_on = [name for name in after if name in self._stored and self._stored[name].complete]
         if changed := [name for name in relied_on if during[name] != self._stored[name]]:
@@ -128,13 +132,13 @@ class Redefinition:
         return index
 
     async def _as_text(self, name: str, text: Definition) -> Definition | None:
-        """Keep the times of a later class as text, if the index has text or would be empty."""
+        """Leave out types that 0.7.0 does not see, if the index has text or would be empty."""
         stored = self._stored.get(name, text)
-        if stored.unique == text.unique and _can_replace(text, stored):
+        has_types = any(kind for at, kind in enumerate(stored.types) if at in text.formats.unseen)
+        if stored.unique == text.unique and _can_replace(text, stored) and not has_types:
             with suppress(DecodeError, InvalidArgument):
                 different, _ = await self._try({name: text})
                 if not different:
-                    self._catalog.later_classes.warn(name)
                     return replace(text, complete=stored.complete, was_complete=stored.was_complete)
         return None
 

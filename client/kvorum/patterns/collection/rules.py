@@ -71,6 +71,8 @@ class Rule:
         self.schema, self.name, self.stored, self.own = schema, name, stored, own
         self.is_certain = True
         """False if `stored` is an assumption (legacy.py). Trusted entries are then preferred."""
+        self.keeps_json = False
+        """True once the program has failed to add a deferred type (serializers.py)."""
         self.role = self._role()
         self.is_defined = self.role in (Role.OWNER, Role.OTHER_MODEL)
         self.definition = stored.with_checks_of(own) if own and self.is_defined else stored
@@ -85,7 +87,20 @@ class Rule:
             return Role.OTHER_INDEX
         # The catalog would not find a field that the model stores under another alias.
         is_in_json = stored.keys and own.keys in ((), stored.keys)
-        return Role.OTHER_MODEL if is_in_json and not own.fits(stored) else Role.OWNER
+        differs = not own.fits(stored) or any(not stored.types[at] for at in own.formats.unseen)
+        return Role.OTHER_MODEL if is_in_json and differs else Role.OWNER
+
+    @cached_property
+    def has_formatted_entries(self) -> bool:
+        """Whether the index has the JSON that a serializer of the model writes (serializers.py)."""
+        if not (self.own and self.role is Role.OTHER_MODEL):
+            return False
+        has_same_keys = self.own.formats.keys == self.stored.keys
+        return has_same_keys and any(not self.stored.types[at] for at in self.own.formats.positions)
+
+    @cached_property
+    def has_deferred_type(self) -> bool:
+        return bool(self.stored.deferred_positions) and self.role is Role.OTHER_MODEL
 
     @property
     def contradiction(self) -> str:
@@ -236,7 +251,12 @@ class Rule:
     @cached_property
     def _undeclared_nested(self) -> set[int]:
         each = enumerate(zip(self.stored.fields or (), self.definition.types, strict=False))
-        return {at for at, (name, kind) in each if "." in name and not kind}
+        untyped = {at for at, (name, kind) in each if "." in name and not kind}
+        # A search would not notice that the floats of these fields are left out.
+        if self.own and self.is_defined:
+            decimals = {at for at, kind in enumerate(self.own.types) if kind == "decimal"}
+            untyped -= decimals | self.own.formats.positions
+        return untyped - self.stored.deferred_positions
 
     def _skips(self, value: Any) -> bool:
         """Version 0.6.0 ignored nested fields, so its programs can have floats in them."""

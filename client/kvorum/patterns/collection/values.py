@@ -40,6 +40,7 @@ _TIME: Final = re.compile(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d(\.\d+)?(Z|[+-]\d\d:\d
 _LIKE_TIME: Final = re.compile(r"\d{4}(-\d\d|$)")
 _INTEGER: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
 _DECIMAL: Final = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", re.ASCII)
+_HEX_UUID: Final = re.compile(r"[0-9a-fA-F]{32}")
 _STABLE_CASE: Final = re.compile(r"[\0-\u1c88\u1c90-\ua7ca\uff21-\uff3a]+")
 """Leaves out the ranges in which newer versions of Unicode have added capital letters."""
 _STORED_PART: Final = r"s(?:[^\0]|\0\xff)*\0|c[A-Za-z]\d+|d[\dT.]+Z"
@@ -106,6 +107,8 @@ def convert_own(part: Any, kind: str | None, ignore_case: bool, annotated: str |
             return str(part)
         case _, "float", str() | Decimal() if _DECIMAL.fullmatch(str(part)):
             part = float(part)
+        case _, "uuid", str() if _HEX_UUID.fullmatch(part):
+            part = UUID(part)
     try:
         return convert(part, kind, ignore_case)
     except ValueError:
@@ -123,6 +126,14 @@ def is_time_text(part: object) -> bool:
 def has_integer_at(stored: str, at: int) -> bool:
     """Whether a part of the stored form of a value is an integer."""
     return re.match(f"{TYPED}(?:{_STORED_PART}){{{at}}}c", stored) is not None
+
+
+def text_at(stored: str, at: int) -> str | None:
+    """A part of the stored form of a value, if it is text."""
+    if not stored.startswith(TYPED):
+        return stored
+    found = re.match(f"{TYPED}(?:{_STORED_PART}){{{at}}}s([^\0]*)", stored)
+    return found[1] if found else None
 
 
 def has_time_at(stored: str, at: int) -> bool:

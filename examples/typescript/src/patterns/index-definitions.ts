@@ -162,10 +162,11 @@ export function valuesOf<T>(index: Definition, record: T, own?: Index<T> | Field
 }
 
 /** Version 0.6.0 ignored nested fields, so its programs can have floats in them. */
-function isLeftOut({ fields, types }: Definition, value: unknown): boolean {
+function isLeftOut({ fields, types, json }: Definition, value: unknown): boolean {
   const isFloat = (part: unknown) => typeof part === "number" && !Number.isInteger(part);
   const parts = [value].flat();
-  const field = fields?.find((name, i) => name.includes(".") && !types[i] && isFloat(parts[i]));
+  const isUndeclared = (i: number) => !types[i] && !json?.[i]?.mixed;
+  const field = fields?.find((one, i) => one.includes(".") && isUndeclared(i) && isFloat(parts[i]));
   if (field) warn(`the index on "${field}" leaves out floats: add an index with the type "float"`);
   return Boolean(field);
 }

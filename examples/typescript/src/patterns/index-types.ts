@@ -2,6 +2,7 @@
 import { typeOf } from "../json.js";
 import { type Part, StoredTime } from "./index-values.js";
 
+const HEX_UUID = /^([\da-f]{8})([\da-f]{4})([\da-f]{4})([\da-f]{4})([\da-f]{12})$/i;
 const UUID = /^[\da-f]{8}(-[\da-f]{4}){3}-[\da-f]{12}$/i;
 const DECIMAL = /^([+-]?)(?=\.?\d)(\d*)(?:\.(\d*))?(?:e([+-]?\d+))?$/i;
 /** Leaves out the ranges in which newer versions of Unicode have added capital letters. */
@@ -57,6 +58,7 @@ export const isLikeTime = (part: unknown) => isText(part) && /^\d{4}(-\d\d|$)/.t
 
 /** Like `convert`, but text, integers and times of another type count as undeclared. */
 export function convertUnchecked(part: Part, type: IndexType | null, ignoreCase: boolean): Part {
+  if (type === "uuid" && isText(part)) part = part.replace(HEX_UUID, "$1-$2-$3-$4-$5");
   const isFloatText = type === "float" && isText(part) && DECIMAL.test(part);
   try {
     return convert(isFloatText ? Number(part) : part, type, ignoreCase);

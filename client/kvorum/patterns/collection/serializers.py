@@ -1,0 +1,41 @@
+"""Fields that a serializer writes in its own format, and whose type 0.7.0 does not see.
+
+A type in the catalog would refuse the JSON of such a field, such as a UUID without hyphens, which
+0.7.0 accepts. The index therefore begins with a *deferred* type. Rules of this file:
+
+- While the type is deferred, the index accepts what 0.7.0 accepts, with the same entries.
+- Only a write that 0.7.0 refuses adds the type, and only to an empty index.
+"""
+
+from dataclasses import replace
+
+from kvorum.patterns.collection.definitions import Definition
+from kvorum.patterns.collection.indexes import field_of, values_of
+from kvorum.patterns.collection.rules import Rule, Value
+from kvorum.patterns.collection.values import parts_of
+
+
+def with_deferred_types(own: Definition) -> Definition:
+    if not (own.json and own.formats.unseen):
+        return own
+    types = tuple(None if at in own.formats.unseen else kind for at, kind in enumerate(own.types))
+    json = tuple(one._replace(is_mixed=at in own.formats.unseen) for at, one in enumerate(own.json))
+    index = replace(own, types=types, json=json)
+    return replace(index, is_wrapped=not index.is_known_to_060)
+
+
+def with_types_for(rule: Rule, value: Value) -> Definition | None:
+    """The stored definition with the types of the model, if this write may add them."""
+    own, stored = rule.own, rule.stored
+    if not (own and stored.json and rule.has_deferred_type):
+        return None
+    values = values_of([field_of(value.document, one.key, one.defaults) for one in stored.json])
+    has_float = any(isinstance(part, float) for one in values for part in parts_of(one))
+    if not (own.codec or has_float or (values and own.formats.unseen)):
+        return None
+    return replace(
+        stored,
+        types=tuple(a or b for a, b in zip(stored.types, own.types, strict=True)),
+        json=tuple(one._replace(is_mixed=False) for one in stored.json),
+        is_wrapped=own.is_wrapped,
+    )
