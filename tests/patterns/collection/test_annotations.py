@@ -310,12 +310,12 @@ async def test_reindex_accepts_a_nested_alias_that_the_catalog_lacks(memory: KV)
     assert ((await app.reindex()).changed, await ids(app, 7)) == (0, "1")
 
 
-async def test_a_count_of_a_whole_index_needs_no_order(memory: KV) -> None:
-    await users(memory, Index("v")).put("1", {"v": "1.5"})
-    app = users(memory, Index("v"), create_model("User", v=Decimal))
-    assert await app.count("i") == 1
+async def test_a_count_needs_no_order_of_a_field_without_bounds(memory: KV) -> None:
+    await users(memory, Index(("k", "v"))).put("1", {"k": "a", "v": "1.5"})
+    app = users(memory, Index(("k", "v")), create_model("User", k=str, v=Decimal))
+    assert (await app.count("i"), await app.count("i", prefix=("a",))) == (1, 1)
     with pytest.raises(InvalidArgument, match="another encoding"):
-        await app.count("i", start="1")
+        await app.count("i", start=("a", "1"))
 
 
 @pytest.mark.parametrize("by", ["v", ("k", "v")])

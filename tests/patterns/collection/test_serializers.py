@@ -1,15 +1,17 @@
 """Fields in a format of their own, whose type the catalog defers because 0.7.0 does not see it."""
 
 import asyncio
+from datetime import datetime
 from decimal import Decimal
 from typing import Annotated, Any
 
 import pytest
-from pydantic import PlainSerializer
+from pydantic import BaseModel, PlainSerializer, create_model, model_serializer
 
 from kvorum import KV, IndexRequired, InvalidArgument, UniqueViolation
 from kvorum.patterns import Collection, Unique
-from kvorum.patterns.collection import legacy
+from kvorum.patterns.collection import ordering
+from kvorum.patterns.collection.records import Records
 from tests.support.serialized_models import (
     DAY,
     FORMATS,
@@ -62,7 +64,6 @@ async def test_an_index_that_the_model_fills_has_its_type(
     assert await ids(app, start=9.5) == ""
     with pytest.raises(IndexRequired):  # It must not be left out.
         await script(memory, "0", 0.5)
-    await app.put("0", record(None))
     amounts = {"a": "100", "b": "9", "c": "20"}
     await asyncio.gather(*(app.put(key, record(one)) for key, one in amounts.items()))
     app, _ = app_with(memory, annotation, place)
@@ -73,14 +74,15 @@ async def test_a_script_overtakes_the_first_value_of_the_model(
     memory: KV, monkeypatch: Any
 ) -> None:
     app, record = app_with(memory, Dollars, "mapping")
-    first_record = legacy.first_record
+    await app.reindex()
+    first = Records.first
 
     async def overtaken(*arguments: Any) -> Any:
-        found = await first_record(*arguments)
+        found = await first(*arguments)
         await script(memory, "1", "$1")
         return found
 
-    monkeypatch.setattr(legacy, "first_record", overtaken)
+    monkeypatch.setattr(Records, "first", overtaken)
     with pytest.raises(UniqueViolation):
         await app.put("2", record("$1"))
 
@@ -94,19 +96,51 @@ async def test_a_usual_format_has_its_type_at_once(memory: KV, function: Any) ->
     assert await ids(app) == "ba"
 
 
-async def test_numbers_as_text_have_an_order_only_with_one_width(memory: KV) -> None:
+async def test_numbers_as_text_are_refused_in_a_wrong_order(memory: KV, caplog: Any) -> None:
     app, _ = app_with(memory, Dollars, "mapping")
     await app.reindex()
     for key, text in (("a", "$10"), ("b", "$99")):
         await script(memory, key, text)
-    assert await ids(app, start="$20", end="~") == "b"
-    for start in (20, "$9"):
-        with pytest.raises(InvalidArgument, match="another encoding"):
-            await app.find("i", start=start)
+    ordering._warn_once.cache_clear()
+    assert (await ids(app, start="$20"), await ids(app, reverse=True)) == ("b", "ba")
+    assert caplog.text.count("compares numbers as text") == 1
     await script(memory, "c", "$100")
+    for bounds in ({"start": 20}, {}):
+        with pytest.raises(InvalidArgument, match="another encoding"):
+            await app.find("i", **bounds)
+    assert (await ids(app, "$100"), await app.count("i")) == ("c", 3)
+
+
+async def test_entries_for_a_deferred_type_need_the_catalog(memory: KV) -> None:
+    app, record = app_with(memory, Dollars, "mapping")
+    assert app.index_entries(record(None)) == []
+    with pytest.raises(InvalidArgument, match="use put_to"):
+        app.index_entries(record("$1"))
+
+
+async def test_a_search_fails_if_the_floats_of_a_serializer_are_left_out(memory: KV) -> None:
+    await Collection(memory, "user", indexes={"i": Unique("v.x")}).reindex()
+    app, record = app_with(memory, Annotated[float, PlainSerializer(lambda one: one)], "mapping")
+    assert await ids(app) == ""
+    await app.put("1", record(1.5))
     with pytest.raises(InvalidArgument, match="another encoding"):
-        await app.find("i", start="$20")
-    assert await ids(app, "$100") == "c"
+        await app.count("i")
+
+
+async def test_reindex_does_not_replace_unique_text_by_serialized_times(memory: KV) -> None:
+    class Box(BaseModel):
+        x: datetime
+
+        @model_serializer
+        def dump(self) -> Any:
+            return {"x": self.x.isoformat()}
+
+    indexes, text = {"i": Unique("v.x")}, "2030-01-07T09:00:00+00:00"
+    await Collection(memory, "user", indexes=indexes).put("1", {"v": {"x": text}})
+    app = Collection(memory, "user", indexes=indexes, type=create_model("User", v=Box))
+    with pytest.raises(InvalidArgument, match="another name"):
+        await app.reindex()
+    assert await ids(app, text) == "1"
 
 
 async def test_a_model_does_not_leave_out_the_float_of_its_decimal(memory: KV) -> None:

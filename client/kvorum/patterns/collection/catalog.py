@@ -144,11 +144,6 @@ class Catalog:
                     version, rules = await self._plan(None, value, deadline)
                 else:
                     version, rules = await self._shared_plan(value, deadline)
-                if version.has_deferred_types and await self._add_types(
-                    version, rules, value, deadline
-                ):
-                    must_read = False
-                    continue
                 computed = await self._compute(
                     version, rules, value, deadline, kept=kept, trusted=trusted, is_fresh=must_read
                 )
@@ -189,37 +184,6 @@ class Catalog:
             if name and await self._give_up(version, name, deadline):
                 return None
         return computed
-
-    async def _add_types(
-        self, version: Version, rules: list[Rule], value: Value, deadline: Deadline
-    ) -> bool:
-        """Give empty indexes their deferred types. Return whether `version` is outdated."""
-        for rule in rules:
-            if not rule.keeps_json and (typed := serializers.with_types_for(rule, value)):
-                async with take_turn(self.kv, f"{self.key}:{id(self)}", deadline.left()):
-                    await self._store_if_empty(version, rule, typed, deadline)
-                    if self.version is not version:
-                        return True
-                    rule.keeps_json = True
-        return False
-
-    async def _store_if_empty(
-        self, version: Version, rule: Rule, index: Definition, deadline: Deadline
-    ) -> None:
-        """A transaction cannot check an index, so it checks that no record has changed."""
-        changed = replace(version, indexes={**version.indexes, rule.name: index})
-        for _ in range(_CREATION_ATTEMPTS):
-            if self.version is not version or rule.keeps_json or not self.may_write:
-                return
-            try:
-                _, revision = await self.records.first(deadline)
-                if await legacy.first_record(self.kv, rule, deadline):
-                    return
-                await self.store(changed, deadline, revision)
-            except Conflict:
-                await self.read(deadline)
-            except PermissionDenied:
-                self.may_write = False
 
     async def _show_time(
         self, version: Version, rule: Rule, computed: list[IndexedValue], deadline: Deadline
@@ -262,11 +226,26 @@ class Catalog:
                     rule = await legacy.with_overlooked_times(self.kv, rule, deadline, self.type)
                 indexes[rule.name] = await self._published(rule, indexes[rule.name], deadline)
             rules.append(rule)
+        if typed := await self._add_deferred_types(version, rules, value, deadline):
+            return await self._plan(typed, value, deadline)
         changed = replace(version, indexes=indexes)
         if changed != version and (stored := await self._try_store(changed, deadline)):
             return await self._plan(stored, value, deadline)
         self._plans[value.kind] = version, rules
         return version, rules
+
+    async def _add_deferred_types(
+        self, version: Version, rules: list[Rule], value: Value, deadline: Deadline
+    ) -> Version | None:
+        """Store the types that the value needs, if it is the first record (serializers.py)."""
+        typed = {r.name: one for r in rules if (one := serializers.with_types_for(r, value))}
+        if typed and self.may_write:
+            with suppress(PermissionDenied):
+                first, revision = await self.records.first(deadline)
+                if first is None:
+                    changed = replace(version, indexes=version.indexes | typed)
+                    return await self._try_store(changed, deadline, revision)
+        return None
 
     async def _published(self, rule: Rule, stored: Definition, deadline: Deadline) -> Definition:
         """The definition that other writers need, now that this program writes."""
@@ -329,10 +308,12 @@ class Catalog:
             return is_new and await self._try_store(version.without(name), deadline) is not None
         return True
 
-    async def _try_store(self, changed: Version, deadline: Deadline) -> Version | None:
+    async def _try_store(
+        self, changed: Version, deadline: Deadline, empty_at: int | None = None
+    ) -> Version | None:
         if self.may_write:
             with suppress(PermissionDenied):
-                return await self.store(changed, deadline)
+                return await self.store(changed, deadline, empty_at)
         self.may_write = False
         return None
 

@@ -118,6 +118,13 @@ class Collection(Generic[T]):
         except InvalidArgument:  # The program stores the value with another type.
             record, version = Value(self._schema.prefix, b"", JSON, value), None
         rules = self._catalog.rules(version or Version(), record.kind)
+        for rule in rules:  # Only the catalog says whether such a type is deferred.
+            if (
+                rule.stored is rule.own
+                and rule.stored.formats.unseen
+                and rule.index_entries(record)
+            ):
+                raise InvalidArgument(f"the index {rule.name!r} needs a type, or else use put_to")
         return [indexed.entry for rule in rules for indexed in rule.index_entries(record)]
 
     async def put_to(

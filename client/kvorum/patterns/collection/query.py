@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from datetime import date, datetime
 from decimal import Decimal
-from typing import Any, Final
+from typing import Any
 from uuid import UUID
 
 from kvorum.entry import Page
@@ -33,8 +33,6 @@ from kvorum.toolkit import NO_REVISION, Deadline
 
 Arguments = dict[str, Any]
 
-_USE_JSON: Final = ": search it with the JSON, or give it another name and call reindex"
-
 
 async def search(
     catalog: Catalog, name: str, bounds: Arguments, deadline: Deadline, options: Arguments
@@ -43,7 +41,7 @@ async def search(
     catalog.schema.index_of(name)
     own = catalog.declared()[name]
     writes_json = catalog.declared(dict)[name].json is not None and not own.is_mixed
-    has_order = bool(bounds) or not (options.get("count") and options.get("keys_only"))
+    is_count = bool(options.get("count") and options.get("keys_only"))
 
     def rule_in(version: Version) -> Rule:
         if (stored := version.indexes.get(name)) is None:
@@ -60,7 +58,7 @@ async def search(
             return catalog.schema.selection(name)  # It is refused below, unless the index is empty.
         has_only_json = bool(stored and stored.json and writes_json)
         try:
-            ordering.check_types(rule, bounds, has_order=has_order)
+            ordering.check_types(rule, bounds, is_count=is_count)
             _check_times(rule, bounds, has_only_json=has_only_json)
             converted = _converted(rule.definition, name, bounds, rule.unchecked)
             return catalog.schema.selection(name, **converted)
@@ -71,16 +69,19 @@ async def search(
         while True:
             page, version = await _read(catalog, select, deadline, options)
             if version.revision:
-                if version.has_deferred_types and _needs_deferred_type(rule_in(version), bounds):
-                    if page.entries:
-                        raise ordering.other_encoding(name, _USE_JSON)
-                    return page
                 if not options.get("cursor"):
                     _check_result(name, bounds, page, version.indexes[name])
                 if own.types != version.indexes[name].types:
                     rule = rule_in(version)
-                    for at in ordering.check_types(rule, bounds, has_order=has_order):
-                        await ordering.check_entries(catalog.kv, rule, at, bounds, deadline)
+                    if _needs_deferred_type(rule, bounds):
+                        if page.entries:
+                            raise ordering.other_encoding(name, rule.contradiction)
+                        return page
+                    for at in ordering.check_types(rule, bounds, is_count=is_count):
+                        await ordering.check_integers(catalog.kv, rule, at, deadline)
+                    ordering.check_page(rule, page, reverse=bool(options.get("reverse")))
+                    if not page.entries:
+                        await ordering.check_floats(catalog, rule, bounds, deadline)
                     await _check_times_as_text(
                         catalog, rule, bounds, page, deadline, options=options
                     )

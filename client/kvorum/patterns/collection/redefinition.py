@@ -18,6 +18,7 @@ from kvorum.patterns.collection import legacy, serializers
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.indexes import Schema, check_limits
+from kvorum.patterns.collection.overlooked import sees_time
 from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.patterns.collection.values import PLAIN
 from kvorum.patterns.collection.versions import Version
@@ -44,7 +45,8 @@ class Redefinition:
             text = serializers.with_deferred_types(own)
             if text != self._own[name] and (kept := await self._as_text(name, text)):
                 after[name] = kept
-                self._catalog.later_classes.warn(*texts.keys() & {name})
+                if name in texts:
+                    self._catalog.later_classes.warn(name)
         during = {name: self._without_new_checks(name, one) for name, one in after.items()}
         relied_on = [name for name in after if name in self._stored and self._stored[name].complete]
         if changed := [name for name in relied_on if during[name] != self._stored[name]]:
@@ -97,6 +99,9 @@ class Redefinition:
                 stored = replace(stored, json=own.json, codec=own.codec, unproven=own.unproven)
             is_wrapped = own.is_wrapped or stored.is_wrapped
             return replace(stored.with_checks_of(own), is_wrapped=is_wrapped)
+        has_time = any(sees_time(self._catalog.type, path) for path in own.fields or ())
+        if own.codec and stored.json and has_time and ("time", None) in changes:
+            return None  # The model would replace the text of the entries by times.
         # An earlier version may have overlooked an annotation or a nested alias of the same model.
         lacks_alias = stored.has_dot and own.keys != stored.keys  # A write then publishes it.
         is_overlooked = (lacks_alias or not own.fits(stored)) and not any(old for _, old in changes)

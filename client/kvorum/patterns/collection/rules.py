@@ -71,8 +71,6 @@ class Rule:
         self.schema, self.name, self.stored, self.own = schema, name, stored, own
         self.is_certain = True
         """False if `stored` is an assumption (legacy.py). Trusted entries are then preferred."""
-        self.keeps_json = False
-        """True once the program has failed to add a deferred type (serializers.py)."""
         self.role = self._role()
         self.is_defined = self.role in (Role.OWNER, Role.OTHER_MODEL)
         self.definition = stored.with_checks_of(own) if own and self.is_defined else stored
@@ -105,6 +103,11 @@ class Rule:
     @property
     def contradiction(self) -> str:
         """The end of an error message, if the program declares something else than the catalog."""
+        if self.has_formatted_entries:
+            return (
+                ". The index has the JSON of a serializer: add one with a type under another name "
+                "and call reindex, and then drop this one"
+            )
         if self.own is None or self.own.fits(self.stored):
             return ""
         return (
@@ -184,7 +187,9 @@ class Rule:
                 is_object = isinstance(value.document, dict)
                 values = values_of(self._fields(value.document)) if is_object else []
                 if self.role is Role.OTHER_MODEL:
-                    return self._encode(values, self.unchecked)
+                    # A search would not notice that a model has left out its decimals.
+                    may_skip = value.kind is dict or not (self.own and "decimal" in self.own.types)
+                    return self._encode(values, self.unchecked, may_skip=may_skip)
                 return self._checked(values, kept)
             if stored.fields and stored.codec == value.codec.name != JSON.name:
                 return self._of_record(value.decoded, values_of(self._fields(value.decoded)), kept)
@@ -238,8 +243,10 @@ class Rule:
                         return computed
             raise
 
-    def _encode(self, values: list[Any], unchecked: Unchecked | None = None) -> list[IndexedValue]:
-        if self._undeclared_nested:
+    def _encode(
+        self, values: list[Any], unchecked: Unchecked | None = None, *, may_skip: bool = True
+    ) -> list[IndexedValue]:
+        if may_skip and self._undeclared_nested:
             values = [one for one in values if not self._skips(one)]
         return self.schema.index_entries_in(
             self.name,
@@ -252,10 +259,6 @@ class Rule:
     def _undeclared_nested(self) -> set[int]:
         each = enumerate(zip(self.stored.fields or (), self.definition.types, strict=False))
         untyped = {at for at, (name, kind) in each if "." in name and not kind}
-        # A search would not notice that the floats of these fields are left out.
-        if self.own and self.is_defined:
-            decimals = {at for at, kind in enumerate(self.own.types) if kind == "decimal"}
-            untyped -= decimals | self.own.formats.positions
         return untyped - self.stored.deferred_positions
 
     def _skips(self, value: Any) -> bool:

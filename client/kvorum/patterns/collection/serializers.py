@@ -4,7 +4,7 @@ A type in the catalog would refuse the JSON of such a field, such as a UUID with
 0.7.0 accepts. The index therefore begins with a *deferred* type. Rules of this file:
 
 - While the type is deferred, the index accepts what 0.7.0 accepts, with the same entries.
-- Only a write that 0.7.0 refuses adds the type, and only to an empty index.
+- Only a write that 0.7.0 refuses adds the type, and only as the first record.
 """
 
 from dataclasses import replace
@@ -19,7 +19,10 @@ def with_deferred_types(own: Definition) -> Definition:
     if not (own.json and own.formats.unseen):
         return own
     types = tuple(None if at in own.formats.unseen else kind for at, kind in enumerate(own.types))
-    json = tuple(one._replace(is_mixed=at in own.formats.unseen) for at, one in enumerate(own.json))
+    json = tuple(  # A default is not in the format of the serializer.
+        one._replace(is_mixed=True, defaults=(None,)) if at in own.formats.unseen else one
+        for at, one in enumerate(own.json)
+    )
     index = replace(own, types=types, json=json)
     return replace(index, is_wrapped=not index.is_known_to_060)
 
@@ -31,11 +34,12 @@ def with_types_for(rule: Rule, value: Value) -> Definition | None:
         return None
     values = values_of([field_of(value.document, one.key, one.defaults) for one in stored.json])
     has_float = any(isinstance(part, float) for one in values for part in parts_of(one))
-    if not (own.codec or has_float or (values and own.formats.unseen)):
+    # Version 0.7.0 refuses floats and unseen types. With a codec, it refuses all later values.
+    if not (has_float or (values and own.formats.unseen) or own.codec):
         return None
     return replace(
         stored,
         types=tuple(a or b for a, b in zip(stored.types, own.types, strict=True)),
-        json=tuple(one._replace(is_mixed=False) for one in stored.json),
+        json=own.json or tuple(one._replace(is_mixed=False) for one in stored.json),
         is_wrapped=own.is_wrapped,
     )

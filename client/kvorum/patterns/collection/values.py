@@ -128,12 +128,12 @@ def has_integer_at(stored: str, at: int) -> bool:
     return re.match(f"{TYPED}(?:{_STORED_PART}){{{at}}}c", stored) is not None
 
 
-def text_at(stored: str, at: int) -> str | None:
-    """A part of the stored form of a value, if it is text."""
+def text_at(stored: str, at: int) -> tuple[str, str]:
+    """What comes before a part in the stored form of a value, and this part if it is text."""
     if not stored.startswith(TYPED):
-        return stored
-    found = re.match(f"{TYPED}(?:{_STORED_PART}){{{at}}}s([^\0]*)", stored)
-    return found[1] if found else None
+        return "", stored
+    found = re.match(f"({TYPED}(?:{_STORED_PART}){{{at}}})s([^\0]*)", stored)
+    return (found[1], found[2]) if found else ("", "")
 
 
 def has_time_at(stored: str, at: int) -> bool:

@@ -70,10 +70,6 @@ class Version:
             if index.complete or name in self.building
         }
 
-    @cached_property
-    def has_deferred_types(self) -> bool:
-        return any(index.deferred_positions for index in self.binding.values())
-
     def without(self, name: str) -> Self:
         """Remove an index. This ends a run of `reindex` that builds it."""
         indexes = {other: index for other, index in self.indexes.items() if other != name}
