@@ -1,12 +1,23 @@
 """Fields in a format of their own, whose type the catalog defers because 0.7.0 does not see it."""
 
 import asyncio
+import sys
 from datetime import datetime
 from decimal import Decimal
-from typing import Annotated, Any
+from types import ModuleType
+from typing import Annotated, Any, Literal
+from uuid import UUID
 
 import pytest
-from pydantic import BaseModel, PlainSerializer, create_model, model_serializer
+from pydantic import (
+    BaseModel,
+    BeforeValidator,
+    PlainSerializer,
+    create_model,
+    field_serializer,
+    model_serializer,
+)
+from typing_extensions import TypeAliasType
 
 from kvorum import KV, IndexRequired, InvalidArgument, UniqueViolation
 from kvorum.patterns import Collection, Unique
@@ -141,6 +152,8 @@ async def test_reindex_does_not_replace_unique_text_by_serialized_times(memory: 
     with pytest.raises(InvalidArgument, match="another name"):
         await app.reindex()
     assert await ids(app, text) == "1"
+    with pytest.raises(InvalidArgument, match="has no times"):
+        await app.find("i", datetime.fromisoformat(text))
 
 
 async def test_a_model_does_not_leave_out_the_float_of_its_decimal(memory: KV) -> None:
@@ -148,3 +161,40 @@ async def test_a_model_does_not_leave_out_the_float_of_its_decimal(memory: KV) -
     app, record = app_with(memory, Annotated[Decimal, PlainSerializer(float)], "mapping")
     with pytest.raises(InvalidArgument, match="another name and call reindex"):
         await app.put("1", record("1.5"))
+
+
+async def test_a_type_that_070_sees_is_not_deferred(memory: KV) -> None:
+    rate = TypeAliasType("Rate", Annotated[Literal[0.5], PlainSerializer(lambda one: one)])
+    model = create_model("User", v=create_model("Box", x=rate))
+    await (app := Collection(memory, "user", indexes={"i": Unique("v.x")}, type=model)).reindex()
+    await script(memory, "1", 0.5)
+    assert await ids(app, 0.5) == "1"
+
+
+async def test_a_later_alias_with_a_serializer_admits_scripts(memory: KV) -> None:
+    module = sys.modules["later_id"] = ModuleType("later_id")
+    methods = {"dump": field_serializer("v")(lambda self, one: one.hex)}
+    model = create_model("User", __module__=module.__name__, __validators__=methods, v="Id")
+    module.Id = UUID
+    await (app := Collection(memory, "user", indexes={"i": Unique("v")}, type=model)).reindex()
+    await Collection(memory, "user").put("1", {"v": "0" * 32})
+    with pytest.raises(UniqueViolation):
+        await app.put("2", model(v=UUID(int=0)))
+
+
+async def test_a_field_that_the_json_lacks_is_not_left_out(memory: KV) -> None:
+    module = sys.modules["later_sum"] = ModuleType("later_sum")
+    model = create_model("User", __module__=module.__name__, v="Sum")
+    module.Sum = Annotated[
+        dict[str, Decimal],
+        BeforeValidator(lambda one: {"x": one["sum"]}),
+        PlainSerializer(lambda one: {"sum": str(one["x"])}),
+    ]
+    empty, filled = (Collection(memory, n, indexes={"i": Unique("v.x")}, type=model) for n in "ab")
+    await memory.put("b:1", {"v": {"sum": "9"}})
+    for app in (empty, filled):
+        await app.reindex()
+    assert await ids(filled, 9) == "1"
+    await Collection(memory, "a").put("0", {})
+    with pytest.raises(InvalidArgument, match="lacks a field"):
+        await empty.put("1", model(v={"sum": "9"}))

@@ -55,7 +55,11 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
         for name, one in zip(names, fields, strict=True)
         if (one.is_mixed and sees_time(model, name)) or one.has_serializer
     }
-    needs_model = any("." not in one or not is_unresolved(model, one) for one in opaque)
+    needs_model = any(
+        not is_unresolved(model, name) or ("." not in name and (given or kind in (*PLAIN, "time")))
+        for name, kind, given in zip(names, types, Definition.of(index).types, strict=True)
+        if name in opaque
+    )
     if not (needs_model or _is_tuple_of_one(index)):
         own = replace(_with_json(own, fields), is_mixed=any(one.is_mixed for one in fields))
         own = _without_inferred_checks(index, own, opaque)

@@ -59,11 +59,12 @@ def check_types(rule: Rule, bounds: dict[str, Any], *, is_count: bool) -> list[i
 
 async def check_integers(kv: KV, rule: Rule, at: int, deadline: Deadline) -> None:
     """Text sorts after all integers, so the last entry is enough for the first field."""
+    reads_all = at > 0 and at not in _formatted_numbers(rule)  # A serializer has one format.
     cursor, is_complete = None, False
     while not is_complete:
         page = await kv.list(
             index=rule.schema.stored_name(rule.name),
-            limit=limits.MAX_PAGE_RECORDS if at else 1,
+            limit=limits.MAX_PAGE_RECORDS if reads_all else 1,
             cursor=cursor,
             reverse=True,
             keys_only=True,
@@ -71,7 +72,7 @@ async def check_integers(kv: KV, rule: Rule, at: int, deadline: Deadline) -> Non
         )
         if not all(has_integer_at(entry.index_value or "", at) for entry in page):
             raise other_encoding(rule.name, rule.contradiction)
-        cursor, is_complete = page.cursor, page.complete or not at
+        cursor, is_complete = page.cursor, page.complete or not reads_all
 
 
 def check_page(rule: Rule, page: Page[Any], *, reverse: bool) -> None:

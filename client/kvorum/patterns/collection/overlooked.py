@@ -56,7 +56,8 @@ def sees_time(model: Any, path: str) -> bool:
 
 
 def sees_type(model: Any, path: str) -> bool:
-    return all(type_name(one) or _is_time(one) for one in _classes(_annotation(model, path)))
+    kinds = _classes(_annotation(model, path))
+    return all(type_name(one) or _is_time(one) or get_origin(one) is Literal for one in kinds)
 
 
 def _is_time(kind: Any) -> bool:

@@ -210,6 +210,13 @@ async def _check_times_as_text(
     values = [with_ordered_times(entry.index_value or "") for entry in page]
     if values != sorted(values, reverse=bool(options.get("reverse"))):
         raise ordering.other_encoding(rule.name, rule.contradiction)
+    has_time = any(
+        isinstance(part, datetime) and kind != "time"
+        for bound in bounds.values()
+        for part, kind in zip(parts_of(bound), rule.stored.types, strict=False)
+    )
+    if has_time and not page.entries and await _has_only_text(catalog, rule, deadline):
+        raise _mismatch(rule.name, is_time=True)
     has_text = any(is_like_time(part) for bound in bounds.values() for part in parts_of(bound))
     checked = catalog.indexes_with_text
     if has_text and rule.name not in checked:
@@ -217,6 +224,11 @@ async def _check_times_as_text(
             raise ordering.other_encoding(rule.name, rule.contradiction)
         if page.entries:
             checked.add(rule.name)
+
+
+async def _has_only_text(catalog: Catalog, rule: Rule, deadline: Deadline) -> bool:
+    is_filled = await legacy.first_record(catalog.kv, rule, deadline) is not None
+    return is_filled and await legacy.with_overlooked_times(catalog.kv, rule, deadline) is rule
 
 
 def _check_result(name: str, bounds: Arguments, page: Page[Any], index: Definition) -> None:

@@ -143,6 +143,9 @@ class Redefinition:
         if stored.unique == text.unique and _can_replace(text, stored) and not has_types:
             with suppress(DecodeError, InvalidArgument):
                 different, _ = await self._try({name: text})
+                if text.deferred_positions and stored.is_new and not different:
+                    # A serializer can store the values of the model under another key.
+                    different, _ = await self._try({name: self._own[name]})
                 if not different:
                     return replace(text, complete=stored.complete, was_complete=stored.was_complete)
         return None

@@ -187,9 +187,7 @@ class Rule:
                 is_object = isinstance(value.document, dict)
                 values = values_of(self._fields(value.document)) if is_object else []
                 if self.role is Role.OTHER_MODEL:
-                    # A search would not notice that a model has left out its decimals.
-                    may_skip = value.kind is dict or not (self.own and "decimal" in self.own.types)
-                    return self._encode(values, self.unchecked, may_skip=may_skip)
+                    return self._of_other_model(value, values)
                 return self._checked(values, kept)
             if stored.fields and stored.codec == value.codec.name != JSON.name:
                 return self._of_record(value.decoded, values_of(self._fields(value.decoded)), kept)
@@ -204,6 +202,14 @@ class Rule:
         if stored.fields is None:
             raise self._required("a function computes it")
         raise self._required(f"only the type {stored.codec or 'of the records'} has its fields")
+
+    def _of_other_model(self, value: Value, values: list[Any]) -> list[IndexedValue]:
+        """Refuses a model that would get no entry, if a search would not notice this."""
+        if value.kind is dict or self.own is None:
+            return self._encode(values, self.unchecked)
+        if not values and self.has_formatted_entries and self._values(value.given, value.codec):
+            raise InvalidArgument(f"the JSON of {value.key!r} lacks a field of {self.name!r}")
+        return self._encode(values, self.unchecked, may_skip="decimal" not in self.own.types)
 
     def _values(self, record: Any, codec: Codec[Any]) -> list[Any]:
         names = self.stored.fields or ()
