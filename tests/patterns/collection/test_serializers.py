@@ -122,10 +122,11 @@ async def test_numbers_as_text_are_refused_in_a_wrong_order(memory: KV, caplog: 
     assert (await ids(app, "$100"), await app.count("i")) == ("c", 3)
 
 
-async def test_entries_for_a_deferred_type_need_the_catalog(memory: KV) -> None:
+async def test_without_the_catalog_only_the_json_has_entries(memory: KV) -> None:
     app, record = app_with(memory, Dollars, "mapping")
     assert app.index_entries(record(None)) == []
-    with pytest.raises(InvalidArgument, match="use put_to"):
+    assert [one.value for one in app.index_entries({"v": {"x": "$1"}})] == ["$1"]
+    with pytest.raises(InvalidArgument, match="declared type"):
         app.index_entries(record("$1"))
 
 

@@ -29,6 +29,7 @@ from kvorum.patterns.collection.reindexing import (
 )
 from kvorum.patterns.collection.rules import Value
 from kvorum.patterns.collection.samples import nested_paths
+from kvorum.patterns.collection.serializers import without_unseen_types
 from kvorum.patterns.collection.updates import AmbiguousName, updated
 from kvorum.patterns.collection.versions import Version
 from kvorum.patterns.shared.arguments import check_function, check_text, check_writes
@@ -117,14 +118,7 @@ class Collection(Generic[T]):
             record, version = self._value(self._schema.prefix, value), self._catalog.version
         except InvalidArgument:  # The program stores the value with another type.
             record, version = Value(self._schema.prefix, b"", JSON, value), None
-        rules = self._catalog.rules(version or Version(), record.kind)
-        for rule in rules:  # Only the catalog says whether such a type is deferred.
-            if (
-                rule.stored is rule.own
-                and rule.stored.formats.unseen
-                and rule.index_entries(record)
-            ):
-                raise InvalidArgument(f"the index {rule.name!r} needs a type, or else use put_to")
+        rules = map(without_unseen_types, self._catalog.rules(version or Version(), record.kind))
         return [indexed.entry for rule in rules for indexed in rule.index_entries(record)]
 
     async def put_to(

@@ -9,7 +9,7 @@ A type in the catalog would refuse the JSON of such a field, such as a UUID with
 
 from dataclasses import replace
 
-from kvorum.patterns.collection.definitions import Definition
+from kvorum.patterns.collection.definitions import Definition, Formats
 from kvorum.patterns.collection.indexes import field_of, values_of
 from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.patterns.collection.values import parts_of
@@ -25,6 +25,14 @@ def with_deferred_types(own: Definition) -> Definition:
     )
     index = replace(own, types=types, json=json)
     return replace(index, is_wrapped=not index.is_known_to_060)
+
+
+def without_unseen_types(rule: Rule) -> Rule:
+    """Without the catalog, accept the JSON and refuse the values of the model, as 0.7.0 does."""
+    if rule.stored is not rule.own or not rule.stored.formats.unseen:
+        return rule
+    index = replace(with_deferred_types(rule.stored), formats=Formats())
+    return Rule(rule.schema, rule.name, index, index)
 
 
 def with_types_for(rule: Rule, value: Value) -> Definition | None:
