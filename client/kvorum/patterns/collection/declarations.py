@@ -56,7 +56,7 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
         if (one.is_mixed and sees_time(model, name)) or one.has_serializer
     }
     needs_model = any(
-        not is_unresolved(model, name) or ("." not in name and (given or kind in (*PLAIN, "time")))
+        not _admits_scripts(model, name, None if given else kind)
         for name, kind, given in zip(names, types, Definition.of(index).types, strict=True)
         if name in opaque
     )
@@ -71,6 +71,14 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
     return _with_formats(index, own, fields, model)
 
 
+def _admits_scripts(model: type, path: str, inferred: str | None) -> bool:
+    """Whether an opaque field gets `json`, because 0.7.0 has not resolved its class.
+
+    A top-level field needs this only if its inferred type would keep the index from staying open.
+    """
+    return is_unresolved(model, path) and ("." in path or inferred not in (*PLAIN, "time"))
+
+
 def _without_inferred_checks(index: Index, own: Definition, opaque: set[str]) -> Definition:
     """The JSON of an opaque field can have another type than its annotation."""
     each = zip(own.fields or (), own.types, Definition.of(index).types, strict=True)
@@ -81,7 +89,7 @@ def _without_inferred_checks(index: Index, own: Definition, opaque: set[str]) ->
 
 
 def _with_formats(index: Index, own: Definition, fields: list[Field], model: type) -> Definition:
-    """Note the fields of serializers.py. A model needs no type to index text, integers or times."""
+    """Note the fields that have their own format, and that a model cannot index without a type."""
     each = enumerate(zip(fields, own.types, Definition.of(index).types, strict=True))
     positions = frozenset(
         at

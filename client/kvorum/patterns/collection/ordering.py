@@ -94,7 +94,7 @@ def check_page(rule: Rule, page: Page[Any], *, reverse: bool) -> None:
 async def check_floats(
     catalog: Catalog, rule: Rule, bounds: dict[str, Any], deadline: Deadline
 ) -> None:
-    """Without a deferred type, nested floats are left out. A serializer may write only these."""
+    """Refuse to search an index that may be empty because it has left out nested floats."""
     may_lack_floats = rule.stored.has_dot and any(
         rule.own and rule.own.types[at] == "float"
         for at in {*_formatted_numbers(rule)} - rule.stored.deferred_positions

@@ -105,8 +105,8 @@ class Rule:
         """The end of an error message, if the program declares something else than the catalog."""
         if self.has_formatted_entries:
             return (
-                ". The index has the JSON of a serializer: add one with a type under another name "
-                "and call reindex, and then drop this one"
+                ". The index has the JSON of a serializer: add an index with a type under another "
+                "name and call reindex. Then drop the old index"
             )
         if self.own is None or self.own.fits(self.stored):
             return ""
