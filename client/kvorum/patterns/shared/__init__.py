@@ -1,6 +1,7 @@
 """The code that several patterns use. Like the patterns, it needs only the public API.
 
     arguments.py      checks the types of arguments
+    mistakes.py       warns of a call that is probably a mistake
     leases.py         a record that exists as long as its holder renews it
     wait_queue.py     callers that are served in order: locks, semaphores and elections
     late_expiry.py    when to read records whose expiry a watch may report late

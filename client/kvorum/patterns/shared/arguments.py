@@ -3,13 +3,17 @@
 The checks also apply to annotated parameters, because callers may not use a type checker.
 """
 
-from typing import TypeVar
+from typing import TypeAlias, TypeVar
+from uuid import UUID
 
 from kvorum.atomic import Atomic, SyncAtomic
 from kvorum.errors import InvalidArgument
 from kvorum.transaction import SyncTransaction, Transaction
 
 T = TypeVar("T")
+
+Id: TypeAlias = str | int | UUID
+"""Names a record, a user or a limit. An integer or a UUID means the same as its text."""
 
 
 def check_type(name: str, given: T, kind: type | tuple[type, ...], expected: str) -> T:
@@ -21,6 +25,15 @@ def check_type(name: str, given: T, kind: type | tuple[type, ...], expected: str
 
 def check_text(name: str, given: str) -> str:
     return check_type(name, given, str, "str")
+
+
+def check_id(name: str, given: Id) -> str:
+    """Return the text of an id. A bool is refused, although it is an int."""
+    if isinstance(given, str):
+        return given
+    if isinstance(given, int) and not isinstance(given, bool):
+        return str(int(given))  # The text of an enum would be its name.
+    return str(check_type(name, given, UUID, "str, int or UUID"))
 
 
 def check_function(name: str, given: T) -> T:
