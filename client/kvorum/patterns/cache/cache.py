@@ -19,11 +19,10 @@ from kvorum import keys
 from kvorum.codecs import Codec, Typed, ValueType, codec_of
 from kvorum.durations import Duration, to_milliseconds, to_seconds
 from kvorum.entry import Entry
-from kvorum.errors import Closed, Conflict, InvalidArgument, LimitExceeded
+from kvorum.errors import Conflict, InvalidArgument, LimitExceeded
 from kvorum.kv import KV
 from kvorum.patterns.cache.records import (
     MIN_TAG_SECONDS,
-    NO_ANSWER,
     Lookup,
     Records,
     WritePlan,
@@ -36,6 +35,7 @@ from kvorum.patterns.cache.result_types import check_awaitable, check_result, re
 from kvorum.patterns.near_cache import NearCacheOptions, near_cache_options
 from kvorum.patterns.shared.arguments import check_function, check_writes
 from kvorum.patterns.shared.marks import starts_in_calling_thread
+from kvorum.patterns.shared.releasing import NO_ANSWER
 from kvorum.patterns.shared.single_flight import Flight, Flights, Work
 from kvorum.toolkit import (
     DECLINED,
@@ -45,7 +45,6 @@ from kvorum.toolkit import (
     check_partition_of_writes,
     check_strong_consistency,
     enter_event_loop,
-    may_fork_unannounced,
 )
 
 T = TypeVar("T")
@@ -219,8 +218,6 @@ class Cache(Generic[T]):
         self._impatient_flights: Flights[_Computed[T] | None] = Flights()
         """The computations of callers that have stopped waiting for other processes. They are
         separate because a flight in `_flights` may still wait for another process."""
-        self._releases: Flights[None] = Flights()
-        """The background tasks that release leases after an outage, by lease token."""
         self._order = count()
         self._counts: Counter[str] = Counter()
 
@@ -452,7 +449,6 @@ class Cache(Generic[T]):
         if near is not None:
             await near.close()
         await asyncio.gather(self._flights.close(), self._impatient_flights.close())
-        await self._releases.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -547,7 +543,7 @@ class Cache(Generic[T]):
         except Conflict:
             return None
         except NO_ANSWER:
-            self._release_in_background(plan.key, token)
+            records.release_after_outage(plan.key, token)
             raise
         must_release = True
         try:
@@ -558,28 +554,14 @@ class Cache(Generic[T]):
                 stored = await records.fill(plan, value, lease, timeout)
             except NO_ANSWER:
                 must_release = False  # The caller should not wait for a second timeout.
-                self._release_in_background(plan.key, token)
+                records.release_after_outage(plan.key, token)
                 raise
             must_release = not stored
             self._counts["refused"] += not stored
             return _Computed(value, started_at, computed_at if stored else 0, plan.tags)
         finally:
             if must_release and not await records.release(plan.key, lease.revision, timeout):
-                self._release_in_background(plan.key, token)
-
-    def _release_in_background(self, key: str, token: str) -> None:
-        """Release the lease with this token as soon as the store answers again.
-
-        After an outage, all processes would otherwise wait until the lease expires.
-        """
-
-        async def release(flight: Flight[None]) -> None:
-            await flight.breakable(self._records.release_after_outage(key, token))
-
-        # A call in the background would keep gRPC running while uWSGI forks.
-        if not may_fork_unannounced():
-            with suppress(Closed):
-                self._releases.keep(token, release)
+                records.release_after_outage(plan.key, token)
 
     def _plan(
         self, key: str, tags: Iterable[str], ttl: Duration | None, stale: Duration | None

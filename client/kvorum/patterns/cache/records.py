@@ -49,17 +49,14 @@ from kvorum.entry import Entry, instant
 from kvorum.errors import (
     Compacted,
     Conflict,
-    DeadlineExceeded,
     DecodeError,
     InvalidArgument,
     KvorumError,
     LimitExceeded,
-    OutcomeUnknown,
-    ResultForgotten,
-    Unavailable,
 )
 from kvorum.kv import KV
 from kvorum.patterns.near_cache import NearCache, NearCacheOptions
+from kvorum.patterns.shared.releasing import NO_ANSWER, release_in_background
 from kvorum.patterns.shared.supervision import supervised
 from kvorum.toolkit import Deadline, StrongConsistency, enter_event_loop, known_evicts
 
@@ -76,9 +73,6 @@ that they have a record."""
 
 MIN_TAG_SECONDS: Final = 86_400
 """For how long every program keeps an invalidation at least."""
-
-NO_ANSWER: Final = (Unavailable, DeadlineExceeded, OutcomeUnknown, ResultForgotten)
-"""The errors of an outage."""
 
 _PAUSE_SECONDS: Final = 0.1
 """The shortest time after which a call for a lease is repeated."""
@@ -357,23 +351,18 @@ class Records(Generic[T]):
             return not isinstance(error, NO_ANSWER)
         return True
 
-    async def release_after_outage(self, key: str, token: str) -> None:
-        """Release the lease if it has this token, when the store answers again."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(self._lease_seconds):
-                while not await self._release_by_token(key, token):  # noqa: ASYNC110 - there is no event
-                    await asyncio.sleep(_PAUSE_SECONDS)
+    def release_after_outage(self, key: str, token: str) -> None:
+        """Release the lease in the background if it has this token."""
 
-    async def _release_by_token(self, key: str, token: str) -> bool:
-        # Deleting an absent key makes this a write. A read could overtake an unanswered `acquire`.
-        reading = self._kv.atomic().delete(f"{self._lease(key)}:{token}")
-        try:
+        async def release() -> None:
+            # Deleting an absent key makes this a write. A read could overtake an unanswered
+            # `acquire`.
+            reading = self._kv.atomic().delete(f"{self._lease(key)}:{token}")
             _, lease = (await reading.get(self._lease(key), type="bytes").commit()).results
-        except KvorumError as error:
-            return not isinstance(error, NO_ANSWER)
-        if lease is None or lease.metadata != token.encode():
-            return True
-        return await self.release(key, lease.revision, None)
+            if lease is not None and lease.metadata == token.encode():
+                await self._kv.delete(self._lease(key), revision=lease.revision)
+
+        release_in_background(self._kv, release, self._lease_seconds)
 
     async def await_release(self, key: str, since: int, seconds: float) -> None:
         """Return when the lease may be over. The caller then has to read the store again."""

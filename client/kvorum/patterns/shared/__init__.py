@@ -3,6 +3,7 @@
     arguments.py      checks the types of arguments
     mistakes.py       warns of a call that is probably a mistake
     leases.py         a record that exists as long as its holder renews it
+    releasing.py      gives a lease back, in the background if the store does not answer
     wait_queue.py     callers that are served in order: locks, semaphores and elections
     late_expiry.py    when to read records whose expiry a watch may report late
     supervision.py    keeps a frozen node from delaying a caller that waits for a watch
