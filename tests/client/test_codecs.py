@@ -370,7 +370,7 @@ class Plain:
     name: str
 
 
-@pytest.mark.parametrize("value_type", ["xml", "", None, 1, int, Plain, NoModel, dict[str, int]])
+@pytest.mark.parametrize("value_type", ["xml", "", None, 1, int, NoModel, [Plain]])
 def test_an_invalid_value_type_is_refused(value_type: Any) -> None:
     with pytest.raises(InvalidArgument, match='type must be "json"'):
         codec_of(value_type)
@@ -378,7 +378,7 @@ def test_an_invalid_value_type_is_refused(value_type: Any) -> None:
 
 @pytest.mark.parametrize(
     ("value_type", "advice"),
-    [(str, 'use "text"'), (bytes, 'use "bytes"'), (dict, "leave it out"), (list[User], "Codec")],
+    [(str, 'use "text"'), (bytes, 'use "bytes"'), (dict, "leave it out"), (NoModel, "Codec")],
 )
 def test_a_type_that_a_checker_lets_pass_comes_with_advice(value_type: Any, advice: str) -> None:
     with pytest.raises(InvalidArgument, match=rf": .*{advice}"):

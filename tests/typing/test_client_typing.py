@@ -46,6 +46,16 @@ class Point(msgspec.Struct):
 NAMES = Codec[list[str]]("names", lambda names: ",".join(names).encode(), lambda _: [])
 
 
+async def a_value_has_its_type_or_that_of_the_default(kv: KV, blocking: SyncKV) -> None:
+    assert_type(await kv.get_value("k", 0), Any)
+    assert_type(await kv.get_value("k", "", type="text"), str)
+    assert_type(await kv.get_value("k", type=list[User]), list[User] | None)
+    assert_type(blocking.get_value("k", 0, type=User), User | int)
+    users = blocking.get_value("k", [], type=list[User])
+    assert_type(users, list[User])
+    blocking.put("k", None, type=User | None)
+
+
 async def opening_gives_a_store() -> None:
     assert_type(await kvorum.open("memory:"), KV)
     async with kvorum.open("memory:") as kv:

@@ -1,4 +1,4 @@
-"""The methods of a store that read: get, list, scan, exists, ttl, touches and watch."""
+"""The methods of a store that read: get, get_value, list, scan, exists, ttl, touches and watch."""
 
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
@@ -48,6 +48,7 @@ from kvorumpb.v1.kv_pb2 import Call, ListResponse, Reply
 from kvorumpb.v1.watch_pb2 import BeginWatch
 
 T = TypeVar("T")
+D = TypeVar("D")
 
 
 class Reader:
@@ -149,6 +150,74 @@ class Reader:
         reply = await self._send(call, self._seconds(timeout))
         found = reply.get
         return decode_entry(found.record, codec) if found.HasField("record") else None
+
+    @overload
+    async def get_value(
+        self, key: Key, *, type: Literal["text"], **options: Unpack[GetOptions]
+    ) -> str | None: ...
+
+    @overload
+    async def get_value(
+        self, key: Key, default: D, *, type: Literal["text"], **options: Unpack[GetOptions]
+    ) -> str | D: ...
+
+    @overload
+    async def get_value(
+        self, key: Key, *, type: Literal["bytes"], **options: Unpack[GetOptions]
+    ) -> bytes | None: ...
+
+    @overload
+    async def get_value(
+        self, key: Key, default: D, *, type: Literal["bytes"], **options: Unpack[GetOptions]
+    ) -> bytes | D: ...
+
+    @overload
+    async def get_value(
+        self, key: Key, *, type: Typed[T], **options: Unpack[GetOptions]
+    ) -> T | None: ...
+
+    @overload
+    async def get_value(
+        self, key: Key, default: D, *, type: Typed[T], **options: Unpack[GetOptions]
+    ) -> T | D: ...
+
+    @overload
+    async def get_value(
+        self,
+        key: Key,
+        default: object = None,
+        *,
+        revision: int | None = None,
+        type: ValueType | None = None,
+        consistency: Consistency | None = None,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> Any: ...
+
+    async def get_value(
+        self,
+        key: Key,
+        default: object = None,
+        *,
+        revision: int | None = None,
+        type: ValueType | None = None,
+        consistency: Consistency | None = None,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> Any:
+        """Return the value of a key, or `default` if the key is absent.
+
+        A stored null is a value, so the result is None then. Options and errors are those of `get`.
+        """
+        entry = await self.get(
+            key,
+            revision=revision,
+            type=type,
+            consistency=consistency,
+            max_staleness=max_staleness,
+            timeout=timeout,
+        )
+        return default if entry is None else entry.value
 
     @overload
     async def list(

@@ -6,7 +6,8 @@ The store keeps bytes. The type of a value says how they are encoded:
     "text"       str as UTF-8
     "bytes"      bytes without conversion
     "msgpack"    MessagePack: JSON values, bytes, and datetimes with a time zone
-    a class      a pydantic or msgspec model as JSON, which is validated when it is read
+    a class      a dataclass, or a pydantic or msgspec model, as JSON that a read validates
+    list[User]   the same for lists, dicts and unions, and for times, UUIDs and Decimals
     a `Codec`    functions of the program
 
 Errors name the key, but never contain the value. They also do not chain an exception of the codec,

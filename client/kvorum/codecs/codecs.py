@@ -6,10 +6,18 @@ from dataclasses import dataclass
 from functools import cache, lru_cache
 from inspect import isawaitable
 from itertools import repeat
-from typing import Any, Final, Generic, Literal, NoReturn, TypeAlias, TypeVar
+from types import UnionType
+from typing import Any, Final, Generic, Literal, NoReturn, TypeAlias, TypeVar, get_args
 
 from kvorum import limits
-from kvorum.codecs.value_models import InvalidValue, model_in, model_of
+from kvorum.codecs.value_models import (
+    InvalidValue,
+    has_library,
+    model_for,
+    model_in,
+    model_of,
+    name_of,
+)
 from kvorum.entry import Entry, IndexEntry, Page, instant
 from kvorum.errors import DecodeError, InvalidArgument, LimitExceeded, how_to_install
 from kvorumpb.v1 import command_pb2 as pb
@@ -24,8 +32,8 @@ B = TypeVar("B")
 class Codec(Generic[T]):
     """Functions that encode and decode a type, for types without a built-in encoding.
 
-        users = Codec("users", adapter.dump_json, adapter.validate_json)
-        await kv.put("users", [alice, bob], type=users)
+        zipped = Codec("zipped", zlib.compress, zlib.decompress)
+        await kv.put("log", data, type=zipped)
 
     An exception of `encode` becomes `InvalidArgument`, and one of `decode` becomes `DecodeError`.
     They contain the class of the exception, but not its message, which can contain the value.
@@ -45,7 +53,7 @@ class Codec(Generic[T]):
 
 @dataclass(frozen=True, kw_only=True)
 class ModelCodec(Codec[T]):
-    """What `codec_of` returns for the class of a model."""
+    """What `codec_of` returns for the class of a model, and for a dataclass."""
 
     model: type[T]
 
@@ -61,7 +69,9 @@ _ERRORS: Final = (
 """What a wrong value causes in the built-in codecs, and in the validators of models."""
 
 
-ValueType: TypeAlias = Literal["json", "text", "bytes", "msgpack"] | type[Any] | Codec[Any]
+ValueType: TypeAlias = (
+    Literal["json", "text", "bytes", "msgpack"] | type[Any] | UnionType | Codec[Any]
+)
 """How a value is encoded and decoded."""
 
 Typed: TypeAlias = type[T] | Codec[T]
@@ -118,24 +128,36 @@ def codec_of(value_type: object) -> Codec[Any]:
             return _msgpack()
         case type() if (codec := _codec_of_model(value_type)) is not None:
             return codec
+        case type() if value_type.__module__ in ("datetime", "decimal", "uuid"):
+            return _codec_of_annotation(value_type, "")
+        case _ if get_args(value_type):
+            try:
+                return _codec_of_annotation(value_type, str(value_type))
+            except TypeError:  # `Annotated` can contain an object without a hash.
+                return _codec_of_annotation.__wrapped__(value_type, "")
     raise InvalidArgument(
-        'type must be "json", "text", "bytes", "msgpack", a pydantic or msgspec model, or a '
-        f"kvorum.Codec, not {value_type!r}: {_advice_on_type(value_type)}"
+        'type must be "json", "text", "bytes", "msgpack", a dataclass, a pydantic or msgspec '
+        f"model, a type such as list[User], or a kvorum.Codec, not {value_type!r}: "
+        f"{_advice_on_type(value_type)}"
     )
 
 
 def model_codec(annotation: object) -> Codec[Any] | None:
     """Return a codec for a type such as `User`, `list[User]` or `User | None`.
 
-    Return None unless the type contains models of either pydantic or msgspec.
+    Return None unless the type contains models of either pydantic or msgspec, or dataclasses that
+    pydantic can convert.
     """
-    model = model_in(annotation)
+    try:
+        model = model_in(annotation)
+    except InvalidValue:  # Encoding such a dataclass gives the reason.
+        return None
     return None if model is None else Codec(str(annotation), JSON.encode, model.from_json, _ERRORS)
 
 
 def is_model(value: Any) -> bool:
     """Return whether the value is an instance of a pydantic or msgspec model."""
-    return model_of(value.__class__) is not None
+    return has_library(value.__class__)
 
 
 def _advice_on_type(given: object) -> str:
@@ -146,7 +168,7 @@ def _advice_on_type(given: object) -> str:
         return 'for bytes, use "bytes"'
     if given in (bool, int, float, list, dict):
         return "JSON is the default, so leave it out"
-    return "for other types, such as list[User], a Codec can use pydantic's TypeAdapter"
+    return "for other types, write a Codec"
 
 
 def encode_value(value: Any, codec: Codec[Any], key: Key) -> bytes:
@@ -259,7 +281,7 @@ def _advice(value: object) -> str:
         return ": await it first"
     if isinstance(value, _BUFFERS):
         return ': use type="bytes", or "msgpack" for bytes within other values'
-    return ": convert it first, or make it a field of a pydantic or msgspec model"
+    return ": convert it first, or make it a field of a dataclass or a model"
 
 
 def _to_supported(value: Any) -> Any:
@@ -359,7 +381,7 @@ def _msgpack() -> Codec[Any]:
 
 @lru_cache(maxsize=1024)
 def _codec_of_model(kind: type) -> Codec[Any] | None:
-    model = model_of(kind)
+    model = _for_argument(model_of, kind)
     if model is None:
         return None
 
@@ -369,3 +391,21 @@ def _codec_of_model(kind: type) -> Codec[Any] | None:
         return _encode_json(value)
 
     return ModelCodec(kind.__name__, encode, model.from_json, _ERRORS, model=kind)
+
+
+@lru_cache(maxsize=1024)
+def _codec_of_annotation(annotation: Any, _text: str) -> Codec[Any]:
+    """The text separates `A | B` from `B | A` in the cache. They can read other classes."""
+    model = _for_argument(model_for, annotation)
+
+    def encode(value: Any) -> bytes:
+        return _encode_json(model.to_plain(value))
+
+    return Codec(name_of(annotation), encode, model.from_json, _ERRORS)
+
+
+def _for_argument(build: Callable[[Any], T], value_type: object) -> T:
+    try:
+        return build(value_type)
+    except InvalidValue as error:
+        raise InvalidArgument(str(error)) from None

@@ -1,6 +1,7 @@
 """Converts pydantic and msgspec models to JSON and back.
 
-The libraries are imported only when the program uses one of their classes. Errors are raised as
+pydantic also converts the types that belong to no library, such as dataclasses and `list[UUID]`.
+The libraries are imported only when the program uses one of these types. Errors are raised as
 `InvalidValue`, because the messages of the libraries can contain the value.
 
 The JSON of a model can lack some of its data: pydantic masks secrets and omits excluded fields.
@@ -10,12 +11,13 @@ Each model is therefore decoded again before it is stored, and refused if the re
 import json
 import re
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, fields, is_dataclass
 from functools import lru_cache
 from inspect import signature
-from typing import Any, Final, get_args
+from typing import Any, Final, get_args, get_origin
 
 from kvorum.codecs.shapes import Shape
+from kvorum.entry import Entry, Page
 
 
 class InvalidValue(ValueError):
@@ -36,15 +38,42 @@ class Model:
 
 @lru_cache(maxsize=1024)
 def model_of(kind: type) -> Model | None:
-    """Return the model of a class. None if it does not belong to pydantic or msgspec."""
-    build = _builder_of(kind)
+    """Return the model of a class. None unless it is a dataclass, or belongs to a library.
+
+    Like `model_in` and `model_for`, it raises `InvalidValue` if pydantic is missing or cannot
+    convert the type.
+    """
+    build = _builder_of(kind) or (_standard_model if _is_dataclass(kind) else None)
     return None if build is None else build(kind)
 
 
 def model_in(annotation: Any) -> Model | None:
     """Return the model of a type such as `User`, `list[User]` or `User | None`, if it has one."""
-    builders = {build for part in _parts_of(annotation) if (build := _builder_of(part))}
+    builders = _builders_in(annotation)
+    if not builders and any(map(_is_dataclass, _parts_of(annotation))):
+        return _standard_model(annotation)
     return builders.pop()(annotation) if len(builders) == 1 else None
+
+
+def model_for(annotation: Any) -> Model:
+    """Return the model of any type, also of one without classes of the program."""
+    if _builders_in(annotation) != {_msgspec_model}:
+        return _standard_model(annotation)
+    try:
+        return _msgspec_model(annotation)
+    except (NameError, TypeError) as error:
+        raise InvalidValue(f"msgspec cannot convert {name_of(annotation)}: {error}") from None
+
+
+@lru_cache(maxsize=1024)
+def has_library(kind: type) -> bool:
+    """Return whether the class belongs to pydantic or msgspec."""
+    return _builder_of(kind) is not None
+
+
+def name_of(kind: Any) -> str:
+    """Return the name of a type without modules, which depend on how a program was started."""
+    return kind.__name__ if isinstance(kind, type) else re.sub(r"[\w<>]+\.(?=[\w<])", "", str(kind))
 
 
 def shape_of(kind: type) -> Shape | None:
@@ -57,7 +86,7 @@ def shape_of(kind: type) -> Shape | None:
 
 @lru_cache(maxsize=1024)
 def _shape_of(kind: type) -> Shape:
-    if _builder_of(kind) is _pydantic_model:
+    if _builder_of(kind) is _pydantic_model or (_is_dataclass(kind) and model_of(kind)):
         from kvorum.codecs import pydantic_shapes  # noqa: PLC0415 - an optional library
 
         return pydantic_shapes.read(kind)
@@ -70,8 +99,18 @@ def _shape_of(kind: type) -> Shape:
 
 def _parts_of(annotation: Any) -> Iterator[Any]:
     yield annotation
+    yield get_origin(annotation)
     for part in get_args(annotation):
         yield from _parts_of(part)
+
+
+def _is_dataclass(kind: Any) -> bool:
+    """A program that stores an entry or a page has forgotten to take their values."""
+    return isinstance(kind, type) and is_dataclass(kind) and kind not in (Entry, Page)
+
+
+def _builders_in(annotation: Any) -> set[Callable[[Any], Model]]:
+    return {build for part in _parts_of(annotation) if (build := _builder_of(part))}
 
 
 def _builder_of(kind: Any) -> Callable[[Any], Model] | None:
@@ -82,14 +121,30 @@ def _builder_of(kind: Any) -> Callable[[Any], Model] | None:
     return None
 
 
+def _standard_model(kind: Any) -> Model:
+    """The model of a type that a program can define without pydantic."""
+    try:
+        from pydantic import PydanticUserError  # noqa: PLC0415 - an optional library
+    except ImportError:  # also with pydantic 1
+        raise InvalidValue(
+            f"{name_of(kind)} needs the library pydantic: run pip install 'pydantic>=2.11'"
+        ) from None
+    try:
+        return _pydantic_model(kind)
+    except (NameError, PydanticUserError) as error:
+        reason = str(error).partition("\n")[0].partition(". ")[0]
+        raise InvalidValue(f"pydantic cannot convert {name_of(kind)}: {reason}") from None
+
+
 def _pydantic_model(kind: Any) -> Model:
-    # A slow import of an optional library. It is installed, because the program uses a class of it.
+    # A slow import of an optional library. The caller knows that it is installed.
     from pydantic import TypeAdapter, ValidationError  # noqa: PLC0415 - see above
     from pydantic_core import PydanticSerializationError  # noqa: PLC0415 - see above
 
     adapter: TypeAdapter[Any] = TypeAdapter(kind)
-    fields: dict[str, Any] = getattr(kind, "__pydantic_fields__", {})
-    names = {*fields, *(field.alias for field in fields.values())}
+    declared: dict[str, Any] = getattr(kind, "__pydantic_fields__", {})
+    own = (*declared, *_dataclass_fields(kind))
+    names = {*own, *(field.alias for field in declared.values())}
     # Since pydantic 2.11. Older versions read a field only by its validation alias.
     can_name = "by_name" in signature(adapter.validate_json).parameters
     options: dict[str, Any] = {"by_alias": True, "by_name": True} if can_name else {}
@@ -105,14 +160,16 @@ def _pydantic_model(kind: Any) -> Model:
                     instance, mode="json", by_alias=by_alias, round_trip=True, warnings="error"
                 )
             except PydanticSerializationError:
-                wrong = ", ".join(name for name in fields if not is_of_its_type(instance, name))
+                wrong = ", ".join(name for name in own if not is_of_its_type(instance, name))
                 raise InvalidValue(
-                    f"{_name(kind)} has a field with a wrong type: {wrong}"
+                    f"{name_of(kind)} has a field with a wrong type: {wrong}"
+                    if own
+                    else "it has another type, or one of its parts has"
                 ) from None
             lost = _lost_fields(instance, plain, from_json)
             if lost is None:
                 return plain
-        raise InvalidValue(f"{_name(kind)} loses data when it is encoded: {lost}")
+        raise InvalidValue(f"{name_of(kind)} loses data when it is encoded: {lost}")
 
     def is_of_its_type(instance: Any, field: str) -> bool:
         try:
@@ -150,7 +207,7 @@ def _msgspec_model(kind: Any) -> Model:
         plain = msgspec.to_builtins(instance, str_keys=True)
         lost = _lost_fields(instance, plain, from_json)
         if lost is not None:
-            raise InvalidValue(f"{_name(kind)} loses data when it is encoded: {lost}")
+            raise InvalidValue(f"{name_of(kind)} loses data when it is encoded: {lost}")
         return plain
 
     def from_json(data: bytes) -> Any:
@@ -169,23 +226,22 @@ def _msgspec_model(kind: Any) -> Model:
     return Model(to_plain, from_json)
 
 
-def _name(kind: Any) -> str:
-    return getattr(kind, "__name__", str(kind))
-
-
 def _lost_fields(instance: Any, plain: Any, from_json: Callable[[bytes], Any]) -> str | None:
     """Return which fields are not in the JSON of the instance; None if it is complete."""
     try:
         read = from_json(json.dumps(plain).encode())
     except InvalidValue as error:
         return str(error)
-    if _is_same(instance, read):
+    # The `==` of a dataclass can ignore fields.
+    names = _dataclass_fields(type(instance))
+    if not names and _is_same(instance, read):
         return None
-    fields = _fields_of(instance)
     changed = [
-        name for name in fields if not _is_same(getattr(instance, name), getattr(read, name))
+        name
+        for name in names or _fields_of(instance)
+        if not _is_same(getattr(instance, name), getattr(read, name, None))
     ]
-    return ", ".join(changed) or "its type"
+    return ", ".join(changed) or (None if names and type(read) is type(instance) else "its type")
 
 
 def _is_same(value: Any, other: Any) -> bool:
@@ -198,8 +254,8 @@ def _is_same(value: Any, other: Any) -> bool:
         return True
     if type(value) is not type(other):
         return False
-    if fields := _fields_of(value):
-        return all(_is_same(getattr(value, name), getattr(other, name)) for name in fields)
+    if names := _fields_of(value):
+        return all(_is_same(getattr(value, name), getattr(other, name)) for name in names)
     if isinstance(value, list | tuple):
         return len(value) == len(other) and all(map(_is_same, value, other))
     if isinstance(value, dict):
@@ -207,6 +263,11 @@ def _is_same(value: Any, other: Any) -> bool:
             _is_same(value[key], other[key]) for key in value
         )
     return type(value).__eq__ is object.__eq__  # type: ignore[comparison-overlap]  # both are slots
+
+
+def _dataclass_fields(kind: Any) -> tuple[str, ...]:
+    is_standard = _is_dataclass(kind) and not has_library(kind)
+    return tuple(field.name for field in fields(kind)) if is_standard else ()
 
 
 def _fields_of(instance: Any) -> tuple[str, ...]:

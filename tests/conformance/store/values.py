@@ -30,6 +30,7 @@ VALUES: list[tuple[Any, Any]] = [
     ("msgpack", {"at": datetime(2026, 1, 2, tzinfo=UTC), "raw": b"\xff"}),
     (User, User(name="alice")),
     (Point, Point(1.5)),
+    (list[User], [User(name="alice")]),
     (UPPER, "quiet"),
 ]
 
@@ -38,6 +39,15 @@ async def test_a_value_is_read_as_it_was_written(kv: KV) -> None:
     for value_type, value in VALUES:
         await kv.put("a", value, type=value_type)
         assert present(await kv.get("a", type=value_type)).value == value
+
+
+async def test_only_an_absent_key_gives_the_default(kv: KV) -> None:
+    first = await kv.put(A, Point(1.5))
+    await kv.put(A, None)
+    assert await kv.get_value(A, "default") is None
+    assert await kv.get_value(A, type=Point, revision=first) == Point(1.5)
+    assert await kv.get_value(B, "default", type=Point) == "default"
+    assert await kv.get_value(B) is None
 
 
 async def test_every_call_accepts_a_type(kv: KV) -> None:

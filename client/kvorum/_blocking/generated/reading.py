@@ -18,6 +18,8 @@ from kvorum.watching import SyncWatch
 
 T = TypeVar("T")
 
+D = TypeVar("D")
+
 
 class BlockingReader(Blocking):
     """The methods of `SyncKV` that run those of `Reader`."""
@@ -98,6 +100,74 @@ class BlockingReader(Blocking):
         return self._run_here(
             self._inner.get(
                 key,
+                revision=revision,
+                type=type,
+                consistency=consistency,
+                max_staleness=max_staleness,
+                timeout=timeout,
+            )
+        )
+
+    @overload
+    def get_value(
+        self, key: Key, *, type: Literal["text"], **options: Unpack[GetOptions]
+    ) -> str | None: ...
+
+    @overload
+    def get_value(
+        self, key: Key, default: D, *, type: Literal["text"], **options: Unpack[GetOptions]
+    ) -> str | D: ...
+
+    @overload
+    def get_value(
+        self, key: Key, *, type: Literal["bytes"], **options: Unpack[GetOptions]
+    ) -> bytes | None: ...
+
+    @overload
+    def get_value(
+        self, key: Key, default: D, *, type: Literal["bytes"], **options: Unpack[GetOptions]
+    ) -> bytes | D: ...
+
+    @overload
+    def get_value(self, key: Key, *, type: Typed[T], **options: Unpack[GetOptions]) -> T | None: ...
+
+    @overload
+    def get_value(
+        self, key: Key, default: D, *, type: Typed[T], **options: Unpack[GetOptions]
+    ) -> T | D: ...
+
+    @overload
+    def get_value(
+        self,
+        key: Key,
+        default: object = None,
+        *,
+        revision: int | None = None,
+        type: ValueType | None = None,
+        consistency: Consistency | None = None,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> Any: ...
+
+    def get_value(
+        self,
+        key: Key,
+        default: object = None,
+        *,
+        revision: int | None = None,
+        type: ValueType | None = None,
+        consistency: Consistency | None = None,
+        max_staleness: float | None = None,
+        timeout: float | None = None,
+    ) -> Any:
+        """Return the value of a key, or `default` if the key is absent.
+
+        A stored null is a value, so the result is None then. Options and errors are those of `get`.
+        """
+        return self._run_here(
+            self._inner.get_value(
+                key,
+                default,
                 revision=revision,
                 type=type,
                 consistency=consistency,
