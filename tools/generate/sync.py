@@ -17,6 +17,7 @@ asynchronous counterpart, in the event loop or in the calling thread. Signatures
 A decorator for asynchronous functions is copied, without `async` and `await`. If a pattern defines
 `_begin_loading`, each of its methods that is not a coroutine first calls `threads.load`. If a
 class defines `_M_at_once`, the method M first calls this in its own thread, unless it declines.
+A method that mentions `in_calling_thread` lets the thread that waits run these calls.
 """
 
 import ast
@@ -434,7 +435,7 @@ def pattern_call(function: Function, kv: str, call: str, *, is_here: bool = Fals
     if is_iterator(function):
         return f"return toolkit.iterate({kv}, {call})"
     work = f"lambda {'store' if '(store' in call else '_'}: {call}" + ", start_here=True" * is_here
-    if "thread." in call:
+    if "thread." in call or mentions(function, "in_calling_thread"):
         first = f"thread = threads.calling_thread({kv})\n"
         return first + returning(function, f"thread.run({work})")
     return returning(function, f"{kv}.run({work})")

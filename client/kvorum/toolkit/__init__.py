@@ -67,7 +67,13 @@ from kvorum.toolkit.stores import (
     sync_store,
     unwrap,
 )
-from kvorum.toolkit.threads import CallingThread, iterate, iterate_ahead, prepared
+from kvorum.toolkit.threads import (
+    CallingThread,
+    in_calling_thread,
+    iterate,
+    iterate_ahead,
+    prepared,
+)
 from kvorum.toolkit.turns import take_turn
 
 __all__ = [
@@ -106,6 +112,7 @@ __all__ = [
     "evicts",
     "exit_method",
     "has_hash_tag",
+    "in_calling_thread",
     "iterate",
     "iterate_ahead",
     "keep_open",

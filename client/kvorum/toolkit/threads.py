@@ -1,8 +1,9 @@
 """Runs the iterators of an asynchronous pattern for a thread, and the callbacks in this thread.
 
 If a pattern awaits a function or an iterable of the user, it runs in the thread that has called the
-pattern, because this thread only waits. Functions that are not awaited (those of an index or an
-update, and codecs) can run in the event loop. There, a call of a store raises `InvalidArgument`.
+pattern, because this thread only waits. `in_calling_thread` does the same for a plain function,
+such as that of an update. Other functions (those of an index, and codecs) can run in the event
+loop. There, a call of a store raises `InvalidArgument`.
 """
 
 import asyncio
@@ -22,6 +23,7 @@ from functools import partial
 from itertools import chain
 from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 
+from kvorum._calls.deadline import Deadline
 from kvorum._platform.greenlets import caller_id, mailbox, starter
 from kvorum._platform.primitives import RLock
 from kvorum._threads.caller import run_for, start_in_caller
@@ -35,6 +37,9 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 _END = object()
+
+_waiting: ContextVar["tuple[object, CallingThread] | None"] = ContextVar("_waiting", default=None)
+"""A task, and the thread that waits for it. Other tasks inherit the value, and must ignore it."""
 
 
 @overload
@@ -130,6 +135,19 @@ async def prepared(
             yield prepare(item)
 
 
+async def in_calling_thread(function: Callable[[], T], deadline: Deadline) -> T:
+    """Call a plain function of the user, and return its result.
+
+    If a thread waits for the current task in `CallingThread.run`, this thread runs the function.
+    The task waits only until the deadline, and then raises `DeadlineExceeded`. A function that
+    blocks would otherwise keep the turn of the task, and keep the store from closing.
+    """
+    task, thread = _waiting.get() or (None, None)
+    if thread is None or task is not asyncio.current_task():
+        return function()
+    return await thread._call(function, deadline)  # noqa: SLF001 - a class of this module
+
+
 class CallingThread:
     """The thread that waits for one call of a pattern, and meanwhile runs functions of the user.
 
@@ -182,11 +200,30 @@ class CallingThread:
         """Like `SyncKV.run`, and run the functions that the work requests in this thread."""
         if start_here and not thread_of(self._kv).is_current:
             return start_in_caller(work(unwrap(self._kv)), lambda rest: self.run(lambda _: rest))
+
+        def begin(kv: KV) -> Awaitable[T]:
+            _waiting.set((asyncio.current_task(), self))
+            return work(kv)
+
         try:
-            running = run_for(caller_id(), partial(work, unwrap(self._kv)))
+            running = run_for(caller_id(), partial(begin, unwrap(self._kv)))
             return thread_of(self._kv).call(running, self._requested)
         finally:
             self._leave()
+
+    async def _call(self, function: Callable[[], T], deadline: Deadline) -> T:
+        def unless_left() -> T:
+            if self._has_left:  # No other thread may run the function.
+                raise RuntimeError("the calling thread was interrupted")
+            return function()
+
+        answer = self._run_in_thread(unless_left)
+        try:
+            while not answer.done():
+                await asyncio.wait([answer], timeout=deadline.left())
+            return answer.result()
+        finally:
+            answer.cancel()
 
     def _leave(self) -> None:
         with self._lock:

@@ -13,7 +13,7 @@ PATCH = "import gevent.monkey; gevent.monkey.patch_all(ssl=False)\n"
 IMPORTS = """
 import asyncio, gevent, kvorum
 from kvorum.integrations.shared_store import shared_store
-from kvorum.patterns.sync import Cache, Lock
+from kvorum.patterns.sync import Cache, Collection, Lock
 """
 
 WORK = """
@@ -50,12 +50,16 @@ print("lock", kv.get("n").value)
 
 cache = Cache(kv, "c", ttl=60)
 print("cache", set(all_of(lambda: cache.get_or_compute("k", query), 5)))
+carts = Collection(kv, "cart", indexes={})
+carts.put("ann", 0)
+all_of(lambda: carts.update("ann", lambda total: gevent.sleep(0.001) or total + query()), 5)
+print("update", carts.get("ann").value)
 print("future", kv.submit(lambda store: store.get("n")).result().value)
 print("executor", kv.run(lambda _: asyncio.to_thread(int, "3")))
 """
 RESULTS = [
     *("stores 1", "query 1 7", "watch good", "lock 11"),
-    *("cache {7}", "future 11", "executor 3"),
+    *("cache {7}", "update 35", "future 11", "executor 3"),
 ]
 
 

@@ -86,8 +86,9 @@ def test_functions_in_the_event_loop_cannot_call_the_store(sync_kv: SyncKV) -> N
         lambda _: patterns.batch_put(sync_kv, iter([("other", 1)])),
     ]
     for wait in waits:
+        waiting = patterns.Collection(sync_kv, "user", type=kvorum.Codec("waiting", wait, wait, ()))
         with pytest.raises(InvalidArgument, match="event loop"):
-            users.update("1", wait)
+            waiting.update("1", {"n": 2})
     assert users.get("1") is not None
     assert sync_kv.get("other") is None
 

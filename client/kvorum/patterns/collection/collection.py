@@ -7,6 +7,7 @@ them, and the store removes the entries when the record is replaced, deleted or 
 from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from types import EllipsisType
 from typing import Any, Generic, Literal, TypeVar, overload
 
@@ -33,7 +34,13 @@ from kvorum.patterns.collection.serializers import without_unseen_types
 from kvorum.patterns.collection.updates import AmbiguousName, updated
 from kvorum.patterns.collection.versions import Version
 from kvorum.patterns.shared.arguments import check_function, check_text, check_writes
-from kvorum.toolkit import Deadline, check_one_partition, check_partition_of_writes, take_turn
+from kvorum.toolkit import (
+    Deadline,
+    check_one_partition,
+    check_partition_of_writes,
+    in_calling_thread,
+    take_turn,
+)
 from kvorum.transaction import Transaction
 
 T = TypeVar("T")
@@ -205,12 +212,13 @@ class Collection(Generic[T]):
         key, deadline = self._schema.key_of_any(id), Deadline.of(self._kv, timeout)
         async with take_turn(self._kv, key, deadline.left()):
             while old := await self._kv.get(key, type="bytes", timeout=deadline.left()):
+                apply = partial(updated, old, change, codec_of(self._type))
                 try:
-                    new = updated(old, change, codec_of(self._type))
+                    new = await in_calling_thread(apply, deadline) if callable(change) else apply()
                 except AmbiguousName:
                     record = Value(key, old.value, codec_of(self._type)).decoded
                     paths = await nested_paths(self._catalog, deadline, record)
-                    new = updated(old, change, codec_of(self._type), paths)
+                    new = apply(paths)
                 try:
                     return await self._write(new, old.revision, None, deadline, old=old)
                 except Conflict as error:

@@ -5,6 +5,7 @@ from collections.abc import Callable, Hashable, Iterable, Mapping
 from contextlib import suppress
 from copy import copy as copy_of
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final, Self, TypeVar, cast
 
 from kvorum import limits
@@ -23,7 +24,13 @@ from kvorum.patterns.flags.local_copy import LocalCopy, log_invalid, shared_copy
 from kvorum.patterns.flags.records import FlagSet, Records
 from kvorum.patterns.flags.rules import Context, Decision, Flag, Reason, Scalar, UserId
 from kvorum.patterns.shared.arguments import check_function, check_type
-from kvorum.toolkit import Deadline, check_count, check_one_partition, check_timeout
+from kvorum.toolkit import (
+    Deadline,
+    check_count,
+    check_one_partition,
+    check_timeout,
+    in_calling_thread,
+)
 
 T = TypeVar("T")
 
@@ -348,7 +355,8 @@ class FeatureFlags:
                 if entry is None and not create:
                     raise _unknown(name)
                 old = empty if entry is None else self._records.decode(entry)
-                new = check_type("the result of the change", change(old), Flag, "a Flag")
+                changed = await in_calling_thread(partial(change, old), deadline)
+                new = check_type("the result of the change", changed, Flag, "a Flag")
                 if new.name != name:
                     raise InvalidArgument(f"a change cannot rename {name!r} to {new.name!r}")
                 txn.put(key, new.encode(), type="bytes")

@@ -168,7 +168,8 @@ class Collection(Generic[T]):
         this field or an index reads it, unless the records have this name as a flat key.
         Raises `UniqueViolation`, and `Conflict` after as many attempts as `KV.transaction` makes.
         """
-        return self._kv.run(lambda _: self._inner.update(id, change, timeout=timeout))
+        thread = threads.calling_thread(self._kv)
+        return thread.run(lambda _: self._inner.update(id, change, timeout=timeout))
 
     def delete(self, id: str, *, revision: int | None = None, timeout: float | None = None) -> bool:
         """Delete a record. Return whether it existed. `revision` works as in `KV.delete`."""

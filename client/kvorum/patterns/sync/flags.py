@@ -218,9 +218,8 @@ class FeatureFlags:
         Raises `UnknownFlag` if the flag does not exist. With `create`, `change` then gets a flag
         that is off for all users and has the revision 0.
         """
-        return self._kv.run(
-            lambda _: self._inner.edit(name, change, create=create, timeout=timeout)
-        )
+        thread = threads.calling_thread(self._kv)
+        return thread.run(lambda _: self._inner.edit(name, change, create=create, timeout=timeout))
 
     def delete(
         self, name: str, *, revision: int | None = None, timeout: float | None = None
