@@ -1,6 +1,7 @@
 """The storages for the library `limits`, on each kind of store."""
 
 import asyncio
+import os
 import subprocess
 import sys
 import threading
@@ -26,7 +27,7 @@ from limits.strategies import (
 )
 
 from kvorum import KV, InvalidTarget
-from kvorum.errors import KvorumError, NoNodeReachable, Overloaded
+from kvorum.errors import KvorumError, NoNodeReachable, Overloaded, QuotaExceeded
 from kvorum.integrations import limits as integration
 from kvorum.integrations.limits import AsyncKvorumStorage, KvorumStorage, check_moving_windows
 from kvorum.integrations.shared_store import close_shared_stores, shared_store
@@ -391,3 +392,20 @@ async def test_limits_are_exact_when_the_leader_is_killed(three_nodes: LocalClus
         three_nodes.kill(leader)
     assert allowed == [400] * len(limiters)
     await asyncio.to_thread(close_shared_stores)
+
+
+@pytest.mark.usefixtures("memory")
+@pytest.mark.parametrize("strategy", STRATEGIES)
+def test_a_full_store_still_refuses_a_key_that_has_reached_its_limit(
+    strategy: Callable[[KvorumStorage], RateLimiter], caplog: pytest.LogCaptureFixture
+) -> None:
+    options: dict[str, Any] = {"target": "memory:", "store_namespace": "shop"}
+    storage = KvorumStorage(ignore_errors=True, **options)
+    storage._store().namespaces.set("shop", quota=50_000)
+    limiter = strategy(storage)
+    assert limiter.hit(FIVE, "ann", cost=5)
+    storage._store().put("upload", os.urandom(50_000), type="bytes")
+    assert [limiter.hit(FIVE, user) for user in ("ann", "bob") * 3] == [False, True] * 3
+    assert caplog.text.count("rate limits: the store") == 1
+    with pytest.raises(QuotaExceeded):
+        strategy(KvorumStorage(**options)).hit(FIVE, "bob")

@@ -1,6 +1,7 @@
 """Rate limits of requests: the status 429, the headers of the draft, and errors of the store."""
 
 import logging
+import os
 import re
 from collections.abc import Iterable
 from math import ceil
@@ -270,6 +271,22 @@ async def test_on_unavailable_decides_when_the_store_is_unavailable(
         "the store is unavailable, requests pass without limits",
         "the store is unavailable, requests are refused",
     ]
+
+
+async def test_a_full_store_refuses_a_blocked_client_and_logs_once_that_others_pass(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with kvorum.open("memory:") as root:
+        await root.namespaces.create("shop", quota=50_000)
+        limiter = RateLimiter(root.namespace("shop"), "api", limit=1, window=3600)
+        await limiter.check("ann")
+        await limiter.kv.put("upload", os.urandom(50_000), type="bytes")
+        app = RateLimitMiddleware(application(), limiter=limiter, identify=lambda c: c.url.query)
+        async with client_of(app) as client:
+            answers = [await client.get(f"/?{user}") for user in ("ann", "bob") * 3]
+    assert [answer.status_code for answer in answers] == [429, 200] * 3
+    [warning] = [message for message in caplog.messages if "rate limits" in message]
+    assert "the store is full, uncounted requests pass" in warning
 
 
 async def test_errors_of_the_program_are_raised(kv: KV) -> None:

@@ -39,7 +39,7 @@ from kvorum import keys
 from kvorum._calls.target import parse_target, split_namespace
 from kvorum.codecs import encode_key
 from kvorum.entry import Page
-from kvorum.errors import Conflict, InvalidArgument, KvorumError, OutOfBounds
+from kvorum.errors import Conflict, InvalidArgument, KvorumError, OutOfBounds, QuotaExceeded
 from kvorum.integrations import missing
 from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard_sync, is_partly_away
 from kvorum.integrations.outage import Outage, ignoring
@@ -343,7 +343,16 @@ class _Options(ABC):
         return KvorumError
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> Any:
-        return self._run(self._windows.incr, 0, key, expiry, amount)
+        return self._run(self._incr, 0, key, expiry, amount)
+
+    async def _incr(self, kv: KV, key: str, expiry: int, amount: int) -> int:
+        """Count a hit. If a full store is ignored, the hits that it has counted still apply."""
+        try:
+            return await self._windows.incr(kv, key, expiry, amount)
+        except QuotaExceeded:
+            with ignoring(self._outage):  # This logs the error, or raises it.
+                raise
+        return await self._windows.get(kv, key) + amount
 
     def get(self, key: str) -> Any:
         return self._run(self._windows.get, 0, key)
@@ -413,7 +422,7 @@ class KvorumStorage(
     A call that waits longer than `timeout` seconds for the store raises an error of
     `kvorum.integrations.STORE_IS_AWAY`. Further calls raise at once, until the store answers again.
     With `ignore_errors`, hits are allowed instead while the store is unavailable, and the log says
-    when that begins and ends.
+    when that begins and ends. A full store still refuses the keys that have reached their limit.
     """
 
     STORAGE_SCHEME = ["kvorum"]  # noqa: RUF012 - declared so by limits

@@ -382,7 +382,8 @@ class Dispatcher:
                 raise self._send_to_leader(
                     call, "the leader knows the newest permissions"
                 ) from None
-        if shortage is not None and shortage.refuses(call):
+        # A refusal of a rate limit needs no space. After its read round, a call is admitted again.
+        if shortage is not None and shortage.refuses(call) and not self._needs_read_round(call):
             raise shortage.error
         return request != "txn" or self._gate is None or not self._gate.holds_back(call)
 

@@ -7,6 +7,7 @@ asks again. The answer is then a linearizable read, at the current log time.
 Rules:
 
 - Only the state machine takes from a limit, so limits stay exact.
+- A full store answers these checks too, so a client that has reached its limit stays refused.
 - A retry of a check that was applied goes through the log, and gets its first result there.
 - So does every transaction that does more, or whose result is an error.
 """

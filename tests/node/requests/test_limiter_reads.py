@@ -6,8 +6,9 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from kvorum.errors import InvalidArgument, NotLeader
+from kvorum.errors import InvalidArgument, NotLeader, QuotaExceeded
 from kvorum_node.requests.dispatch import Dispatcher
+from kvorum_node.requests.space import Shortage
 from kvorumpb.v1.command_pb2 import RateLimitResult
 from kvorumpb.v1.kv_pb2 import Call
 from tests.support.node.calls import ask_one, error_of
@@ -94,6 +95,22 @@ async def test_a_refusal_respects_checks_and_validation(leader: Member) -> None:
     for invalid in ({"cost": 2}, {"limit": 0}, {"window_ms": 0}, {"algorithm": 9, "cost": 0}):
         with pytest.raises(InvalidArgument):
             await leader.call(check(invalid))
+
+
+async def test_a_full_store_answers_only_the_checks_that_change_nothing() -> None:
+    async with DrivenNode(voters=1) as node:
+        await node.settle()
+        await ask_one(Dispatcher(node.group), check())
+        shortage = Shortage(QuotaExceeded("full"), has_headroom=False)
+        full, before = Dispatcher(node.group, shortage=lambda: shortage), node.raft.log.last_index
+        for cost in (0, 1):
+            [result] = (await ask_one(full, check({"cost": cost}))).txn.result.results
+            assert result.rate_limit.allowed == (cost == 0)
+        with_put = check()
+        with_put.txn.transaction.operations.add().put.key = b"a"
+        for call in (check({"limit": 2}), with_put):
+            assert isinstance(error_of(await ask_one(full, call)), QuotaExceeded)
+        assert node.raft.log.last_index == before
 
 
 async def test_a_replaced_leader_does_not_answer() -> None:

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from functools import partial
 from inspect import isawaitable
 from math import ceil, inf
+from time import monotonic
 from typing import Final, Literal
 from urllib.parse import quote
 
@@ -22,9 +23,10 @@ from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from kvorum.codecs import encode_key
-from kvorum.errors import InvalidArgument, KvorumError
+from kvorum.errors import InvalidArgument, KvorumError, QuotaExceeded
 from kvorum.integrations import STORE_IS_AWAY
 from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard, is_partly_away
+from kvorum.integrations.outage import QUOTA_WARNING_SECONDS
 from kvorum.integrations.starlette.responses import (
     check_given,
     headers_of,
@@ -111,6 +113,9 @@ class RateLimitMiddleware:
     decides: with "allow", the request passes without limits and headers. With "refuse", it gets the
     status 503. Further requests do not wait, until the store answers again. The beginning and the
     end of this state are logged.
+
+    A full store still refuses a client that has reached its limit, but cannot count other requests.
+    `on_unavailable` decides about them, and the log says so once a minute.
     """
 
     def __init__(
@@ -137,6 +142,8 @@ class RateLimitMiddleware:
         self._timeout = check_timeout(timeout)
         self._refusal = refusal
         self._is_unavailable = False
+        self._warn_at = -inf
+        """When the log may say again that the store is full."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] not in ("http", "websocket"):
@@ -191,8 +198,15 @@ class RateLimitMiddleware:
 
     def _log_change(self, error: KvorumError | None) -> None:
         """Log when the store becomes unavailable or available again, but not for each request."""
+        effect = "pass without limits" if self._allows else "are refused"
+        if isinstance(error, QuotaExceeded):  # As an outage, it would end with each refusal.
+            if monotonic() >= self._warn_at:
+                self._warn_at = monotonic() + QUOTA_WARNING_SECONDS
+                log.warning(
+                    "rate limits: the store is full, uncounted requests %s: %s", effect, error
+                )
+            return
         if error is not None and not self._is_unavailable:
-            effect = "pass without limits" if self._allows else "are refused"
             log.warning("rate limits: the store is unavailable, requests %s: %s", effect, error)
         elif error is None and self._is_unavailable:
             log.warning("rate limits: the store is available again")
