@@ -4,6 +4,7 @@ import { readFileSync } from "node:fs";
 import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 import { Client, credentials, Metadata, status } from "@grpc/grpc-js";
 import type { MethodDefinition, ServiceError } from "@grpc/grpc-js";
+import { Channel, serviceError } from "./channel.js";
 import { CircuitBreaker } from "./circuit-breaker.js";
 import { ErrorInfo, RetryInfo } from "./generated/google/rpc/error_details.js";
 import { Status } from "./generated/google/rpc/status.js";
@@ -40,6 +41,9 @@ const CHANNEL_OPTIONS = {
 };
 /** A frozen node must not use up the time of the whole call. */
 const ATTEMPT_MS = 6_000;
+/** With a short timeout, a call leaves a frozen node after twice this share of its time. */
+const PATIENCE_SHARE = 0.2;
+const MIN_PATIENCE_MS = 250;
 /** Further calls wait here. On a node, they would time out, and their retries would add load. */
 const MAX_CONCURRENT_CALLS = 64;
 /** After this share of its time, a waiting call is not sent, because it could hardly finish. */
@@ -77,8 +81,7 @@ export class KvorumError extends Error {
 
 /** Returns an error that the client reports in the place of a node. */
 export function refusal(code: status, details: string): KvorumError {
-  const fields = { code, details, metadata: new Metadata() };
-  return new KvorumError(Object.assign(new Error(details), fields));
+  return new KvorumError(serviceError(code, details));
 }
 
 /** The error of a call that was never sent, because too many calls were ahead of it. */
@@ -92,7 +95,6 @@ const isTimeout = (error: unknown): error is KvorumError =>
   error instanceof KvorumError && error.retryMs !== undefined;
 
 export type Call = <In, Out>(method: MethodDefinition<In, Out>, request: () => In) => Promise<Out>;
-type Channel = { address: string; client: Client; openedAt: number };
 
 export class Connection {
   private readonly channels: Channel[];
@@ -114,14 +116,14 @@ export class Connection {
       : credentials.createInsecure();
     const name = serverName ? { "grpc.ssl_target_name_override": serverName } : {};
     const options = { ...CHANNEL_OPTIONS, ...name };
-    this.open = (address) => ({
-      address,
-      client: new Client(address.trim(), security, options),
-      openedAt: performance.now(),
-    });
+    this.timeoutMs = timeoutMs ?? 30_000;
+    const patienceMs = Math.max(this.timeoutMs * PATIENCE_SHARE, MIN_PATIENCE_MS);
+    this.open = (address) => {
+      const client = new Client(address.trim(), security, options);
+      return new Channel(address, client, 2 * patienceMs < ATTEMPT_MS ? patienceMs : undefined);
+    };
     this.channels = addresses.map(this.open);
     this.current = randomInt(addresses.length);
-    this.timeoutMs = timeoutMs ?? 30_000;
   }
 
   /** Adds a circuit breaker. Its probe is `read`, whose calls are never refused. */
@@ -154,7 +156,7 @@ export class Connection {
 
   close(): void {
     this.isClosed = true;
-    for (const { client } of this.channels) client.close();
+    for (const channel of this.channels) channel.close();
   }
 
   private async admit(): Promise<void> {
@@ -171,20 +173,8 @@ export class Connection {
     for (let error: KvorumError | undefined; ;) {
       if (this.isClosed) throw error ?? new Error("the client is closed");
       const channel = this.channels[this.current];
-      // gRPC would report an integer that is out of range as INTERNAL, which is retried.
-      const bytes = method.requestSerialize(request());
-      const deadline = Date.now() + Math.min(ATTEMPT_MS, end - performance.now());
-      const [failure, response] = await new Promise<[ServiceError | null, Out?]>((resolve) =>
-        channel.client.makeUnaryRequest(
-          method.path,
-          (same) => same,
-          method.responseDeserialize,
-          bytes,
-          metadata,
-          { deadline },
-          (...answer) => resolve(answer),
-        ),
-      );
+      const ms = Math.min(ATTEMPT_MS, end - performance.now());
+      const [failure, response] = await channel.attempt(method, request(), metadata, ms);
       if (!failure) {
         this.breaker?.onAnswer();
         return response!;
@@ -205,7 +195,7 @@ export class Connection {
   private leave(channel: Channel, { reason }: KvorumError): void {
     if (this.isClosed || channel !== this.channels[this.current]) return;
     if (reason !== "OVERLOADED" && performance.now() - channel.openedAt >= MIN_CHANNEL_AGE_MS) {
-      channel.client.close(); // Attempts that were already sent still get their answers.
+      channel.close();
       this.channels[this.current] = this.open(channel.address);
     }
     this.current = (this.current + 1) % this.channels.length;

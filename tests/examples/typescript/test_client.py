@@ -14,6 +14,7 @@ from typing import Any
 
 import grpc.aio
 import pytest
+from grpc_health.v1.health_pb2 import HealthCheckResponse
 
 import kvorum
 from kvorum.patterns import (
@@ -65,6 +66,7 @@ async def behind_proxy(
     example: Path,
     node: SecuredNode,
     before_answer: Callable[[Any], Awaitable[None]],
+    health: Callable[[bytes, Any], Awaitable[bytes]] | None = None,
     **options: Any,
 ) -> AsyncIterator[TypeScript]:
     """`before_answer` gets the gRPC context of each transaction or list of the node."""
@@ -83,6 +85,10 @@ async def behind_proxy(
     proxy = grpc.aio.server(
         handlers=[grpc.method_handlers_generic_handler("kvorumpb.v1.KV", methods)]
     )
+    if health is not None:
+        check: dict[str, Any] = {"Check": grpc.unary_unary_rpc_method_handler(health)}
+        service = grpc.method_handlers_generic_handler("grpc.health.v1.Health", check)
+        proxy.add_generic_rpc_handlers([service])
     address = f"127.0.0.1:{proxy.add_insecure_port('127.0.0.1:0')}"
     await proxy.start()
     try:
@@ -120,6 +126,33 @@ async def test_a_connection_that_fails_is_replaced(example: Path, node: SecuredN
     async with behind_proxy(example, node, fail_first_connection) as ts:
         added = await asyncio.gather(*(ts(ADD) for _ in range(100)))
     assert sorted(int(one["results"][0]["add"]["value"]) for one in added) == list(range(1, 101))
+
+
+@pytest.mark.parametrize(("state", "attempts"), [("frozen", 2), ("cut off", 2), ("busy", 1)])
+async def test_a_call_with_a_short_timeout_leaves_a_silent_node_unless_it_is_busy(
+    example: Path, node: SecuredNode, state: str, attempts: int
+) -> None:
+    peers, checks, answering = list[str](), list[bytes](), asyncio.Event()
+
+    async def hold_first_connection(context: Any) -> None:
+        peers.append(context.peer())
+        if peers[-1] == peers[0]:
+            await answering.wait()
+
+    async def health(request: bytes, _: Any) -> bytes:
+        checks.append(request)
+        if state == "frozen":
+            await answering.wait()
+        if state == "busy" and len(checks) == 3:  # more than half of the timeout
+            answering.set()
+        status = "SERVING" if state == "busy" else "NOT_SERVING"
+        return bytes(HealthCheckResponse(status=status).SerializeToString())
+
+    async with behind_proxy(example, node, hold_first_connection, health, timeoutMs=6000) as ts:
+        added = await asyncio.gather(*(ts(ADD) for _ in range(9)))
+    assert sorted(one["results"][0]["add"]["value"] for one in added) == list("123456789")
+    assert len(peers) == 9 * attempts
+    assert len(checks) < 9, "the calls share their health checks"
 
 
 async def test_a_burst_waits_in_the_client(example: Path, node: SecuredNode) -> None:
