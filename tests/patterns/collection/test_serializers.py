@@ -21,7 +21,7 @@ from typing_extensions import TypeAliasType
 
 from kvorum import KV, IndexRequired, InvalidArgument, UniqueViolation
 from kvorum.patterns import Collection, Unique
-from kvorum.patterns.collection import ordering
+from kvorum.patterns.collection.compat import ordering
 from kvorum.patterns.collection.records import Records
 from tests.support.serialized_models import (
     DAY,

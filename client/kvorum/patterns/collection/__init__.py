@@ -22,12 +22,11 @@ Modules:
     writer.py       `Catalogs`, for programs that write records without a definition
     catalog.py      reads and writes the catalog, and prepares each write
     query.py        searches, also those of `Paginator`
-    ordering.py     refuses a search whose numbers would have a wrong order
     records.py      reads records by their keys
     reindexing.py   updates the index entries of all records
     redefinition.py chooses the definitions that `reindex` stores
     samples.py      tells nested fields from flat keys with a dot
-    legacy.py       indexes whose stored definition is not enough to compute them
+    compat/         keeps the catalogs and the programs of earlier versions working
 
 These modules do not use the store:
 
@@ -35,8 +34,6 @@ These modules do not use the store:
     values.py       the types and the encoding of index values
     declarations.py derives a definition from an `Index` and a model
     model_fields.py what a model declares about one field
-    overlooked.py   the types and aliases of a model that earlier versions have not declared
-    later_classes.py, serializers.py    the types that a new index leaves out for version 0.7.0
     definitions.py, versions.py     the stored form of an index, and of the catalog
     rules.py        computes the entries of a record
     updates.py      changes some fields of a value, and keeps the others

@@ -17,11 +17,10 @@ from kvorum.codecs import JSON, ModelCodec, encode_key, shape_of
 from kvorum.entry import Entry, IndexEntry
 from kvorum.errors import Conflict, IndexRequired, InvalidArgument, LimitExceeded, PermissionDenied
 from kvorum.kv import KV
-from kvorum.patterns.collection import legacy, serializers
+from kvorum.patterns.collection import compat
 from kvorum.patterns.collection.declarations import declare
 from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.indexes import IndexedValue, Schema, check_limits
-from kvorum.patterns.collection.later_classes import LaterClasses
 from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.patterns.collection.values import has_time_at
@@ -48,7 +47,7 @@ class Catalog:
         """A search has seen that these indexes of `version` have the times of the model as text."""
         self._data: bytes | None = None
         self._declared: dict[object, dict[str, Definition]] = {}
-        self.later_classes = LaterClasses(schema, self.type)
+        self.later_classes = compat.LaterClasses(schema, self.type)
         self._plans: dict[object, tuple[Version, list[Rule]]] = {}
         """For each class that was written, the rules of the version that it has used last."""
 
@@ -101,7 +100,7 @@ class Catalog:
             if self.obstacle is not None or not (self.may_write and self._knows_model()):
                 break
             texts = self.later_classes.with_text(indexes)
-            new = {n: serializers.with_deferred_types(one) for n, one in (indexes | texts).items()}
+            new = {n: compat.with_deferred_types(one) for n, one in (indexes | texts).items()}
             with suppress(Conflict):
                 version = await self.store(Version(0, new), deadline, revision)
                 self.later_classes.warn(*texts)
@@ -221,9 +220,9 @@ class Catalog:
             rule = given
             if rule.name in version.binding:
                 if rule.stored.is_open or rule.stored.codec == value.codec.name:
-                    rule = await legacy.resolve(self.kv, rule, value.codec, value.kind, deadline)
+                    rule = await compat.resolve(self.kv, rule, value.codec, value.kind, deadline)
                 elif rule.lacks_time:
-                    rule = await legacy.with_overlooked_times(self.kv, rule, deadline, self.type)
+                    rule = await compat.with_overlooked_times(self.kv, rule, deadline, self.type)
                 indexes[rule.name] = await self._published(rule, indexes[rule.name], deadline)
             rules.append(rule)
         if typed := await self._add_deferred_types(version, rules, value, deadline):
@@ -237,8 +236,8 @@ class Catalog:
     async def _add_deferred_types(
         self, version: Version, rules: list[Rule], value: Value, deadline: Deadline
     ) -> Version | None:
-        """Store the types that the value needs, if it is the first record (serializers.py)."""
-        typed = {r.name: one for r in rules if (one := serializers.with_types_for(r, value))}
+        """Store the types that the value needs, if it is the first record (compat/)."""
+        typed = {r.name: one for r in rules if (one := compat.with_types_for(r, value))}
         if typed and self.may_write:
             with suppress(PermissionDenied):
                 first, revision = await self.records.first(deadline)

@@ -19,6 +19,7 @@ from kvorum.errors import Conflict, InvalidArgument, UniqueViolation
 from kvorum.kv import KV
 from kvorum.limits import DEFAULT_PAGE_RECORDS
 from kvorum.patterns.collection.catalog import Catalog
+from kvorum.patterns.collection.compat import without_unseen_types
 from kvorum.patterns.collection.indexes import Index, IndexValue, Schema
 from kvorum.patterns.collection.query import search
 from kvorum.patterns.collection.reindexing import (
@@ -30,7 +31,6 @@ from kvorum.patterns.collection.reindexing import (
 )
 from kvorum.patterns.collection.rules import Value
 from kvorum.patterns.collection.samples import nested_paths
-from kvorum.patterns.collection.serializers import without_unseen_types
 from kvorum.patterns.collection.updates import AmbiguousName, updated
 from kvorum.patterns.collection.versions import Version
 from kvorum.patterns.shared.arguments import check_function, check_text, check_writes

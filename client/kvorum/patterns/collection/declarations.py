@@ -5,7 +5,7 @@ The definition tells other writers how to read the fields:
     the index has                               they use
     a function                                  nothing: they are refused
     fields that the JSON shows as they are      `json`
-    fields that the JSON may show as they are   one record of the index (legacy.py)
+    fields that the JSON may show as they are   one record of the index (compat/legacy.py)
     other fields                                the type that `codec` names
 """
 
@@ -13,16 +13,10 @@ from dataclasses import replace
 from typing import Any
 
 from kvorum.codecs import JSON, Shape, shape_of
-from kvorum.patterns.collection.definitions import Definition, Formats, Source
+from kvorum.patterns.collection import compat
+from kvorum.patterns.collection.definitions import Definition, Source
 from kvorum.patterns.collection.indexes import Index
 from kvorum.patterns.collection.model_fields import Field, field_in
-from kvorum.patterns.collection.overlooked import (
-    is_unresolved,
-    sees_time,
-    sees_type,
-    with_overlooked,
-)
-from kvorum.patterns.collection.values import PLAIN
 
 
 def declare(index: Index, value_type: Any, written: type | None = None) -> Definition:
@@ -48,57 +42,14 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
     own = replace(own, types=types, has_unknown_name=not all(one.exists for one in fields))
     if not all(one.key for one in fields):
         return _with_codec(index, own, model.__name__)
-    # Only what version 0.7.0 has seen too may lock out other writers.
-    names = own.fields or ()
-    opaque = {
-        name
-        for name, one in zip(names, fields, strict=True)
-        if (one.is_mixed and sees_time(model, name)) or one.has_serializer
-    }
-    needs_model = any(
-        not _admits_scripts(model, name, None if given else kind)
-        for name, kind, given in zip(names, types, Definition.of(index).types, strict=True)
-        if name in opaque
-    )
-    if not (needs_model or _is_tuple_of_one(index)):
+    if not (compat.needs_model(index, own, fields, model) or _is_tuple_of_one(index)):
         own = replace(_with_json(own, fields), is_mixed=any(one.is_mixed for one in fields))
-        own = _without_inferred_checks(index, own, opaque)
-        own = with_overlooked(own, Definition.of(index), model)
+        own = compat.with_released_view(index, own, fields, model)
     elif _may_stay_open(index, own):
         own = replace(own, unproven=_sources(own, fields))
     else:
         own = _with_codec(index, own, model.__name__)
-    return _with_formats(index, own, fields, model)
-
-
-def _admits_scripts(model: type, path: str, inferred: str | None) -> bool:
-    """Whether an opaque field gets `json`, because 0.7.0 has not resolved its class.
-
-    A top-level field needs this only if its inferred type would keep the index from staying open.
-    """
-    return is_unresolved(model, path) and ("." in path or inferred not in (*PLAIN, "time"))
-
-
-def _without_inferred_checks(index: Index, own: Definition, opaque: set[str]) -> Definition:
-    """The JSON of an opaque field can have another type than its annotation."""
-    each = zip(own.fields or (), own.types, Definition.of(index).types, strict=True)
-    types = (
-        given if name in opaque and kind in (*PLAIN, "time") else kind for name, kind, given in each
-    )
-    return replace(own, types=tuple(types))
-
-
-def _with_formats(index: Index, own: Definition, fields: list[Field], model: type) -> Definition:
-    """Note the fields that have their own format, and that a model cannot index without a type."""
-    each = enumerate(zip(fields, own.types, Definition.of(index).types, strict=True))
-    positions = frozenset(
-        at
-        for at, (field, kind, given) in each
-        if field.has_own_format and kind in ("uuid", "float", "decimal", "date") and not given
-    )
-    names = enumerate(own.fields or ())
-    unseen = frozenset(at for at, name in names if at in positions and not sees_type(model, name))
-    return replace(own, formats=Formats(positions, unseen, tuple(one.key for one in fields)))
+    return compat.with_formats(index, own, fields, model)
 
 
 def _for_json(index: Index, own: Definition, written: type | None) -> Definition:

@@ -33,7 +33,7 @@ class Source(NamedTuple):
     is_mixed: bool = False
     """The field can have values of several types, so its type checks no writer.
 
-    Without a type, it marks the type as deferred (serializers.py)."""
+    Without a type, it marks the type as deferred (compat/)."""
 
     @classmethod
     def parse(cls, stored: dict[str, Any]) -> Self:
@@ -60,7 +60,7 @@ class Source(NamedTuple):
 
 
 class Formats(NamedTuple):
-    """The indexed fields that a model writes in a format of its own (serializers.py)."""
+    """The indexed fields that a model writes in a format of its own (compat/)."""
 
     positions: frozenset[int] = frozenset()
     unseen: frozenset[int] = frozenset()
@@ -183,7 +183,7 @@ class Definition:
 
     @property
     def is_open(self) -> bool:
-        """Whether no declaration says where the fields are stored (legacy.py)."""
+        """Whether no declaration says where the fields are stored (compat/)."""
         return self.fields is not None and self.json is None and self.codec is None
 
     @property

@@ -7,14 +7,12 @@ the catalog is read at the same time.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from datetime import date, datetime
-from decimal import Decimal
+from datetime import datetime
 from typing import Any
-from uuid import UUID
 
 from kvorum.entry import Page
 from kvorum.errors import IndexIncomplete, InvalidArgument, PermissionDenied
-from kvorum.patterns.collection import legacy, ordering, serializers
+from kvorum.patterns.collection import compat
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.definitions import Definition, Unchecked
 from kvorum.patterns.collection.rules import Rule
@@ -26,7 +24,7 @@ from kvorum.patterns.collection.values import (
     is_like_time,
     is_time_text,
     parts_of,
-    with_ordered_times,
+    time_mismatch,
 )
 from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import NO_REVISION, Deadline
@@ -46,7 +44,7 @@ async def search(
     def rule_in(version: Version) -> Rule:
         if (stored := version.indexes.get(name)) is None:
             text = catalog.later_classes.with_text({name: own}).get(name, own)
-            stored = serializers.with_deferred_types(text)
+            stored = compat.with_deferred_types(text)
         return Rule(catalog.schema, name, stored, own)
 
     def select(version: Version) -> Arguments:
@@ -54,11 +52,11 @@ async def search(
         is_weaker = own.unique and not rule.stored.unique
         if version.revision and (is_weaker or not (rule.stored.complete and rule.is_defined)):
             raise _incomplete(catalog, name, rule.contradiction)
-        if _needs_deferred_type(rule, bounds):
+        if compat.needs_deferred_type(rule, bounds):
             return catalog.schema.selection(name)  # It is refused below, unless the index is empty.
         has_only_json = bool(stored and stored.json and writes_json)
         try:
-            ordering.check_types(rule, bounds, is_count=is_count)
+            compat.check_types(rule, bounds, is_count=is_count)
             _check_times(rule, bounds, has_only_json=has_only_json)
             converted = _converted(rule.definition, name, bounds, rule.unchecked)
             return catalog.schema.selection(name, **converted)
@@ -73,18 +71,7 @@ async def search(
                     _check_result(name, bounds, page, version.indexes[name])
                 if own.types != version.indexes[name].types:
                     rule = rule_in(version)
-                    if _needs_deferred_type(rule, bounds):
-                        if page.entries:
-                            raise ordering.other_encoding(name, rule.contradiction)
-                        return page
-                    for at in ordering.check_types(rule, bounds, is_count=is_count):
-                        await ordering.check_integers(catalog.kv, rule, at, deadline)
-                    ordering.check_page(rule, page, reverse=bool(options.get("reverse")))
-                    if not page.entries:
-                        await ordering.check_floats(catalog, rule, bounds, deadline)
-                    await _check_times_as_text(
-                        catalog, rule, bounds, page, deadline, options=options
-                    )
+                    await compat.check_found(catalog, rule, bounds, page, deadline, options=options)
                 return page
             try:  # A program may write all records with `index_entries`, which creates no catalog.
                 if (await catalog.open(deadline)).revision:
@@ -170,16 +157,6 @@ def _is_only_text(prefix: str, kind: str | None) -> bool:
     return not is_like_time(prefix) if kind == "time" else kind in PLAIN or not prefix[0].isdigit()
 
 
-def _needs_deferred_type(rule: Rule, bounds: Arguments) -> bool:
-    """Whether a bound is a value of the model, which an index of its JSON cannot compare."""
-    return rule.has_deferred_type and any(
-        isinstance(part, date | UUID | float | Decimal)
-        for bound in bounds.values()
-        for part, kind in zip(parts_of(bound), rule.stored.types, strict=False)
-        if kind is None
-    )
-
-
 def _check_times(rule: Rule, bounds: Arguments, *, has_only_json: bool) -> None:
     """Refuse to compare a time with text. All times sort before all text, whatever it says."""
     for bound in bounds.values():
@@ -188,47 +165,11 @@ def _check_times(rule: Rule, bounds: Arguments, *, has_only_json: bool) -> None:
         ):
             if isinstance(part, datetime):
                 if kind != "time" and has_only_json:
-                    raise _mismatch(rule.name, is_time=True)
+                    raise time_mismatch(rule.name, is_time=True)
             elif at in rule.unchecked and is_time_text(part):
                 continue  # It is converted. Version 0.7.0 had text for the time of a later class.
             elif kind == "time" and (is_like_time(part) if at in rule.unchecked else part):
-                raise _mismatch(rule.name, is_time=False)
-
-
-async def _check_times_as_text(
-    catalog: Catalog,
-    rule: Rule,
-    bounds: Arguments,
-    page: Page[Any],
-    deadline: Deadline,
-    *,
-    options: Arguments,
-) -> None:
-    """Programs search the times of a model as text, which is right if all have the same zone."""
-    if not rule.lacks_time:
-        return
-    values = [with_ordered_times(entry.index_value or "") for entry in page]
-    if values != sorted(values, reverse=bool(options.get("reverse"))):
-        raise ordering.other_encoding(rule.name, rule.contradiction)
-    has_time = any(
-        isinstance(part, datetime) and kind != "time"
-        for bound in bounds.values()
-        for part, kind in zip(parts_of(bound), rule.stored.types, strict=False)
-    )
-    if has_time and not page.entries and await _has_only_text(catalog, rule, deadline):
-        raise _mismatch(rule.name, is_time=True)
-    has_text = any(is_like_time(part) for bound in bounds.values() for part in parts_of(bound))
-    checked = catalog.indexes_with_text
-    if has_text and rule.name not in checked:
-        if await legacy.with_overlooked_times(catalog.kv, rule, deadline) is not rule:
-            raise ordering.other_encoding(rule.name, rule.contradiction)
-        if page.entries:
-            checked.add(rule.name)
-
-
-async def _has_only_text(catalog: Catalog, rule: Rule, deadline: Deadline) -> bool:
-    is_filled = await legacy.first_record(catalog.kv, rule, deadline) is not None
-    return is_filled and await legacy.with_overlooked_times(catalog.kv, rule, deadline) is rule
+                raise time_mismatch(rule.name, is_time=False)
 
 
 def _check_result(name: str, bounds: Arguments, page: Page[Any], index: Definition) -> None:
@@ -237,16 +178,10 @@ def _check_result(name: str, bounds: Arguments, page: Page[Any], index: Definiti
         is_time = isinstance(bound, datetime)
         values = (entry.index_value or "" for entry in page)
         if is_time and not any(one.startswith(TYPED) for one in values):
-            raise _mismatch(name, is_time=True)
+            raise time_mismatch(name, is_time=True)
         is_text = is_like_time(bound) and "time" not in index.types
         if is_text and all(one.startswith(TYPED + "d") for one in values):
-            raise _mismatch(name, is_time=False)
-
-
-def _mismatch(name: str, *, is_time: bool) -> InvalidArgument:
-    way = "text, or add an index with type=datetime" if is_time else "a datetime"
-    has = "no times" if is_time else "times"
-    return InvalidArgument(f"the index {name!r} has {has}: search it with {way}")
+            raise time_mismatch(name, is_time=False)
 
 
 def _incomplete(catalog: Catalog, index: str, reason: str = "") -> IndexIncomplete:

@@ -14,11 +14,10 @@ from typing import Any
 from kvorum import limits
 from kvorum.codecs import JSON, Codec
 from kvorum.errors import DecodeError, InvalidArgument
-from kvorum.patterns.collection import legacy, serializers
+from kvorum.patterns.collection import compat
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.indexes import Schema, check_limits
-from kvorum.patterns.collection.overlooked import sees_time
 from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.patterns.collection.values import PLAIN
 from kvorum.patterns.collection.versions import Version
@@ -42,7 +41,7 @@ class Redefinition:
         after = {name: await self._with_times(name, one) for name, one in after.items()}
         texts = self._catalog.later_classes.with_text(self._own)
         for name, own in (self._own | texts).items():
-            text = serializers.with_deferred_types(own)
+            text = compat.with_deferred_types(own)
             if text != self._own[name] and (kept := await self._as_text(name, text)):
                 after[name] = kept
                 if name in texts:
@@ -99,7 +98,7 @@ class Redefinition:
                 stored = replace(stored, json=own.json, codec=own.codec, unproven=own.unproven)
             is_wrapped = own.is_wrapped or stored.is_wrapped
             return replace(stored.with_checks_of(own), is_wrapped=is_wrapped)
-        has_time = any(sees_time(self._catalog.type, path) for path in own.fields or ())
+        has_time = any(compat.sees_time(self._catalog.type, path) for path in own.fields or ())
         if own.codec and stored.json and has_time and ("time", None) in changes:
             return None  # The model would replace the text of the entries by times.
         # An earlier version may have overlooked an annotation or a nested alias of the same model.
@@ -121,7 +120,7 @@ class Redefinition:
         if not (index.is_open and self._codec is JSON and self._own[name].json) or index.unproven:
             return index
         kv, rule = self._catalog.kv, Rule(self._schema, name, index, self._own[name])
-        rule = await legacy.resolve(kv, rule, JSON, dict, Deadline.of(kv, self._timeout))
+        rule = await compat.resolve(kv, rule, JSON, dict, Deadline.of(kv, self._timeout))
         return rule.stored if rule.is_certain else index
 
     async def _with_times(self, name: str, index: Definition) -> Definition:

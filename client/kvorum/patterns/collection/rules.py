@@ -70,7 +70,7 @@ class Rule:
     ) -> None:
         self.schema, self.name, self.stored, self.own = schema, name, stored, own
         self.is_certain = True
-        """False if `stored` is an assumption (legacy.py). Trusted entries are then preferred."""
+        """False if `stored` is an assumption (compat/). Trusted entries are then preferred."""
         self.role = self._role()
         self.is_defined = self.role in (Role.OWNER, Role.OTHER_MODEL)
         self.definition = stored.with_checks_of(own) if own and self.is_defined else stored
@@ -90,7 +90,7 @@ class Rule:
 
     @cached_property
     def has_formatted_entries(self) -> bool:
-        """Whether the index has the JSON that a serializer of the model writes (serializers.py)."""
+        """Whether the index has the JSON that a serializer of the model writes (compat/)."""
         if not (self.own and self.role is Role.OTHER_MODEL):
             return False
         has_same_keys = self.own.formats.keys == self.stored.keys

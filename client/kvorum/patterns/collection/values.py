@@ -189,3 +189,9 @@ def kinds_of(value: object) -> str:
         for part in parts_of(value)
     )
     return ", ".join(names) or "an empty tuple"
+
+
+def time_mismatch(name: str, *, is_time: bool) -> InvalidArgument:
+    way = "text, or add an index with type=datetime" if is_time else "a datetime"
+    has = "no times" if is_time else "times"
+    return InvalidArgument(f"the index {name!r} has {has}: search it with {way}")

@@ -10,9 +10,9 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any, Final
 
+from kvorum.patterns.collection.compat.overlooked import is_unresolved
 from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.indexes import Schema
-from kvorum.patterns.collection.overlooked import is_unresolved
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 

@@ -18,8 +18,8 @@ from kvorum.codecs import JSON, Codec
 from kvorum.entry import Entry
 from kvorum.errors import IndexRequired, PermissionDenied
 from kvorum.kv import KV
+from kvorum.patterns.collection.compat.overlooked import is_overlooked
 from kvorum.patterns.collection.definitions import Definition, Source
-from kvorum.patterns.collection.overlooked import is_overlooked
 from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.toolkit import Deadline
 

@@ -5,17 +5,19 @@ import re
 from decimal import Decimal
 from functools import lru_cache
 from itertools import pairwise
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from kvorum import limits
 from kvorum.entry import Page
 from kvorum.errors import InvalidArgument
 from kvorum.kv import KV
-from kvorum.patterns.collection import legacy
-from kvorum.patterns.collection.catalog import Catalog
+from kvorum.patterns.collection.compat import legacy
 from kvorum.patterns.collection.rules import Rule
 from kvorum.patterns.collection.values import PLAIN, has_integer_at, parts_of, text_at
 from kvorum.toolkit import Deadline
+
+if TYPE_CHECKING:
+    from kvorum.patterns.collection.catalog import Catalog
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 
@@ -92,7 +94,7 @@ def check_page(rule: Rule, page: Page[Any], *, reverse: bool) -> None:
 
 
 async def check_floats(
-    catalog: Catalog, rule: Rule, bounds: dict[str, Any], deadline: Deadline
+    catalog: "Catalog", rule: Rule, bounds: dict[str, Any], deadline: Deadline
 ) -> None:
     """Refuse to search an index that may be empty because it has left out nested floats."""
     may_lack_floats = rule.stored.has_dot and any(
