@@ -191,7 +191,7 @@ class Catalog:
         index = version.binding.get(rule.name)
         if index is None or not any(
             one.index == rule.name and has_time_at(str(one.entry.value), at)
-            for at in index.hidden_times & index.mixed_positions
+            for at in index.hidden_times & index.lenient_positions
             for one in computed
         ):
             return False

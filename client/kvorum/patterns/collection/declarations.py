@@ -43,7 +43,9 @@ def _for_model(index: Index, own: Definition, model: type) -> Definition:
     if not all(one.key for one in fields):
         return _with_codec(index, own, model.__name__)
     if not (compat.needs_model(index, own, fields, model) or _is_tuple_of_one(index)):
-        own = replace(_with_json(own, fields), is_mixed=any(one.is_mixed for one in fields))
+        own = replace(
+            _with_json(own, fields), has_untyped_times=any(one.has_time_in_union for one in fields)
+        )
         own = compat.with_released_view(index, own, fields, model)
     elif _may_stay_open(index, own):
         own = replace(own, unproven=_sources(own, fields))
@@ -58,7 +60,7 @@ def _for_json(index: Index, own: Definition, written: type | None) -> Definition
     fields = [field_in(shape, name) for name in own.fields or ()]
     # Only programs of 0.6.0, which has no nested fields, write the times of a mixed field.
     times = (
-        "time" if one.type == "time" or (one.is_mixed and not own.has_dot) else None
+        "time" if one.type == "time" or (one.has_time_in_union and not own.has_dot) else None
         for one in fields
     )
     own = replace(own, types=tuple(a or b for a, b in zip(own.types, times, strict=True)))
@@ -68,10 +70,12 @@ def _for_json(index: Index, own: Definition, written: type | None) -> Definition
     if written is None and _may_stay_open(index, own):
         return own  # The first write declares the rest.
     each = zip(_sources(own, fields), fields, Definition.of(index).types, strict=True)
-    sources = (one._replace(is_mixed=field.is_mixed and not given) for one, field, given in each)
+    sources = (
+        one._replace(is_lenient=field.has_time_in_union and not given) for one, field, given in each
+    )
     own = replace(_with_json(own, fields), json=tuple(sources))
     # Version 0.7.0 writes only the other values of a mixed field. The first time shows the type.
-    return replace(own, hidden_times=frozenset(own.mixed_positions))
+    return replace(own, hidden_times=frozenset(own.lenient_positions))
 
 
 def _with_json(own: Definition, fields: list[Field]) -> Definition:

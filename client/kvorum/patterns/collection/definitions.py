@@ -30,10 +30,10 @@ class Source(NamedTuple):
     """For each level of the key, the value of the field if this level is absent."""
     old_key: str | None = None
     """The key without the aliases that 0.7.0 overlooks. Its scripts put the field there."""
-    is_mixed: bool = False
+    is_lenient: bool = False
     """The field can have values of several types, so its type checks no writer.
 
-    Without a type, it marks the type as deferred (compat/)."""
+    It is stored as `mixed`. Without a type, it means `Definition.deferred_positions`."""
 
     @classmethod
     def parse(cls, stored: dict[str, Any]) -> Self:
@@ -47,10 +47,14 @@ class Source(NamedTuple):
             alias=self.old_key and self.key,
             time=shown == "time" or None,
             hidden_time=kind != shown or None,
-            mixed=self.is_mixed or None,
+            mixed=self.is_lenient or None,
             default=self.defaults[0],
             inner_defaults=list(self.defaults[1:]) or None,
         )
+
+    def deferred(self) -> Self:
+        """Mark the type as deferred. A default is not in the format of the serializer."""
+        return self._replace(is_lenient=True, defaults=(None,))
 
     def key_in(self, record: Any) -> str:
         """Like a model, prefer the alias if a record has both keys."""
@@ -96,7 +100,7 @@ class Definition:
     """The positions of the times that would make 0.7.0 refuse calls. It sees no type there."""
     has_unknown_name: bool = field(default=False, compare=False)
     """No class of the model of this program declares one of the fields. This is not stored."""
-    is_mixed: bool = field(default=False, compare=False)
+    has_untyped_times: bool = field(default=False, compare=False)
     """The model of this program has times in a field without a type. This is not stored."""
     formats: Formats = field(default=Formats(), compare=False)
     """This is not stored."""
@@ -203,12 +207,12 @@ class Definition:
         return tuple(source.old_key or source.key for source in self.json or ())
 
     @property
-    def mixed_positions(self) -> set[int]:
-        return {at for at, source in enumerate(self.json or ()) if source.is_mixed}
+    def lenient_positions(self) -> set[int]:
+        return {at for at, source in enumerate(self.json or ()) if source.is_lenient}
 
     @property
     def deferred_positions(self) -> set[int]:
-        return {at for at in self.mixed_positions if not self.types[at]}
+        return {at for at in self.lenient_positions if not self.types[at]}
 
     @property
     def is_known_to_060(self) -> bool:

@@ -32,7 +32,7 @@ class Field(NamedTuple):
         return next(iter(self.types)) if len(self.types) == 1 else None
 
     @property
-    def is_mixed(self) -> bool:
+    def has_time_in_union(self) -> bool:
         """Whether it can be a time or something else. The JSON does not show which."""
         return "time" in self.types and len(self.types) > 1
 

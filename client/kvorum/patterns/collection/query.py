@@ -38,7 +38,7 @@ async def search(
     """Search an index that the program defines. `options` are those of `KV.list`."""
     catalog.schema.index_of(name)
     own = catalog.declared()[name]
-    writes_json = catalog.declared(dict)[name].json is not None and not own.is_mixed
+    writes_json = catalog.declared(dict)[name].json is not None and not own.has_untyped_times
     is_count = bool(options.get("count") and options.get("keys_only"))
 
     def rule_in(version: Version) -> Rule:

@@ -140,8 +140,8 @@ class Rule:
         }
 
     @cached_property
-    def _mixed(self) -> Unchecked:
-        return {at: None for at in self.stored.mixed_positions if at in self.unchecked}
+    def _lenient(self) -> Unchecked:
+        return {at: None for at in self.stored.lenient_positions if at in self.unchecked}
 
     def index_entries(
         self, value: Value, kept: Iterable[IndexEntry] = (), trusted: Container[str] | None = ()
@@ -240,7 +240,7 @@ class Rule:
     def _checked(self, values: list[Any], kept: Iterable[IndexEntry]) -> list[IndexedValue]:
         """Without the model, a value of another type must already have its entry."""
         try:
-            return self._encode(values, self._mixed)
+            return self._encode(values, self._lenient)
         except InvalidArgument:
             for annotated in (None, "text", "integer", "decimal"):
                 with suppress(InvalidArgument):

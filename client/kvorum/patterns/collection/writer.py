@@ -110,7 +110,9 @@ class Catalogs:
             return ()
         return tuple(
             IndexedField(
-                catalog.schema.stored_name(index), path, None if at in one.mixed_positions else kind
+                catalog.schema.stored_name(index),
+                path,
+                None if at in one.lenient_positions else kind,
             )
             for index, one in catalog.version.binding.items()
             for at, (path, kind) in enumerate(zip(one.paths, one.types, strict=False))

@@ -36,7 +36,7 @@ def _opaque(own: Definition, fields: list[Field], model: type) -> set[str]:
     return {
         name
         for name, one in zip(own.fields or (), fields, strict=True)
-        if (one.is_mixed and sees_time(model, name)) or one.has_serializer
+        if (one.has_time_in_union and sees_time(model, name)) or one.has_serializer
     }
 
 

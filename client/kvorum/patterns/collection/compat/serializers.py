@@ -19,9 +19,8 @@ def with_deferred_types(own: Definition) -> Definition:
     if not (own.json and own.formats.unseen):
         return own
     types = tuple(None if at in own.formats.unseen else kind for at, kind in enumerate(own.types))
-    json = tuple(  # A default is not in the format of the serializer.
-        one._replace(is_mixed=True, defaults=(None,)) if at in own.formats.unseen else one
-        for at, one in enumerate(own.json)
+    json = tuple(
+        one.deferred() if at in own.formats.unseen else one for at, one in enumerate(own.json)
     )
     index = replace(own, types=types, json=json)
     return replace(index, is_wrapped=not index.is_known_to_060)
@@ -48,6 +47,6 @@ def with_types_for(rule: Rule, value: Value) -> Definition | None:
     return replace(
         stored,
         types=tuple(a or b for a, b in zip(stored.types, own.types, strict=True)),
-        json=own.json or tuple(one._replace(is_mixed=False) for one in stored.json),
+        json=own.json or tuple(one._replace(is_lenient=False) for one in stored.json),
         is_wrapped=own.is_wrapped,
     )
