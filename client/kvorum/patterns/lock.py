@@ -167,7 +167,10 @@ class Semaphore:
         return Held(ticket) if await ticket.take(self._wait) else None
 
     async def release(self, held: Held) -> bool:
-        """Release what `acquire` has returned. False if it was lost before."""
+        """Release what `acquire` has returned. False if it was lost before.
+
+        If the store does not answer within two seconds, the release continues in the background.
+        """
         check_type("held", held, Held, "the result of acquire")
         return await held._ticket.leave()  # noqa: SLF001 - both classes are of this pattern
 

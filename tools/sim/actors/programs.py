@@ -38,7 +38,7 @@ from kvorum.errors import (
 from kvorum.patterns import Election, Job, Lock, Queue, Term, election
 from kvorum.patterns.near_cache import near_cache, updater
 from kvorum.patterns.queue import consumer, queue, records, search
-from kvorum.patterns.shared import leases, wait_queue
+from kvorum.patterns.shared import leases, releasing, wait_queue
 from kvorum_node.raft.types import NodeId
 from kvorumpb.v1.kv_pb2 import Call, RegisterClientRequest, Reply
 from kvorumpb.v1.watch_pb2 import BeginWatch, Changes
@@ -91,7 +91,8 @@ def adapted_patterns(random: Random) -> Iterator[None]:
         mock.patch.object(updater, "_RESTART_SECONDS", 0.05),
         mock.patch.object(limits, "MIN_PROGRESS_INTERVAL_MS", 10),
         mock.patch.object(wait_queue.secrets, "token_hex", token_hex),
-        mock.patch.object(wait_queue, "_LEAVE_SECONDS", 0.1),
+        mock.patch.object(releasing, "_WAIT_SECONDS", 0.1),
+        mock.patch.object(releasing, "_PAUSE_SECONDS", 0.01),
         mock.patch.object(renewed_lease, "_RETRY_SECONDS", 0.01),
         mock.patch.object(leases, "this_process", return_value="simulated"),
         mock.patch.object(election, "_RETRY_SECONDS", 0.01),

@@ -12,8 +12,9 @@ from kvorum.kv import KV
 from kvorum.patterns.queue.attempt import Attempt
 from kvorum.patterns.queue.search import Search
 from kvorum.patterns.queue.slots import Slots
-from kvorum.patterns.queue.taken_job import NO_ANSWER, TakenJob
+from kvorum.patterns.queue.taken_job import TakenJob
 from kvorum.patterns.shared.arguments import check_type
+from kvorum.patterns.shared.releasing import NO_ANSWER
 from kvorum.patterns.shared.stopping import StopFlag
 
 T = TypeVar("T")

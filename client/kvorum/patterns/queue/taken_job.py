@@ -16,13 +16,10 @@ from kvorum import keys
 from kvorum.atomic import Atomic
 from kvorum.entry import Entry
 from kvorum.errors import (
-    DeadlineExceeded,
     DecodeError,
     InvalidArgument,
     KvorumError,
     OutcomeUnknown,
-    ResultForgotten,
-    Unavailable,
     UniqueViolation,
 )
 from kvorum.kv import KV
@@ -34,12 +31,12 @@ from kvorum.patterns.queue.layout import DAMAGE, JobPlace, QueueKeys, damaged
 from kvorum.patterns.queue.records import JobRecord, hold_ttl, write_job
 from kvorum.patterns.queue.scheduled_jobs import ScheduledJobs
 from kvorum.patterns.shared.leases import AtomicT
+from kvorum.patterns.shared.releasing import NO_ANSWER, give_back
 from kvorum.patterns.shared.stopping import StopFlag
 from kvorum.toolkit import Deadline, check_open
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 
-NO_ANSWER: Final = (Unavailable, DeadlineExceeded, OutcomeUnknown, ResultForgotten)
 FINISH_SECONDS: Final = 3600.0
 """How long `Job.finish` waits for the store by default. If it gives up, the work is repeated."""
 _WAIT_SECONDS: Final = 10.0
@@ -95,6 +92,7 @@ class TakenJob:
         taking.check(f"{queue_keys.holds}{place}", exists=False)
         taking.get_and_delete(origin, type="bytes")
         lease.enter(taking)
+        result = None
         try:
             result = await taking.otherwise().commit()
             if not result.succeeded:
@@ -105,8 +103,9 @@ class TakenJob:
             job, replacement = await _read_job(kv, queue_keys, place, lease, entry), None
             if job is not None and job.schedule is not None:
                 replacement = await kv.get(queue_keys.replacements + place.job, type="bytes")
-        except (asyncio.CancelledError, KvorumError):  # Nobody knows whether it was taken.
-            await _release(kv, queue_keys, place, lease)
+        except (asyncio.CancelledError, KvorumError) as failure:
+            if result is not None or not isinstance(failure, KvorumError) or failure.maybe_applied:
+                await _release(kv, queue_keys, place, lease)
             raise
         if job is None or entry is None:
             return None
@@ -344,9 +343,7 @@ async def _read_job(
 
 async def _release(kv: KV, queue_keys: QueueKeys, place: JobPlace, lease: JobLease) -> None:
     """Move a job back to its previous place, if this worker has taken it."""
-    releasing = lease.leave(kv.atomic())
-    releasing.put(f"{queue_keys.places}{place}", None, type="json")
-    try:
-        await releasing.otherwise().commit(timeout=_RELEASE_SECONDS)
-    except KvorumError:
-        return  # The hold expires by itself.
+    origin = f"{queue_keys.places}{place}"
+    await give_back(
+        kv, lambda: lease.leave(kv.atomic()).put(origin, None, type="json"), lease.seconds
+    )

@@ -37,6 +37,7 @@ from kvorum.errors import (
 from kvorum.kv import KV
 from kvorum.patterns.shared.late_expiry import next_change, read_time, read_time_after
 from kvorum.patterns.shared.leases import AtomicT, Lease
+from kvorum.patterns.shared.releasing import give_back
 from kvorum.patterns.shared.supervision import supervised
 from kvorum.toolkit import has_hash_tag, partition_count, partition_of
 
@@ -49,8 +50,6 @@ LEADS: Final = b"leads"
 
 _ATTEMPTS: Final = 5
 """How often a caller writes its record if each answer arrives after the record has expired."""
-_LEAVE_SECONDS: Final = 2.0
-"""How long a caller that leaves waits for the store. Without an answer, its record expires."""
 
 
 class LockPartition(NamedTuple):
@@ -100,6 +99,9 @@ class Ticket:
         self._kv = home.kv
         self._prefix = prefix
         self._permits = permits
+        self._may_exist = False
+        """Whether a write of the record may have been applied. Without this, each call that a
+        circuit breaker refuses would start a release in the background."""
         self._read_at: float | None = None
         """When one of the `permits` callers before this one may have expired, on the event loop's
         clock. This caller cannot be served while all of them exist."""
@@ -136,16 +138,15 @@ class Ticket:
         if self.lease.is_inherited:
             return False
         was_held = self.lease.end()
-        leaving = self._kv.atomic().delete(self.lease.key)
-        self.lease.check(leaving)
         try:
-            # Shielded: a cancelled caller must not keep others waiting until its record expires.
-            result = await asyncio.shield(leaving.otherwise().commit(timeout=_LEAVE_SECONDS))
-        except KvorumError:
-            return was_held
+            was_stored = self._may_exist and await give_back(
+                self._kv,
+                lambda: self.check(self._kv.atomic().delete(self.lease.key)),
+                self.lease.seconds,
+            )
         finally:
             self.lease.forget()
-        return was_held and result.succeeded
+        return was_held and was_stored
 
     def check(self, atomic: AtomicT) -> AtomicT:
         """Let the transaction fail if the ticket is lost."""
@@ -246,11 +247,17 @@ class Ticket:
             attempt = self._kv.atomic()
             self.lease.write_to(attempt, metadata=metadata)
             attempt.list(self._prefix, limit=2 * MAX_CALLERS, keys_only=True)
-            with suppress(ResultForgotten):  # The record is written, but the answer was lost.
+            existed, self._may_exist = self._may_exist, True
+            try:
                 result = await attempt.commit()
-                if self.is_held:  # Otherwise the answer has come too late.
-                    self.token = result.revision
-                    return result.results[1], result.at
+            except ResultForgotten:  # The record is written, but the answer was lost.
+                continue
+            except KvorumError as error:
+                self._may_exist = existed or error.maybe_applied
+                raise
+            if self.is_held:  # Otherwise the answer has come too late.
+                self.token = result.revision
+                return result.results[1], result.at
         raise DeadlineExceeded("the store needs more time for an answer than the ttl allows")
 
 

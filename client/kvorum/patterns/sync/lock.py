@@ -74,7 +74,10 @@ class Semaphore:
         return toolkit.acquire(self._kv, self._inner)
 
     def release(self, held: Held) -> bool:
-        """Release what `acquire` has returned. False if it was lost before."""
+        """Release what `acquire` has returned. False if it was lost before.
+
+        If the store does not answer within two seconds, the release continues in the background.
+        """
         return self._kv.run(lambda _: self._inner.release(held))
 
     def line(self, *, timeout: float | None = None) -> Line:
