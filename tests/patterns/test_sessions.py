@@ -5,9 +5,12 @@ import json
 import logging
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Iterator
+from dataclasses import replace
 from datetime import datetime, timedelta
 from pathlib import Path
+from random import Random
 from typing import Any
+from uuid import UUID
 
 import pytest
 from pydantic import BaseModel
@@ -141,6 +144,15 @@ async def test_a_session_ends_exactly_after_its_idle_time(
 ) -> None:
     token, created = await sessions.create("alice")
     await check_end(sessions, token, created.created_at + timedelta(seconds=300), stop_clock)
+
+
+@pytest.mark.parametrize(("ttl", "seconds"), [(10, 10), (900, 900), (timedelta(days=30), 3600)])
+async def test_a_session_can_have_its_own_idle_time(
+    sessions: SessionStore, stop_clock: StopClock, ttl: Any, seconds: int
+) -> None:
+    token, created = await sessions.create("alice", ttl=ttl)
+    assert created.expires_at == created.created_at + timedelta(seconds=seconds)
+    await check_end(sessions, token, created.expires_at, stop_clock)
 
 
 async def test_an_active_session_ends_at_its_maximum_age(kv: KV, stop_clock: StopClock) -> None:
@@ -494,7 +506,7 @@ async def test_invalid_data_is_refused_and_not_shown(
     assert {key.split(":")[1] for key in await keys_of(kv)} == {session.id}
 
 
-@pytest.mark.parametrize("user", ["", 5, "x" * 5000])
+@pytest.mark.parametrize("user", ["", True, 1.5, "x" * 5000])
 async def test_invalid_users_are_refused(kv: KV, sessions: SessionStore, user: Any) -> None:
     with pytest.raises(InvalidArgument):
         await sessions.create(user)
@@ -510,3 +522,24 @@ async def test_invalid_pages_and_fields_are_refused(sessions: SessionStore) -> N
     for remove in ("theme", 5, None, [5]):
         with pytest.raises(InvalidArgument):
             await sessions.update(token, remove=remove)  # type: ignore[arg-type]  # wrong
+
+
+@pytest.mark.parametrize("user", [0, UUID(int=7)])
+async def test_a_user_is_the_same_as_the_text_of_its_id(sessions: SessionStore, user: Any) -> None:
+    created = await asyncio.gather(*(sessions.create(one, ttl=600) for one in (user, str(user))))
+    assert [session.user for session in await sessions.of_user(user)] == [str(user)] * 2
+    assert await sessions.destroy_one(user, created[1][1].id)
+    assert await sessions.destroy_all(user) == 1
+
+
+async def test_one_caller_pops_a_field_also_from_a_full_partition(kv: KV) -> None:
+    await kv.namespaces.create("shop", quota=100_000, partitions=2)
+    sessions = SessionStore(shop := kv.namespace("shop"), name="{a}", ttl=60)
+    token, session = await sessions.create(42, data={"a": None, "b": 2, "c": 3}, ttl=600)
+    await shop.put("{a}", Random(1).randbytes(50_000), type="bytes")
+    assert await sessions.update(token, None, session, remove=["c"])
+    popped = await asyncio.gather(*(sessions.pop(token, "a", "absent") for _ in range(5)))
+    assert sorted(popped, key=bool) == [None] + ["absent"] * 4
+    assert await sessions.get(token) == replace(session, data={"b": 2})
+    await sessions.destroy(token)
+    assert await sessions.pop(token, "b") is None

@@ -4,6 +4,7 @@
     NAME:ID:end          expires at the maximum age, if the session has one
     NAME:ID:life:HASH    {"user", "idle_ms", "ends", "created_ms"}: expires after the idle time
     NAME:ID:refreshed    expires a tenth of the idle time after each refresh
+    NAME:ID:tokens       the earlier tokens of `request.session`: see the package _rotation
     NAME:retired:HASH    expires RETIRED_SECONDS after the token was replaced
     index NAME.user      USER:ID, of the life record
 
@@ -44,6 +45,7 @@ from kvorum.durations import Duration, to_milliseconds, to_seconds, ttl_to_milli
 from kvorum.entry import Entry, IndexEntry, Page, instant
 from kvorum.errors import InvalidArgument, InvalidToken, LimitExceeded, QuotaExceeded
 from kvorum.kv import KV
+from kvorum.patterns.shared.arguments import Id, check_id, check_text
 from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.toolkit import (
     Deadline,
@@ -93,7 +95,8 @@ class Session:
     and stay the same when the token is rotated."""
 
     user: str | None
-    """The user who has logged in. None for an anonymous session."""
+    """The user who has logged in, as text also for an integer or a UUID. None for an anonymous
+    session."""
 
     data: Mapping[str, Any] = field(repr=False)
     """The data of the program as JSON returns it: a tuple becomes a list, a model a dict. Changes
@@ -139,7 +142,7 @@ class SessionStore:
     by log time. The store contains no tokens, and neither do errors and reprs.
 
     Cost in round trips: `create`, `get` and `destroy` 1; `refresh` 1, or 2 if it writes; `update`,
-    `rotate` and `of_user` 2; `destroy_all` 2 for each 100 sessions.
+    `pop`, `rotate` and `of_user` 2; `destroy_all` 2 for each 100 sessions.
 
     `ttl` is the idle time: how long a session lives without a refresh. `lifetime` is its maximum
     age. Both are in seconds, or timedeltas. Existing sessions keep their idle time, but a shorter
@@ -179,10 +182,11 @@ class SessionStore:
     @starts_in_calling_thread
     async def create(
         self,
-        user: str | None = None,
+        user: Id | None = None,
         *,
         data: Mapping[str, Any] | None = None,
         replaces: str | None = None,
+        ttl: Duration | None = None,
         timeout: float | None = None,
     ) -> tuple[str, Session]:
         """Create a session. Return its token, which is secret, and the session.
@@ -192,7 +196,11 @@ class SessionStore:
         `replaces` is the token that the browser had before this login. Its session ends in the same
         transaction, and its token is retired. If that session had no user, its data is copied, so
         that a shopping cart survives the login.
+
+        `ttl` gives this session its own idle time. The `lifetime` of the store still applies.
         """
+        user = None if user is None else check_id("the user", user)
+        idle_ms = self._idle_ms if ttl is None else ttl_to_milliseconds(ttl)
         token = _Token.new(secrets.token_bytes(_ID_BYTES))
         given = {} if data is None else _check_data(data)
         replaced = None if replaces is None else _Token.parse(replaces)
@@ -208,19 +216,20 @@ class SessionStore:
                     atomic.delete_range(self._prefix(replaced.id))
                     if old.session.user is None and not old.is_over:
                         fields = {**old.session.data, **given}
-                self._retire(atomic, replaced)
+                self._retire(atomic, replaced.hash)
             encoded = _encode(fields)
-            self._put_session(atomic, token, user, encoded)
+            self._put_session(atomic, token, user, encoded, idle_ms)
             result = await atomic.otherwise().commit(timeout=deadline.left())
             if result.succeeded:
                 break
             await deadline.back_off()
+        idle = timedelta(milliseconds=idle_ms)
         return token.text, Session(
             id=token.id,
             user=user,
             data=JSON.decode(encoded),
             created_at=result.at,
-            expires_at=result.at + timedelta(milliseconds=self._idle_ms),
+            expires_at=result.at + min(idle, self._lifetime or idle),
         )
 
     @starts_in_calling_thread
@@ -289,7 +298,7 @@ class SessionStore:
             await sessions.update(token, lambda data: {"cart": [*data.get("cart", []), "pen"]})
 
         `known` is the session as the caller has read it. If its data is still the same, the update
-        needs only one round trip.
+        needs only one round trip. A full store accepts an update that only removes fields.
         """
         parsed = _Token.parse(token)
         # Check the fields before the first read.
@@ -304,8 +313,11 @@ class SessionStore:
             return _encode(data)
 
         deadline = Deadline.of(self._kv, timeout)
+        only_removes = bool(removed) and not (fields or more)
         if known is not None and (
-            found := await self._update_known(parsed, known, changed, deadline.left())
+            found := await self._update_known(
+                parsed, known, changed, deadline.left(), only_removes=only_removes
+            )
         ):
             return None if found.is_over else found.session
 
@@ -315,10 +327,34 @@ class SessionStore:
                 encoded = changed(found.session.data)
                 atomic = self._if_it_exists(parsed, found).check(key, revision=found.data_revision)
                 atomic.put(key, encoded, ttl=found.idle, type="bytes")
+                if only_removes:
+                    atomic.use_headroom()
                 if (await atomic.otherwise().commit(timeout=deadline.left())).succeeded:
                     return replace(found.session, data=JSON.decode(encoded))
                 await deadline.back_off()
         return None
+
+    async def pop(
+        self, token: str, field: str, default: Any = None, *, timeout: float | None = None
+    ) -> Any:
+        """Remove a field, and return its value. Only one of concurrent callers gets the value.
+
+        Returns `default`, after one round trip, if the field or the session does not exist.
+        """
+        check_text("the field", field)
+        parsed = _Token.parse(token)
+        key, deadline = self._data(parsed.id), Deadline.of(self._kv, timeout)
+        while (found := await self._read(parsed, deadline.left())) and not found.is_over:
+            data = dict(found.session.data)
+            if field not in data:
+                break
+            value = data.pop(field)
+            atomic = self._if_it_exists(parsed, found).check(key, revision=found.data_revision)
+            atomic.put(key, _encode(data), keep_ttl=True, type="bytes").use_headroom()
+            if (await atomic.otherwise().commit(timeout=deadline.left())).succeeded:
+                return value
+            await deadline.back_off()
+        return default
 
     async def rotate(self, token: str, *, timeout: float | None = None) -> str | None:
         """Replace the token of a session. Return the new one, or None if the session does not
@@ -335,7 +371,7 @@ class SessionStore:
             atomic.check(self._life(old), revision=found.life_revision)
             self._put_life(atomic, new, found.rewritten_life)
             atomic.touch(self._data(new.id), found.idle)
-            self._retire(atomic, old)
+            self._retire(atomic, old.hash)
             if (await atomic.otherwise().commit(timeout=deadline.left())).succeeded:
                 return new.text
             # A concurrent refresh may have stored a new end, which the new life record must keep.
@@ -355,7 +391,7 @@ class SessionStore:
         atomic = self._kv.atomic().check(self._life(parsed), exists=True)
         atomic.delete_range(self._prefix(parsed.id))
         if retire:
-            self._retire(atomic.use_headroom(), parsed)
+            self._retire(atomic.use_headroom(), parsed.hash)
         return (await atomic.otherwise().commit(timeout=timeout)).succeeded
 
     @starts_in_calling_thread
@@ -365,10 +401,10 @@ class SessionStore:
         A request with such a token was sent before that. Its response must not set a cookie,
         because this would replace the newer one.
         """
-        key = self._retired(_Token.parse(token))
+        key = self._retired(_Token.parse(token).hash)
         return await self._kv.get(key, type="bytes", timeout=timeout) is not None
 
-    async def destroy_one(self, user: str, id: str, *, timeout: float | None = None) -> bool:
+    async def destroy_one(self, user: Id, id: str, *, timeout: float | None = None) -> bool:
         """End the session with this `id` if it belongs to the user. Return whether it existed.
 
         Use it for a page on which users see their sessions. They cannot end those of other users.
@@ -393,7 +429,7 @@ class SessionStore:
         )
         return destroyed.succeeded
 
-    async def destroy_all(self, user: str, *, timeout: float | None = None) -> int:
+    async def destroy_all(self, user: Id, *, timeout: float | None = None) -> int:
         """End all sessions of a user. Return their number.
 
         This includes all sessions that exist when the call begins, even if their tokens are rotated
@@ -422,7 +458,7 @@ class SessionStore:
 
     async def of_user(
         self,
-        user: str,
+        user: Id,
         *,
         limit: int = MAX_SESSION_PAGE,
         cursor: str | None = None,
@@ -487,6 +523,8 @@ class SessionStore:
         known: Session,
         changed: Callable[[Mapping[str, Any]], bytes],
         timeout: float | None,
+        *,
+        only_removes: bool,
     ) -> "_Found | None":
         """Write without reading first. Return None if the session has changed or ended."""
         key = self._data(token.id)
@@ -494,9 +532,9 @@ class SessionStore:
             expected = _encode(dict(known.data))
         except (InvalidArgument, LimitExceeded):  # The caller has changed the object.
             return None
+        atomic = self._kv.atomic().use_headroom() if only_removes else self._kv.atomic()
         result = await (
-            self._kv.atomic()
-            .check(self._life(token), exists=True)
+            atomic.check(self._life(token), exists=True)
             .check(key, value=expected, type="bytes")
             .put(key, changed(JSON.decode(expected)), keep_ttl=True, type="bytes")
             .get(self._life(token), type="bytes")
@@ -537,15 +575,17 @@ class SessionStore:
         atomic = self._kv.atomic().check(self._life(token), exists=True)
         return atomic.check(self._end(token.id), exists=True) if found.end else atomic
 
-    def _put_session(self, atomic: Atomic, token: "_Token", user: str | None, data: bytes) -> None:
-        life = {"user": user, "idle_ms": self._idle_ms, "ends": self._lifetime is not None}
+    def _put_session(
+        self, atomic: Atomic, token: "_Token", user: str | None, data: bytes, idle_ms: int
+    ) -> None:
+        life = {"user": user, "idle_ms": idle_ms, "ends": self._lifetime is not None}
         self._put_life(atomic, token, life)
-        atomic.put(self._data(token.id), data, ttl=self._idle, type="bytes")
+        atomic.put(self._data(token.id), data, ttl=to_seconds(idle_ms), type="bytes")
         if self._lifetime is not None:
             atomic.put(self._end(token.id), True, ttl=self._lifetime, type="json")
 
-    def _retire(self, atomic: Atomic, token: "_Token") -> None:
-        atomic.put(self._retired(token), True, ttl=RETIRED_SECONDS, type="json")
+    def _retire(self, atomic: Atomic, hash: str) -> None:
+        atomic.put(self._retired(hash), True, ttl=RETIRED_SECONDS, type="json")
 
     def _put_life(self, atomic: Atomic, token: "_Token", life: Mapping[str, Any]) -> None:
         user, idle = life["user"], to_seconds(life["idle_ms"])
@@ -575,13 +615,16 @@ class SessionStore:
     def _refreshed(self, id: str) -> str:
         return f"{self._name}:{id}:refreshed"
 
-    def _retired(self, token: "_Token") -> str:
-        return f"{self._name}:retired:{token.hash}"
+    def _tokens(self, id: str) -> str:
+        return f"{self._name}:{id}:tokens"
 
-    def _index_value(self, user: str, id: str) -> str:
-        return f"{keys.escape(user)}:{id}"
+    def _retired(self, hash: str) -> str:
+        return f"{self._name}:retired:{hash}"
 
-    def _index_entry(self, user: str, id: str) -> IndexEntry:
+    def _index_value(self, user: Id, id: str) -> str:
+        return f"{keys.escape(check_id('the user', user))}:{id}"
+
+    def _index_entry(self, user: Id, id: str) -> IndexEntry:
         return IndexEntry(self._index, self._index_value(user, id))
 
 

@@ -12,6 +12,7 @@ from kvorum import toolkit
 from kvorum.durations import Duration
 from kvorum.patterns import sessions as asynchronous
 from kvorum.patterns.sessions import MAX_SESSION_PAGE, Fields, Session, SessionPage
+from kvorum.patterns.shared.arguments import Id
 from kvorum.sync import SyncKV
 from kvorum.toolkit import StrongConsistency
 
@@ -31,7 +32,7 @@ class SessionStore:
     by log time. The store contains no tokens, and neither do errors and reprs.
 
     Cost in round trips: `create`, `get` and `destroy` 1; `refresh` 1, or 2 if it writes; `update`,
-    `rotate` and `of_user` 2; `destroy_all` 2 for each 100 sessions.
+    `pop`, `rotate` and `of_user` 2; `destroy_all` 2 for each 100 sessions.
 
     `ttl` is the idle time: how long a session lives without a refresh. `lifetime` is its maximum
     age. Both are in seconds, or timedeltas. Existing sessions keep their idle time, but a shorter
@@ -61,10 +62,11 @@ class SessionStore:
 
     def create(
         self,
-        user: str | None = None,
+        user: Id | None = None,
         *,
         data: Mapping[str, Any] | None = None,
         replaces: str | None = None,
+        ttl: Duration | None = None,
         timeout: float | None = None,
     ) -> tuple[str, Session]:
         """Create a session. Return its token, which is secret, and the session.
@@ -74,9 +76,13 @@ class SessionStore:
         `replaces` is the token that the browser had before this login. Its session ends in the same
         transaction, and its token is retired. If that session had no user, its data is copied, so
         that a shopping cart survives the login.
+
+        `ttl` gives this session its own idle time. The `lifetime` of the store still applies.
         """
         return self._kv.run(
-            lambda _: self._inner.create(user, data=data, replaces=replaces, timeout=timeout),
+            lambda _: self._inner.create(
+                user, data=data, replaces=replaces, ttl=ttl, timeout=timeout
+            ),
             start_here=True,
         )
 
@@ -117,13 +123,22 @@ class SessionStore:
             sessions.update(token, lambda data: {"cart": [*data.get("cart", []), "pen"]})
 
         `known` is the session as the caller has read it. If its data is still the same, the update
-        needs only one round trip.
+        needs only one round trip. A full store accepts an update that only removes fields.
         """
         return self._kv.run(
             lambda _: self._inner.update(
                 token, fields, known, remove=remove, timeout=timeout, **more
             )
         )
+
+    def pop(
+        self, token: str, field: str, default: Any = None, *, timeout: float | None = None
+    ) -> Any:
+        """Remove a field, and return its value. Only one of concurrent callers gets the value.
+
+        Returns `default`, after one round trip, if the field or the session does not exist.
+        """
+        return self._kv.run(lambda _: self._inner.pop(token, field, default, timeout=timeout))
 
     def rotate(self, token: str, *, timeout: float | None = None) -> str | None:
         """Replace the token of a session. Return the new one, or None if the session does not
@@ -154,14 +169,14 @@ class SessionStore:
             lambda _: self._inner.is_retired(token, timeout=timeout), start_here=True
         )
 
-    def destroy_one(self, user: str, id: str, *, timeout: float | None = None) -> bool:
+    def destroy_one(self, user: Id, id: str, *, timeout: float | None = None) -> bool:
         """End the session with this `id` if it belongs to the user. Return whether it existed.
 
         Use it for a page on which users see their sessions. They cannot end those of other users.
         """
         return self._kv.run(lambda _: self._inner.destroy_one(user, id, timeout=timeout))
 
-    def destroy_all(self, user: str, *, timeout: float | None = None) -> int:
+    def destroy_all(self, user: Id, *, timeout: float | None = None) -> int:
         """End all sessions of a user. Return their number.
 
         This includes all sessions that exist when the call begins, even if their tokens are rotated
@@ -172,7 +187,7 @@ class SessionStore:
 
     def of_user(
         self,
-        user: str,
+        user: Id,
         *,
         limit: int = MAX_SESSION_PAGE,
         cursor: str | None = None,
