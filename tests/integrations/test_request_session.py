@@ -55,11 +55,16 @@ async def test_only_changed_fields_are_saved(kv: KV, round_trips: RoundTrips) ->
             ("theme=dark&add=c", {"cart": ["a", "b", "c"], "theme": "dark"}),
             ("add=d&login=bob&add=e", {"cart": ["e"]}),
             ("add=f&logout&add=g", {"cart": ["g"]}),
-            ("clear", {}),
         ]:
             await client.get(f"/?{steps}")
             round_trips.reset()
+            if steps.startswith("theme"):  # The first use of a replaced token refreshes it.
+                assert ((await client.get("/")).json(), round_trips.count) == (expected, 2)
+                round_trips.reset()
             assert ((await client.get("/")).json(), round_trips.count) == (expected, 1)
+        await client.get("/?clear")
+        round_trips.reset()
+        assert ((await client.get("/")).json(), round_trips.count) == ({}, 0)
 
 
 @pytest.mark.parametrize("steps", ["add=a", "add=a&stream"])
@@ -85,10 +90,12 @@ async def test_the_store_can_be_a_subclass_or_a_mock(kv: KV) -> None:
 
     logins, mock = Logins(kv, ttl=3600), create_autospec(SessionStore, instance=True)
     mock.create.return_value = await logins.create("ann")
+    mock.rotate.return_value, mock.refresh.return_value = mock.create.return_value
     for store in logins, mock:
         own = Middleware(SessionMiddleware, store=store, request_session=True)
         async with client_of(site(own)) as client:
             assert (await client.get("/?login=ann")).cookies
+            assert (await client.get("/?add=a")).cookies
 
 
 async def test_the_dict_of_another_middleware_is_not_replaced(kv: KV) -> None:
@@ -108,4 +115,6 @@ async def test_two_middlewares_with_one_cookie_cause_a_warning(
         async with client_of(app) as client:
             for _ in range(2):
                 await client.get("/?add=a")
-        assert caplog.text.count("two session middlewares") == warnings
+        assert (
+            caplog.text.count("two session middlewares") == caplog.text.count("cookie=") == warnings
+        )

@@ -1,0 +1,237 @@
+"""`request.session`: a dict in which libraries log users in and out by changing fields.
+
+kvorum.patterns._rotation has the rules for tokens and receipts. This file puts them into cookies:
+
+    NAME          the token
+    NAME.~FIELDS  a receipt. FIELDS is a hash of the changed names, so a burst of similar requests
+                  sets only one cookie.
+    NAME.~        a spare copy of the token of a login, if a response with a token of the previous
+                  session can still arrive and overwrite NAME
+"""
+
+import re
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from copy import deepcopy
+from hashlib import sha256
+from json import dumps
+from typing import Any, Final
+
+from kvorum.errors import LimitExceeded, QuotaExceeded
+from kvorum.integrations import STORE_IS_AWAY
+from kvorum.integrations.starlette._request_session import RequestSession, _Cookie
+from kvorum.patterns import Session, SessionStore
+from kvorum.patterns._rotation.visit import Saved, Visit, emptied_by
+from kvorum.patterns.sessions import UNTIL_CLOSED, Fields, _check_names
+from kvorum.patterns.shared.arguments import Id
+
+_MAX_RECEIPTS: Final = 8
+"""Up to this number, merged receipts stay: deleting one can hit a newer one of the same name."""
+
+
+class SessionDict(dict[str, Any]):
+    """A copy of the data that finds its changes, also those in nested values."""
+
+    accessed = modified = is_cleared = False
+
+    def mark_accessed(self) -> None:
+        self.accessed = True
+
+    def mark_modified(self) -> None:
+        """Starlette needs this call after a nested change. Here it does not affect the saving."""
+        self.accessed = self.modified = True
+
+    def clear(self) -> None:
+        super().clear()
+        self.is_cleared = True
+        self._stored: dict[str, str] = {}
+
+    def reset(self, data: Mapping[str, Any]) -> None:
+        self.clear()
+        self.update(deepcopy(dict(data)))
+        self._stored = {name: repr(value) for name, value in self.items()}  # 1 would equal True
+        self.is_cleared = False
+
+    def changes(self) -> tuple[dict[str, Any], set[str]]:
+        """The fields that were set, and the names of those that were removed."""
+        changed = {name: one for name, one in self.items() if repr(one) != self._stored.get(name)}
+        changed = _with_text_keys(changed)
+        return changed, self._stored.keys() - self.keys() - changed.keys()
+
+
+def _with_text_keys(value: Any) -> Any:
+    """Convert keys as the `json` module does for Starlette. The store refuses other keys."""
+    if isinstance(value, dict):
+        return {
+            dumps(key) if isinstance(key, int | float | None) else key: _with_text_keys(one)
+            for key, one in value.items()
+        }
+    return [_with_text_keys(one) for one in value] if isinstance(value, list | tuple) else value
+
+
+class DictSession(RequestSession):
+    """The session of a request that also has `request.session`."""
+
+    def __init__(
+        self,
+        store: SessionStore,
+        cookies: Mapping[str, str],
+        name: str,
+        login_fields: Collection[str] | None,
+    ) -> None:
+        super().__init__(store, cookies.get(name))
+        self.fields = SessionDict()
+        self._login_fields = login_fields
+        self._prefix = f"{name}.~"
+        self._spare = cookies.get(self._prefix)
+        self._needs_spare = False
+        self._receipts = {
+            name: value.removeprefix(UNTIL_CLOSED)
+            for name, value in cookies.items()
+            if re.fullmatch(re.escape(self._prefix) + "[0-9a-f]{8}", name)
+        }
+        self._new_receipts: dict[str, str] = {}
+        self._visit: Visit | None = None
+        """Set while the request uses a session that it has loaded with a token of the browser."""
+
+    async def load(self) -> Session | None:
+        if not self._is_loaded:
+            await self._load_token()
+            if self._session is None and self._token is not None and self._spare:
+                first = self._token, self._is_remembered
+                self._token = self._spare.removeprefix(UNTIL_CLOSED)
+                self._is_remembered, self._is_loaded = self._token == self._spare, False
+                if await self._load_token() is None:
+                    self._token, self._is_remembered = first
+                elif self._visit is not None:
+                    self._visit.needs_token = True
+            self.fields.reset(self.data)
+        return self._session
+
+    async def _load_token(self) -> Session | None:
+        await super().load()
+        if visit := self._new_visit(self._receipts.values()):
+            if self._session is None:
+                self._session = await visit.load(only_earlier=True)
+            elif self._receipts:
+                self._session = await visit.load()
+            self._visit = None if self._session is None else visit
+        return self._session
+
+    def _new_visit(self, receipts: Iterable[str]) -> Visit | None:
+        """A mock or a wrapper of a store has only the public methods, and so no earlier tokens."""
+        kind: type = type(self._store)
+        if self._token is None or not issubclass(kind, SessionStore):
+            return None
+        return Visit(self._store, self._token, receipts)
+
+    async def login(
+        self, user: Id, data: Mapping[str, Any] | None = None, *, remember: bool = True
+    ) -> Session:
+        self._check_cookie_can_be_set()
+        await self.save()
+        visit, previous = self._visit, self._session
+        session = await super().login(user, data, remember=remember)
+        self._visit = None
+        if visit is not None and previous is not None and self._token is not None:
+            # The store has neither ended the session of an earlier token, nor copied late fields.
+            self._needs_spare = await visit.end()
+            if previous.user is None and (self._needs_spare or visit.needs_token):
+                fields = {**previous.data, **(data or {})}
+                self._session = session = await self._store.update(self._token, fields) or session
+        self.fields.reset(session.data)
+        return session
+
+    async def _update_existing(
+        self, token: str, found: Session, fields: Fields | None, remove: Iterable[str]
+    ) -> Session | None:
+        visit, remove = self._visit, _check_names(remove)
+        if visit is None or not visit.needs_token:
+            updated = await super()._update_existing(token, found, fields, remove)
+            if visit is None or updated is not None:
+                return updated
+        if saved := await visit.update(found, fields or {}, remove):
+            return saved.session
+        self._visit = None
+        return None
+
+    async def rotate(self) -> Session | None:
+        self._check_cookie_can_be_set()
+        if (visit := self._visit) is None or self._session is None:
+            return await super().rotate()
+        if saved := await visit.rotate(self._session):
+            self._accept(saved)
+            self._needs_spare = visit.is_overtaken
+        else:
+            self._session = self._visit = None
+        return self._session
+
+    async def logout(self) -> None:
+        self.fields.reset({})
+        await super().logout()
+
+    async def _destroy(self, token: str) -> bool:
+        visit, self._visit = self._visit, None
+        if await super()._destroy(token):
+            return True
+        self._needs_spare = visit is not None and await visit.end()
+        return self._needs_spare
+
+    async def save(self) -> None:
+        """Store the changes of the dict."""
+        changed, removed = self.fields.changes()
+        if self.fields.is_cleared and self._session is not None:
+            is_remembered = self._is_remembered
+            await super().logout()
+            self._is_remembered = is_remembered
+        if not (changed or removed):
+            return
+        visit, seen = self._visit, self._session
+        rotates = self._login_fields is None or not changed.keys().isdisjoint(self._login_fields)
+        if visit is None or seen is None:
+            if changed and rotates and self._cookie in (_Cookie.KEEP, _Cookie.RENEW):
+                await self.rotate()
+            await self.update(changed, remove=removed)
+            return
+        try:
+            saved = await visit.save(seen, changed, removed, rotates=rotates)
+        except QuotaExceeded:
+            # A log-out takes effect even if its farewell message does not fit.
+            if (emptied := dict.fromkeys(emptied_by(changed, seen))) or removed:
+                await visit.save(seen, emptied, removed, rotates=rotates)
+            raise
+        if saved is None:
+            self._cookie = _Cookie.LEAVE
+            return
+        self._accept(saved)
+        if saved.receipt is not None:
+            names = sha256(dumps(sorted(changed)).encode()).hexdigest()[:8]
+            self._new_receipts[self._prefix + names] = self._cookie_value(saved.receipt)
+
+    def _accept(self, saved: Saved) -> None:
+        self._session = saved.session
+        if saved.token is not None:
+            self._token, self._cookie, self._visit = saved.token, _Cookie.SET, None
+
+    async def _new_cookies(self, name: str, max_age: int | None) -> dict[str, str]:
+        if (visit := self._visit) is not None and self._session is not None:
+            is_due = self._is_renewal_due(max_age) or (visit.is_overtaken and self._is_remembered)
+            age = max_age if is_due and self._login_fields is None else None
+            if age or visit.needs_token:
+                with suppress(*STORE_IS_AWAY, LimitExceeded):  # The cookies stay valid.
+                    if saved := await visit.renew(self._session, age):
+                        self._accept(saved)
+        cookies = await super()._new_cookies(name, max_age)
+        if self._cookie not in (_Cookie.SET, _Cookie.DELETE):
+            return cookies | self._new_receipts
+        if self._cookie is _Cookie.DELETE or len(self._receipts) > _MAX_RECEIPTS:
+            cookies |= dict.fromkeys(self._receipts, "")
+        if self._needs_spare or self._spare:
+            cookies[self._prefix] = cookies[name] if self._needs_spare else ""
+        self._visit = self._new_visit(())  # for a background task or a WebSocket
+        return cookies
+
+    async def _has_to_renew(self, max_age: int | None) -> bool:
+        """If any response can replace the token, repeating it could overwrite its successor."""
+        may_repeat = self._login_fields is not None or self._visit is None
+        return may_repeat and await super()._has_to_renew(max_age)

@@ -1,0 +1,264 @@
+"""Logins and log-outs that only change fields of `request.session`."""
+
+import asyncio
+from datetime import timedelta
+from itertools import permutations
+from random import Random
+
+import httpx
+import pytest
+from starlette.middleware import sessions
+from starlette.requests import Request
+from starlette.responses import JSONResponse
+
+import kvorum
+from kvorum.integrations.starlette import SessionMiddleware
+from kvorum.patterns import SessionStore
+from tests.integrations.asgi import client_of
+from tests.support.client import log_clock
+
+stop_clock = log_clock.stop_clock
+
+LOG_OUTS = {
+    "clear": lambda request: request.session.clear(),
+    "pop": lambda request: request.session.pop("user"),
+    "none": lambda request: request.session.update(user=None),
+    "logout": lambda request: request.state.session.logout(),
+}
+
+
+def sets(**fields):
+    return lambda request: request.session.update(fields)
+
+
+class Browser:
+    """Sends requests that run the given views. A test decides when a response arrives."""
+
+    def __init__(self, middleware=SessionMiddleware, cookies=None, **options):
+        self.middleware, self.cookies, self.options = middleware, httpx.Cookies(cookies), options
+
+    def copy(self):
+        return Browser(self.middleware, self.cookies, **self.options)
+
+    async def send(self, *views):
+        async def app(scope, receive, send):
+            for view in views:
+                if asyncio.iscoroutine(result := view(Request(scope))):
+                    await result
+            await JSONResponse(scope["session"])(scope, receive, send)
+
+        async with client_of(self.middleware(app, **self.options)) as client:
+            client.cookies = self.cookies
+            return await client.get("/")
+
+    def receive(self, response):
+        self.cookies.extract_cookies(response)
+        return response.raise_for_status().json()
+
+    async def get(self, *views):
+        return self.receive(await self.send(*views))
+
+
+@pytest.fixture
+async def kv():
+    async with kvorum.open("memory:") as root:
+        await root.namespaces.create("shop", quota=2_000_000, partitions=2)
+        yield root.namespace("shop")
+
+
+@pytest.fixture
+def store(kv):
+    return SessionStore(kv, name="{a}", ttl=1800)
+
+
+@pytest.fixture
+async def browser(store):
+    browser = Browser(store=store, request_session=True)
+    await browser.get(sets(cart=1))
+    return browser
+
+
+@pytest.fixture
+def wait(kv, stop_clock):
+    async def wait(seconds):
+        stop_clock(await log_clock.log_time(kv) + timedelta(seconds=seconds))
+
+    return wait
+
+
+async def test_views_have_the_same_results_as_with_starlette(store):
+    def nested(request):
+        request.session.setdefault("seen", []).append((1, {2: 3}))
+        if hasattr(sessions, "Session"):  # since Starlette 1
+            request.session.mark_modified()
+
+    async def results(browser):
+        found = []
+        for views in (
+            [sets(state="123")],
+            [lambda request: request.session.pop("state"), sets(user="ann")],
+            [nested],
+            [nested],
+            [sets(cart={42: 1, None: 2, 1.5: 3, True: 4})],
+            [lambda request: request.session.update({7: "seven"})],
+            [LOG_OUTS["pop"]],
+            [sets(user="bob")],
+            [LOG_OUTS["clear"], sets(user="eve")],
+            [LOG_OUTS["clear"]],
+            [sets(user="joe")],
+        ):
+            earlier, user = browser.copy(), (await browser.get()).get("user")
+            found += [await browser.get(*views), await browser.get(), list(browser.cookies)]
+            assert (await earlier.get()).get("user") in (user, None)
+        return found
+
+    expected = await results(Browser(sessions.SessionMiddleware, secret_key="test"))
+    assert await results(Browser(store=store, request_session=True)) == expected
+
+
+@pytest.mark.parametrize("slow", ["neither", "login", "other"])
+@pytest.mark.parametrize(
+    "view",
+    [
+        sets(theme="dark"),
+        lambda request: request.state.session.update(lambda data: {"copy": dict(data)}),
+        lambda request: request.state.session.rotate(),
+        lambda request: request.state.session.login("bob"),
+    ],
+)
+async def test_an_earlier_token_never_gains_a_login(browser, store, wait, slow, view):
+    other, log_in = browser.copy(), sets(user="ann")
+    if slow == "login":
+        await browser.get(lambda _: other.get(view), log_in)
+    elif slow == "other":
+        await other.get(lambda _: browser.get(log_in), view)
+    else:
+        await browser.get(log_in)
+    for seconds in 0, 61:
+        await wait(seconds)
+        await browser.get()
+        session = await store.get(other.cookies["session"])  # as earlier releases read it
+        assert "ann" not in str(
+            [session and session.data, await other.get(view), await other.get()]
+        )
+
+
+@pytest.mark.parametrize("order", list(permutations(range(3))))
+@pytest.mark.parametrize("first", ["user", "a"])
+async def test_concurrent_changes_stay_in_any_order(browser, store, wait, order, first):
+    names = [first, *sorted({"user", "a", "b"} - {first})]
+    responses = [await browser.send(sets(**{name: 1})) for name in names]
+    expected = {"cart": 1}
+    for number in order:
+        browser.receive(responses[number])
+        expected[names[number]] = 1
+        on_its_way = browser.copy()
+        assert await browser.get() == await on_its_way.get() == expected
+    await browser.get(sets(b=2))
+    await wait(61)
+    assert await browser.get() == expected | {"b": 2}
+    assert (await store.get(browser.cookies["session"])).data == expected | {"b": 2}
+
+
+async def test_a_burst_keeps_its_changes_and_leaves_one_cookie(browser):
+    await asyncio.gather(*(browser.get(sets(**{str(n): n})) for n in range(20)))
+    assert len(await browser.get()) == 21
+    assert list(browser.cookies) == ["session"]
+
+
+async def test_a_request_keeps_its_changes_after_its_token_has_ended(browser, wait):
+    earlier = browser.copy()
+    await browser.get(
+        lambda _: browser.get(sets(user="ann")),
+        lambda _: browser.get(),
+        lambda _: wait(60),
+        lambda request: request.state.session.update({"a": 1}),
+        sets(b=2),
+    )
+    assert await earlier.get() == {}
+    assert await browser.get() == {"cart": 1, "user": "ann", "a": 1, "b": 2}
+
+
+async def test_a_lost_response_loses_only_its_change(browser, store, wait):
+    await browser.send(sets(lost=1))
+    for _ in range(3):
+        await wait(1000)
+        assert await browser.get() == {"cart": 1}
+    await browser.get(sets(a=1))
+    assert (await store.get(browser.cookies["session"])).data == {"cart": 1, "a": 1}
+
+
+@pytest.mark.parametrize(
+    "views",
+    [
+        [lambda request: request.state.session.login("ann", {"user": "ann"})],
+        [lambda request: request.state.session.rotate(), sets(user="ann")],
+        [LOG_OUTS["clear"], sets(user="ann", cart=1)],
+    ],
+)
+async def test_a_late_token_does_not_undo_a_login(browser, views):
+    late = await browser.send(sets(a=1))
+    await browser.get(*views)
+    browser.receive(late)
+    assert await browser.get() == await browser.get() == {"cart": 1, "user": "ann"}
+    assert list(browser.cookies) == ["session"]
+
+
+async def test_a_late_renewal_does_not_undo_a_login(browser, wait):
+    browser.options["max_age"] = 1800
+    await wait(200)
+    renewal = await browser.send()
+    assert "Max-Age=1800" in renewal.headers["Set-Cookie"]
+    await browser.get(sets(user="ann"))
+    await browser.get()
+    browser.receive(renewal)
+    await browser.get()
+    await wait(61)
+    response = await browser.send()
+    assert (response.json()["user"], response.cookies) == ("ann", {})
+
+
+@pytest.mark.parametrize("how", LOG_OUTS)
+@pytest.mark.parametrize("who", [0, 1], ids=["earlier token", "current token"])
+async def test_a_log_out_ends_the_login_of_all_tokens(browser, how, who):
+    await browser.get(sets(user="ann"))
+    earlier = browser.copy()
+    await browser.get(sets(a=1))
+    await earlier.get(sets(user="ann, late"))
+    holders = [earlier, browser.copy()]
+    await browser.get(lambda _: holders[who].copy().get(LOG_OUTS[how]), sets(user="ann, slow"))
+    assert (await browser.get()).get("user") is None
+    await browser.get(sets(user="bob"))
+    assert [(await holder.get()).get("user") for holder in holders] == [None, None]
+
+
+@pytest.mark.parametrize("end", [SessionStore.destroy, SessionStore.rotate])
+async def test_another_service_ends_earlier_tokens(browser, store, end):
+    token = (await browser.send(sets(a=1))).cookies["session"]
+    await end(store, token)
+    assert await browser.get() == {}
+
+
+@pytest.mark.parametrize("how", LOG_OUTS)
+@pytest.mark.parametrize(("more", "status"), [({}, 200), ({"message": "bye"}, 503)])
+async def test_a_full_store_allows_a_log_out(kv, browser, how, more, status):
+    await browser.get(sets(user="ann"))
+    await kv.put("{a}", Random(1).randbytes(1_000_000), type="bytes")
+    assert (await browser.send(LOG_OUTS[how], sets(**more))).status_code == status
+    assert (await browser.get()).get("user") is None
+
+
+async def test_only_named_login_fields_replace_the_token(browser):
+    browser.options["login_fields"] = ["user"]
+    assert not (await browser.send(sets(cart=2))).cookies
+    assert (await browser.send(sets(user="ann"))).cookies
+    assert await browser.get() == {"cart": 2}
+
+
+async def test_an_invalid_history_ends_only_earlier_tokens(kv, browser):
+    response = await browser.send(sets(a=1))
+    await kv.put(f"{{a}}:{response.cookies['session'][:16]}:tokens", {"copies": 5})
+    assert await browser.get() == {}
+    browser.receive(response)
+    await browser.get(sets(b=2))
+    assert await browser.get() == {"cart": 1, "a": 1, "b": 2}
