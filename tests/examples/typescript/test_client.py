@@ -287,6 +287,30 @@ async def test_the_examples_work_in_an_empty_project(node: SecuredNode, project:
         assert printed.splitlines() == re.findall(r"console\.log.*; // (.*)", code) != []
 
 
+PASSPORT = """
+import { randomBytes } from "node:crypto";
+import passport from "passport";
+passport.serializeUser((user, done) => done(null, user));
+passport.deserializeUser((user, done) => done(null, user));
+app.use(passport.session());
+app.post("/remember", (request, response) => request.login("ann", (error) => {
+  request.session.cookie.maxAge = 30 * 86_400_000;
+  response.json(error?.reason ?? null);
+}));
+app.post("/days", async (request, response) => {
+  const record = await kv.get(Buffer.from(`expiring:sessions:${request.sessionID}`));
+  response.json(Math.round(Number(record.expireTimeMs - record.updateTimeMs) / 86_400_000));
+});
+app.post("/fill", async (request, response) => {
+  await kv.put("ballast", randomBytes(110_000).toString("base64"));
+  response.json(null);
+});
+app.post("/user", (request, response) => response.json(request.user ?? null));
+app.post("/leave", (request, response) => {
+  const id = request.sessionID;
+  request.logout(async (error) => response.json(error?.reason ?? await sessions().get(id) ?? null));
+});
+"""
 BROWSER = """
 const server = app.listen(0, "127.0.0.1", async () => {
   let cookie = "";
@@ -315,8 +339,8 @@ async def test_the_express_application(node: SecuredNode, project: Path) -> None
         return ended
 
     [program] = re.findall(r"```js\n(.*?)```", README, re.S)
-    (project / "site.js").write_text(program + BROWSER)
-    await run("npm install --no-audit express@5.1.0 express-session@1.18.2")
+    (project / "site.js").write_text(program + PASSPORT + BROWSER)
+    await run("npm install --no-audit express@5.1.0 express-session@1.18.2 passport@0.7.0")
     ended = await run(
         "node site.js / /login / /logout /",
         KVORUM_TARGET=f"localhost:{node.address.rpartition(':')[2]}",
@@ -325,6 +349,19 @@ async def test_the_express_application(node: SecuredNode, project: Path) -> None
     )
     assert json.loads(ended.stdout) == [[200, text] for text in ("null", "", '"ann"', "", "null")]
     assert ended.stderr == ""
+
+    tls, token = node.certificates.tls(), node.tokens["administrator"]
+    async with kvorum.open(node.address, tls=tls, token=token, timeout=DEADLINE_SECONDS) as kv:
+        await kv.namespaces.create("shop", quota=100_000)
+    ended = await run(
+        "node site.js /remember /days /days /fill /user /leave /user /remember",
+        KVORUM_TARGET=f"kvorum://localhost:{node.address.rpartition(':')[2]}/shop",
+        KVORUM_TLS_CA=str(tls.ca),
+        KVORUM_TOKEN=token,
+    )
+    answers = [json.loads(text) for _, text in json.loads(ended.stdout)]
+    assert answers == [None, 30, 30, None, "ann", None, None, "QUOTA_EXCEEDED"]
+
     with unreachable_target() as target:
         ended = await run("node site.js / /login /login /", KVORUM_TARGET=target)
     assert [status for status, _ in json.loads(ended.stdout)] == [200, 503, 503, 503]
