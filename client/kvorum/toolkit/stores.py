@@ -4,15 +4,20 @@ With a store for threads, an asynchronous pattern would perform the operation, a
 awaits the result. Therefore the kind is checked before the first call.
 """
 
+import asyncio
 from collections.abc import Callable, Coroutine, Hashable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
-from typing import Any
+from time import monotonic
+from typing import Any, Final
 
 from kvorum._threads.loop_thread import LoopThread
 from kvorum.errors import Closed, InvalidArgument
 from kvorum.kv import KV
 from kvorum.sync import SyncKV
+
+_LOOK_SECONDS: Final = 0.25
+"""How soon a sleeping call notices that its store is closed."""
 
 
 def check_store(kv: KV) -> KV:
@@ -56,6 +61,15 @@ def check_open(kv: KV) -> None:
         raise Closed("the store is closed")
 
 
+async def sleep_while_open(kv: KV, seconds: float) -> None:
+    """Sleep, but return early if the store is closed. A blocking `close` waits for all calls."""
+    end = monotonic() + seconds
+    while (left := end - monotonic()) > 0:
+        await asyncio.sleep(min(left, _LOOK_SECONDS))
+        if kv._is_closed():  # noqa: SLF001 - only patterns need this
+            return
+
+
 def start_in_background(kv: KV, work: Callable[[], Coroutine[Any, Any, None]]) -> None:
     """Start the work in the event loop of the store, from any thread. Raises `Closed`.
 
@@ -67,9 +81,13 @@ def start_in_background(kv: KV, work: Callable[[], Coroutine[Any, Any, None]]) -
 
 
 def store_identity(kv: KV) -> Hashable:
-    """Return a value that is equal for the stores of one `open` that select the same data."""
+    """Return a value that is equal for the stores of one `open` that select the same data.
+
+    It changes when the store is opened again after `close`, and after a fork if it is in memory.
+    """
     backend = kv._backend  # noqa: SLF001 - only patterns need this
-    return backend.connection, backend.reference, backend.partition_key
+    connection = backend.connection
+    return connection, connection.generation, backend.reference, backend.partition_key
 
 
 def async_store(kv: SyncKV) -> KV:
