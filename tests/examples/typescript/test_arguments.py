@@ -50,6 +50,7 @@ async def test_flags_warn_of_mistakes(example: Path, node: SecuredNode) -> None:
         for call, message in {
             "setFlag(kv, 'a', {enabled: true})": "off for all users",
             "setFlag(kv, 'b', true)": "off for all users",
+            "setFlag(kv, 'c', {variants: {a: 1}})": "off for all users",
             "evaluate(flag, {userId: 'ann'})": "counts as unknown",
         }.items():
             await ts(call)

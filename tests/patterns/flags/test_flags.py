@@ -23,6 +23,7 @@ from kvorum import (
 from kvorum.patterns.flags import FeatureFlags, local_copy
 from kvorum.patterns.flags.local_copy import LocalCopy
 from kvorum.patterns.flags.rules import Context, Flag, Reason
+from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.transaction import Transaction
 from kvorum.watching import Watch
 from tests.support.client.round_trips import RoundTrips
@@ -82,6 +83,27 @@ async def test_enabled_alone_causes_a_warning(memory: KV) -> None:
             await flags.set("a", enabled=True, percentage=0)
             await flags.set("a", enabled=True, users=iter(["alice"]))
             await flags.set("a", enabled=True, where={"plan": ["pro"]})
+
+
+async def test_variants_alone_cause_a_warning(memory: KV, caplog: pytest.LogCaptureFixture) -> None:
+    warn_once.cache_clear()
+    flags = FeatureFlags(memory)
+    for rule in ({"percentage": 0}, {"enabled": False}, {"users": [1]}, {"where": {"a": [1]}}):
+        await flags.set("intended", variants={"a": 1}, **rule)
+    for _ in range(2):
+        await flags.set("button", variants={"a": 1})
+    [warning] = caplog.messages
+    assert "'button' is off for all users" in warning
+
+
+async def test_rules_match_the_elements_of_lists_and_the_text_of_uuids(memory: KV) -> None:
+    flags, team, other = FeatureFlags(memory), UUID(int=10), UUID(int=11)
+    await flags.set("search", where={"team": [team]})
+    assert (await memory.get_value("flag:search"))["where"] == {"team": [str(team)]}
+    for given in (team, str(team), [other, team], (team,), {str(team)}):
+        assert flags.is_enabled("search", {"team": given})
+    for given in (other, [other], team.int):
+        assert not flags.is_enabled("search", {"team": given})
 
 
 async def test_existing_flags_are_loaded_in_several_pages(

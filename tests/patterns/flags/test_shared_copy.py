@@ -50,6 +50,27 @@ async def test_objects_share_one_task_that_ends_with_the_store(
         assert flags.is_enabled("new")
 
 
+@pytest.mark.parametrize("loads", [True, False])
+def test_a_store_that_is_opened_again_gets_a_new_copy(loads: bool) -> None:
+    async def first() -> None:
+        async with kv:
+            if loads:
+                await flags.wait_for(0)
+            await flags.turn_on("search")
+            await flags.turn_on("sale")
+
+    async def second() -> None:
+        async with kv:
+            await flags.turn_off("sale")
+            assert not flags.is_enabled("sale")
+            assert not FeatureFlags(kv).is_enabled("search", default=False)
+
+    kv = kvorum.open("memory:")
+    flags = FeatureFlags(kv)
+    asyncio.run(first())
+    asyncio.run(second())
+
+
 async def test_checks_see_recent_writes_before_the_copy_is_loaded(memory: KV) -> None:
     flags = FeatureFlags(memory)
     for name in "set", "updated", "deleted":

@@ -7,6 +7,7 @@ from copy import copy as copy_of
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, Self, TypeVar, cast
+from uuid import UUID
 
 from kvorum import limits
 from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds
@@ -20,16 +21,18 @@ from kvorum.errors import (
 )
 from kvorum.kv import KV
 from kvorum.patterns.flags import rules
-from kvorum.patterns.flags.local_copy import LocalCopy, log_invalid, shared_copy
+from kvorum.patterns.flags.local_copy import LocalCopy, log, log_invalid, shared_copy
 from kvorum.patterns.flags.records import FlagSet, Records
 from kvorum.patterns.flags.rules import Context, Decision, Flag, Reason, Scalar, UserId
 from kvorum.patterns.shared.arguments import check_function, check_type
+from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.toolkit import (
     Deadline,
     check_count,
     check_one_partition,
     check_timeout,
     in_calling_thread,
+    store_identity,
 )
 
 T = TypeVar("T")
@@ -115,7 +118,18 @@ class FeatureFlags:
                 f"{to_seconds(limits.DEFAULT_PROGRESS_INTERVAL_MS):g} s, the interval in which the "
                 "store sends messages"
             )
-        self._copy = shared_copy(self._records)
+        self._own: LocalCopy | None = None
+        self._shared = store_identity(self._kv), shared_copy(self._records)
+
+    @property
+    def _copy(self) -> LocalCopy:
+        """The copy for checks. A store that was opened again needs a new one: it can have other
+        flags, and lower revisions."""
+        if self._own is not None:
+            return self._own
+        if (identity := store_identity(self._kv)) != self._shared[0]:
+            self._shared = identity, shared_copy(self._records)
+        return self._shared[1]
 
     # Evaluation.
 
@@ -146,16 +160,17 @@ class FeatureFlags:
     def explain(self, name: str, context: Asking = None, default: Any = None) -> Explanation:
         """Evaluate a flag, and explain the result. Invalid flags and contexts raise no error."""
         check_type("the name of a feature flag", name, Hashable, "str")
-        if self._copy.is_shared:
-            self._copy.start(self._records)
-        elif self._copy.is_inherited():
+        local = self._copy
+        if local.is_shared:
+            local.start(self._records)
+        elif local.is_inherited():
             raise Closed(
                 "the feature flags were opened before a fork, and are not updated in this process: "
                 "open them in each worker, or use them without `async with`"
             )
         copy = None
         try:
-            copy = self._copy.state(name)
+            copy = local.state(name)
             decision = self._decide(_flag(copy, name), context)
             value = default if decision.variant is None else decision.value
             _check_value(self._records.prefix + name, value, default)
@@ -164,7 +179,7 @@ class FeatureFlags:
             # The traceback would keep the caller's variables until the next garbage collection.
             error, value = failure.with_traceback(None), default
             decision = Decision(False, None, None, Reason.ERROR, None)
-        staleness = self.staleness
+        staleness = local.staleness
         return Explanation(
             flag=name,
             enabled=decision.enabled,
@@ -179,15 +194,16 @@ class FeatureFlags:
         )
 
     def _decide(self, flag: Flag, given: Asking) -> Decision:
-        warn = self._copy.warn_once
         try:
             context = rules.read_context(given)
         except InvalidArgument as error:
             # The default would otherwise hide an error of the program in all requests.
-            warn("the flag %r was evaluated for an invalid context: %s", flag.name, str(error))
+            self._copy.warn_once(
+                "the flag %r was evaluated for an invalid context: %s", flag.name, str(error)
+            )
             raise
         if name := rules.misnamed_user_id(flag, context):
-            warn(
+            self._copy.warn_once(
                 "the flag %r selects users by their user_id, but its context has only the attribute"
                 " %r, so the user is unknown",
                 flag.name,
@@ -218,8 +234,9 @@ class FeatureFlags:
         longer updated.
         """
         check_count("a revision", revision)
-        self._copy.start(self._records, at_once=True)
-        await self._copy.wait_for(revision, _seconds(timeout))
+        local = self._copy
+        local.start(self._records, at_once=True)
+        await local.wait_for(revision, _seconds(timeout))
 
     # Writing.
 
@@ -229,7 +246,7 @@ class FeatureFlags:
         *,
         percentage: float | None = None,
         users: Iterable[UserId] = (),
-        where: Mapping[str, Iterable[Scalar]] | None = None,
+        where: Mapping[str, Iterable[Scalar | UUID]] | None = None,
         variants: Mapping[str, Any] | None = None,
         weights: Mapping[str, float] | None = None,
         enabled: bool | None = None,
@@ -242,8 +259,8 @@ class FeatureFlags:
 
         The flag is on for all `users` of the list, for all contexts that match `where`, and for a
         `percentage` of the others. By default, it is off for all. This also applies with
-        `enabled=True` alone, which causes a warning: use `turn_on`. `Flag` describes the fields.
-        The default of `salt` is the name.
+        only `enabled=True` or `variants`, which causes a warning: add a `percentage`. `Flag`
+        describes the fields. The default of `salt` is the name.
 
         `revision` is a condition: the flag must still have this revision (0: it must not exist).
         Otherwise this raises `Conflict`. Use it to detect that another client has changed the flag
@@ -260,11 +277,19 @@ class FeatureFlags:
             salt=salt,
             description=description,
         )
-        if enabled and percentage is None and not flag.users and not flag.where:
+        lacks_rules = percentage is None and not flag.users and not flag.where
+        if lacks_rules and enabled:
             warnings.warn(
                 f"the feature flag {name!r} is off for all users, because it has no percentage, "
                 f"users or where: call turn_on({name!r}), or pass percentage=0 if this is intended",
                 stacklevel=2,
+            )
+        elif lacks_rules and flag.enabled and flag.variants:
+            warn_once(
+                log,
+                "the feature flag %r is off for all users, so nobody gets its variants: pass "
+                "percentage=100, or percentage=0 if this is intended",
+                name,
             )
         return await self._put(flag, revision, Deadline.of(self._kv, timeout))
 
@@ -288,7 +313,7 @@ class FeatureFlags:
         *,
         percentage: float | None = None,
         users: Iterable[UserId] | None = None,
-        where: Mapping[str, Iterable[Scalar]] | None = None,
+        where: Mapping[str, Iterable[Scalar | UUID]] | None = None,
         variants: Mapping[str, Any] | None = None,
         weights: Mapping[str, float] | None = None,
         enabled: bool | None = None,
@@ -426,7 +451,7 @@ class FeatureFlags:
             raise InvalidArgument("these FeatureFlags were already opened: create new ones")
         own = LocalCopy(self._records, is_shared=False)
         await own.open()
-        self._copy = own
+        self._own = own
         return self
 
     async def __aexit__(self, *outcome: object) -> None:

@@ -4,6 +4,7 @@ The first rule that applies decides:
 
 1. A flag that is not `enabled` is off for all users.
 2. The flag is on for the `users` of its list, and for a context whose attributes match `where`.
+   A list matches if one of its elements does, and a UUID is compared as text.
 3. The flag is on for a percentage of the users: for none at 0, for all at 100, and otherwise for
    those whose bucket is below the percentage. A higher percentage therefore keeps the flag on for
    all previous users. Between 0 and 100, the flag is off for an unknown user.
@@ -87,7 +88,7 @@ class _AttributeRule:
     def matches(self, attributes: Mapping[str, Any]) -> bool:
         """Whether the attributes match `where`. An empty `where` matches nothing."""
         return bool(self.where) and all(
-            name in attributes and _is_among(attributes[name], values)
+            name in attributes and _has_one_of(attributes[name], values)
             for name, values in self._sets.items()
         )
 
@@ -195,7 +196,7 @@ def make(
     *,
     percentage: float,
     users: Iterable[UserId],
-    where: Mapping[str, Iterable[Scalar]],
+    where: Mapping[str, Iterable[Scalar | UUID]],
     variants: Mapping[str, Any],
     weights: Mapping[str, float],
     enabled: bool,
@@ -209,7 +210,8 @@ def make(
             percentage=percentage,
             users=frozenset(map(_as_text, _check_not_text(users))),
             where={
-                attribute: tuple(_check_not_text(values)) for attribute, values in where.items()
+                attribute: tuple(map(_uuid_as_text, _check_not_text(values)))
+                for attribute, values in where.items()
             },
             variants=dict(variants),
             weights=dict(weights),
@@ -349,7 +351,19 @@ def _variant(flag: Flag, point: float) -> str:
     return max(name for name, weight in zip(names, weights, strict=True) if weight)
 
 
+def _uuid_as_text(value: object) -> Any:
+    return str(value) if isinstance(value, UUID) else value
+
+
+def _has_one_of(attribute: object, values: frozenset[_Comparable]) -> bool:
+    # Other iterables could be used up by the first check, or query a database.
+    if isinstance(attribute, list | tuple | set | frozenset):
+        return any(_is_among(element, values) for element in attribute)
+    return _is_among(attribute, values)
+
+
 def _is_among(given: object, values: frozenset[_Comparable]) -> bool:
+    given = _uuid_as_text(given)
     if not isinstance(given, Scalar):  # Comparing other objects can raise errors.
         return False
     try:

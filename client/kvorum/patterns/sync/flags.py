@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Self, TypeVar
+from uuid import UUID
 
 from kvorum import toolkit
 from kvorum.durations import Duration
@@ -116,7 +117,7 @@ class FeatureFlags:
         *,
         percentage: float | None = None,
         users: Iterable[UserId] = (),
-        where: Mapping[str, Iterable[Scalar]] | None = None,
+        where: Mapping[str, Iterable[Scalar | UUID]] | None = None,
         variants: Mapping[str, Any] | None = None,
         weights: Mapping[str, float] | None = None,
         enabled: bool | None = None,
@@ -129,8 +130,8 @@ class FeatureFlags:
 
         The flag is on for all `users` of the list, for all contexts that match `where`, and for a
         `percentage` of the others. By default, it is off for all. This also applies with
-        `enabled=True` alone, which causes a warning: use `turn_on`. `Flag` describes the fields.
-        The default of `salt` is the name.
+        only `enabled=True` or `variants`, which causes a warning: add a `percentage`. `Flag`
+        describes the fields. The default of `salt` is the name.
 
         `revision` is a condition: the flag must still have this revision (0: it must not exist).
         Otherwise this raises `Conflict`. Use it to detect that another client has changed the flag
@@ -172,7 +173,7 @@ class FeatureFlags:
         *,
         percentage: float | None = None,
         users: Iterable[UserId] | None = None,
-        where: Mapping[str, Iterable[Scalar]] | None = None,
+        where: Mapping[str, Iterable[Scalar | UUID]] | None = None,
         variants: Mapping[str, Any] | None = None,
         weights: Mapping[str, float] | None = None,
         enabled: bool | None = None,

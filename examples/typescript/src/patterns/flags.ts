@@ -5,6 +5,8 @@ import { checkName, fromJson, sha256, toJson, utf8 } from "../encoding.js";
 import { typeOf } from "../json.js";
 
 type Scalar = string | number | boolean | null;
+/** An array or a set matches a rule if one of its elements does. */
+type Attribute = Scalar | readonly Scalar[] | ReadonlySet<Scalar>;
 
 export interface Flag {
   enabled: boolean;
@@ -45,7 +47,8 @@ export async function setFlag(kv: Kvorum, name: string, rules: Partial<Flag>, se
   };
   const given = fromJson<Partial<Flag>>(toJson(rules)); // This leaves out undefined fields.
   const flag = decode(name, toJson({ ...defaults, ...given }));
-  const isMeantOn = typeOf(given) === "Object" ? given.enabled && !("percentage" in given) : given;
+  const expectsUsers = given?.enabled ?? Object.keys(flag.variants).length > 0;
+  const isMeantOn = typeOf(given) === "Object" ? expectsUsers && !("percentage" in given) : given;
   if (isMeantOn && !flag.users.length && !Object.keys(flag.where).length) {
     warn(
       `the feature flag "${name}" is off for all users, because it has no percentage, users or ` +
@@ -99,7 +102,7 @@ function checkRules({ percentage, salt, users, where, variants, weights }: Flag)
 }
 
 /** Decides for a user, who is unknown if the ID is empty. */
-export function evaluate(flag: Flag, userId = "", attributes: Record<string, Scalar> = {}) {
+export function evaluate(flag: Flag, userId = "", attributes: Record<string, Attribute> = {}) {
   if (typeOf(flag) !== "Object") throw wrongType("a flag that readFlag has found", flag);
   const user = userIdOf(userId);
   const hash = user ? sha256(`${flag.salt}\0${user}`) : undefined;
@@ -108,11 +111,16 @@ export function evaluate(flag: Flag, userId = "", attributes: Record<string, Sca
   const enabled =
     flag.enabled &&
     (flag.users.includes(user) ||
-      (rules.length > 0 && rules.every(([name, values]) => values.includes(attributes[name]))) ||
+      (rules.length > 0 && rules.every(([name, values]) => hasOneOf(attributes[name], values))) ||
       (bucket === undefined ? flag.percentage === 100 : bucket < flag.percentage * 10_000));
   const point = hash ? Number(hash.readBigUInt64BE(8)) / 2 ** 64 : 0;
   const variant = enabled ? variantAt(flag, point) : undefined;
   return { enabled, bucket, variant, value: variant && flag.variants[variant] };
+}
+
+function hasOneOf(attribute: Attribute, values: Scalar[]): boolean {
+  const isList = Array.isArray(attribute) || attribute instanceof Set;
+  return (isList ? [...attribute] : [attribute]).some((element) => values.includes(element));
 }
 
 function variantAt({ variants, weights }: Flag, point: number): string | undefined {
