@@ -5,6 +5,7 @@ import asyncio
 import random
 from collections.abc import AsyncIterator
 from typing import Any
+from uuid import UUID
 
 import pytest
 
@@ -308,3 +309,12 @@ def test_a_thread_can_write_a_list_of_parts(sync_kv: SyncKV) -> None:
     for parts in ([], [b"a", b"bc"], (b"d",)):
         sync.chunked.put(sync_kv, "a", parts)
         assert sync.chunked.get(sync_kv, "a") == b"".join(parts)
+
+
+@pytest.mark.parametrize("key", [0, UUID(int=42)])
+async def test_an_id_has_the_data_of_its_text(kv: KV, key: int | UUID) -> None:
+    await chunked.put(kv, key, b"video")
+    assert await chunked.get(kv, key) == await chunked.get(kv, str(key)) == b"video"
+    assert [part async for part in chunked.read(kv, key)] == [b"video"]
+    assert await chunked.head(kv, key)
+    assert await chunked.delete(kv, key)

@@ -5,6 +5,7 @@ import copy
 import pickle
 from datetime import timedelta
 from typing import Any
+from uuid import UUID
 
 import pytest
 
@@ -182,3 +183,8 @@ async def test_shards_are_reset_together(kv: KV, round_trips: RoundTrips) -> Non
     assert await sharded.reset(3) == 20
     assert round_trips.count == 1
     assert (await sharded.get(), await other.get()) == (3, 20)
+
+
+@pytest.mark.parametrize("of", [0, UUID(int=42)])
+async def test_an_id_has_the_counter_of_its_text(kv: KV, of: int | UUID) -> None:
+    assert Counter(kv, "views", of=of).key == f"counter:views:{of}"

@@ -5,6 +5,7 @@ import pickle
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any
+from uuid import UUID
 
 import pytest
 
@@ -161,3 +162,22 @@ def test_invalid_arguments_are_refused(memory: KV) -> None:
             Expiring(memory, "a", ttl=ttl)  # type: ignore[arg-type]  # no length of time
     with pytest.raises(LimitExceeded):
         Expiring(memory, "a", ttl=timedelta(days=40_000))
+
+
+@pytest.mark.parametrize("partitions", [0, 2])
+async def test_only_one_caller_gets_a_code(memory: KV, partitions: int) -> None:
+    await memory.namespaces.create("shop", partitions=partitions)
+    codes = Expiring(memory.namespace("shop"), "code", ttl=600, type="text")
+    await codes.put(42, "4711")
+    entries = await asyncio.gather(*map(codes.get_and_delete, [42, "42", ""] * 5))
+    assert [(entry.key, entry.value) for entry in entries if entry] == [("42", "4711")]
+    assert await codes.get(42) is None
+
+
+@pytest.mark.parametrize("key", [0, UUID(int=42)])
+async def test_an_id_has_the_value_of_its_text(kv: KV, key: int | UUID) -> None:
+    carts = Expiring(kv, "cart", ttl=600)
+    await carts.put(key, "book")
+    assert await carts.get(key) == await carts.get(str(key)) is not None
+    for method in (carts.ttl, carts.touch, carts.persist, carts.delete):
+        assert await method(key)

@@ -4,15 +4,19 @@ import asyncio
 import random
 from dataclasses import dataclass
 from datetime import datetime, timedelta
+from itertools import pairwise
+from unittest.mock import patch
+from uuid import UUID
 
 import pytest
 
 import kvorum
 from kvorum import KV, InvalidArgument, LimitExceeded, limits
 from kvorum.model import Algorithm
-from kvorum.patterns import RateDecision, RateLimiter, RateStanding
+from kvorum.patterns import RateDecision, RateLimiter, RateStanding, rate_limiter, sync
+from kvorum.patterns.shared.mistakes import warn_once
 from tests.support.client.round_trips import RoundTrips
-from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.seeds import seeds
 
 ALGORITHMS: tuple[Algorithm, ...] = ("sliding_log", "sliding_counter", "gcra")
@@ -268,3 +272,58 @@ async def test_a_refusal_changes_nothing() -> None:
         first = await limiter.check("ann")
         refused = [await limiter.check("ann") for _ in range(100)]
         assert {one.reset_at for one in refused if not one} == {first.reset_at}
+
+
+@pytest.mark.parametrize("user", [0, UUID(int=42)])
+async def test_an_id_has_the_limit_of_its_text(kv: KV, user: int | UUID) -> None:
+    limiter = RateLimiter(kv, "api", limit=1, window=YEAR)
+    assert await limiter.check(str(user))
+    assert not await limiter.check(user)
+    with pytest.raises(InvalidArgument, match="bool"):
+        await limiter.check(True)
+
+
+@pytest.mark.parametrize("algorithm", ALGORITHMS)
+async def test_peek_predicts_a_check_and_warns_of_its_truth_value(
+    kv: KV, algorithm: Algorithm, caplog: pytest.LogCaptureFixture
+) -> None:
+    warn_once.cache_clear()
+    limiter = RateLimiter(kv, "login", limit=2, window=YEAR, algorithm=algorithm)
+    for expected in (True, True, False):
+        assert (await limiter.peek("ann")).allowed is bool(await limiter.check("ann")) is expected
+    assert "peek" not in caplog.text
+    assert all([await limiter.peek("ann"), await limiter.peek("bob")])
+    assert caplog.text.count("peek(identifier).allowed") == 1
+
+
+@pytest.mark.parametrize("partitions", [0, 2])
+async def test_concurrent_callers_acquire_one_after_the_other(memory: KV, partitions: int) -> None:
+    await memory.namespaces.create("shop", partitions=partitions)
+    limiter = RateLimiter(memory.namespace("shop"), "api", limit=2, window=0.02)
+    decisions = await asyncio.gather(*(limiter.acquire(42, 2) for _ in range(5)))
+    assert all(decisions)
+    for earlier, later in pairwise(sorted(decision.reset_at for decision in decisions)):
+        assert later - earlier >= timedelta(seconds=0.02)
+
+
+async def test_acquire_sleeps_for_retry_after_only_if_that_fits_into_its_wait(kv: KV) -> None:
+    async def sleep(_: KV, seconds: float) -> None:
+        pauses.append(seconds)
+        await limiter.reset("ann")
+
+    limiter, pauses = RateLimiter(kv, "api", limit=1, window=YEAR), list[float]()
+    with patch.object(rate_limiter, "sleep_while_open", sleep):
+        decisions = [await limiter.acquire("ann", wait=wait) for wait in (0, 0, YEAR / 2, YEAR * 2)]
+    assert list(map(bool, decisions)) == [True, False, False, True]
+    assert pauses == [pytest.approx(YEAR.total_seconds(), abs=DEADLINE_SECONDS)]
+
+
+async def test_a_blocking_acquire_ends_with_its_store() -> None:
+    spy = patch.object(rate_limiter, "sleep_while_open", wraps=rate_limiter.sleep_while_open)
+    with spy as sleep, kvorum.open_sync("memory:") as kv:
+        limiter = sync.RateLimiter(kv, "api", limit=1, window=YEAR)
+        assert limiter.acquire("ann")
+        waiting = asyncio.create_task(asyncio.to_thread(limiter.acquire, "ann"))
+        await eventually(lambda: sleep.called)
+    with pytest.raises(kvorum.Closed):
+        await waiting

@@ -70,6 +70,8 @@ async def decisions_are_true_or_not(kv: KV) -> None:
     limiter = RateLimiter(kv, "api", limit=5, window=1, algorithm="gcra")
     assert_type(await limiter.check("ann"), RateDecision)
     assert_type(await limiter.peek("ann"), RateStanding)
+    assert_type((await limiter.peek(42)).allowed, bool)
+    assert_type(await limiter.acquire(42, wait=5), RateDecision)
     assert_type(await RateLimiter.check_all([(limiter, "ann", 1)]), RateDecisions)
 
 

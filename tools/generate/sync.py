@@ -76,7 +76,11 @@ BLOCKING_IMPORTS: Final = {
 }
 """What the generated classes of the store use. Most public modules are in higher layers."""
 
-BLOCKS: Final = {"__aenter__": "enter_block", "__aexit__": "leave_block", "acquire": "acquire"}
+BLOCKS: Final = {
+    "__aenter__": "enter_block",
+    "__aexit__": "leave_block",
+    "Semaphore.acquire": "acquire",
+}
 """The functions of `kvorum.toolkit` that run these methods of a pattern."""
 
 READ_AHEAD: Final = {"Collection.scan", "Collection.verify", "Expiring.expired"}
@@ -377,9 +381,9 @@ def pattern_method(
     """Return the statements of a method; None if the method is copied."""
     if method.name == "__init__":
         return pattern_constructor(owner, method)
-    if method.name in BLOCKS:
+    if function := BLOCKS.get(method.name) or BLOCKS.get(f"{owner.name}.{method.name}"):
         passed = arguments(method, "self._kv", "self._inner")
-        return returning(method, f"toolkit.{BLOCKS[method.name]}({passed})")
+        return returning(method, f"toolkit.{function}({passed})")
     if isinstance(method, ast.FunctionDef) and mentions(method, "Awaitable"):
         return None
     if mentions(method.returns, "KV"):

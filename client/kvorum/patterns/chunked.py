@@ -37,6 +37,7 @@ from kvorum.errors import (
 )
 from kvorum.keys import build, escape
 from kvorum.kv import KV
+from kvorum.patterns.shared.arguments import Id, check_id
 from kvorum.toolkit import Deadline, check_one_partition, check_store, prepared
 
 DEFAULT_CHUNK_BYTES: Final = 1 * limits.MIB
@@ -78,7 +79,7 @@ _HEAD: Final = Codec[Head](
 
 async def put(
     kv: KV,
-    key: str,
+    key: Id,
     data: bytes | AsyncIterable[bytes],
     *,
     ttl: Duration | None = None,
@@ -102,6 +103,7 @@ async def put(
     """
     if isinstance(data, bytearray | memoryview):
         data = bytes(data)
+    key = check_id("the key", key)
     _check(key, data, chunk_bytes)
     ttl_to_milliseconds(ttl)
     to_milliseconds("within", within)
@@ -117,15 +119,16 @@ async def put(
     return await _switch(kv, key, written, ttl, timeout)
 
 
-async def get(kv: KV, key: str, *, timeout: float | None = None) -> bytes | None:
+async def get(kv: KV, key: Id, *, timeout: float | None = None) -> bytes | None:
     """Return all data in memory, or None if the key is absent. Raises the errors of `read`."""
+    key = check_id("the key", key)
     found = await _find(kv, key, timeout)
     if found is None:
         return None
     return b"".join([part async for part in _read(kv, key, *found, timeout)])
 
 
-async def read(kv: KV, key: str, *, timeout: float | None = None) -> AsyncIterator[bytes]:
+async def read(kv: KV, key: Id, *, timeout: float | None = None) -> AsyncIterator[bytes]:
     """Iterate over the chunks of the data. There are none if the key is absent.
 
     All chunks come from the same write, even if the data is replaced in the meantime. This needs
@@ -136,20 +139,23 @@ async def read(kv: KV, key: str, *, timeout: float | None = None) -> AsyncIterat
     history. Raises `DecodeError` if the data is damaged: the last chunk is returned only after the
     checksum was verified.
     """
+    key = check_id("the key", key)
     found = await _find(kv, key, timeout)
     if found is not None:
         async for part in _read(kv, key, *found, timeout):
             yield part
 
 
-async def head(kv: KV, key: str, *, timeout: float | None = None) -> Head | None:
+async def head(kv: KV, key: Id, *, timeout: float | None = None) -> Head | None:
     """Return information about the data, or None if the key is absent. One round trip."""
+    key = check_id("the key", key)
     found = await _find(kv, key, timeout)
     return None if found is None else found[0]
 
 
-async def delete(kv: KV, key: str, *, timeout: float | None = None) -> bool:
+async def delete(kv: KV, key: Id, *, timeout: float | None = None) -> bool:
     """Delete the data. Return whether it existed. Two round trips."""
+    key = check_id("the key", key)
     return await _switch(kv, key, None, None, timeout) != 0
 
 

@@ -20,7 +20,7 @@ from kvorum.entry import Entry
 from kvorum.errors import InvalidArgument, KvorumError, NotAnInteger, OutOfBounds
 from kvorum.kv import KV
 from kvorum.model import Sum
-from kvorum.patterns.shared.arguments import check_writes
+from kvorum.patterns.shared.arguments import Id, check_id, check_writes
 from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.toolkit import (
     Deadline,
@@ -62,7 +62,8 @@ class Counter:
     loss of a connection or of the leader. Cost: one round trip for each method. `add` and `reset`
     write, `get` does not. Concurrent additions do not conflict: they share an entry of the log.
 
-    `of` creates a separate counter for an object, such as the address of a page.
+    `of` creates a separate counter for an object, such as the address of a page. An int or a UUID
+    means the same as its text.
 
     `ttl` is the lifetime of the counter, in seconds or as a timedelta. It begins with the first
     addition, and later additions do not extend it. After the counter has expired, the next addition
@@ -73,12 +74,12 @@ class Counter:
     """
 
     def __init__(
-        self, kv: KV, name: str, *, of: str | None = None, ttl: Duration | None = None
+        self, kv: KV, name: str, *, of: Id | None = None, ttl: Duration | None = None
     ) -> None:
         self._kv = check_store(kv)
         self._key = keys.build("counter", keys.check_name(name, "a counter"))
         if of is not None:
-            self._key = keys.below(self._key + keys.SEPARATOR, of)
+            self._key = keys.below(self._key + keys.SEPARATOR, check_id("of", of))
         ttl_to_milliseconds(ttl)  # raises `InvalidArgument` for an invalid TTL
         self._ttl = ttl
 

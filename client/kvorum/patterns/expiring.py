@@ -20,6 +20,7 @@ from kvorum.durations import Duration, ttl_to_milliseconds
 from kvorum.entry import Entry
 from kvorum.errors import CrossPartition, InvalidArgument
 from kvorum.kv import KV
+from kvorum.patterns.shared.arguments import Id, check_id
 from kvorum.toolkit import check_store, has_hash_tag, partition_of
 from kvorum.watching import Change
 
@@ -79,6 +80,8 @@ class _Positions(int):
 class Expiring(Generic[T]):
     """Values that expire after `ttl` (seconds, or a timedelta), each under its own key.
 
+    A key can be an int or a UUID, which means the same as its text. Results contain the text.
+
     Guarantee: every reader gets a value until its expiry time, and no reader gets it afterwards.
     Log time decides, and not the clocks of clients or followers. If a key was written again, the
     new value stays. Cost: one round trip for each method. All methods write, except `ttl` and `get`
@@ -114,7 +117,7 @@ class Expiring(Generic[T]):
 
     async def put(
         self,
-        key: str,
+        key: Id,
         value: T,
         *,
         ttl: Duration | None = None,
@@ -127,7 +130,7 @@ class Expiring(Generic[T]):
         exist, False if it must not. If it is not met, this raises `Conflict`.
         """
         return await self._kv.put(
-            self._prefix + keys.escape(key),
+            self._prefix + keys.escape(check_id("the key", key)),
             value,
             ttl=self._ttl if ttl is None else ttl,
             exists=exists,
@@ -136,14 +139,15 @@ class Expiring(Generic[T]):
         )
 
     async def get(
-        self, key: str, *, touch: bool = False, timeout: float | None = None
+        self, key: Id, *, touch: bool = False, timeout: float | None = None
     ) -> Entry[T] | None:
         """Read an entry. Return None if the key is absent or has expired.
 
         `key` can be any text, and is also the key of the returned entry. With `touch`, the same
         round trip sets the remaining time to the common TTL (sliding expiry). This is a write.
         """
-        name = keys.below(self._prefix, key)
+        key = check_id("the key", key)
+        name = self._stored_key(key)
         if touch:
             atomic = self._kv.atomic().touch(name, self._ttl).get(name, type=self._codec)
             entry = (await atomic.commit(timeout=timeout)).results[1]
@@ -151,27 +155,38 @@ class Expiring(Generic[T]):
             entry = await self._kv.get(name, type=self._codec, timeout=timeout)
         return None if entry is None else replace(entry, key=key)
 
+    async def get_and_delete(self, key: Id, *, timeout: float | None = None) -> Entry[T] | None:
+        """Delete a value, and return its entry. Return None if the key is absent or has expired.
+
+        At most one caller gets the entry, as a one-time code requires. A value of another type
+        raises `DecodeError`, although it was deleted.
+        """
+        key = check_id("the key", key)
+        name = self._stored_key(key)
+        entry = await self._kv.get_and_delete(name, type=self._codec, timeout=timeout)
+        return None if entry is None else replace(entry, key=key)
+
     async def touch(
-        self, key: str, ttl: Duration | None = None, *, timeout: float | None = None
+        self, key: Id, ttl: Duration | None = None, *, timeout: float | None = None
     ) -> bool:
         """Set the remaining time of a value. Return whether the value exists.
 
         The value, its revision and its version do not change, and watches do not report it.
         """
         chosen = self._ttl if ttl is None else ttl
-        return await self._kv.touch(keys.below(self._prefix, key), chosen, timeout=timeout)
+        return await self._kv.touch(self._stored_key(key), chosen, timeout=timeout)
 
-    async def persist(self, key: str, *, timeout: float | None = None) -> bool:
+    async def persist(self, key: Id, *, timeout: float | None = None) -> bool:
         """Let a value never expire. Return whether the value exists."""
-        return await self._kv.persist(keys.below(self._prefix, key), timeout=timeout)
+        return await self._kv.persist(self._stored_key(key), timeout=timeout)
 
-    async def ttl(self, key: str, *, timeout: float | None = None) -> float | None:
+    async def ttl(self, key: Id, *, timeout: float | None = None) -> float | None:
         """Return the remaining seconds: None if the value does not expire, 0.0 if it is absent."""
-        return await self._kv.ttl(keys.below(self._prefix, key), timeout=timeout)
+        return await self._kv.ttl(self._stored_key(key), timeout=timeout)
 
-    async def delete(self, key: str, *, timeout: float | None = None) -> bool:
+    async def delete(self, key: Id, *, timeout: float | None = None) -> bool:
         """Delete a value. Return whether it existed."""
-        return await self._kv.delete(keys.below(self._prefix, key), timeout=timeout)
+        return await self._kv.delete(self._stored_key(key), timeout=timeout)
 
     async def expired(self, *, since: int | None = None) -> AsyncIterator[Change[T]]:
         """Iterate over the values that expire. `previous` of a change is the expired value.
@@ -251,6 +266,9 @@ class Expiring(Generic[T]):
                     previous=None if previous is None else replace(previous, key=key),
                     revision=revision,
                 )
+
+    def _stored_key(self, key: Id) -> str:
+        return keys.below(self._prefix, check_id("the key", key))
 
     def __repr__(self) -> str:
         return f"<Expiring {self._prefix} {self._ttl}>"

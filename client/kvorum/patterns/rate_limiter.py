@@ -5,29 +5,38 @@
 Rate limits are not records: `list` does not return them, and they have no history. The store
 deletes them when their events no longer count.
 
-Rule of this file: the store counts events and measures time. The client does neither.
+Rule of this file: the store counts events and measures time. The client only waits.
 """
 
 import logging
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import lru_cache
+from random import SystemRandom
+from time import monotonic
 from typing import Final
 
 from kvorum import keys
-from kvorum.durations import Duration, to_seconds, window_to_milliseconds
+from kvorum.durations import Duration, to_milliseconds, to_seconds, window_to_milliseconds
 from kvorum.errors import InvalidArgument
 from kvorum.kv import KV
 from kvorum.model import Algorithm, RateLimit, RateLimitState
-from kvorum.patterns.shared.arguments import check_type
+from kvorum.patterns.shared.arguments import Id, check_id, check_type
 from kvorum.patterns.shared.marks import starts_in_calling_thread
-from kvorum.toolkit import check_store
+from kvorum.patterns.shared.mistakes import warn_once
+from kvorum.toolkit import check_store, sleep_while_open
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 
 _SUSPICIOUS_WINDOWS: Final = 8
 """A program that uses so many windows with one name probably computes them."""
+
+_FIRST_JITTER_SECONDS: Final = 0.01
+"""The maximum that `acquire` adds to its first pause. It doubles with each refusal, because each
+one shows that other callers wait for the same moment."""
+_MAX_JITTER_SECONDS: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,12 +61,27 @@ class RateStanding:
     more_after: float = field(default=0.0, kw_only=True)
     """Seconds until more than `remaining` is available. 0 if the full limit is available."""
 
+    @property
+    def allowed(self) -> bool:
+        """Whether a check with a cost of 1 would be allowed now."""
+        return self.remaining > 0
+
+    def __bool__(self) -> bool:
+        warn_once(
+            _logger,
+            "the result of peek is always true, even if the rate limiter %r has no room: test "
+            "peek(identifier).allowed",
+            self.name,
+        )
+        return True
+
 
 @dataclass(frozen=True, slots=True)
 class RateDecision(RateStanding):
     """Whether a limit has allowed a request, and its state after that. True if allowed."""
 
-    allowed: bool
+    # Without `field`, the inherited property would be the default.
+    allowed: bool = field()
     """The limit had room for the cost. If another limit of the same call had none, nothing was
     taken."""
 
@@ -98,7 +122,6 @@ class RateDecisions:
         return self.allowed
 
 
-@starts_in_calling_thread
 class RateLimiter:
     """Allows at most `limit` events in a `window` (seconds, or a timedelta) for each identifier.
 
@@ -112,7 +135,7 @@ class RateLimiter:
       of the previous window were spread evenly.
     - "gcra": evenly spaced events after a `burst`, which is `limit` by default.
 
-    Cost: one round trip for each method. A refused check changes nothing.
+    Cost: one round trip for each check, `peek` and `reset`. A refused check changes nothing.
 
     Limiters with the same name count separately if their windows or algorithms differ. With nodes
     before version 0.4, they need different names. The window must therefore be constant: a window
@@ -160,13 +183,13 @@ class RateLimiter:
         """The length of the window in seconds."""
         return to_seconds(window_to_milliseconds(self._window))
 
-    def rule(self, identifier: str, cost: int = 1, *, reset: bool = False) -> RateLimit:
+    def rule(self, identifier: Id, cost: int = 1, *, reset: bool = False) -> RateLimit:
         """The argument for `KV.rate_limit`, or for a transaction that also does something else.
 
-        The identifier can be any text, including an empty one.
+        The identifier can be any text, including an empty one. An int or a UUID means its text.
         """
         return RateLimit(
-            keys.below(self._prefix, identifier),
+            keys.below(self._prefix, check_id("the identifier", identifier)),
             self._limit,
             self._window,
             self._algorithm,
@@ -175,8 +198,9 @@ class RateLimiter:
             reset=reset,
         )
 
+    @starts_in_calling_thread
     async def check(
-        self, identifier: str, cost: int = 1, *, timeout: float | None = None
+        self, identifier: Id, cost: int = 1, *, timeout: float | None = None
     ) -> RateDecision:
         """Take `cost` for the identifier if there is room. Return the decision.
 
@@ -185,9 +209,36 @@ class RateLimiter:
         decisions = await self.check_all([(self, identifier, cost)], timeout=timeout)
         return decisions.decisions[0]
 
+    async def acquire(
+        self,
+        identifier: Id,
+        cost: int = 1,
+        *,
+        wait: Duration | None = None,
+        timeout: float | None = None,
+    ) -> RateDecision:
+        """Wait until there is room, and take `cost` for the identifier. Return the last decision.
+
+        `wait` limits the waiting (seconds, or a timedelta). The result is a refusal as soon as its
+        `retry_after` is longer than the rest of this time. Callers are not served in order.
+        `timeout` applies to each check, and an error of `check` ends the waiting.
+        """
+        end = math.inf if wait is None else monotonic()
+        if wait:
+            end += to_seconds(to_milliseconds("wait", wait))
+        jitter = _FIRST_JITTER_SECONDS
+        while True:
+            decision = await self.check(identifier, cost, timeout=timeout)
+            spare = end - monotonic() - decision.retry_after
+            if decision or spare < 0:
+                return decision
+            extra = SystemRandom().uniform(0, min(jitter, spare))
+            await sleep_while_open(self._kv, decision.retry_after + extra)
+            jitter = min(2 * jitter, _MAX_JITTER_SECONDS)
+
     @staticmethod
     async def check_all(
-        checks: Sequence[tuple["RateLimiter", str, int]], *, timeout: float | None = None
+        checks: Sequence[tuple["RateLimiter", Id, int]], *, timeout: float | None = None
     ) -> RateDecisions:
         """Take from all limits if all of them have room, and otherwise from none. One round trip.
 
@@ -218,14 +269,16 @@ class RateLimiter:
             ),
         )
 
-    async def peek(self, identifier: str, *, timeout: float | None = None) -> RateStanding:
-        """Return the state of the limit without taking anything."""
+    @starts_in_calling_thread
+    async def peek(self, identifier: Id, *, timeout: float | None = None) -> RateStanding:
+        """Return the state of the limit without taking anything. `allowed` says if it has room."""
         rule = self.rule(identifier, cost=0)
         answer = await self._kv.atomic().rate_limit(rule).commit(timeout=timeout)
         [state] = answer.results[0].states
         return RateStanding(*_standing_fields(self, state, answer.at), more_after=state.more_after)
 
-    async def reset(self, identifier: str, *, timeout: float | None = None) -> None:
+    @starts_in_calling_thread
+    async def reset(self, identifier: Id, *, timeout: float | None = None) -> None:
         """Forget the events of the identifier."""
         await self._kv.rate_limit(self.rule(identifier, cost=0, reset=True), timeout=timeout)
 

@@ -93,6 +93,8 @@ class Caller:
                 call = partial(call, value) if is_positional else partial(call, **{key: value})
         if name == "run":
             call = partial(call, until_empty=True, stop=wrong.get("stop", STOPPED))
+        if name == "acquire" and isinstance(owner, self.module.RateLimiter):
+            call = partial(call, wait=wrong.get("wait", 0))
         if name == "consume":
             await self.call(owner, "put")
         async with asyncio.timeout(0.02 if name in WAITING else None):

@@ -71,6 +71,7 @@ async def use_election(kv: KV, reader: KV, name: str) -> None:
 async def use_expiring(kv: KV, reader: KV, name: str) -> None:
     await patterns.Expiring(kv, name, ttl=60).put("a", 1)
     assert await patterns.Expiring(reader, name, ttl=60).ttl("a")
+    assert await patterns.Expiring(kv, name, ttl=60).get_and_delete("a")
 
 
 async def use_flags(kv: KV, reader: KV, name: str) -> None:
@@ -106,6 +107,8 @@ async def use_rate_limiter(kv: KV, _: KV, name: str) -> None:
     await limiter.check("ann")
     assert (await limiter.peek("ann")).remaining == 1
     await limiter.reset("ann")
+    assert await limiter.acquire(42)
+    assert (await limiter.peek(42)).allowed
 
 
 async def use_semaphore(kv: KV, reader: KV, name: str) -> None:

@@ -88,7 +88,7 @@ async def test_a_record_with_a_value_that_is_too_long_is_refused(kv: KV) -> None
         await users.create("1", {"mail": "x" * 5_000})
 
 
-async def test_an_identifier_that_is_not_text_is_refused_with_advice(kv: KV) -> None:
+async def test_an_identifier_of_another_type_is_refused_with_advice(kv: KV) -> None:
     api = RateLimiter(kv, "api", limit=1, window=60)
-    with pytest.raises(InvalidArgument, match=r"must be str, not int: use str\(\)"):
-        await api.check(42)  # type: ignore[arg-type]  # no text
+    with pytest.raises(InvalidArgument, match="must be str, int or UUID, not float"):
+        await api.check(4.2)  # type: ignore[arg-type]  # no id

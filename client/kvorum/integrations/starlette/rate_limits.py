@@ -34,11 +34,12 @@ from kvorum.integrations.starlette.responses import (
     service_unavailable,
 )
 from kvorum.patterns import RateDecision, RateDecisions, RateLimiter
+from kvorum.patterns.shared.arguments import Id
 from kvorum.toolkit import check_timeout, key_of_rate_limit
 
 log = logging.getLogger(__name__)
 
-Check = tuple[RateLimiter, str, int]
+Check = tuple[RateLimiter, Id, int]
 """A limiter, an identifier and a cost."""
 
 DEFAULT_CHECK_SECONDS: Final = FAILOVER_SECONDS
@@ -97,7 +98,7 @@ class RateLimitMiddleware:
             if user := connection.headers.get("x-api-key"):
                 yield connection.app.state.users, user, 1
 
-    An identifier can be any text.
+    An identifier can be any text, an int or a UUID.
 
     The response to an allowed request gets the headers `RateLimit` and `RateLimit-Policy`.
     `RateLimit` omits a parameter `t` that would be longer than `Retry-After`.
@@ -123,7 +124,7 @@ class RateLimitMiddleware:
         app: ASGIApp,
         *,
         limiter: RateLimiter | Callable[[HTTPConnection], RateLimiter] | None = None,
-        identify: Callable[[HTTPConnection], str | Awaitable[str | None] | None] = client_address,
+        identify: Callable[[HTTPConnection], Id | Awaitable[Id | None] | None] = client_address,
         checks: Callable[[HTTPConnection], Iterable[Check]] | None = None,
         on_unavailable: Literal["allow", "refuse"] = "allow",
         timeout: float = DEFAULT_CHECK_SECONDS,

@@ -12,6 +12,7 @@ from kvorum.durations import Duration
 from kvorum.patterns import chunked as asynchronous
 from kvorum.patterns.chunked import DEFAULT_CHUNK_BYTES, WRITE_SECONDS, Head
 from kvorum.patterns.shared import threads
+from kvorum.patterns.shared.arguments import Id
 from kvorum.sync import SyncKV
 
 __all__ = ["Head", "delete", "get", "head", "put", "read"]
@@ -19,7 +20,7 @@ __all__ = ["Head", "delete", "get", "head", "put", "read"]
 
 def put(
     kv: SyncKV,
-    key: str,
+    key: Id,
     data: bytes | Iterable[bytes],
     *,
     ttl: Duration | None = None,
@@ -55,14 +56,14 @@ def put(
     )
 
 
-def get(kv: SyncKV, key: str, *, timeout: float | None = None) -> bytes | None:
+def get(kv: SyncKV, key: Id, *, timeout: float | None = None) -> bytes | None:
     """Return all data in memory, or None if the key is absent. Raises the errors of `read`."""
     return toolkit.check_sync_store(kv).run(
         lambda store: asynchronous.get(store, key, timeout=timeout)
     )
 
 
-def read(kv: SyncKV, key: str, *, timeout: float | None = None) -> Iterator[bytes]:
+def read(kv: SyncKV, key: Id, *, timeout: float | None = None) -> Iterator[bytes]:
     """Iterate over the chunks of the data. There are none if the key is absent.
 
     All chunks come from the same write, even if the data is replaced in the meantime. This needs
@@ -76,14 +77,14 @@ def read(kv: SyncKV, key: str, *, timeout: float | None = None) -> Iterator[byte
     return toolkit.iterate(kv, asynchronous.read(toolkit.async_store(kv), key, timeout=timeout))
 
 
-def head(kv: SyncKV, key: str, *, timeout: float | None = None) -> Head | None:
+def head(kv: SyncKV, key: Id, *, timeout: float | None = None) -> Head | None:
     """Return information about the data, or None if the key is absent. One round trip."""
     return toolkit.check_sync_store(kv).run(
         lambda store: asynchronous.head(store, key, timeout=timeout)
     )
 
 
-def delete(kv: SyncKV, key: str, *, timeout: float | None = None) -> bool:
+def delete(kv: SyncKV, key: Id, *, timeout: float | None = None) -> bool:
     """Delete the data. Return whether it existed. Two round trips."""
     return toolkit.check_sync_store(kv).run(
         lambda store: asynchronous.delete(store, key, timeout=timeout)

@@ -14,6 +14,7 @@ from kvorum.model import Sum
 from kvorum.patterns import counter as asynchronous
 from kvorum.patterns.counter import Count
 from kvorum.patterns.shared import threads
+from kvorum.patterns.shared.arguments import Id
 from kvorum.sync import SyncKV
 from kvorum.transaction import SyncTransaction
 
@@ -27,7 +28,8 @@ class Counter:
     loss of a connection or of the leader. Cost: one round trip for each method. `add` and `reset`
     write, `get` does not. Concurrent additions do not conflict: they share an entry of the log.
 
-    `of` creates a separate counter for an object, such as the address of a page.
+    `of` creates a separate counter for an object, such as the address of a page. An int or a UUID
+    means the same as its text.
 
     `ttl` is the lifetime of the counter, in seconds or as a timedelta. It begins with the first
     addition, and later additions do not extend it. After the counter has expired, the next addition
@@ -38,7 +40,7 @@ class Counter:
     """
 
     def __init__(
-        self, kv: SyncKV, name: str, *, of: str | None = None, ttl: Duration | None = None
+        self, kv: SyncKV, name: str, *, of: Id | None = None, ttl: Duration | None = None
     ) -> None:
         self._kv = kv
         build: Any = asynchronous.Counter

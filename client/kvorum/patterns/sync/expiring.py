@@ -13,6 +13,7 @@ from kvorum.codecs import Typed, ValueType
 from kvorum.durations import Duration
 from kvorum.entry import Entry
 from kvorum.patterns import expiring as asynchronous
+from kvorum.patterns.shared.arguments import Id
 from kvorum.sync import SyncKV
 from kvorum.watching import Change
 
@@ -23,6 +24,8 @@ T = TypeVar("T")
 
 class Expiring(Generic[T]):
     """Values that expire after `ttl` (seconds, or a timedelta), each under its own key.
+
+    A key can be an int or a UUID, which means the same as its text. Results contain the text.
 
     Guarantee: every reader gets a value until its expiry time, and no reader gets it afterwards.
     Log time decides, and not the clocks of clients or followers. If a key was written again, the
@@ -62,7 +65,7 @@ class Expiring(Generic[T]):
 
     def put(
         self,
-        key: str,
+        key: Id,
         value: T,
         *,
         ttl: Duration | None = None,
@@ -78,9 +81,7 @@ class Expiring(Generic[T]):
             lambda _: self._inner.put(key, value, ttl=ttl, exists=exists, timeout=timeout)
         )
 
-    def get(
-        self, key: str, *, touch: bool = False, timeout: float | None = None
-    ) -> Entry[T] | None:
+    def get(self, key: Id, *, touch: bool = False, timeout: float | None = None) -> Entry[T] | None:
         """Read an entry. Return None if the key is absent or has expired.
 
         `key` can be any text, and is also the key of the returned entry. With `touch`, the same
@@ -88,22 +89,30 @@ class Expiring(Generic[T]):
         """
         return self._kv.run(lambda _: self._inner.get(key, touch=touch, timeout=timeout))
 
-    def touch(self, key: str, ttl: Duration | None = None, *, timeout: float | None = None) -> bool:
+    def get_and_delete(self, key: Id, *, timeout: float | None = None) -> Entry[T] | None:
+        """Delete a value, and return its entry. Return None if the key is absent or has expired.
+
+        At most one caller gets the entry, as a one-time code requires. A value of another type
+        raises `DecodeError`, although it was deleted.
+        """
+        return self._kv.run(lambda _: self._inner.get_and_delete(key, timeout=timeout))
+
+    def touch(self, key: Id, ttl: Duration | None = None, *, timeout: float | None = None) -> bool:
         """Set the remaining time of a value. Return whether the value exists.
 
         The value, its revision and its version do not change, and watches do not report it.
         """
         return self._kv.run(lambda _: self._inner.touch(key, ttl, timeout=timeout))
 
-    def persist(self, key: str, *, timeout: float | None = None) -> bool:
+    def persist(self, key: Id, *, timeout: float | None = None) -> bool:
         """Let a value never expire. Return whether the value exists."""
         return self._kv.run(lambda _: self._inner.persist(key, timeout=timeout))
 
-    def ttl(self, key: str, *, timeout: float | None = None) -> float | None:
+    def ttl(self, key: Id, *, timeout: float | None = None) -> float | None:
         """Return the remaining seconds: None if the value does not expire, 0.0 if it is absent."""
         return self._kv.run(lambda _: self._inner.ttl(key, timeout=timeout))
 
-    def delete(self, key: str, *, timeout: float | None = None) -> bool:
+    def delete(self, key: Id, *, timeout: float | None = None) -> bool:
         """Delete a value. Return whether it existed."""
         return self._kv.run(lambda _: self._inner.delete(key, timeout=timeout))
 

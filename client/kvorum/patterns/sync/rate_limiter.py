@@ -14,6 +14,7 @@ from kvorum.model import Algorithm, RateLimit
 from kvorum.patterns import rate_limiter as asynchronous
 from kvorum.patterns.rate_limiter import RateDecision, RateDecisions, RateStanding
 from kvorum.patterns.shared import threads
+from kvorum.patterns.shared.arguments import Id
 from kvorum.sync import SyncKV
 
 __all__ = ["RateDecision", "RateDecisions", "RateLimiter", "RateStanding"]
@@ -32,7 +33,7 @@ class RateLimiter:
       of the previous window were spread evenly.
     - "gcra": evenly spaced events after a `burst`, which is `limit` by default.
 
-    Cost: one round trip for each method. A refused check changes nothing.
+    Cost: one round trip for each check, `peek` and `reset`. A refused check changes nothing.
 
     Limiters with the same name count separately if their windows or algorithms differ. With nodes
     before version 0.4, they need different names. The window must therefore be constant: a window
@@ -79,16 +80,14 @@ class RateLimiter:
         """The length of the window in seconds."""
         return self._inner.window
 
-    def rule(self, identifier: str, cost: int = 1, *, reset: bool = False) -> RateLimit:
+    def rule(self, identifier: Id, cost: int = 1, *, reset: bool = False) -> RateLimit:
         """The argument for `KV.rate_limit`, or for a transaction that also does something else.
 
-        The identifier can be any text, including an empty one.
+        The identifier can be any text, including an empty one. An int or a UUID means its text.
         """
         return self._inner.rule(identifier, cost, reset=reset)
 
-    def check(
-        self, identifier: str, cost: int = 1, *, timeout: float | None = None
-    ) -> RateDecision:
+    def check(self, identifier: Id, cost: int = 1, *, timeout: float | None = None) -> RateDecision:
         """Take `cost` for the identifier if there is room. Return the decision.
 
         Raises `InvalidArgument` if the cost is higher than the limit can ever allow.
@@ -97,9 +96,27 @@ class RateLimiter:
             lambda _: self._inner.check(identifier, cost, timeout=timeout), start_here=True
         )
 
+    def acquire(
+        self,
+        identifier: Id,
+        cost: int = 1,
+        *,
+        wait: Duration | None = None,
+        timeout: float | None = None,
+    ) -> RateDecision:
+        """Wait until there is room, and take `cost` for the identifier. Return the last decision.
+
+        `wait` limits the waiting (seconds, or a timedelta). The result is a refusal as soon as its
+        `retry_after` is longer than the rest of this time. Callers are not served in order.
+        `timeout` applies to each check, and an error of `check` ends the waiting.
+        """
+        return self._kv.run(
+            lambda _: self._inner.acquire(identifier, cost, wait=wait, timeout=timeout)
+        )
+
     @staticmethod
     def check_all(
-        checks: Sequence[tuple[RateLimiter, str, int]], *, timeout: float | None = None
+        checks: Sequence[tuple[RateLimiter, Id, int]], *, timeout: float | None = None
     ) -> RateDecisions:
         """Take from all limits if all of them have room, and otherwise from none. One round trip.
 
@@ -111,13 +128,13 @@ class RateLimiter:
             lambda _: asynchronous.RateLimiter.check_all(toolkit.unwrap(checks), timeout=timeout)
         )
 
-    def peek(self, identifier: str, *, timeout: float | None = None) -> RateStanding:
-        """Return the state of the limit without taking anything."""
+    def peek(self, identifier: Id, *, timeout: float | None = None) -> RateStanding:
+        """Return the state of the limit without taking anything. `allowed` says if it has room."""
         return self._kv.run(
             lambda _: self._inner.peek(identifier, timeout=timeout), start_here=True
         )
 
-    def reset(self, identifier: str, *, timeout: float | None = None) -> None:
+    def reset(self, identifier: Id, *, timeout: float | None = None) -> None:
         """Forget the events of the identifier."""
         self._kv.run(lambda _: self._inner.reset(identifier, timeout=timeout), start_here=True)
 
