@@ -125,6 +125,22 @@ def test_a_task_runs_in_a_full_store(monkeypatch: pytest.MonkeyPatch) -> None:
     assert fresh(result).status == "SUCCESSFUL"
 
 
+def test_a_task_that_writes_waits_for_space(
+    monkeypatch: pytest.MonkeyPatch, sent: list[tuple[str, str]]
+) -> None:
+    result = tasks.count.enqueue()
+    full = Shortage(kvorum.QuotaExceeded("full"), has_headroom=True)
+    with monkeypatch.context() as patch, backend_with(backoff=0.001):
+        patch.setattr(Quota, "refusal", lambda _: full)
+        [line] = work() + work()
+    assert line.startswith("RELEASED")
+    assert fresh(result) == result
+    work()
+    result.refresh()
+    assert (result.return_value, result.attempts, result.errors) == (1, 1, [])
+    assert ("finished", "FAILED") not in sent
+
+
 def test_a_task_runs_and_its_result_expires(sent: list[tuple[str, str]]) -> None:
     result = tasks.echo.enqueue((1, b"two"), by_id={3: None})
     assert (fresh(result), result.status, result.attempts) == (result, "READY", 0)

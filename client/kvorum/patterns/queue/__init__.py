@@ -6,6 +6,7 @@ Modules:
     job.py             a job as the program sees it
     attempt.py         the block in which a job runs, and its outcome
     failures.py        why an attempt has failed; exceptions that decide about the next one
+    full_store.py      lets jobs wait until a full store has space
     consumer.py        takes jobs, also during an outage
     slots.py           the limit of jobs that run at a time
     worker/            the worker of `Queue.run`

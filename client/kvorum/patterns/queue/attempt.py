@@ -174,7 +174,9 @@ class Attempt(Generic[T]):
         failure = Failure.of(error)
         cause = error.cause if isinstance(error, AttemptFailed) else error
         reason = escape_controls(failure.reason)
-        if failure.pause_seconds is not None:
+        if failure.needs_space:
+            _logger.warning("%r does not count, because the store is full: %s", self, reason)
+        elif failure.pause_seconds is not None:
             _logger.debug("%r has asked for a later attempt: %s", self, reason)
         elif cause is not None:
             _logger.warning("%r has failed", self, exc_info=cause)
@@ -195,7 +197,9 @@ class Attempt(Generic[T]):
     async def _settle(self, failure: Failure | None, *, is_lost: bool) -> None:
         """Write the outcome of the job. `is_lost` means that a lost lease cancelled its block."""
         was_late = not self._taken.lease.seconds_left
-        if is_lost:
+        if is_lost and (refusal := self._taken.lease.refusal):
+            failure = self._log(refusal)
+        elif is_lost:
             _logger.warning("%r has lost its lease, and was cancelled: %s", self, _LEASE_LOST)
             await self._fail(Failure(_LEASE_LOST, pause_seconds=0))
             return
@@ -211,7 +215,8 @@ class Attempt(Generic[T]):
     async def _fail(self, failure: Failure) -> None:
         self.error, seconds = failure.reason, failure.pause_seconds
         if seconds is None:
-            factor = 2.0 ** min(self.number - 1, 32)
+            earlier = self._taken.job.refusals if failure.needs_space else self.number - 1
+            factor = 2.0 ** min(earlier, 32)
             seconds = min(self._backoff_seconds * factor, _MAX_BACKOFF_SECONDS)
         if failure.counts and (failure.is_final or self.number >= self._max_attempts):
             if await self._taken.bury(failure):

@@ -73,6 +73,8 @@ class Consumer(Generic[T]):
             # A job that was promised a retry under a higher `max_attempts` gets a last attempt.
             if taken.attempt > max_attempts and taken.was_abandoned:
                 await attempt.give_up()
+            elif taken.refusal is not None:
+                await attempt.refuse(taken.refusal)
             return attempt
 
     def _limits(self, taken: TakenJob) -> tuple[int, float]:

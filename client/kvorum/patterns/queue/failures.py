@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from kvorum.durations import Duration, to_milliseconds, to_seconds
+from kvorum.patterns.queue.full_store import refusal_in
 
 _MAX_TRACEBACK_BYTES: Final = 2000
 """The maximum size of a stored traceback. The traceback shares the metadata of its job with the
@@ -56,6 +57,10 @@ class Failure:
     pause_seconds: float | None = None
     """The time until the next attempt. If it is None, the backoff applies."""
     counts: bool = True
+    needs_space: bool = False
+    """Whether a full store has refused a write."""
+    full_namespace: str | None = None
+    """The namespace or partition whose quota was the reason."""
 
     @classmethod
     def of(cls, error: BaseException) -> "Failure":
@@ -64,6 +69,9 @@ class Failure:
         if isinstance(error, RetryLater):
             counts = not isinstance(error, Postpone)
             return cls(describe(error), pause_seconds=error.seconds, counts=counts)
+        if not isinstance(error, FinalError) and (refusal := refusal_in(error)):
+            namespace = refusal.metadata.get("namespace")
+            return cls(describe(refusal), counts=False, needs_space=True, full_namespace=namespace)
         parts = tuple(map(_storable, traceback.format_exception(error)))
         return cls(describe(error), parts, is_final=isinstance(error, FinalError))
 

@@ -3,7 +3,7 @@
 The hold keeps other workers away, and can expire. The running place has the same value, and stays
 until the job is moved. So the job belongs to its worker until another worker takes it.
 
-Each transaction of a lease may use the headroom, because only workers can empty a full queue.
+Renewing and leaving may use the headroom, because only workers can empty a full queue.
 """
 
 from collections.abc import Iterator
@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from typing import Final
 
 from kvorum.atomic import Atomic
+from kvorum.errors import QuotaExceeded
 from kvorum.kv import KV
 from kvorum.patterns.queue.layout import JobPlace, QueueKeys
 from kvorum.patterns.shared.leases import AtomicT, Lease
@@ -22,10 +23,12 @@ class JobLease(Lease):
     def __init__(self, kv: KV, queue_keys: QueueKeys, running: JobPlace, seconds: float) -> None:
         super().__init__(kv, f"{queue_keys.holds}{running}", seconds)
         self._place: Final = f"{queue_keys.places}{running}"
+        self.refusal: QuotaExceeded | None = None
+        """The error of the last renewal, if even the headroom was full."""
 
     def enter(self, atomic: Atomic) -> None:
         """Write the running place and its hold."""
-        self.write_to(atomic.use_headroom().put(self._place, self._value, type="json"))
+        self.write_to(atomic.put(self._place, self._value, type="json"))
 
     def leave(self, atomic: AtomicT) -> AtomicT:
         """Delete the running place and its hold. Check that nobody else has taken the job."""
@@ -47,6 +50,15 @@ class JobLease(Lease):
             yield
 
     async def _renew(self, timeout: float) -> bool:
+        try:
+            is_held = await self._renew_hold(timeout)
+        except QuotaExceeded as refusal:
+            self.refusal = refusal
+            raise
+        self.refusal = None
+        return is_held
+
+    async def _renew_hold(self, timeout: float) -> bool:
         renewal = self._kv.atomic().use_headroom().touch(self.key, self.seconds)
         self.check(renewal)
         if (await renewal.otherwise().commit(timeout=timeout)).succeeded:

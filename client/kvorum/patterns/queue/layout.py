@@ -22,6 +22,9 @@ Rules of this file:
   keys, however many there are. There are two exceptions. Any running job can lose its worker, so a
   worker reads all running places. Delayed jobs are not ordered by priority, so a worker moves them
   to ready places if more of them are due than it reads.
+- A job that a full store has refused is *parked*: 4,000 years are added to its TIME. Parked jobs
+  thus have their own range, and hide no other jobs however long they wait. Workers take them only
+  if the store has space (full_store.py). Versions up to 0.8.0 take them like other delayed jobs.
 """
 
 import logging
@@ -47,6 +50,10 @@ _WINDOW: Final = 100
 _RUNNING_PAGE: Final = 1_000
 _MAX_PLACE_BYTES: Final = limits.MAX_METADATA_BYTES // 8
 """A place must fit into the metadata of its job, even if JSON escapes all its characters."""
+
+_PARKED_MILLENNIA: Final = {"1": "5", "2": "6"}
+"""The first digit of a TIME, and that of a parked job. Leap years are the same in both."""
+_TRUE_MILLENNIA: Final = {parked: true for true, parked in _PARKED_MILLENNIA.items()}
 
 DAMAGE: Final = (ValueError, LookupError, TypeError, AttributeError, OverflowError, RecursionError)
 """What decoding can raise for a key or a record that was not written by a queue."""
@@ -112,7 +119,21 @@ class JobPlace:
     @property
     def turn(self) -> tuple[str, str]:
         """Sorts places in the order in which their jobs are taken."""
-        return self.urgency, self.time
+        return self.urgency, self.due
+
+    @property
+    def due(self) -> str:
+        """The time from which on the job can be taken, also if it is parked."""
+        return _TRUE_MILLENNIA.get(self.time[:1], self.time[:1]) + self.time[1:]
+
+    @property
+    def is_parked(self) -> bool:
+        return self.area != "running" and self.time[:1] in _TRUE_MILLENNIA
+
+    @property
+    def parked(self) -> "JobPlace":
+        """Where a delayed job also waits for space in the store."""
+        return replace(self, time=_PARKED_MILLENNIA.get(self.time[0], self.time[0]) + self.time[1:])
 
     @property
     def running(self) -> "JobPlace":
@@ -123,6 +144,10 @@ class JobPlace:
     def ready(self) -> "JobPlace":
         """Where a delayed job is moved to when it is due."""
         return replace(self, area="ready")
+
+
+BEFORE_PARKED: Final = JobPlace("later", "", "50000", 0, "")
+"""Sorts between the delayed places and the parked ones."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -166,15 +191,18 @@ class QueueKeys:
         self.replacements: Final = f"{self.prefix}next:"
 
     async def read_free(self, kv: KV) -> Window:
-        """Read the first ready and delayed places, and all running ones."""
+        """Read the first ready, delayed and parked places, and all running ones."""
         reading = kv.atomic()
-        self._list(reading, "ready", _WINDOW)
-        self._list(reading, "later", _WINDOW)
-        self._list(reading, "running", _RUNNING_PAGE)
+        self._list(reading, "ready:", "ready;", _WINDOW)  # A semicolon follows the colon.
+        self._list(reading, "later:", str(BEFORE_PARKED), _WINDOW)
+        self._list(reading, str(BEFORE_PARKED), "later;", _WINDOW)
+        self._list(reading, "running:", "running;", _RUNNING_PAGE)
         result = await reading.list(self.replacements, limit=_WINDOW, keys_only=True).commit()
-        ready, ready_holds, later, later_holds, running, holds, replacements = result.results
+        ready, ready_holds, later, later_holds, parked, parked_holds, *rest = result.results
+        running, holds, replacements = rest
         due = self._free(later, later_holds)
         free = self._free(ready, ready_holds) + due + self._free(running, holds)
+        free += self._free(parked, parked_holds)
         last = self._last(running)
         while last is not None:
             more, last = await self.read_area(kv, "running", _RUNNING_PAGE, last)
@@ -188,14 +216,15 @@ class QueueKeys:
             self._last(ready),
             due if has_backlog else [],
             replaced,
-            later_holds.entries,
+            later_holds.entries + parked_holds.entries,
         )
 
     async def read_area(
         self, kv: KV, area: Area, limit: int, after: JobPlace | None
     ) -> tuple[list[JobPlace], JobPlace | None]:
         """Read `limit` places. Return the free ones, and the last place if more follow."""
-        places, holds = (await self._list(kv.atomic(), area, limit, after).commit()).results
+        start = f"{area}:" if after is None else f"{after}\0"
+        places, holds = (await self._list(kv.atomic(), start, f"{area};", limit).commit()).results
         return self._free(places, holds), self._last(places)
 
     async def make_ready(self, kv: KV, due: list[JobPlace]) -> bool:
@@ -207,15 +236,10 @@ class QueueKeys:
             moving.put(f"{self.places}{place.ready}", None, type="json")
         return (await moving.otherwise().commit()).succeeded
 
-    def _list(
-        self, reading: Atomic, area: Area, limit: int, after: JobPlace | None = None
-    ) -> Atomic:
+    def _list(self, reading: Atomic, start: str, end: str, limit: int) -> Atomic:
         """Read places and holds. Each hold has a place, so no hold of these places is left out."""
-        start = f"{area}:" if after is None else f"{after}\0"
-        for records in (self.places, self.holds):  # A semicolon follows the colon.
-            reading.list(
-                start=records + start, end=f"{records}{area};", limit=limit, keys_only=True
-            )
+        for records in (self.places, self.holds):
+            reading.list(start=records + start, end=records + end, limit=limit, keys_only=True)
         return reading
 
     def _free(self, places: Page[None], holds: Page[None]) -> list[JobPlace]:

@@ -22,7 +22,15 @@ from kvorum.codecs import Codec, encode_key
 from kvorum.entry import Entry
 from kvorum.errors import DecodeError, InvalidArgument, InvalidCursor, ResultTooLarge
 from kvorum.kv import KV
-from kvorum.patterns.queue.layout import DAMAGE, Area, JobPlace, QueueKeys, damaged, skipping_damage
+from kvorum.patterns.queue.layout import (
+    BEFORE_PARKED,
+    DAMAGE,
+    Area,
+    JobPlace,
+    QueueKeys,
+    damaged,
+    skipping_damage,
+)
 from kvorum.patterns.queue.records import JobRecord, check_key
 from kvorum.patterns.queue.reports import JobInfo, JobPage, JobState
 from kvorum.patterns.shared.arguments import check_text
@@ -254,9 +262,13 @@ class Listing(Generic[T]):
             while len(found) < limit:
                 free, after = await self._keys.read_area(self._kv, area, _PLACE_WINDOW, after)
                 found += free
-                # Delayed jobs are ordered by their time, so the following ones are not due either.
-                if after is None or (area == "later" and not free):
+                if after is None:
                     break
+                # Delayed jobs are ordered by their time, so the following ones are not due either.
+                if area == "later" and not free:
+                    if after.time > BEFORE_PARKED.time:
+                        break
+                    after = BEFORE_PARKED
             after = None
         return [_Found(place.job, "waiting", place) for place in found[:limit]]
 
@@ -299,7 +311,7 @@ class Listing(Generic[T]):
                 priority=-keys.parse_integer(place.urgency),
                 key=job.key if dead is None else key,
                 schedule=None if job.schedule is None else str(job.schedule),
-                due_at=keys.parse_time(place.time),
+                due_at=keys.parse_time(place.due),
                 worker=worker,
                 started_at=None if hold is None else hold.updated_at,
                 died_at=None if dead is None else dead.updated_at,

@@ -229,6 +229,9 @@ class Queue(Generic[T]):
         `max_attempts` it is dead. `SystemExit` also counts as a failure, and then ends the worker.
         A worker that is cancelled, or interrupted by Ctrl-C, releases its job at once.
 
+        An attempt that ends with `QuotaExceeded` does not count. The job runs again after its
+        backoff, when the store has space.
+
         A job can decide this itself: see `FinalError`, `RetryLater` and `Postpone`. `max_attempts`
         and `backoff` can also be functions of the value of a job. They must not block. If they
         raise an exception, the attempt fails.
@@ -509,9 +512,9 @@ class Queue(Generic[T]):
             start = f"{ready}:{place.urgency};"
         if not free or page.at is None:
             return 0.0
-        oldest = min(free, key=lambda place: place.time)
+        oldest = min(free, key=lambda place: place.due)
         try:
-            return max((page.at - keys.parse_time(oldest.time)).total_seconds(), 0.0)
+            return max((page.at - keys.parse_time(oldest.due)).total_seconds(), 0.0)
         except InvalidArgument:
             raise damaged(f"{self._keys.places}{oldest}") from None
 

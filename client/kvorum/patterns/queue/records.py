@@ -54,6 +54,10 @@ class JobRecord:
     """The traceback of the last error. Older versions remove it when they write the job."""
     first_due: str | None = None
     """The time of the first place of this run, if the job has been moved to another time since."""
+    refusals: int = 0
+    """How many attempts in a row a full store has refused."""
+    full_namespace: str | None = None
+    """The namespace or partition whose quota has refused the last attempt."""
 
     @classmethod
     def read(cls, entry: Entry[bytes]) -> Self:
@@ -82,12 +86,14 @@ class JobRecord:
             tuple(notes.get("errors", ())),
             notes.get("traceback"),
             notes.get("first_due"),
+            notes.get("refusals", 0),
+            notes.get("full_namespace"),
         )
 
     @property
     def due(self) -> str:
         """When this run was due. It is the same in all of its attempts."""
-        return self.first_due or self.place.time
+        return self.first_due or self.place.due
 
     @property
     def run_id(self) -> str:
@@ -99,9 +105,16 @@ class JobRecord:
             return self.place.job
         return hashlib.blake2b(f"{self.place.job}:{self.due}".encode(), digest_size=8).hexdigest()
 
+    def without_refusals(self) -> Self:
+        return replace(self, refusals=0, full_namespace=None)
+
     def after(self, failure: Failure) -> Self:
+        if failure.needs_space:
+            return replace(self, refusals=self.refusals + 1, full_namespace=failure.full_namespace)
+        if not failure.counts:
+            return self.without_refusals()
         errors = (*self.errors, failure.reason[:_MAX_ERROR_CHARACTERS])
-        return replace(self, errors=errors, traceback=failure.short_traceback())
+        return replace(self.without_refusals(), errors=errors, traceback=failure.short_traceback())
 
     def metadata(self) -> bytes:
         notes: dict[str, Any] = {"place": str(self.place)}
@@ -116,6 +129,8 @@ class JobRecord:
                 pass
         if self.first_due is not None:
             notes["first_due"] = self.first_due
+        if self.refusals:
+            notes.update(refusals=self.refusals, full_namespace=self.full_namespace)
         if self.errors:
             notes["errors"] = self.errors
         if self.traceback is not None:
@@ -134,11 +149,13 @@ def _check_note(name: str, value: Any) -> None:
     match name:
         case "cron" | "timezone":
             str.encode(value)
-        case "key" | "traceback" | "first_due" if value is not None:
+        case "key" | "traceback" | "first_due" | "full_namespace" if value is not None:
             str.encode(value)
         case "errors":
             "".join(value).encode()
         case "every_ms" if not 1 <= value <= limits.MAX_TTL_MS:
+            raise ValueError(name)
+        case "refusals" if value < 0:
             raise ValueError(name)
         case _:
             pass

@@ -144,7 +144,7 @@ class ScheduledJobs:
         """Write a job that is not running."""
         # The record was written at the end of the last run. Times during that run are left out.
         due = schedule.next_run(max(since, found.entry.updated_at))
-        planned = keys.parse_time(job.place.time)
+        planned = keys.parse_time(job.place.due)
         is_owed = planned <= since or job.place.attempts > 0 or job.first_due is not None
         if schedule == job.schedule or planned == due or (is_owed and planned < due):
             write_job(atomic, self._keys, replace(job, schedule=schedule))

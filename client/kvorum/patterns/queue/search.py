@@ -11,13 +11,14 @@ jobs at random: the more rivals there are, the more jobs it chooses from.
 
 import asyncio
 import heapq
+import logging
 import math
 from collections.abc import AsyncIterator
 from datetime import datetime
 from random import SystemRandom
 from typing import Final
 
-from kvorum.errors import Compacted, DecodeError, KvorumError
+from kvorum.errors import Compacted, DecodeError, KvorumError, QuotaExceeded
 from kvorum.kv import KV
 from kvorum.patterns.queue.damage import bury_place
 from kvorum.patterns.queue.delays import Delays
@@ -28,6 +29,8 @@ from kvorum.patterns.queue.taken_job import TakenJob
 from kvorum.toolkit import Deadline, check_open
 from kvorum.watching import Changes, Watch
 
+_logger: Final = logging.getLogger("kvorum.patterns")
+
 _FRESH_SECONDS: Final = 1.0
 """After this time, a worker reads the places again: there may be more urgent jobs."""
 _IDLE_SECONDS: Final = 60.0
@@ -35,6 +38,8 @@ _IDLE_SECONDS: Final = 60.0
 a delayed job that was behind those of a client with a wrong clock, and notices an outage."""
 _RETURN_SECONDS: Final = 5.0
 """After an outage, the other workers have this time to renew their leases or report their jobs."""
+_PARKED_SECONDS: Final = 5.0
+"""How often a worker tries to take a parked job while the store is full."""
 _MAX_MOVES: Final = 1_000
 """How often a worker moves delayed jobs before it takes one, even if more of them become due."""
 _MAX_FAILED_MOVES: Final = 10
@@ -74,6 +79,10 @@ class Search:
         self._own: set[str] = set()
         """The places of the jobs that they are taking or running. These can seem to be free."""
         self._lease_seconds = math.inf
+        self._parked_until = -math.inf
+        """Until this time, the workers take no parked jobs."""
+        self._was_refused = False
+        """Whether even the headroom was full, so that other workers could not renew leases."""
 
     async def take(self, seconds: float, slots: Slots | None = None) -> TakenJob:
         """Wait for a job, and take it with a lease of so many seconds. It occupies a slot."""
@@ -90,6 +99,11 @@ class Search:
                 try:
                     check_open(self._kv)
                     taken = await TakenJob.take(self._kv, self._keys, place, seconds)
+                except QuotaExceeded as error:
+                    if not place.is_parked:
+                        raise
+                    self._skip_parked(error)
+                    continue
                 finally:
                     self._own.discard(origin)
                     if taken is None:
@@ -102,7 +116,10 @@ class Search:
                 self._rivals = min(self._rivals * 2, _MAX_RIVALS)
                 if self._changes is None and revision == self._revision:
                     self._free.clear()
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, QuotaExceeded):
+                self._was_refused = True
+                self._free.clear()
             # Nobody has taken the job that this worker wanted: the others have to read again.
             await self._close_watch()
             raise
@@ -134,7 +151,7 @@ class Search:
 
     async def is_empty(self) -> bool:
         """Whether no job can be taken now."""
-        return not (await self._read_free()).free
+        return all(map(self._waits_for_space, (await self._read_free()).free))
 
     async def _next(self, slots: Slots) -> tuple[JobPlace, int]:
         """Wait for a slot and a place that is probably free.
@@ -181,7 +198,7 @@ class Search:
             window = await self._read_in_order()
         self._free, self._revision = window.first(), window.revision
         self._read_at = self.loop.time()
-        self._drop_own()
+        self._drop_unavailable()
         if not self._free:
             self._rivals = max(self._rivals // 2, 1)  # They may have ended.
             self._watch = self._kv.watch(self._keys.prefix, since=self._revision, keys_only=True)
@@ -192,19 +209,34 @@ class Search:
     async def _wait_after_outage(self, window: Window) -> bool:
         """Wait if leases may have expired in an outage, because their workers may be alive."""
         unread_seconds = self.loop.time() - self._read_at
-        if not 1.5 * self._idle_seconds() < unread_seconds < math.inf:
+        was_refused, self._was_refused = self._was_refused, False
+        if not (was_refused or 1.5 * self._idle_seconds() < unread_seconds < math.inf):
             return False
         if all(place.area != "running" or str(place) in self._own for place in window.free):
             return False
+        if was_refused:  # This changes no key, and raises the error while renewals still fail.
+            await self._kv.atomic().touch(self._keys.holds, 1).use_headroom().commit()
         await asyncio.sleep(min(_RETURN_SECONDS, self._lease_seconds))
         return True
 
     def _idle_seconds(self) -> float:
         return min(_IDLE_SECONDS, max(self._lease_seconds / 3, _FRESH_SECONDS))
 
-    def _drop_own(self) -> None:
+    def _drop_unavailable(self) -> None:
         for place in self._own:
             self._free.pop(place, None)
+        if self.loop.time() < self._parked_until:
+            self._free = {text: one for text, one in self._free.items() if not one.is_parked}
+
+    def _waits_for_space(self, place: JobPlace) -> bool:
+        return place.is_parked and self.loop.time() < self._parked_until
+
+    def _skip_parked(self, error: QuotaExceeded) -> None:
+        if self.loop.time() >= self._parked_until:
+            _logger.warning("jobs in %r wait for space in the store: %s", self._keys.prefix, error)
+        self._parked_until = self.loop.time() + _PARKED_SECONDS
+        self._drop_unavailable()
+        self._stop_watching()  # A worker that is watching has to learn of the new time.
 
     async def _read_in_order(self) -> Window:
         """Read the places. If many delayed jobs are due, first order them by priority."""
@@ -229,6 +261,8 @@ class Search:
     async def _watch_places(self, changes: AsyncIterator[Changes[None]]) -> None:
         """Wait until there are jobs, and a moment longer if there are rivals."""
         until, is_found = self._read_at + self._idle_seconds(), False
+        if self._read_at < self._parked_until:
+            until = min(until, self._parked_until)
         while True:
             if self._free and not is_found:
                 longest = min((self._rivals - 1) * self._latency, _MAX_PAUSE_SECONDS)
@@ -241,7 +275,7 @@ class Search:
                 self._keys.apply(heard, self._free)
                 self._delays.apply(heard)
                 self._watched_until = heard.at
-                self._drop_own()
+                self._drop_unavailable()
             except TimeoutError:
                 if not waiting.expired():
                     raise

@@ -20,12 +20,14 @@ from kvorum.errors import (
     InvalidArgument,
     KvorumError,
     OutcomeUnknown,
+    QuotaExceeded,
     UniqueViolation,
 )
 from kvorum.kv import KV
 from kvorum.model import AtomicResult
 from kvorum.patterns.queue.damage import bury_record
 from kvorum.patterns.queue.failures import Failure
+from kvorum.patterns.queue.full_store import refusal_of
 from kvorum.patterns.queue.job_lease import JobLease
 from kvorum.patterns.queue.layout import DAMAGE, JobPlace, QueueKeys, damaged
 from kvorum.patterns.queue.records import JobRecord, hold_ttl, write_job
@@ -42,6 +44,8 @@ FINISH_SECONDS: Final = 3600.0
 _WAIT_SECONDS: Final = 10.0
 """How often a worker that waits for a commit logs this, and checks whether it has to stop."""
 _RETRY_SECONDS: Final = 0.2
+_FULL_RETRY_SECONDS: Final = 1.0
+"""Must be shorter than the time for which other workers leave the job alone (search.py)."""
 _LATE: Final = timedelta(seconds=1)
 _POSTPONEMENT: Final = timedelta(seconds=10)
 """After this time, workers try again to take a job whose schedule one of them could not follow."""
@@ -71,6 +75,8 @@ class TakenJob:
         """Once this flag is set, the worker stops waiting for an unreachable store."""
         self.own_places: set[str] = set()
         """The places from which the search of this worker takes no jobs."""
+        self.refusal: QuotaExceeded | None = None
+        """Why the job must not run yet: the namespace that it writes to is still full."""
         self.kv: Final = kv
         self._keys = queue_keys
         self._place = place
@@ -91,7 +97,7 @@ class TakenJob:
         taking = kv.atomic().check(origin, exists=True)
         taking.check(f"{queue_keys.holds}{place}", exists=False)
         taking.get_and_delete(origin, type="bytes")
-        lease.enter(taking)
+        lease.enter(taking if place.is_parked else taking.use_headroom())
         result = None
         try:
             result = await taking.otherwise().commit()
@@ -103,6 +109,7 @@ class TakenJob:
             job, replacement = await _read_job(kv, queue_keys, place, lease, entry), None
             if job is not None and job.schedule is not None:
                 replacement = await kv.get(queue_keys.replacements + place.job, type="bytes")
+            refusal = None if job is None else await refusal_of(kv, job.full_namespace)
         except (asyncio.CancelledError, KvorumError) as failure:
             if result is not None or not isinstance(failure, KvorumError) or failure.maybe_applied:
                 await _release(kv, queue_keys, place, lease)
@@ -113,6 +120,7 @@ class TakenJob:
             await _release(kv, queue_keys, place, lease)
             return None
         taken = cls(kv, queue_keys, place, lease=lease, job=job, at=result.at)
+        taken.refusal = refusal
         try:
             return taken if await taken._can_begin(replacement) else None
         except (*DAMAGE, UniqueViolation) as cause:
@@ -179,7 +187,7 @@ class TakenJob:
         with suppress(KvorumError):  # The next run is late, or another worker applies it.
             if self._planned is not None and self._now() - self._planned[1] > _LATE:
                 place = self._planned[0]  # The TTL has only counted from the commit.
-                ttl = hold_ttl(keys.parse_time(place.time) - self._now())
+                ttl = hold_ttl(keys.parse_time(place.due) - self._now())
                 correcting = self.kv.atomic().touch(f"{self._keys.holds}{place}", ttl)
                 await correcting.use_headroom().commit(timeout=_RELEASE_SECONDS)
             if self.job.schedule is not None:
@@ -196,11 +204,10 @@ class TakenJob:
         If the next run of a scheduled job comes earlier, that run is the next attempt.
         """
         due = self._now() + timedelta(seconds=seconds)
-        job, attempts = replace(self.job, first_due=self.job.due), self._place.attempts
+        job = replace(self.job.after(failure), first_due=self.job.due)
+        attempts = self.attempt if failure.counts else self._place.attempts
         if (next_run := self._next_run(self.began)) is not None and next_run <= due:
             job, due = replace(job, first_due=None), next_run
-        if failure.counts:
-            job, attempts = job.after(failure), self.attempt
         try:
             return await self._end(lambda atomic: self._delay(atomic, job, due, attempts))
         except UniqueViolation:  # The job has given its key to a job that it has put.
@@ -223,7 +230,7 @@ class TakenJob:
         """Return the time of the next run, or None if the job has no schedule."""
         if self.job.schedule is None:
             return None
-        planned = keys.parse_time(max(self._place.time, self.job.due))
+        planned = keys.parse_time(max(self._place.due, self.job.due))
         following = self.job.schedule.next_run(max(after, planned))  # A damaged time raises here.
         if planned > after and planned > self.job.schedule.next_run(after + _LATE):
             # A restore has set the store's clock back by more than one run.
@@ -237,7 +244,7 @@ class TakenJob:
         if due is None:
             atomic.delete(self.record_key)
         else:
-            job = replace(self.job, errors=(), traceback=None, first_due=None)
+            job = replace(self.job.without_refusals(), errors=(), traceback=None, first_due=None)
             self._delay(atomic, job, due, 0)
 
     def _write_dead(self, atomic: Atomic, failure: Failure) -> None:
@@ -247,7 +254,7 @@ class TakenJob:
         else:
             job, key = self.job.run_id, None
             self._write_done(atomic, has_failed=True)
-        place = replace(self._place, attempts=self.attempt, job=job)
+        place = replace(self._place, time=self._place.due, attempts=self.attempt, job=job)
         dead = replace(self.job.after(failure), place=place, key=None, schedule=None)
         dead = replace(dead, first_due=self.job.due)
         atomic.put(self._keys.jobs + job, dead.value, metadata=dead.metadata(), type="bytes")
@@ -261,6 +268,8 @@ class TakenJob:
         """Let the job wait for this time, unless it was deleted."""
         atomic.check(self.record_key, exists=True)
         later = replace(self._place, area="later", time=keys.time(due), attempts=attempts)
+        if job.refusals:
+            later = later.parked
         self._planned = later, self._now()
         write_job(atomic, self._keys, replace(job, place=later), delay=due - self._now())
 
@@ -274,7 +283,7 @@ class TakenJob:
         return result.succeeded
 
     async def _leave(self, write: Callable[[Atomic], None]) -> AtomicResult:
-        """Commit the writes and leave the running place, retrying until the store answers.
+        """Commit the writes and leave the running place, retrying until the store accepts them.
 
         A retry is safe because the transaction first checks that this worker still has the job. The
         retries end when `stop` is set. If an earlier commit may have been applied, a failure of
@@ -289,6 +298,10 @@ class TakenJob:
                 doubt = error if error.maybe_applied else doubt
                 self._keep_waiting(error)
                 await asyncio.sleep(_RETRY_SECONDS)
+                continue
+            except QuotaExceeded as error:  # Without its outcome, the attempt would count.
+                self._keep_waiting(error)
+                await asyncio.sleep(_FULL_RETRY_SECONDS)
                 continue
             if doubt is not None and result.failed_check == 0:
                 raise doubt

@@ -263,6 +263,9 @@ class Queue(Generic[T]):
         `max_attempts` it is dead. `SystemExit` also counts as a failure, and then ends the worker.
         A worker that is cancelled, or interrupted by Ctrl-C, releases its job at once.
 
+        An attempt that ends with `QuotaExceeded` does not count. The job runs again after its
+        backoff, when the store has space.
+
         A job can decide this itself: see `FinalError`, `RetryLater` and `Postpone`. `max_attempts`
         and `backoff` can also be functions of the value of a job. They must not block. If they
         raise an exception, the attempt fails.

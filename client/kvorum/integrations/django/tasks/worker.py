@@ -20,7 +20,7 @@ from typing import Any, Final
 from django import db
 
 from kvorum.durations import to_milliseconds, to_seconds
-from kvorum.errors import Conflict, UniqueViolation
+from kvorum.errors import Conflict, QuotaExceeded, UniqueViolation
 from kvorum.integrations.django.project import get_store
 from kvorum.integrations.django.tasks.backend import KvorumBackend
 from kvorum.integrations.django.tasks.framework import (
@@ -40,7 +40,7 @@ from kvorum.integrations.django.tasks.records import (
     now,
 )
 from kvorum.patterns import FinalError, Postpone, RetryLater
-from kvorum.patterns.queue.failures import escape_traceback
+from kvorum.patterns.queue.failures import Failure, escape_traceback
 from kvorum.patterns.sync import BlockingJob, Job
 
 LAST_ATTEMPT: Final = "This was the last attempt of the task."
@@ -162,14 +162,17 @@ def attempt_task(backend: KvorumBackend, job: AnyJob) -> None:
         context = [TaskContext(task_result=result)] if result.task.takes_context else []
         done = run.succeeded(as_json(result.task.call(*context, *result.args, **result.kwargs)))
         finishing = get_store().atomic().put(key, asdict(done), ttl=backend.settings.result_ttl)
-    except Postpone as error:  # The attempt does not count.
-        with suppress(Conflict):
-            _put_unfinished(backend, key, earlier, revision, error.seconds)
-        raise
     except BaseException as error:
-        _record_failure(backend, job, run, revision, error)
+        if (failure := Failure.of(error)).counts:
+            _record_failure(backend, job, run, revision, error)
+        else:
+            _undo_start(backend, key, earlier, revision, failure.pause_seconds or 0.0)
         raise
-    job.finish(finishing, timeout=_STORE_SECONDS)
+    try:
+        job.finish(finishing, timeout=_STORE_SECONDS)
+    except QuotaExceeded:
+        _undo_start(backend, key, earlier, revision)
+        raise
     _send_finished(backend, done.result(job.id, "SUCCESSFUL", backend.alias))
 
 
@@ -183,6 +186,17 @@ def _require_task(call: Call) -> None:
             raise FinalError(str(error)) from error
         # The pauses grow, because a task that was removed from the code never finds a worker.
         raise Postpone(max(waited / 10, _MIN_POSTPONEMENT_SECONDS), str(error)) from None
+
+
+def _undo_start(
+    backend: KvorumBackend, key: str, earlier: Run, revision: int, pause_seconds: float = 0.0
+) -> None:
+    """Remove an attempt that does not count from the result of its task."""
+    with suppress(Conflict):
+        if earlier.started_at is None:  # A deletion works even if the headroom is full.
+            get_store().delete(key, revision=revision, timeout=_STORE_SECONDS)
+        else:
+            _put_unfinished(backend, key, earlier, revision, pause_seconds)
 
 
 def _record_failure(
