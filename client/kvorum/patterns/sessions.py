@@ -31,9 +31,10 @@ import logging
 import re
 import secrets
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from functools import partial
 from hashlib import sha256
 from typing import Any, Final, NamedTuple, cast
 from zlib import crc32
@@ -53,6 +54,7 @@ from kvorum.toolkit import (
     check_limit,
     check_one_partition,
     check_strong_consistency,
+    in_calling_thread,
     take_turn,
 )
 
@@ -312,11 +314,16 @@ class SessionStore:
                 data.pop(name, None)
             return _encode(data)
 
+        async def change(old: Mapping[str, Any]) -> bytes:
+            if callable(fields):
+                return await in_calling_thread(partial(changed, old), deadline)
+            return changed(old)
+
         deadline = Deadline.of(self._kv, timeout)
         only_removes = bool(removed) and not (fields or more)
         if known is not None and (
             found := await self._update_known(
-                parsed, known, changed, deadline.left(), only_removes=only_removes
+                parsed, known, change, deadline, only_removes=only_removes
             )
         ):
             return None if found.is_over else found.session
@@ -324,7 +331,7 @@ class SessionStore:
         key = self._data(parsed.id)
         async with take_turn(self._kv, key, deadline.left()):
             while (found := await self._read(parsed, deadline.left())) and not found.is_over:
-                encoded = changed(found.session.data)
+                encoded = await change(found.session.data)
                 atomic = self._if_it_exists(parsed, found).check(key, revision=found.data_revision)
                 atomic.put(key, encoded, ttl=found.idle, type="bytes")
                 if only_removes:
@@ -521,8 +528,8 @@ class SessionStore:
         self,
         token: "_Token",
         known: Session,
-        changed: Callable[[Mapping[str, Any]], bytes],
-        timeout: float | None,
+        change: Callable[[Mapping[str, Any]], Awaitable[bytes]],
+        deadline: Deadline,
         *,
         only_removes: bool,
     ) -> "_Found | None":
@@ -536,12 +543,12 @@ class SessionStore:
         result = await (
             atomic.check(self._life(token), exists=True)
             .check(key, value=expected, type="bytes")
-            .put(key, changed(JSON.decode(expected)), keep_ttl=True, type="bytes")
+            .put(key, await change(JSON.decode(expected)), keep_ttl=True, type="bytes")
             .get(self._life(token), type="bytes")
             .get(key, type="bytes")
             .get(self._end(token.id), type="bytes")
             .otherwise()
-            .commit(timeout=timeout)
+            .commit(timeout=deadline.left())
         )
         if not result.succeeded:
             return None

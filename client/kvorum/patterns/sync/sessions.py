@@ -12,6 +12,7 @@ from kvorum import toolkit
 from kvorum.durations import Duration
 from kvorum.patterns import sessions as asynchronous
 from kvorum.patterns.sessions import MAX_SESSION_PAGE, Fields, Session, SessionPage
+from kvorum.patterns.shared import threads
 from kvorum.patterns.shared.arguments import Id
 from kvorum.sync import SyncKV
 from kvorum.toolkit import StrongConsistency
@@ -125,7 +126,8 @@ class SessionStore:
         `known` is the session as the caller has read it. If its data is still the same, the update
         needs only one round trip. A full store accepts an update that only removes fields.
         """
-        return self._kv.run(
+        thread = threads.calling_thread(self._kv)
+        return thread.run(
             lambda _: self._inner.update(
                 token, fields, known, remove=remove, timeout=timeout, **more
             )
