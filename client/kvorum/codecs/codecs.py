@@ -57,6 +57,22 @@ class ModelCodec(Codec[T]):
 
     model: type[T]
 
+    def validate(self, fields: Any, key: str) -> T:
+        """Return the model for decoded JSON, which can also contain objects such as times.
+
+        Raises `InvalidArgument`, with the key.
+        """
+        read: Callable[[Any], T]
+        try:  # A strict model accepts the text of a time only from JSON.
+            read, data = self.decode, _encode_json(fields)
+        except InvalidValue:
+            read, data = model_for(self.model).from_objects, fields
+        try:
+            return read(data)
+        except self.errors as error:
+            reason = _reason(error)
+        raise InvalidArgument(f"the value for {key!r} is not valid as {self.name}: {reason}")
+
 
 _ERRORS: Final = (
     ArithmeticError,

@@ -12,7 +12,7 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, fields, is_dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from inspect import signature
 from typing import Any, Final, get_args, get_origin
 
@@ -34,6 +34,9 @@ class Model:
 
     from_json: Callable[[bytes], Any]
     """Validate JSON, and return an instance."""
+
+    from_objects: Callable[[Any], Any]
+    """Like `from_json`, for decoded JSON that can also contain objects such as times."""
 
 
 @lru_cache(maxsize=1024)
@@ -178,9 +181,9 @@ def _pydantic_model(kind: Any) -> Model:
             return False
         return True
 
-    def from_json(data: bytes) -> Any:
+    def validated(read: Callable[..., Any], data: Any) -> Any:
         try:
-            return adapter.validate_json(data, **options)
+            return read(data, **options)
         except ValidationError as error:
             details = error.errors(include_url=False, include_context=False, include_input=False)
         # Only the first part of a location, if it is a field: the other parts can be keys of a
@@ -191,7 +194,8 @@ def _pydantic_model(kind: Any) -> Model:
         }
         raise InvalidValue(", ".join(sorted(found)))
 
-    return Model(to_plain, from_json)
+    from_json = partial(validated, adapter.validate_json)
+    return Model(to_plain, from_json, partial(validated, adapter.validate_python))
 
 
 _SAFE: Final = re.compile(r"Expected `|Object missing required field `")
@@ -210,9 +214,9 @@ def _msgspec_model(kind: Any) -> Model:
             raise InvalidValue(f"{name_of(kind)} loses data when it is encoded: {lost}")
         return plain
 
-    def from_json(data: bytes) -> Any:
+    def validated(read: Callable[[Any], Any], data: Any) -> Any:
         try:
-            return decode(data)
+            return read(data)
         except msgspec.ValidationError as error:
             said = str(error)
         except msgspec.DecodeError:
@@ -223,7 +227,9 @@ def _msgspec_model(kind: Any) -> Model:
             said if _SAFE.match(said) else f"invalid {place[0]}" if place else "invalid"
         )
 
-    return Model(to_plain, from_json)
+    from_json = partial(validated, decode)
+    convert = partial(msgspec.convert, type=kind, str_keys=True)
+    return Model(to_plain, from_json, partial(validated, convert))
 
 
 def _lost_fields(instance: Any, plain: Any, from_json: Callable[[bytes], Any]) -> str | None:
