@@ -38,6 +38,17 @@ def only(records: Iterator[Record]) -> Record:
     return record
 
 
+@pytest.mark.parametrize("text", ['[{"id": 7, "title": "tea"}]', "id,title\n7,tea\n"])
+def test_the_field_of_the_key_is_kept_or_its_removal_is_reported(text: str) -> None:
+    removing = open_text(text, key="id")
+    assert only(iter(removing)).value == b'{"title":"tea"}'
+    assert removing.removed_keys == 1
+    keeping = open_text(text, key="id", keeps_key=True, values=ValueEncoding.TYPED)
+    assert (list(keeping), keeping.removed_keys) == ([Record("7", b'{"id":7,"title":"tea"}')], 0)
+    pair = text.replace("title", "value")
+    assert json.loads(values(pair, key="id", keeps_key=True)["7"]).keys() == {"id", "value"}
+
+
 # JSON
 
 

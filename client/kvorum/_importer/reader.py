@@ -68,6 +68,9 @@ class Options:
     keeps_indexes: bool = False
     """Whether the names of the indexes do not get the prefix."""
 
+    keeps_key: bool = False
+    """Whether the column or field of the key is also stored in the value."""
+
 
 class Reader:
     """Iterates over the records of a file, and counts unusual records."""
@@ -81,6 +84,9 @@ class Reader:
         """Records with a lease in etcd. They no longer expire, because the file has no TTLs."""
         self.padded = 0
         """The number of keys that begin or end with white space, which users easily overlook."""
+        self.key_field = options.key
+        self.removed_keys = 0
+        """The number of objects that were stored without the column or field of their key."""
         self.notes = Counter[str]()
         """Other things that the user may not expect, and how often they occurred."""
         self.is_array = False
@@ -142,7 +148,12 @@ class Reader:
             is_typed = options.values is ValueEncoding.TYPED
             self.columns.may_have_thousands = table.separator == ";" and not is_typed
             return iter(table), partial(
-                rows.parse_row, key_column=key, values=options.values, columns=self.columns
+                rows.parse_row,
+                key_column=key,
+                values=options.values,
+                columns=self.columns,
+                keeps_key=options.keeps_key,
+                on_removal=self._note_removal,
             )
         if self.format is Format.ENV:
             return env_file.read_variables(text, self.notes), partial(
@@ -162,7 +173,13 @@ class Reader:
             formats.refuse_dynamodb(sample[0].fields)
         if options.key:
             self._lifetimes.has_rows = True
-            return items, partial(rows.parse_object, key_field=options.key, values=options.values)
+            return items, partial(
+                rows.parse_object,
+                key_field=options.key,
+                values=options.values,
+                keeps_key=options.keeps_key,
+                on_removal=self._note_removal,
+            )
         self.format = self.format or containers.guess_container(sample)
         if self.format is Format.OBJECT:
             return containers.unpack_objects(items), partial(self._parse, Format.JSON)
@@ -176,6 +193,9 @@ class Reader:
             has_value_option=options.values is not ValueEncoding.TEXT,
         )
         return items, partial(self._parse_guessed, guess)
+
+    def _note_removal(self) -> None:
+        self.removed_keys += 1
 
     def _parse_guessed(self, guess: Guess, content: Any) -> Record | None:
         self.format = kind = guess.check(content)

@@ -1,10 +1,11 @@
 """Converts rows of CSV files, and JSON objects whose key is in any field.
 
 If the only other fields are `value` and an optional `ttl`, they are the value and the TTL.
-Otherwise, all other fields are stored as one object.
+Otherwise, all other fields are stored as one object. With --keep-key, the object has all fields.
 """
 
 import re
+from collections.abc import Callable
 from typing import Any, Final
 
 from kvorum._importer.columns import Columns
@@ -20,7 +21,13 @@ _SHORTENED: Final = re.compile(r"\d([.,]\d+)?E\+\d\d+")
 
 
 def parse_row(
-    row: dict[str, str], key_column: str, values: ValueEncoding, columns: Columns
+    row: dict[str, str],
+    key_column: str,
+    values: ValueEncoding,
+    columns: Columns,
+    *,
+    keeps_key: bool = False,
+    on_removal: Callable[[], None] = lambda: None,
 ) -> Record:
     """Convert a row of a CSV file, in which all values are text."""
     cells = {name.casefold(): (name, cell) for name, cell in row.items()}
@@ -31,11 +38,13 @@ def parse_row(
             f"the key {key!r} is a number that a spreadsheet has shortened: format the column as"
             " text before you enter or load the keys"
         )
-    if _is_pair(cells):
+    if _is_pair(cells) and not keeps_key:
         _, ttl = cells.get("ttl", ("", ""))
         return Record(key, values.encode(cells["value"][1], key), read_ttl({"ttl": ttl.strip()}))
     read = infer_value.read_typed if values is ValueEncoding.TYPED else str
-    stored = {name: read(cell) for name, cell in cells.values()}
+    if not keeps_key:
+        on_removal()
+    stored = {name: read(cell) for name, cell in (row.items() if keeps_key else cells.values())}
     return Record(key, infer_value.encode(columns.convert(key, row, stored), key))
 
 
@@ -44,7 +53,14 @@ def parse_variable(variable: dict[str, str], values: ValueEncoding) -> Record:
     return Record(variable["key"], values.encode(variable["value"], variable["key"]))
 
 
-def parse_object(content: Any, key_field: str, values: ValueEncoding) -> Record:
+def parse_object(
+    content: Any,
+    key_field: str,
+    values: ValueEncoding,
+    *,
+    keeps_key: bool,
+    on_removal: Callable[[], None],
+) -> Record:
     """Convert a JSON object."""
     rest = dict(check_object(content, f'{{"{key_field}": "1", "name": "alice"}}'))
     if key_field not in rest:
@@ -59,8 +75,11 @@ def parse_object(content: Any, key_field: str, values: ValueEncoding) -> Record:
                 f"field {key_field!r} must be a string or a number, not {kind_of(other)}"
             )
     _check_key(key, key_field)
+    if keeps_key:
+        return Record(key, infer_value.encode(content, key))
     if _is_pair(rest):
         return Record(key, values.encode_json(rest["value"], key), read_ttl(rest))
+    on_removal()
     return Record(key, infer_value.encode(rest, key))
 
 

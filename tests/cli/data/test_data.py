@@ -478,12 +478,15 @@ def test_the_options_of_an_import(store: Store, tmp_path: Path) -> None:
     file = tmp_path / "table"
     file.write_bytes("id;n;name\n1;5;Zoë\n".encode("cp1252"))
     options = ["--format", "csv", "--key", "id", "--prefix", "user:", "--encoding", "windows-1252"]
-    assert store("import", str(file), *options, "--typed").status == 0
+    assert "warning" not in store("import", str(file), *options, "--typed", "--keep-key").err
+    assert store("get", "user:1").out_bytes == '{"id":1,"n":5,"name":"Zoë"}'.encode()
+    ran = store("import", str(file), *options, "--typed")
+    assert (ran.status, "give --keep-key" in ran.err) == (0, True)
     assert store("get", "user:1").out_bytes == '{"n":5,"name":"Zoë"}'.encode()
     file.write_text("a;b\n")
     assert store("import", str(file), "--columns", "key, value", "--raw").status == 0
     assert store("get", "a").out_bytes == b"b"
-    for wrong in (["--typed", "--raw"], ["--format", "xml"]):
+    for wrong in (["--typed", "--raw"], ["--format", "xml"], ["--keep-key"]):
         assert store("import", str(file), *wrong).status == 2
     for encoding in ("klingon", "base64", "idna"):
         wrong = ["--encoding", encoding]

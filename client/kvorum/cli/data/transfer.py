@@ -58,6 +58,9 @@ FormatOption = Annotated[
 KeyFieldOption = Annotated[
     str, typer.Option("--key", metavar="NAME", help="The column or field that contains the key.")
 ]
+KeepKeyOption = Annotated[
+    bool, typer.Option("--keep-key", help="Store all fields as the value, including that of --key.")
+]
 ColumnsOption = Annotated[
     str, typer.Option(metavar="NAME,...", help="The column names of a CSV file without a header.")
 ]
@@ -128,6 +131,7 @@ def import_(
     *,
     kind: FormatOption = None,
     key: KeyFieldOption = "",
+    keep_key: KeepKeyOption = False,
     prefix: PrefixOption = "",
     keep_indexes: KeepIndexesOption = False,
     keep_existing: KeepExistingOption = False,
@@ -191,6 +195,8 @@ def import_(
         raise typer.BadParameter("give --typed or --raw, not both")
     if ttl_field and expiry_field:
         raise typer.BadParameter("give --ttl-field or --expiry-field, not both")
+    if keep_key and not key:
+        raise typer.BadParameter("--keep-key needs --key NAME")
     if dry_run and check:
         raise typer.BadParameter("give --dry-run or --check, not both")
     values = ValueEncoding.TYPED if typed else ValueEncoding.RAW if raw else ValueEncoding.TEXT
@@ -206,6 +212,7 @@ def import_(
         ttl_field,
         expiry_field,
         keep_indexes,
+        keep_key,
     )
     if dry_run:
         reader = Reader(open_source(file), options)
@@ -272,6 +279,11 @@ def _print_notes(reader: Reader, repeated: int, *, is_first_kept: bool) -> None:
     if reader.padded and reader.format not in (None, Format.JSON):
         notes.append(
             f"keys that begin or end with white space: {reader.padded:,} (it was not removed)"
+        )
+    if reader.removed_keys and reader.key_field:
+        notes.append(
+            f"warning: the field {reader.key_field!r} has become the key, and is not in the values"
+            f" (records: {reader.removed_keys:,}); give --keep-key if a program needs the field"
         )
     notes += (f"{what}: {count:,}" for what, count in reader.notes.items())
     if reader.format is Format.DENO and not reader.is_array:
