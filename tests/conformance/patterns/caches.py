@@ -2,6 +2,7 @@
 
 import threading
 from functools import partial
+from uuid import UUID
 
 import pytest
 
@@ -59,6 +60,28 @@ async def test_a_value_is_computed_once_in_the_thread_of_a_caller(kv: KV) -> Non
         callers = [pages, other] * 3
         assert await concurrently(lambda one: one.get_or_compute("a", compute), callers) == [7] * 6
         assert len(computed) == 4
+
+
+async def test_entries_are_forgotten_and_cleared(kv: KV) -> None:
+    computed, user = [], UUID(int=1)
+    pages, other = Cache(kv, PAGES, ttl=60), Cache(kv, f"{PAGES}2", ttl=60, type=list[UUID])
+
+    @pages.cached(tags=lambda number: [number])
+    async def double(number: int) -> int:
+        computed.append(number)
+        return 2 * number
+
+    assert await concurrently(double, [1, 2] * 3) == [2, 4] * 3
+    assert (await double.forget(number=1), await double.forget(1)) == (True, False)
+    assert (await double(1), await double(2), computed[2:]) == (2, 4, [1])
+    await pages.invalidate("2")
+    assert (await double(1), await double(2), computed[3:]) == (2, 4, [2])
+    await other.set(42, [user])
+    await other.set(str(user), [])
+    await concurrently(lambda one: one.clear(), [pages] * 2)
+    assert [entry.key for entry in await kv.list(f"cache:{PAGES}:")] == [f"cache:{PAGES}:t:2"]
+    assert (await other.get("42"), await other.get(user)) == ([user], [])
+    assert await other.delete(user)
 
 
 async def test_a_near_cache_keeps_a_copy_until_it_changes(kv: KV) -> None:

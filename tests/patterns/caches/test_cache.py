@@ -135,13 +135,13 @@ async def test_invalid_arguments_are_refused_before_a_computation(kv: KV) -> Non
     for tags in (5, None):
         with pytest.raises(InvalidArgument, match="tags must be a list"):
             await get("a", source.compute, tags=tags)  # type: ignore[arg-type]  # no tags
-    for tag in (5, ["t"]):
-        with pytest.raises(InvalidArgument, match="part of a key"):
+    for tag in (True, ["t"]):
+        with pytest.raises(InvalidArgument, match="str, int or UUID"):
             await get("a", source.compute, tags=[tag])  # type: ignore[list-item]  # no tag
-    with pytest.raises(InvalidArgument, match="part of a key"):
-        await pages.invalidate(5)  # type: ignore[arg-type]  # the same
-    with pytest.raises(InvalidArgument, match="part of a key"):
-        await get(5, source.compute)  # type: ignore[arg-type]  # no key
+    with pytest.raises(InvalidArgument, match="str, int or UUID"):
+        await pages.invalidate(5.0)  # type: ignore[arg-type]  # the same
+    with pytest.raises(InvalidArgument, match="str, int or UUID"):
+        await get(5.0, source.compute)  # type: ignore[arg-type]  # no key
     with pytest.raises(LimitExceeded, match="the tags of 'a' take") as raised:
         await get("a", source.compute, tags=[f"tag-{number:04}" for number in range(200)])
     assert raised.value.metadata["limit"] == "MAX_METADATA_BYTES"

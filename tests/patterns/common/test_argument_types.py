@@ -69,6 +69,9 @@ class Caller:
         async def compute() -> int:
             return 1
 
+        def compute_in_thread() -> int:
+            return 1
+
         if name in ("transaction", "atomic", "writes"):
             return self.kv.atomic()
         if name == "checks":
@@ -76,7 +79,7 @@ class Caller:
         if name == "handler":
             return print
         if name == "fn":
-            return compute if self.module is patterns else lambda: 1
+            return compute if self.module is patterns else compute_in_thread
         return self.kv if name == "kv" else VALID.get(name)
 
     async def call(self, owner: Any, name: str, /, **wrong: Any) -> Any:

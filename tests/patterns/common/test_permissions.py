@@ -37,6 +37,10 @@ async def use_cache(kv: KV, reader: KV, name: str) -> None:
         await cache.get_or_compute("a", compute, tags=["tag"], stale_while_revalidate=60)
         assert await patterns.Cache(reader, name, ttl=60).get("a") == await cache.get("a") == 1
         assert await cache.delete("a")
+        cached = cache.cached()(compute)
+        assert (await cached(), await cached.forget(), await cached()) == (1, True, 1)
+        await cache.clear()
+        assert not await cached.forget()
     finally:
         await cache.close()
 

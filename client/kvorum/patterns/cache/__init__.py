@@ -1,8 +1,10 @@
 """A cache for computed values, which can be invalidated by tags.
 
-cache.py         `Cache`
-records.py       the keys in the store, and why no outdated value is stored
-result_types.py  how the results of cached functions are encoded
+cache.py           `Cache`
+records.py         the keys in the store, and why no outdated value is stored
+function_keys.py   the keys of cached functions
+function_types.py  a cached function for type checkers
+result_types.py    how the results of cached functions are encoded
 """
 
 from kvorum.patterns.cache.cache import (

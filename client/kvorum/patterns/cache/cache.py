@@ -21,6 +21,8 @@ from kvorum.durations import Duration, to_milliseconds, to_seconds
 from kvorum.entry import Entry
 from kvorum.errors import Conflict, InvalidArgument, LimitExceeded
 from kvorum.kv import KV
+from kvorum.patterns.cache.function_keys import check_constant_tags, key_function
+from kvorum.patterns.cache.function_types import CachedFunction
 from kvorum.patterns.cache.records import (
     MIN_TAG_SECONDS,
     Lookup,
@@ -31,9 +33,14 @@ from kvorum.patterns.cache.records import (
     check_size,
     check_tags,
 )
-from kvorum.patterns.cache.result_types import check_awaitable, check_result, result_type
+from kvorum.patterns.cache.result_types import (
+    StoredModels,
+    check_awaitable,
+    check_result,
+    result_type,
+)
 from kvorum.patterns.near_cache import NearCacheOptions, near_cache_options
-from kvorum.patterns.shared.arguments import check_function, check_writes
+from kvorum.patterns.shared.arguments import Id, check_function, check_writes
 from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.patterns.shared.releasing import NO_ANSWER
 from kvorum.patterns.shared.single_flight import Flight, Flights, Work
@@ -101,6 +108,8 @@ class Cache(Generic[T]):
         pages = Cache(kv, "pages", ttl=300)
         page = await pages.get_or_compute("home", render, tags=["user:1"])
         await pages.invalidate("user:1")
+
+    A key or a tag is text, an integer or a UUID. 42 and "42" are the same.
 
     Guarantee: after `invalidate`, `delete` or `set` has returned, no call that begins later gets an
     older value. This is true for all processes, for slow computations and after failures. If
@@ -218,6 +227,7 @@ class Cache(Generic[T]):
         self._impatient_flights: Flights[_Computed[T] | None] = Flights()
         """The computations of callers that have stopped waiting for other processes. They are
         separate because a flight in `_flights` may still wait for another process."""
+        self._models = StoredModels(name, self._records.codec)
         self._order = count()
         self._counts: Counter[str] = Counter()
 
@@ -232,37 +242,42 @@ class Cache(Generic[T]):
         return self._records.codec
 
     @overload
-    async def get(self, key: str, *, timeout: float | None = None) -> T | None: ...
+    async def get(self, key: Id, *, timeout: float | None = None) -> T | None: ...
 
     @overload
-    async def get(self, key: str, default: D, *, timeout: float | None = None) -> T | D: ...
+    async def get(self, key: Id, default: D, *, timeout: float | None = None) -> T | D: ...
 
     @starts_in_calling_thread
-    async def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:
+    async def get(self, key: Id, default: Any = None, *, timeout: float | None = None) -> Any:
         """Return the value, or the default if there is no fresh value."""
+        key = check_key(key)
         if (near := self._records.near) is not None:
-            return self._count(await self._records.find(near, check_key(key), (), timeout), default)
-        seen = await self._records.look(check_key(key), (), timeout)
-        return self._count(seen.entry if seen.is_fresh else None, default)
+            return self._count(key, await self._records.find(near, key, (), timeout), default)
+        seen = await self._records.look(key, (), timeout)
+        return self._count(key, seen.entry if seen.is_fresh else None, default)
 
-    def _get_at_once(self, key: str, default: Any, _timeout: object) -> Any:
+    def _get_at_once(self, key: Id, default: Any, _timeout: object) -> Any:
         """The result of `get` if the near cache has it."""
         if (near := self._records.near) is not None:
+            key = check_key(key)
             with suppress(KeyError):
-                return self._count(self._records.peek(near, check_key(key), ()), default)
+                return self._count(key, self._records.peek(near, key, ()), default)
         return DECLINED
 
-    def _count(self, entry: Entry[T] | None, default: D) -> T | D:
+    def _count(self, key: str, entry: Entry[T] | None, default: D) -> T | D:
         self._counts["misses" if entry is None else "hits"] += 1
-        return default if entry is None else entry.value
+        if entry is None:
+            return default
+        self._models.note_get(key)
+        return entry.value
 
     @starts_in_calling_thread
     async def set(
         self,
-        key: str,
+        key: Id,
         value: T,
         *,
-        tags: Iterable[str] = (),
+        tags: Iterable[Id] = (),
         ttl: Duration | None = None,
         timeout: float | None = None,
     ) -> bool:
@@ -274,17 +289,19 @@ class Cache(Generic[T]):
         `set` does not detect an invalidation before the call. If the value was computed from data
         that may be invalidated, use `get_or_compute`.
         """
+        key = check_key(key)
         stored = await self._records.set(self._plan(key, tags, ttl, None), value, timeout)
+        self._models.note_set(key, value)
         self._counts["refused"] += not stored
         return stored
 
     @starts_in_calling_thread
     async def get_or_compute(
         self,
-        key: str,
+        key: Id,
         fn: Callable[[], Awaitable[T]],
         *,
-        tags: Iterable[str] = (),
+        tags: Iterable[Id] = (),
         ttl: Duration | None = None,
         stale_while_revalidate: Duration | None = None,
         type: ValueType | None = None,
@@ -300,7 +317,7 @@ class Cache(Generic[T]):
         before the computation then get the value. All callers in a process that waited for the same
         computation get the same object.
 
-        `type` is the type of this value, by default that of the cache. A pydantic or msgspec model
+        `type` is the type of this value, by default that of the cache. A model or a dataclass
         needs it, because a value of the type JSON is read as a dict.
 
         `stale_while_revalidate` is how long after its `ttl` a value is still returned, while it is
@@ -314,6 +331,7 @@ class Cache(Generic[T]):
         caller is cancelled. This can take one round trip, which releases the lease of the
         computation.
         """
+        key = check_key(key)
         plan = self._plan(key, tags, ttl, stale_while_revalidate)
         check_function("fn", fn)
         if type is not None:
@@ -351,9 +369,9 @@ class Cache(Generic[T]):
 
     def _get_or_compute_at_once(
         self,
-        key: str,
+        key: Id,
         _fn: object,
-        tags: Iterable[str],
+        tags: Iterable[Id],
         _ttl: object,
         _stale: object,
         type: ValueType | None,
@@ -373,23 +391,34 @@ class Cache(Generic[T]):
     def cached(
         self,
         *,
-        key: str | Callable[..., str],
-        tags: Iterable[str] | Callable[..., Iterable[str]] = (),
+        key: Id | Callable[..., Id] | None = None,
+        tags: Iterable[Id] | Callable[..., Iterable[Id]] = (),
         ttl: Duration | None = None,
         stale_while_revalidate: Duration | None = None,
-    ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
+    ) -> Callable[
+        [Callable[P, Awaitable[R]]],
+        CachedFunction[P, Coroutine[Any, Any, R], Coroutine[Any, Any, bool]],
+    ]:
         """A decorator for async functions. Their calls go through `get_or_compute`.
 
-            @pages.cached(key=lambda user: f"home:{user}", tags=lambda user: [f"user:{user}"])
+            @pages.cached(tags=lambda user: [f"user:{user}"])
             async def home(user): ...
 
-        `key` and `tags` are values, or functions of the arguments of the call. If the return
-        annotation is or contains a pydantic or msgspec model, such as `list[User]`, values are read
-        as this type.
+            await home.forget(42)  # deletes the entry of home(42)
+
+        `key` and `tags` are values, or functions of the arguments of the call. They are not
+        templates. If the return annotation is or contains a dataclass or a pydantic or msgspec
+        model, such as `list[User]`, values are read as this type.
+
+        The default key consists of the qualified name of the function and its arguments. These can
+        be JSON values, bytes, UUIDs, Decimals, times, enums, tuples and sets. A call with another
+        object, such as `self`, raises `InvalidArgument`.
         """
         tags_of = tags if callable(tags) else check_tags(tags)
 
-        def decorate(function: Callable[P, Awaitable[R]]) -> Callable[P, Coroutine[Any, Any, R]]:
+        def decorate(function: Callable[P, Awaitable[R]]) -> Any:
+            key_of = key_function(self, function, key)
+            check_constant_tags(function, () if callable(tags_of) else tags_of)
             # Evaluated at the first call, because the annotation can use names that are defined
             # later.
             type_of = cache(lambda: result_type(function, self.value_type))
@@ -400,7 +429,7 @@ class Cache(Generic[T]):
                     return function(*args, **kwargs)
 
                 value: Any = await self.get_or_compute(
-                    key(*args, **kwargs) if callable(key) else key,
+                    key_of(*args, **kwargs),
                     compute,
                     tags=tags_of(*args, **kwargs) if callable(tags_of) else tags_of,
                     ttl=ttl,
@@ -409,17 +438,29 @@ class Cache(Generic[T]):
                 )
                 return cast("R", value)
 
+            async def forget(*args: P.args, **kwargs: P.kwargs) -> bool:
+                return await self.delete(key_of(*args, **kwargs))
+
+            vars(call)["forget"] = forget
             return call
 
         return decorate
 
     @starts_in_calling_thread
-    async def delete(self, key: str, *, timeout: float | None = None) -> bool:
+    async def delete(self, key: Id, *, timeout: float | None = None) -> bool:
         """Delete an entry. Return whether it existed. A running computation will not be stored."""
-        return await self._records.delete(key, timeout)
+        return await self._records.delete(check_key(key), timeout)
+
+    async def clear(self, *, timeout: float | None = None) -> None:
+        """Delete all entries. Running computations will not be stored, in any process.
+
+        The call deletes 1,000 entries at a time, and `timeout` applies to each round trip. After an
+        error, some entries may remain: call it again. The records of the tags stay.
+        """
+        await self._records.clear(timeout)
 
     @starts_in_calling_thread
-    async def invalidate(self, *tags: str, timeout: float | None = None) -> None:
+    async def invalidate(self, *tags: Id, timeout: float | None = None) -> None:
         """Invalidate all entries with one of these tags. Each tag needs one write."""
         if not tags:
             return
@@ -430,7 +471,7 @@ class Cache(Generic[T]):
         finally:
             self._records.forget(None, check_tags(tags))
 
-    def invalidate_in(self, writes: Writes, *tags: str) -> None:
+    def invalidate_in(self, writes: Writes, *tags: Id) -> None:
         """Invalidate tags together with other writes, in a `kv.atomic()` or `kv.transaction()`.
 
         atomic = kv.atomic().put("user:1", user)
@@ -564,11 +605,11 @@ class Cache(Generic[T]):
                 records.release_after_outage(plan.key, token)
 
     def _plan(
-        self, key: str, tags: Iterable[str], ttl: Duration | None, stale: Duration | None
+        self, key: str, tags: Iterable[Id], ttl: Duration | None, stale: Duration | None
     ) -> WritePlan:
         """Check the arguments, before anything is computed or written."""
         checked = check_tags(tags)
-        check_size(check_key(key), checked)
+        check_size(key, checked)
         ttl_ms = self._ttl_ms if ttl is None else to_milliseconds("ttl", ttl)
         stale_ms = 0 if stale is None else to_milliseconds("stale_while_revalidate", stale)
         self._check_max_ttl(f"ttl and stale_while_revalidate of {key!r}", ttl_ms + stale_ms)

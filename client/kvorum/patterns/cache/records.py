@@ -17,6 +17,8 @@ KEY and TAG are escaped. Rules of this file:
 - The generations are captured when the lease is acquired, before the computation begins. The value
   is stored only if the lease and the generations have not changed. `set` and `delete` remove the
   lease. Therefore a value that was computed before one of these writes is never stored after it.
+- `clear` deletes the leases before the entries. A computation that began before it therefore either
+  loses its lease, or has stored an entry that `clear` still finds.
 - The record of a tag lives at least a day, whatever `max_ttl` its writer has. If a tag has no
   record, it was therefore not invalidated during an entry or a lease that lives at most a day.
 - For a longer entry or lease, and in an evicting namespace, a missing record proves nothing. The
@@ -53,9 +55,12 @@ from kvorum.errors import (
     InvalidArgument,
     KvorumError,
     LimitExceeded,
+    RangeTooLarge,
 )
 from kvorum.kv import KV
+from kvorum.patterns.batch import batch_delete
 from kvorum.patterns.near_cache import NearCache, NearCacheOptions
+from kvorum.patterns.shared.arguments import Id, check_id
 from kvorum.patterns.shared.releasing import NO_ANSWER, release_in_background
 from kvorum.patterns.shared.supervision import supervised
 from kvorum.toolkit import Deadline, StrongConsistency, enter_event_loop, known_evicts
@@ -73,6 +78,9 @@ that they have a record."""
 
 MIN_TAG_SECONDS: Final = 86_400
 """For how long every program keeps an invalidation at least."""
+
+_CLEARED_KEYS: Final = 1000
+"""How many keys `clear` deletes at a time. Other writes wait for this work."""
 
 _PAUSE_SECONDS: Final = 0.1
 """The shortest time after which a call for a lease is repeated."""
@@ -406,6 +414,36 @@ class Records(Generic[T]):
             self.forget(key)
         return deleted
 
+    async def clear(self, timeout: float | None) -> None:
+        """Delete all records but the tags. Without them, invalid entries would become valid."""
+        rest = self._kv.atomic()
+        try:
+            for prefix in (f"cache:{self._name}:{kind}:" for kind in ("l", "e", "f")):
+                await self._delete_pages(prefix, timeout)
+                rest.delete_range(prefix)
+            # A computation that has begun in the meantime may have read another, old entry.
+            self._forget_all()
+            with suppress(RangeTooLarge):
+                await rest.commit(timeout=timeout)
+        finally:
+            self._forget_all()
+
+    async def _delete_pages(self, prefix: str, timeout: float | None) -> None:
+        """A loop of `delete_range` would not end while other processes fill the cache again."""
+        cursor = None
+        while True:
+            page = await self._kv.list(
+                prefix, limit=_CLEARED_KEYS, cursor=cursor, keys_only=True, timeout=timeout
+            )
+            deleted = await batch_delete(self._kv, [one.key for one in page], timeout=timeout)
+            deleted.raise_for_failures()
+            if (cursor := page.cursor) is None:
+                return
+
+    def _forget_all(self) -> None:
+        if self.near is not None:
+            self.near.forget_all()
+
     def invalidate_in(self, writes: Writes, tags: Iterable[str]) -> None:
         for tag in tags:
             writes.put(self._tag(tag), None, ttl=self._tag_seconds(), type="json")
@@ -535,9 +573,8 @@ class Records(Generic[T]):
         return keys.below(f"cache:{self._name}:l:", key)
 
 
-def check_key(key: str) -> str:
-    keys.below("", key)  # raises `InvalidArgument` if the key is not text
-    return key
+def check_key(key: Id) -> str:
+    return check_id("a key", key)
 
 
 def _is_rejection(error: Exception, codec: Codec[Any], data: bytes) -> bool:
@@ -557,16 +594,16 @@ def _is_rejection(error: Exception, codec: Codec[Any], data: bytes) -> bool:
     return False
 
 
-def check_tags(tags: Iterable[str]) -> tuple[str, ...]:
-    """Return each tag once. Raise `InvalidArgument` if `tags` is not an iterable of texts."""
-    if isinstance(tags, str) or not isinstance(tags, Iterable):
+def check_tags(tags: Iterable[Id]) -> tuple[str, ...]:
+    """Return each tag once. Raise `InvalidArgument` if `tags` is not an iterable of ids."""
+    if isinstance(tags, str | bytes) or not isinstance(tags, Iterable):
         raise InvalidArgument(f"tags must be a list: pass [{tags!r}], not {tags!r}")
     return tuple(dict.fromkeys(map(_shortened, tags)))
 
 
-def _shortened(tag: str) -> str:
+def _shortened(given: Id) -> str:
     """The tag, or its hash if the tag alone is too large for the metadata."""
-    keys.below("", tag)  # raises `InvalidArgument` if the tag is not text
+    tag = check_id("a tag", given)
     if len(tag) <= _SHORT_CHARACTERS or _metadata_size([tag]) <= limits.MAX_METADATA_BYTES:
         return tag
     return sha256(tag.encode("utf-8", "surrogatepass")).hexdigest()

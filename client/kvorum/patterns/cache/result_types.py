@@ -1,17 +1,53 @@
 """How the results of cached functions are written and read.
 
-A hit must have the same type as the result of the computation. JSON turns a model into a dict. To
-read the model again, the cache needs its type: the return annotation of the function, or the `type`
-of the call.
+A hit must have the same type as the result of the computation. JSON turns a model or a dataclass
+into a dict. To read it again, the cache needs its type: the return annotation of the function, or
+the `type` of the call.
 """
 
+import logging
 from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, TypeVar, get_args, get_origin, get_type_hints
+from dataclasses import is_dataclass
+from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
 from kvorum.codecs import JSON, Codec, is_model, model_codec
 from kvorum.errors import InvalidArgument
+from kvorum.patterns.shared.mistakes import warn_once
 
 T = TypeVar("T")
+
+_logger: Final = logging.getLogger("kvorum.patterns")
+
+_MAX_NOTED_KEYS: Final = 100
+_SCALARS: Final = (str, int, float, type(None))
+
+
+class StoredModels:
+    """Warns if `get` returns dicts for a key to which `set` has given models.
+
+    The `set` alone is no mistake, because a cached function or `get_or_compute` can know the type.
+    """
+
+    def __init__(self, cache_name: str, codec: Codec[Any]) -> None:
+        self._cache_name = cache_name
+        self._is_plain = _is_plain(codec)
+        self._keys = set[str]()
+
+    def note_set(self, key: str, value: object) -> None:
+        self._keys.discard(key)
+        if self._is_plain and _holds_model(value):
+            if len(self._keys) >= _MAX_NOTED_KEYS:
+                self._keys.clear()
+            self._keys.add(key)
+
+    def note_get(self, key: str) -> None:
+        if key in self._keys:
+            warn_once(
+                _logger,
+                "the cache %r returns dicts for the models or dataclasses that were stored in it: "
+                "give it their type, as in Cache(..., type=list[Book])",
+                self._cache_name,
+            )
 
 
 def result_type(function: Callable[..., Any], default: Codec[Any]) -> Codec[Any]:
@@ -52,8 +88,10 @@ def _is_plain(codec: Codec[Any]) -> bool:
 
 
 def _holds_model(value: Any) -> bool:
+    if isinstance(value, _SCALARS):
+        return False
     if isinstance(value, dict):
         return any(map(_holds_model, value.values()))
     if isinstance(value, list | tuple):
         return any(map(_holds_model, value))
-    return is_model(value)
+    return is_model(value) or is_dataclass(value)

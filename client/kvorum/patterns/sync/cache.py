@@ -14,10 +14,13 @@ from kvorum.codecs import Codec, Typed, ValueType
 from kvorum.durations import Duration
 from kvorum.patterns import cache as asynchronous
 from kvorum.patterns.cache import DEFAULT_LEASE_SECONDS, CacheStatistics
+from kvorum.patterns.cache.function_keys import check_constant_tags, key_function
+from kvorum.patterns.cache.function_types import CachedFunction
 from kvorum.patterns.cache.records import Writes, check_tags
 from kvorum.patterns.cache.result_types import result_type
 from kvorum.patterns.near_cache import NearCacheOptions
 from kvorum.patterns.shared import threads
+from kvorum.patterns.shared.arguments import Id
 from kvorum.sync import SyncKV
 from kvorum.toolkit import DECLINED, StrongConsistency
 
@@ -38,6 +41,8 @@ class Cache(Generic[T]):
         pages = Cache(kv, "pages", ttl=300)
         page = pages.get_or_compute("home", render, tags=["user:1"])
         pages.invalidate("user:1")
+
+    A key or a tag is text, an integer or a UUID. 42 and "42" are the same.
 
     Guarantee: after `invalidate`, `delete` or `set` has returned, no call that begins later gets an
     older value. This is true for all processes, for slow computations and after failures. If
@@ -158,12 +163,12 @@ class Cache(Generic[T]):
         return self._inner.value_type
 
     @overload
-    def get(self, key: str, *, timeout: float | None = None) -> T | None: ...
+    def get(self, key: Id, *, timeout: float | None = None) -> T | None: ...
 
     @overload
-    def get(self, key: str, default: D, *, timeout: float | None = None) -> T | D: ...
+    def get(self, key: Id, default: D, *, timeout: float | None = None) -> T | D: ...
 
-    def get(self, key: str, default: Any = None, *, timeout: float | None = None) -> Any:
+    def get(self, key: Id, default: Any = None, *, timeout: float | None = None) -> Any:
         """Return the value, or the default if there is no fresh value."""
         found = self._inner._get_at_once(key, default, timeout)
         if found is not DECLINED:
@@ -174,10 +179,10 @@ class Cache(Generic[T]):
 
     def set(
         self,
-        key: str,
+        key: Id,
         value: T,
         *,
-        tags: Iterable[str] = (),
+        tags: Iterable[Id] = (),
         ttl: Duration | None = None,
         timeout: float | None = None,
     ) -> bool:
@@ -196,10 +201,10 @@ class Cache(Generic[T]):
 
     def get_or_compute(
         self,
-        key: str,
+        key: Id,
         fn: Callable[[], T],
         *,
-        tags: Iterable[str] = (),
+        tags: Iterable[Id] = (),
         ttl: Duration | None = None,
         stale_while_revalidate: Duration | None = None,
         type: ValueType | None = None,
@@ -215,7 +220,7 @@ class Cache(Generic[T]):
         before the computation then get the value. All callers in a process that waited for the same
         computation get the same object.
 
-        `type` is the type of this value, by default that of the cache. A pydantic or msgspec model
+        `type` is the type of this value, by default that of the cache. A model or a dataclass
         needs it, because a value of the type JSON is read as a dict.
 
         `stale_while_revalidate` is how long after its `ttl` a value is still returned, while it is
@@ -247,23 +252,31 @@ class Cache(Generic[T]):
     def cached(
         self,
         *,
-        key: str | Callable[..., str],
-        tags: Iterable[str] | Callable[..., Iterable[str]] = (),
+        key: Id | Callable[..., Id] | None = None,
+        tags: Iterable[Id] | Callable[..., Iterable[Id]] = (),
         ttl: Duration | None = None,
         stale_while_revalidate: Duration | None = None,
-    ) -> Callable[[Callable[P, R]], Callable[P, R]]:
+    ) -> Callable[[Callable[P, R]], CachedFunction[P, R, bool]]:
         """A decorator for functions. Their calls go through `get_or_compute`.
 
-            @pages.cached(key=lambda user: f"home:{user}", tags=lambda user: [f"user:{user}"])
+            @pages.cached(tags=lambda user: [f"user:{user}"])
             def home(user): ...
 
-        `key` and `tags` are values, or functions of the arguments of the call. If the return
-        annotation is or contains a pydantic or msgspec model, such as `list[User]`, values are read
-        as this type.
+            home.forget(42)  # deletes the entry of home(42)
+
+        `key` and `tags` are values, or functions of the arguments of the call. They are not
+        templates. If the return annotation is or contains a dataclass or a pydantic or msgspec
+        model, such as `list[User]`, values are read as this type.
+
+        The default key consists of the qualified name of the function and its arguments. These can
+        be JSON values, bytes, UUIDs, Decimals, times, enums, tuples and sets. A call with another
+        object, such as `self`, raises `InvalidArgument`.
         """
         tags_of = tags if callable(tags) else check_tags(tags)
 
-        def decorate(function: Callable[P, R]) -> Callable[P, R]:
+        def decorate(function: Callable[P, R]) -> Any:
+            key_of = key_function(self, function, key)
+            check_constant_tags(function, () if callable(tags_of) else tags_of)
             type_of = cache(lambda: result_type(function, self.value_type))
 
             @wraps(function)
@@ -273,7 +286,7 @@ class Cache(Generic[T]):
                     return function(*args, **kwargs)
 
                 value: Any = self.get_or_compute(
-                    key(*args, **kwargs) if callable(key) else key,
+                    key_of(*args, **kwargs),
                     compute,
                     tags=tags_of(*args, **kwargs) if callable(tags_of) else tags_of,
                     ttl=ttl,
@@ -282,19 +295,31 @@ class Cache(Generic[T]):
                 )
                 return cast("R", value)
 
+            def forget(*args: P.args, **kwargs: P.kwargs) -> bool:
+                return self.delete(key_of(*args, **kwargs))
+
+            vars(call)["forget"] = forget
             return call
 
         return decorate
 
-    def delete(self, key: str, *, timeout: float | None = None) -> bool:
+    def delete(self, key: Id, *, timeout: float | None = None) -> bool:
         """Delete an entry. Return whether it existed. A running computation will not be stored."""
         return self._kv.run(lambda _: self._inner.delete(key, timeout=timeout), start_here=True)
 
-    def invalidate(self, *tags: str, timeout: float | None = None) -> None:
+    def clear(self, *, timeout: float | None = None) -> None:
+        """Delete all entries. Running computations will not be stored, in any process.
+
+        The call deletes 1,000 entries at a time, and `timeout` applies to each round trip. After an
+        error, some entries may remain: call it again. The records of the tags stay.
+        """
+        self._kv.run(lambda _: self._inner.clear(timeout=timeout))
+
+    def invalidate(self, *tags: Id, timeout: float | None = None) -> None:
         """Invalidate all entries with one of these tags. Each tag needs one write."""
         self._kv.run(lambda _: self._inner.invalidate(*tags, timeout=timeout), start_here=True)
 
-    def invalidate_in(self, writes: Writes, *tags: str) -> None:
+    def invalidate_in(self, writes: Writes, *tags: Id) -> None:
         """Invalidate tags together with other writes, in a `kv.atomic()` or `kv.transaction()`.
 
         atomic = kv.atomic().put("user:1", user)

@@ -1,0 +1,149 @@
+"""The default keys of cached functions, and the warnings of a cache."""
+
+import os
+import subprocess
+import sys
+from collections import OrderedDict
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from functools import partial
+from hashlib import sha256
+from http import HTTPStatus
+from itertools import count
+from pathlib import Path
+from typing import Any
+from uuid import UUID
+
+import pytest
+
+from kvorum import InvalidArgument, SyncKV
+from kvorum.patterns.shared.mistakes import warn_once
+from kvorum.patterns.sync import Cache
+
+
+@dataclass
+class Book:
+    title: str
+
+
+@pytest.fixture
+def cache(sync_kv: SyncKV) -> Cache[Any]:
+    warn_once.cache_clear()
+    return Cache(sync_kv, "pages", ttl=60)
+
+
+def test_only_the_same_call_shares_a_result(cache: Cache[Any]) -> None:
+    numbers = count()
+
+    @cache.cached()
+    def number(value: object, page: int = 1, **more: int) -> int:
+        return next(numbers)
+
+    @cache.cached()
+    def other(value: object, page: int = 1, **more: int) -> int:
+        return -1
+
+    values: list[object] = [
+        *(1, "1", 1.0, True, Decimal(1), b"1", None, 200, HTTPStatus.OK, "\ud800", timedelta(1)),
+        *([1], {1}, {1: 1}, {"1": 1}, [[1, 1]], ["decimal", "1"], UUID(int=1), str(UUID(int=1))),
+        *(date(2026, 1, 2), datetime(2026, 1, 2, tzinfo=UTC), "2026-01-02"),
+    ]
+    assert [number(one, a=1, b=2) for one in values] == list(range(len(values)))
+    assert [number(b=2, a=1, page=1, value=one) for one in values] == list(range(len(values)))
+    assert other(1, a=1, b=2) == -1
+
+
+@pytest.mark.slow
+def test_a_key_is_equal_in_all_processes_and_versions(tmp_path: Path) -> None:
+    (tmp_path / "shop.py").write_text(
+        "from kvorum.patterns.cache.function_keys import key_function\n"
+        "def search(words, page=1): ...\n"
+        "print(key_function(None, search, None)({'a', 'b', 'c'}))"
+    )
+    digest = sha256(b'{"page": 1, "words": ["set", "a", "b", "c"]}').hexdigest()
+    for seed, start in enumerate((["shop.py"], ["-m", "shop"], ["-c", "import shop"])):
+        environment = os.environ | {"PYTHONHASHSEED": str(seed)}
+        key = subprocess.check_output([sys.executable, *start], cwd=tmp_path, env=environment)
+        assert key.decode() == f"shop.search:{digest}\n"
+
+
+def test_objects_that_a_key_cannot_describe_are_refused(cache: Cache[Any]) -> None:
+    def page(user: object) -> None: ...
+
+    for value in (object(), [Book("Emma")], OrderedDict(a=1)):
+        with pytest.raises(InvalidArgument, match=r"argument 'user' .* key=lambda"):
+            cache.cached()(page)(value)
+    functions: list[Any] = [lambda: 1, partial(page, 1), Path().exists]
+    for function in functions:
+        with pytest.raises(InvalidArgument, match="no unique name"):
+            cache.cached()(function)
+    with pytest.raises(InvalidArgument, match="not bool"):
+        cache.get(True)
+
+
+@pytest.mark.parametrize(
+    ("options", "advice"),
+    [
+        ({"key": "profile:{user}"}, "key=lambda user:"),
+        ({"key": "profile"}, "its key is constant"),
+        ({"tags": ["user:{user.id}"]}, "tags=lambda user:"),
+    ],
+)
+def test_a_key_or_tag_that_ignores_an_argument_is_reported_once(
+    cache: Cache[Any], caplog: pytest.LogCaptureFixture, options: dict[str, Any], advice: str
+) -> None:
+    @cache.cached(**options)
+    def profile(user: str) -> str:
+        return user
+
+    for user in ("ann", "bob", "eve"):
+        profile(user)
+    [warning] = caplog.messages
+    assert advice in warning
+
+
+def test_a_constant_key_suits_one_object(
+    cache: Cache[Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    class Shop:
+        @cache.cached(key="{shop}:top", tags=["{shop}"])
+        def top(self, limit: int = 1) -> list[Book]:
+            return [Book("Emma")] * limit
+
+    shop = Shop()
+    assert shop.top() == shop.top(limit=1) == [Book("Emma")]
+    assert Shop.top.forget(shop)
+    assert not caplog.messages
+    Shop().top()
+    assert "its key is constant" in caplog.text
+
+
+def test_closures_that_share_keys_are_reported(
+    cache: Cache[Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    def view(user: str) -> str:
+        @cache.cached()
+        def profile() -> str:
+            return user
+
+        return profile()
+
+    view("ann")
+    assert not caplog.messages
+    view("bob")
+    assert "enclosing function" in caplog.text
+
+
+def test_models_that_are_read_as_dicts_are_reported(
+    cache: Cache[Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    books = [Book("Emma")]
+    with pytest.raises(InvalidArgument, match="would be read as a dict"):
+        cache.get_or_compute("top", lambda: books)
+    cache.set("top", books)
+    assert cache.get_or_compute("top", list, type=list[Book]) == books
+    assert not caplog.messages
+    assert cache.get("top") == cache.get("top") == [{"title": "Emma"}]
+    [warning] = caplog.messages
+    assert "type=list[Book]" in warning
