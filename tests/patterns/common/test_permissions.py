@@ -121,11 +121,12 @@ async def use_semaphore(kv: KV, reader: KV, name: str) -> None:
 
 async def use_sessions(kv: KV, reader: KV, name: str) -> None:
     sessions = patterns.SessionStore(kv, name=name, ttl=60)
-    token, _ = await sessions.create("ann")
+    token, _ = await sessions.create(42, data={"a": 1}, ttl=600)
+    assert await sessions.pop(token, "a") == 1
     rotated = await sessions.rotate(token)
     assert rotated is not None
     assert await patterns.SessionStore(reader, name=name, ttl=60).get(rotated)
-    assert await sessions.destroy_all("ann") == 1
+    assert await sessions.destroy_all(42) == 1
 
 
 async def use_sharded_counter(kv: KV, reader: KV, name: str) -> None:
