@@ -18,7 +18,8 @@ Rules:
 - A follower that cannot answer soon refuses its reads, so that the leader answers them. It refuses
   further reads at once until it has caught up.
 - A busy leader would not answer sooner, and refused reads would keep it overloaded. The follower
-  therefore keeps the reads that wait for such a leader, and refuses them if it lags itself.
+  therefore keeps the reads that wait for such a leader. It refuses them if it lags itself, or if
+  the leader does not hear it.
 - A future that its caller has cancelled is left unchanged.
 """
 
@@ -41,8 +42,8 @@ Read = asyncio.Future[int]
 """The result is a log time of the leader after the start of the read. The read must not return a
 record that has expired by then."""
 
-_LOST_ELECTION_TIMEOUTS: Final = 5
-"""After so many election timeouts without a reply, a request to a busy leader counts as lost."""
+_MAX_ELECTION_TIMEOUTS: Final = 5
+"""The longest time for which a read on a follower waits for a busy leader."""
 _BUSY_SECONDS: Final = 3.0
 """How long a leader still counts as busy. Its load drops for a moment whenever all clients wait for
 the followers."""
@@ -268,8 +269,12 @@ class ReadQueue:
         if now >= self._is_busy_until:
             return reader.arrived_at + self._patience_seconds
         election_seconds = self._raft.settings.election_ticks * self._tick_seconds
-        lost_at = reader.arrived_at + _LOST_ELECTION_TIMEOUTS * election_seconds
-        return min(reader.confirmed_at + election_seconds, lost_at)
+        heard_at = self._raft.heard_by_leader_at * self._tick_seconds
+        return min(
+            max(reader.arrived_at, heard_at) + election_seconds,
+            reader.confirmed_at + election_seconds,
+            reader.arrived_at + _MAX_ELECTION_TIMEOUTS * election_seconds,
+        )
 
     def _check_at(self, due: float) -> None:
         self._timer = asyncio.get_running_loop().call_at(due, self._check_waiting, due)

@@ -140,6 +140,11 @@ class Raft:
         return isinstance(self.role, Follower) and self.role.reads.is_supported
 
     @property
+    def heard_by_leader_at(self) -> int:
+        """The clock when a heartbeat last showed that the leader hears this follower."""
+        return self.role.reads.heard_at if isinstance(self.role, Follower) else 0
+
+    @property
     def has_lease(self) -> bool:
         """Whether `read_index` would confirm a lease read at once, for the commit index."""
         role = self.role

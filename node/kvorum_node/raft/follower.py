@@ -76,7 +76,9 @@ def on_heartbeat(raft: Raft, role: Follower, message: Heartbeat) -> None:
             f" ends at {raft.log.last_index}"
         )
     _commit(raft, role, message.commit)
-    raft.freshness.learn(message.committed, message.echo)
+    echo = min(message.echo, raft.clock)  # see freshness.py
+    raft.freshness.learn(message.committed, echo)
+    follower_reads.on_echo(raft, role, echo)
     role.reads.is_supported = message.answers_reads
     raft.send(
         HeartbeatReply(

@@ -17,6 +17,9 @@ Rules:
   of three, no round is needed. The request gives no lease, because its sender has promised nothing.
 - The follower commits up to the index only if its log contains the leader's entry at this index.
   Until then, its log may contain entries of an earlier leader that are not committed.
+- Heartbeats return the time of the follower's last reply (freshness.py). While this *echo* changes,
+  the leader hears the follower. If the echo is much later than an unanswered request, the request
+  or its reply may be lost, and the follower sends the same request again.
 - Older versions ignore the request. A follower sends it only if the heartbeats of its leader
   announce support.
 """
@@ -29,7 +32,7 @@ from typing import TYPE_CHECKING, Final
 from kvorum_node.raft.messages import NOTHING, ReadIndexReply, ReadIndexRequest
 from kvorum_node.raft.quorum import is_quorum
 from kvorum_node.raft.read_index import FollowerRequest, ReadState
-from kvorum_node.raft.types import Index, NotLeading, Position
+from kvorum_node.raft.types import Index, NodeId, NotLeading, Position
 
 if TYPE_CHECKING:
     from kvorum_node.raft.core import Raft
@@ -52,6 +55,13 @@ class FollowerReads:
     number: int = 0
     """The number under which `request` was sent."""
 
+    sent_at: int = 0
+    """The clock when `request` was last sent."""
+
+    echo: int = 0
+    heard_at: int = 0
+    """The clock when `echo` last changed."""
+
     committed: Index = NOTHING
     """The highest index in a reply. The log may not have this entry yet."""
 
@@ -61,11 +71,16 @@ def ask(raft: Raft, role: Follower, request: int) -> None:
     if role.leader is None or not reads.is_supported:
         raise NotLeading
     reads.request, reads.number = request, _draw_number(raft)
-    raft.send(
-        ReadIndexRequest(
-            sender=raft.node, recipient=role.leader, term=raft.term, number=reads.number
-        )
-    )
+    _send_request(raft, reads, role.leader)
+
+
+def on_echo(raft: Raft, role: Follower, echo: int) -> None:
+    reads = role.reads
+    if echo != reads.echo:
+        reads.echo, reads.heard_at = echo, raft.clock
+    is_late = echo > reads.sent_at + raft.settings.follower_read_ticks
+    if reads.request is not None and role.leader is not None and is_late:
+        _send_request(raft, reads, role.leader)
 
 
 def on_request(raft: Raft, role: Leader, message: ReadIndexRequest) -> None:
@@ -111,6 +126,13 @@ def commit(raft: Raft, role: Follower) -> None:
     index = role.reads.committed
     if index > raft.log.committed and raft.log.matches(Position(index, raft.term)):
         raft.log.commit_to(index)
+
+
+def _send_request(raft: Raft, reads: FollowerReads, leader: NodeId) -> None:
+    reads.sent_at = raft.clock
+    raft.send(
+        ReadIndexRequest(sender=raft.node, recipient=leader, term=raft.term, number=reads.number)
+    )
 
 
 def _draw_number(raft: Raft) -> int:

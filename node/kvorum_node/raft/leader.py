@@ -196,7 +196,7 @@ def on_heartbeat_reply(raft: Raft, role: Leader, message: HeartbeatReply) -> Non
         progress.resume_at = raft.clock + 1
         progress.resume(raft.log.last_index)
     progress.read_round = max(progress.read_round, message.read_round)
-    progress.clock = max(progress.clock, message.clock)
+    progress.clock = message.clock
     progress.accepts_batches = message.accepts_batches
     progress.has_watches = message.has_watches
     progress.applied = message.applied

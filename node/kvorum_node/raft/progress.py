@@ -96,7 +96,7 @@ class Progress:
     """The newest read round that the follower has answered."""
 
     clock: int = 0
-    """The newest time of the follower's clock that the leader has received."""
+    """The time of the follower's clock in its last reply. It can go back: see freshness.py."""
 
     accepts_batches: bool = False
     """Whether the follower had no readers when it last replied to a heartbeat."""

@@ -45,6 +45,24 @@ def test_a_follower_and_the_leader_are_a_majority_of_three() -> None:
     assert host.drain() == [read_index_reply(1, 7, 1, log_time_ms=5_000, sender=1, to=2)]
 
 
+def test_a_request_is_repeated_only_if_the_leader_has_received_later_messages() -> None:
+    host = follower()
+    host.raft.set_clock(100)
+    request = asked(host, 1)
+
+    def is_repeated(*, clock: int, echo: int) -> bool:
+        host.raft.set_clock(clock)
+        return request in host.ask(replace(heartbeat(1), echo=echo))
+
+    assert not is_repeated(clock=150, echo=100)
+    assert not is_repeated(clock=160, echo=100)
+    assert host.raft.heard_by_leader_at == 150
+    assert is_repeated(clock=170, echo=150)
+    assert not is_repeated(clock=180, echo=160)
+    host.ask(read_index_reply(1, request.number, 1))
+    assert not is_repeated(clock=300, echo=290)
+
+
 def test_five_voters_need_a_round() -> None:
     host = Host(voters=5)
     host.lead_established()

@@ -51,6 +51,15 @@ def test_a_leader_returns_no_time_before_it_knows_what_is_committed() -> None:
     assert echoes() == {0}
     host.accept(by=[2])
     assert echoes() == {0, 700}
+    host.ask(replace(reply, clock=30))  # The follower has moved to another machine.
+    assert echoes() == {0, 30}
+
+
+def test_the_clock_of_a_previous_machine_does_not_keep_the_state_fresh() -> None:
+    host = follower(clock=30)
+    host.ask(append(1, log="1@1", commit=1))
+    host.ask(replace(heartbeat(1), committed=Index(1), echo=700))
+    assert host.raft.freshness.as_of == 30
 
 
 def test_the_reply_carries_the_clock() -> None:

@@ -168,6 +168,7 @@ async def test_a_follower_that_lags_refuses_reads_until_it_has_caught_up() -> No
         assert len(follower.requests) == 1
 
         echo = int(follower.now / tick_seconds) + 1
+        follower.raft.set_clock(echo)
         follower.hear(append(1, "0@0", [entry(1)]))
         follower.hear(replace(heartbeat(1, commit=1), committed=Index(1), echo=echo))
         await eventually(lambda: follower.raft.freshness.as_of)
@@ -177,18 +178,28 @@ async def test_a_follower_that_lags_refuses_reads_until_it_has_caught_up() -> No
 
 
 @pytest.mark.parametrize(
-    ("lags", "election_timeouts", "is_kept"),
-    [(False, 4, True), (False, 6, False), (True, 0.5, True), (True, 1.5, False)],
+    ("cause", "election_timeouts", "is_kept"),
+    [
+        ("leader", 4, True),
+        ("leader", 6, False),
+        ("lag", 0.5, True),
+        ("lag", 1.5, False),
+        ("not heard", 0.5, True),
+        ("not heard", 1.5, False),
+    ],
 )
 async def test_a_follower_keeps_the_reads_that_a_busy_leader_delays(
-    follower: Follower, lags: bool, election_timeouts: float, is_kept: bool
+    follower: Follower, cause: str, election_timeouts: float, is_kept: bool
 ) -> None:
     queue = follower.group._reads
     queue._is_leader_busy = lambda: True
     reading = await follower.get()
-    if lags:
+    if cause == "lag":
         await follower.reply(1)
     ticks = election_timeouts * follower.raft.settings.election_ticks
+    follower.raft.set_clock(follower.raft.clock + int(ticks))
+    follower.hear(replace(heartbeat(1), echo=0 if cause == "not heard" else 1))
+    await follower.settle()
     queue._check_waiting(follower.now + ticks * queue._tick_seconds)
     follower.hear(append(1, "0@0", [entry(1)]))
     await follower.reply(1)
@@ -204,6 +215,7 @@ async def test_heartbeats_prove_the_newest_state_only_if_the_leader_cannot_be_as
         follower.group._reads._tick_seconds = 0.001
         follower.hear(append(1, "0@0", [entry(1)]))
         fresh = replace(heartbeat(1, commit=1), committed=Index(1), echo=2**60)
+        follower.raft.set_clock(fresh.echo)
         follower.hear(fresh)
         await eventually(lambda: follower.raft.freshness.as_of)
         with pytest.raises(TooStale, match="no majority has confirmed the leader"):
