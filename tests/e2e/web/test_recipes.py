@@ -83,9 +83,14 @@ def has_waited(call, *arguments):
     except STORE_IS_AWAY as error:
         return "earlier call" not in str(error)
 
+from unittest import TestCase
+
 browser = Client()
 calls = (browser.get, "/"), (browser.post, "/order/1"), (get_store().get, "a"), (get_flags,)
-[[has_waited(*call) for call in calls * 2], get_store().timeout, ask().status_code]"""
+waited = [has_waited(*call) for call in calls * 2]
+with TestCase().assertLogs("mysite.throttles", "WARNING"):
+    status = ask().status_code
+[waited, get_store().timeout, status]"""
     project = new_project(tmp_path)
     with unreachable_target() as target:
         project.add_settings(f'{SETTINGS}KVORUM["target"] = {target!r}')
