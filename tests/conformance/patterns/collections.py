@@ -3,10 +3,19 @@
 import threading
 from datetime import timedelta
 from typing import Any
+from uuid import UUID
 
 import pytest
 
-from kvorum import KV, Conflict, CrossPartition, IndexEntry, InvalidCursor, UniqueViolation
+from kvorum import (
+    KV,
+    Conflict,
+    CrossPartition,
+    IndexEntry,
+    InvalidArgument,
+    InvalidCursor,
+    UniqueViolation,
+)
 from kvorum.patterns import Collection, Expiring, Index, Paginator, Reindexed, Unique
 from tests.conformance.helpers import SPREAD, T, fill, keys, present, until, values
 from tests.conformance.stores import Store
@@ -53,6 +62,37 @@ async def test_indexes_follow_the_records(kv: KV) -> None:
     assert await users.count("email", prefix="x") == 0
     assert (await users.delete("3"), await users.delete("3")) == (True, False)
     assert await users.get_by("email", "alice@x") is None
+
+
+async def test_an_id_means_the_same_as_its_text(kv: KV) -> None:
+    users: Collection[Any] = Collection(kv, USER)
+    for given in (42, UUID(int=7)):
+        await users.create(str(given), {})
+        with pytest.raises(Conflict) as raised:
+            await users.create(given, {})
+        assert raised.value.key == present(await users.get(given)).key == str(given)
+        assert await users.update(given, {"age": 1})
+        assert await users.delete(given)
+    with pytest.raises(InvalidArgument, match="not bool"):
+        await users.get(True)
+
+
+async def test_concurrent_callers_write_and_delete_many_records(kv: KV) -> None:
+    users: Collection[Any] = Collection(kv, USER, indexes={"place": Index(("city", "age"))})
+    written = await concurrently(
+        lambda city: users.put_many((10 * city + n, {"city": city, "age": n}) for n in range(4)),
+        range(3),
+    )
+    assert written == [4, 4, 4]
+    assert keys(await users.find("place", prefix=(1,), start=(1, 2))) == ["12", "13"]
+    deleted = await concurrently(
+        lambda _: users.delete_all("place", prefix=(1,), end=(1, 3)), range(3)
+    )
+    assert (sum(deleted), await users.delete_all(), await users.count()) == (3, 9, 0)
+    await concurrently(
+        lambda _: users.update(1, lambda user: {"n": user["n"] + 1}, default={"n": 0}), range(3)
+    )
+    assert present(await users.get(1)).value == {"n": 3}
 
 
 async def test_reindex(kv: KV) -> None:

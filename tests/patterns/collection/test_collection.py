@@ -195,7 +195,7 @@ async def test_a_search_with_invalid_arguments_is_an_error(three: Collection[Any
         lambda: three.find("town", "Rome"),
         lambda: three.get_by("city", "Rome"),
         lambda: three.find("city", prefix=5),
-        lambda: three.find("place", prefix=("Rome",), end=("Rome", 5)),
+        lambda: three.find("place", prefix=("Rome",), end=("Oslo", 5)),
         lambda: three.count(prefix="R"),
     ):
         with pytest.raises(InvalidArgument):

@@ -23,6 +23,7 @@ Modules:
     catalog.py      reads and writes the catalog, and prepares each write
     query.py        searches, also those of `Paginator`
     records.py      reads records by their keys
+    bulk.py         writes and deletes many records
     reindexing.py   updates the index entries of all records
     redefinition.py chooses the definitions that `reindex` stores
     samples.py      tells nested fields from flat keys with a dot
@@ -37,6 +38,10 @@ These modules do not use the store:
     definitions.py, versions.py     the stored form of an index, and of the catalog
     rules.py        computes the entries of a record
     updates.py      changes some fields of a value, and keeps the others
+    patches.py      lets a model validate the new values of its fields
+    flat_keys.py    a key with a dot beside the nested field of the same name
+    factories.py    the generated defaults that `reindex` has to store
+    mismatches.py   recognizes a search whose type or shape the index does not have
 """
 
 from kvorum.limits import DEFAULT_PAGE_RECORDS

@@ -11,9 +11,9 @@ A program remembers the version that it has read last (versions.py). Rules of th
 from collections.abc import Container, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import Any, Final
+from typing import Any, Final, get_args
 
-from kvorum.codecs import JSON, ModelCodec, encode_key, shape_of
+from kvorum.codecs import JSON, ModelCodec, codec_of, encode_key, shape_of
 from kvorum.entry import Entry, IndexEntry
 from kvorum.errors import Conflict, IndexRequired, InvalidArgument, LimitExceeded, PermissionDenied
 from kvorum.kv import KV
@@ -35,7 +35,9 @@ class Catalog:
 
     def __init__(self, kv: KV, schema: Schema, type: Any, *, may_write: bool = True) -> None:
         self.kv, self.schema, self.key = kv, schema, schema.catalog_key
-        self.type = type.model if isinstance(type, ModelCodec) else type
+        self.type: Any = type.model if isinstance(type, ModelCodec) else type
+        if get_args(type):  # The catalog needs a name for a type such as `Cat | Dog`.
+            self.type = codec_of(type)
         self.records = Records(kv, schema)
         self.version: Version | None = None
         self.obstacle: str | None = None

@@ -4,8 +4,9 @@ Rule of this file: one put writes a record together with its index entries. No c
 them, and the store removes the entries when the record is replaced, deleted or expires.
 """
 
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from types import EllipsisType
@@ -18,10 +19,13 @@ from kvorum.entry import Entry, IndexEntry, Page
 from kvorum.errors import Conflict, InvalidArgument, UniqueViolation
 from kvorum.kv import KV
 from kvorum.limits import DEFAULT_PAGE_RECORDS
+from kvorum.patterns.collection import bulk
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.compat import without_unseen_types
+from kvorum.patterns.collection.flat_keys import hiding_keys, without_outdated_keys
 from kvorum.patterns.collection.indexes import Index, IndexValue, Schema
 from kvorum.patterns.collection.query import search
+from kvorum.patterns.collection.redefinition import naming_record
 from kvorum.patterns.collection.reindexing import (
     Difference,
     Progress,
@@ -31,19 +35,28 @@ from kvorum.patterns.collection.reindexing import (
 )
 from kvorum.patterns.collection.rules import Value
 from kvorum.patterns.collection.samples import nested_paths
-from kvorum.patterns.collection.updates import AmbiguousName, updated
+from kvorum.patterns.collection.updates import AmbiguousName, Update
 from kvorum.patterns.collection.versions import Version
-from kvorum.patterns.shared.arguments import check_function, check_text, check_writes
+from kvorum.patterns.shared.arguments import (
+    Id,
+    check_function,
+    check_id,
+    check_text,
+    check_type,
+    check_writes,
+)
 from kvorum.toolkit import (
     Deadline,
     check_one_partition,
     check_partition_of_writes,
     in_calling_thread,
+    prepared,
     take_turn,
 )
 from kvorum.transaction import Transaction
 
 T = TypeVar("T")
+K = TypeVar("K", bound=Id)
 
 Bound = IndexValue
 """A value of an index. For an index of tuples, the first values of a tuple are enough."""
@@ -61,8 +74,9 @@ class Collection(Generic[T]):
     program. An index entry costs one row in the store, a unique one two rows. A record has at most
     `limits.MAX_INDEX_ENTRIES` index entries.
 
-    Entries and errors contain ids and names of indexes as the program has given them. `type` is the
-    type of the values, as in `KV.put`. By default, it is that of the store.
+    An id is text, an integer or a UUID: 42 and "42" are the same record. Entries and errors contain
+    the text of ids, and the names of indexes as the program has given them. `type` is the type of
+    the values, as in `KV.put`. By default, it is that of the store.
 
     Each write maintains all indexes of the catalog in the store, or raises `IndexRequired`. A
     search by an index that `reindex` has not completed in this form raises `IndexIncomplete`.
@@ -112,7 +126,7 @@ class Collection(Generic[T]):
         self._catalog = Catalog(self._kv, self._schema, self._type)
         self._records = self._catalog.records
 
-    def key(self, id: str) -> str:
+    def key(self, id: Id) -> str:
         """The key of a record in the store, for `KV.touch`, watches and transactions."""
         return self._schema.key(id)
 
@@ -131,7 +145,7 @@ class Collection(Generic[T]):
     async def put_to(
         self,
         atomic: Atomic | Transaction,
-        id: str,
+        id: Id,
         value: T,
         *,
         ttl: Duration | None = None,
@@ -163,7 +177,7 @@ class Collection(Generic[T]):
         )
 
     async def create(
-        self, id: str, value: T, *, ttl: Duration | None = None, timeout: float | None = None
+        self, id: Id, value: T, *, ttl: Duration | None = None, timeout: float | None = None
     ) -> int:
         """Write a new record. Return its revision.
 
@@ -174,7 +188,7 @@ class Collection(Generic[T]):
 
     async def put(
         self,
-        id: str,
+        id: Id,
         value: T,
         *,
         ttl: Duration | None = None,
@@ -193,11 +207,46 @@ class Collection(Generic[T]):
         except Conflict as error:
             raise self._conflict(id, error) from None
 
+    async def put_many(
+        self,
+        records: Mapping[K, T] | Iterable[tuple[Id, T]] | AsyncIterable[tuple[Id, T]],
+        *,
+        ttl: Duration | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Write a mapping from ids to values, or any number of pairs. Return their number.
+
+        This is not atomic as a whole. Each record is written as by `put`, up to 128 of them
+        concurrently. If an id occurs twice, the later value stays. `timeout` applies to each write.
+
+        The first error, such as `UniqueViolation`, ends the call, and describes only its own
+        record. All records before that one are written, and some later ones may be written too.
+        """
+        source: Any = records.items() if isinstance(records, Mapping) else records
+        check_type("records", source, (Iterable, AsyncIterable), "a mapping, or pairs")
+        # A generator can change an object that it has yielded before its entries are computed.
+        must_copy = not isinstance(records, Mapping | list | tuple)
+
+        def encode(pair: Any) -> Value:
+            match pair:
+                case (id, value):
+                    return self._value(self.key(id), deepcopy(value) if must_copy else value)
+                case _:
+                    raise InvalidArgument("each record must be a pair of an id and a value")
+
+        async def put(value: Value) -> None:
+            with naming_record(self._schema, value.key):
+                deadline = Deadline.of(self._kv, timeout)
+                await self._write(value, None, None, deadline, ttl=ttl, keep_ttl=False)
+
+        return await bulk.put_each(prepared(source, encode, lambda one: len(one.data)), put)
+
     async def update(
         self,
-        id: str,
+        id: Id,
         change: Callable[[T], T] | Mapping[str, Any],
         *,
+        default: T | EllipsisType = ...,
         timeout: float | None = None,
     ) -> int | None:
         """Change a record. Return the new revision, or None if the record does not exist.
@@ -207,26 +256,40 @@ class Collection(Generic[T]):
         and metadata stay, and so do stored fields that the model of this program does not know,
         except in a nested object that has changed. A dot leads to a nested field if the record has
         this field or an index reads it, unless the records have this name as a flat key.
+        A model validates the values of a mapping, so they can be the JSON of a request.
+
+        With a `default`, an absent record is created by applying the change to a copy of it. If
+        several clients do this at the same time, all of their changes count.
+
         Raises `UniqueViolation`, and `Conflict` after as many attempts as `KV.transaction` makes.
         """
-        key, deadline = self._schema.key_of_any(id), Deadline.of(self._kv, timeout)
+        key = self._schema.key_of_any(id) if default is ... else self.key(id)
+        deadline = Deadline.of(self._kv, timeout)
         async with take_turn(self._kv, key, deadline.left()):
-            while old := await self._kv.get(key, type="bytes", timeout=deadline.left()):
-                apply = partial(updated, old, change, codec_of(self._type))
+            while True:
+                if old := await self._kv.get(key, type="bytes", timeout=deadline.left()):
+                    stored, revision = Value(key, old.value, codec_of(self._type)), old.revision
+                elif isinstance(default, EllipsisType):
+                    return None
+                else:
+                    stored, revision = self._value(key, default), 0
+                update = Update(key, stored.data, stored.codec)
+                if isinstance(change, Mapping):
+                    new = await self._with_fields(update, change, deadline)
+                else:
+                    new = await in_calling_thread(partial(update.by_function, change), deadline)
+                if any(hiding_keys(new.given)):
+                    indexed = await self._indexed_paths(deadline)
+                    new = update.to(without_outdated_keys(stored.decoded, new.given, indexed))
                 try:
-                    new = await in_calling_thread(apply, deadline) if callable(change) else apply()
-                except AmbiguousName:
-                    record = Value(key, old.value, codec_of(self._type)).decoded
-                    paths = await nested_paths(self._catalog, deadline, record)
-                    new = apply(paths)
-                try:
-                    return await self._write(new, old.revision, None, deadline, old=old)
+                    return await self._write(
+                        new, revision, None, deadline, keep_ttl=bool(old), old=old
+                    )
                 except Conflict as error:
                     await deadline.back_off(self._conflict(id, error))
-        return None
 
     async def delete(
-        self, id: str, *, revision: int | None = None, timeout: float | None = None
+        self, id: Id, *, revision: int | None = None, timeout: float | None = None
     ) -> bool:
         """Delete a record. Return whether it existed. `revision` works as in `KV.delete`."""
         try:
@@ -236,7 +299,45 @@ class Collection(Generic[T]):
         except Conflict as error:
             raise self._conflict(id, error) from None
 
-    async def get(self, id: str, *, timeout: float | None = None) -> Entry[T] | None:
+    async def delete_all(
+        self,
+        index: str | None = None,
+        value: IndexValue | EllipsisType = ...,
+        *,
+        start: Bound | None = None,
+        end: Bound | None = None,
+        prefix: Bound | None = None,
+        timeout: float | None = None,
+    ) -> int:
+        """Delete all records, or all records that `find` would return. Return their number.
+
+        This is not atomic as a whole: after an error, some records may be deleted. A record is
+        deleted only while it matches. A record that is written during the call can remain. Each 128
+        records need two round trips, and `timeout` applies to each round trip.
+
+        Raises `InvalidArgument` if the search has a type or a shape that the index does not have.
+        The search is repeated if a found record has changed. Raises `Conflict` after as many
+        attempts as `KV.transaction` makes.
+        """
+        bounds = _bounds(index, value, start, end, prefix)
+
+        async def read(cursor: str | None) -> Page[Any]:
+            deadline, size = Deadline.of(self._kv, timeout), bulk.GROUP_RECORDS
+            if index is None:
+                return await self._records.page(size, cursor, deadline.left, keys_only=True)
+            options = {"limit": size, "cursor": cursor, "keys_only": True, "type": JSON}
+            return await search(self._catalog, index, bounds, deadline, options, is_strict=True)
+
+        async def delete(key: str, revision: int) -> bool:
+            is_own = key.startswith(self._schema.prefix)  # `KV.put` can add any key to an index.
+            return is_own and await self._kv.delete(key, revision=revision, timeout=timeout)
+
+        try:
+            return await bulk.delete_each(read, delete)
+        except Conflict as error:
+            raise self._conflict(self._schema.id_of(error.key or ""), error) from None
+
+    async def get(self, id: Id, *, timeout: float | None = None) -> Entry[T] | None:
         """Read a record. Return None if the id does not exist."""
         key = self._schema.key_of_any(id)
         entry: Entry[T] | None = await self._kv.get(key, type=codec_of(self._type), timeout=timeout)
@@ -291,6 +392,9 @@ class Collection(Generic[T]):
         Without any of them, the result contains all records of the index. A record with several
         selected values is returned once for each of them. Cursors work as in `KV.list`. A record
         whose index value changes between two pages can appear again, or not at all.
+
+        A `prefix` confines a range: `prefix=("Rome",), start=("Rome", 18)` ends with Rome. If the
+        prefix is a tuple, the bounds must begin with its values.
 
         Raises `InvalidArgument` for a value that does not have the `type` of the `Index`, and if
         the catalog sorts the values differently than the model.
@@ -365,10 +469,13 @@ class Collection(Generic[T]):
         """Add the indexes of this program to the catalog, and update the entries of all records.
 
         From its start on, all programs maintain these indexes. They can use the collection in the
-        meantime. Values, metadata and expiry times do not change. An interrupted run continues
+        meantime. Metadata and expiry times do not change. An interrupted run continues
         where it stopped, unless the definition has changed or `restart` is true. Complete indexes
         that this program does not define are kept. To change a complete unique index, add one with
         a new name: otherwise this raises `InvalidArgument`.
+
+        A value changes only if it lacks an indexed field that has a `default_factory`. It is then
+        stored with the defaults of the model, as `update` would store it.
 
         If two records have the same value of a unique index, the result contains both ids. The
         record that was created first gets the value, and the index stays incomplete. Change one of
@@ -416,6 +523,21 @@ class Collection(Generic[T]):
             key, encode_value(value, codec_of(self._type), key), codec_of(self._type), value
         )
 
+    async def _with_fields(
+        self, update: Update, fields: Mapping[str, Any], deadline: Deadline
+    ) -> Value:
+        try:
+            return update.with_fields(fields)
+        except AmbiguousName:
+            return update.with_fields(
+                fields, await nested_paths(self._catalog, deadline, update.before)
+            )
+
+    async def _indexed_paths(self, deadline: Deadline) -> set[str]:
+        with self._catalog.naming_prefixes("--write"):
+            rules = self._catalog.rules(await self._catalog.read(deadline), dict)
+        return {path for rule in rules for path in rule.stored.paths}
+
     async def _write(
         self,
         value: Value,
@@ -459,9 +581,10 @@ class Collection(Generic[T]):
         value = decode_value(entry.value, codec_of(self._type), entry.key)
         return self._schema.entry(replace(entry, value=value))
 
-    def _conflict(self, id: str, error: Conflict) -> Conflict:
-        message = error.message.replace(repr(self._schema.key(id)), f"{self._schema.name} {id!r}")
-        return Conflict(message, check=error.check, key=id)
+    def _conflict(self, id: Id, error: Conflict) -> Conflict:
+        text = check_id("an id", id)
+        message = error.message.replace(repr(self.key(id)), f"{self._schema.name} {text!r}")
+        return Conflict(message, check=error.check, key=text)
 
 
 def _bounds(index: str | None, value: Any, start: Any, end: Any, prefix: Any) -> dict[str, Any]:

@@ -11,7 +11,7 @@ from kvorum.entry import Entry, IndexEntry
 from kvorum.errors import InvalidArgument, LimitExceeded, UniqueViolation
 from kvorum.patterns.collection.values import TYPED, TYPES, encode, parts_of, type_name
 from kvorum.patterns.collection.values import IndexValue as IndexValue  # noqa: PLC0414 - released
-from kvorum.patterns.shared.arguments import check_text, check_type
+from kvorum.patterns.shared.arguments import Id, check_id, check_text, check_type
 
 T = TypeVar("T")
 
@@ -107,12 +107,12 @@ class Schema:
         self.prefix: Final = keys.prefix(name)
         self.catalog_key: Final = keys.build(CATALOG, name)
 
-    def key(self, id: str) -> str:
-        return self.prefix + keys.escape(id)
+    def key(self, id: Id) -> str:
+        return self.prefix + keys.escape(check_id("an id", id))
 
-    def key_of_any(self, id: str) -> str:
+    def key_of_any(self, id: Id) -> str:
         """The key for an id from outside, such as a part of a URL. It can be any text."""
-        return keys.below(self.prefix, id)
+        return keys.below(self.prefix, check_id("an id", id))
 
     def is_record(self, entry: Entry[Any]) -> bool:
         """Whether an entry with the prefix is a record, unlike `user:1:profile`.
@@ -224,17 +224,34 @@ class Schema:
         match prefix:
             case None:
                 pass
-            case str() if not prefix.startswith(TYPED):
+            case str() if not prefix or (start is end is None and not prefix.startswith(TYPED)):
                 selected["prefix"] = prefix
-            case tuple() if start is None and end is None:
+            case str() if not prefix.startswith(TYPED):
+                first = encode_bound(prefix)
+                return _within(selected, first, first + b"\xff")  # UTF-8 never has this byte.
+            case tuple():
                 whole = encode(prefix, index)
-                selected |= {"start": whole, "end": whole + _BEYOND}
+                # A bound without the prefix would silently select all of its records, or none.
+                if not all(selected.get(one, whole).startswith(whole) for one in ("start", "end")):
+                    raise InvalidArgument(
+                        f"a start or an end for the index {index!r} must begin with the prefix, "
+                        'as in prefix=("Rome",), start=("Rome", 18)'
+                    )
+                return {"start": whole, "end": whole + _BEYOND} | selected
             case _:
                 raise InvalidArgument(
-                    f"a prefix for the index {index!r} must be text, or the first values of a "
-                    "tuple without a start or an end"
+                    f"a prefix for the index {index!r} must be text, or the first values of a tuple"
                 )
         return selected
+
+
+def _within(selected: dict[str, Any], first: bytes, beyond: bytes) -> dict[str, Any]:
+    """Confine a selection to a range."""
+    start = max(first, encode_bound(selected.get("start", first)))
+    end = min(beyond, encode_bound(selected.get("end", beyond)))
+    if start >= end:  # The store refuses an empty range. No entry has the value `TYPED`.
+        return selected | {"start": TYPED, "end": TYPED * 2}
+    return selected | {"start": start, "end": end}
 
 
 def check_limits(entries: Iterable[IndexEntry]) -> None:

@@ -26,6 +26,8 @@ class Field(NamedTuple):
     exists: bool = True
     """False if no class of the model has the name."""
     has_own_format: bool = False
+    has_factory: bool = False
+    """Whether a function gives the default of the field, or of an object around it."""
 
     @property
     def type(self) -> str | None:
@@ -54,6 +56,7 @@ def _in_union(shapes: tuple[Shape, ...], path: str) -> Field:
         any(one.has_serializer for one in found),
         first.exists,
         any(one.has_own_format for one in found),
+        any(one.has_factory for one in found),
     )
 
 
@@ -66,6 +69,7 @@ def _field(shape: Shape, path: str) -> Field:
         field = Field(path, defaults=absent, exists=shape.kind is object)
     else:
         field = _nested(member, name, rest) if rest else _last(member)
+        field = field._replace(has_factory=field.has_factory or member.factory is not None)
     if shape.has_serializer:
         return field._replace(has_serializer=True, has_own_format=True)
     return field

@@ -6,15 +6,17 @@ the catalog is read at the same time.
 """
 
 import asyncio
+import logging
 from collections.abc import Awaitable, Callable
 from datetime import datetime
-from typing import Any
+from typing import Any, Final
 
 from kvorum.entry import Page
 from kvorum.errors import IndexIncomplete, InvalidArgument, PermissionDenied
 from kvorum.patterns.collection import compat
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.definitions import Definition, Unchecked
+from kvorum.patterns.collection.mismatches import mismatch_in
 from kvorum.patterns.collection.rules import Rule
 from kvorum.patterns.collection.values import (
     PLAIN,
@@ -27,15 +29,27 @@ from kvorum.patterns.collection.values import (
     time_mismatch,
 )
 from kvorum.patterns.collection.versions import Version
+from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.toolkit import NO_REVISION, Deadline
+
+_logger: Final = logging.getLogger("kvorum.patterns")
 
 Arguments = dict[str, Any]
 
 
 async def search(
-    catalog: Catalog, name: str, bounds: Arguments, deadline: Deadline, options: Arguments
+    catalog: Catalog,
+    name: str,
+    bounds: Arguments,
+    deadline: Deadline,
+    options: Arguments,
+    *,
+    is_strict: bool = False,
 ) -> Page[Any]:
-    """Search an index that the program defines. `options` are those of `KV.list`."""
+    """Search an index that the program defines. `options` are those of `KV.list`.
+
+    With `is_strict`, bounds that do not fit the index cause an error instead of a warning.
+    """
     catalog.schema.index_of(name)
     own = catalog.declared()[name]
     writes_json = catalog.declared(dict)[name].json is not None and not own.has_untyped_times
@@ -72,6 +86,8 @@ async def search(
                 if own.types != version.indexes[name].types:
                     rule = rule_in(version)
                     await compat.check_found(catalog, rule, bounds, page, deadline, options=options)
+                if not (page.entries and bounds.keys() <= {"value", "prefix"}):
+                    _report_mismatch(rule_in(version), bounds, is_strict=is_strict)
                 return page
             try:  # A program may write all records with `index_entries`, which creates no catalog.
                 if (await catalog.open(deadline)).revision:
@@ -132,6 +148,14 @@ async def _read(
         is_merged = page.revision == NO_REVISION  # With partitions, only a change can be seen.
         if version.revision <= ((known or version).revision if is_merged else page.revision):
             return page, version
+
+
+def _report_mismatch(rule: Rule, bounds: Arguments, *, is_strict: bool) -> None:
+    if mismatch := mismatch_in(rule, bounds):
+        message = f"the search does not fit the index {rule.name!r} of {rule.schema.name!r}"
+        if is_strict:
+            raise InvalidArgument(f"{message}, which {mismatch}")
+        warn_once(_logger, "%s, which %s", message, mismatch)
 
 
 def _converted(index: Definition, name: str, bounds: Arguments, unchecked: Unchecked) -> Arguments:

@@ -4,6 +4,7 @@ A run first makes its indexes binding, so that each later write has their entrie
 records page by page. If the index entries of a record differ, a transaction writes the record again
 with the same value, metadata and expiry time, on condition that it has not changed. Therefore no
 write is lost, and a run can be repeated at any time. At the end, the indexes become complete.
+A value changes only if an index reads a field that the model generates (factories.py).
 
 A unique value belongs to the record that was created first. If a younger record has its index
 entry, one transaction moves the entry, so that no third record can take the value in between. The
@@ -41,6 +42,7 @@ from kvorum.errors import (
 from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.definitions import Definition
+from kvorum.patterns.collection.factories import with_generated_fields
 from kvorum.patterns.collection.indexes import IndexedValue
 from kvorum.patterns.collection.redefinition import Redefinition, naming_record
 from kvorum.patterns.collection.rules import Value
@@ -243,18 +245,22 @@ class Reindexing:
         younger: dict[IndexEntry, str] = {}
         entry = listed or await self._get(key)
         while entry is not None and self._schema.is_record(entry):
+            with naming_record(self._schema, key):
+                filled = replace(
+                    entry, value=with_generated_fields(self._schema, entry, self._codec)
+                )
             version, computed = await _index_entries(
-                self._catalog, entry, self._codec, self._timeout
+                self._catalog, filled, self._codec, self._timeout
             )
             self._require_own(version)
             wanted = self._schema.entries_of(computed, entry.index_entries)
             entries = [one for one in wanted if one not in taken]
-            differs = set(entries) != set(entry.index_entries)
+            differs = set(entries) != set(entry.index_entries) or filled != entry
             if not differs and entries == wanted and listed is not None:
                 return
             atomic = self._kv.atomic().check(self._catalog.key, revision=version.revision)
             if differs:
-                _put_with(atomic, entry, entries)
+                _put_with(atomic, filled, entries)
             self._store_conflict(atomic, key, exists=entries != wanted)
             await self._take_from(atomic, {one: younger[one] for one in entries if one in younger})
             try:
@@ -323,7 +329,7 @@ async def _all(calls: Iterable[Coroutine[Any, Any, None]]) -> None:
 
 
 def _put_with(atomic: Atomic, stored: Entry[bytes], entries: list[IndexEntry]) -> None:
-    """Change only the index entries of a record, unless it was written in the meantime."""
+    """Write a record with other index entries, unless it was written in the meantime."""
     atomic.check(stored.key, revision=stored.revision).put(
         stored.key,
         stored.value,

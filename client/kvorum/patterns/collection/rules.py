@@ -15,8 +15,10 @@ from kvorum.codecs import JSON, Codec, decode_value, is_model
 from kvorum.entry import IndexEntry
 from kvorum.errors import DecodeError, IndexRequired, InvalidArgument
 from kvorum.patterns.collection.definitions import Definition, Source, Unchecked
+from kvorum.patterns.collection.flat_keys import is_hidden
 from kvorum.patterns.collection.indexes import IndexedValue, Schema, field_of, values_of
 from kvorum.patterns.collection.values import parts_of
+from kvorum.patterns.shared.mistakes import warn_once
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 _SCALARS: Final = frozenset((str, int, bool, float, type(None)))
@@ -224,11 +226,29 @@ class Rule:
         return list(self.schema.indexes[self.name].values(record))
 
     def _fields(self, record: Any) -> list[Any]:
+        if self._unique_paths and isinstance(record, Mapping):
+            self._warn_of_hidden_fields(record)
         # An older model of the same name must not remove the entries of a field that it lacks.
         must_exist = self.stored.json is None and not self.stored.has_dot
         return [
             field_of(record, one.key_in(record), one.defaults, must_exist) for one in self._sources
         ]
+
+    @cached_property
+    def _unique_paths(self) -> list[str]:
+        return [one.key for one in self._sources if "." in one.key and self.stored.unique]
+
+    def _warn_of_hidden_fields(self, record: Mapping[str, Any]) -> None:
+        for path in self._unique_paths:
+            if is_hidden(record, path):
+                warn_once(
+                    _logger,
+                    "a record of %r has the flat key %r, which hides its nested field from the "
+                    "unique index %r: remove one of them",
+                    self.schema.name,
+                    path,
+                    self.name,
+                )
 
     def _of_record(
         self, record: Any, values: list[Any], kept: Iterable[IndexEntry]

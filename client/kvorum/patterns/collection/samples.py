@@ -8,7 +8,7 @@ from kvorum.codecs import codec_of
 from kvorum.errors import DecodeError, PermissionDenied
 from kvorum.kv import KV
 from kvorum.patterns.collection.catalog import Catalog
-from kvorum.patterns.collection.updates import has_nested
+from kvorum.patterns.collection.flat_keys import has_nested
 from kvorum.toolkit import Deadline
 
 

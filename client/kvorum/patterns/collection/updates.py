@@ -13,8 +13,9 @@ from inspect import isawaitable
 from typing import Any, Final
 
 from kvorum.codecs import JSON, Codec, decode_value, encode_value, is_model
-from kvorum.entry import Entry
 from kvorum.errors import DecodeError, InvalidArgument
+from kvorum.patterns.collection.flat_keys import has_nested
+from kvorum.patterns.collection.patches import patched
 from kvorum.patterns.collection.rules import Value
 
 
@@ -38,31 +39,50 @@ class AmbiguousName(Exception):
     """The record does not show whether a name with a dot is a flat key or a nested field."""
 
 
-def updated(
-    old: Entry[bytes], change: object, codec: Codec[Any], paths: set[str] | None = None
-) -> Value:
-    """Return the new value of a record.
+class Update:
+    """One attempt to change the stored bytes of a record."""
 
-    `paths` are the nested fields that indexes read. Raises `AmbiguousName` if they are needed.
-    """
-    key, before = old.key, decode_value(old.value, codec, old.key)
-    known = old.value
-    if codec is not JSON:
-        with suppress(InvalidArgument):  # the change may repair the value
-            known = encode_value(before, codec, key)
-    after = (
-        with_paths(before, change, paths) if isinstance(change, Mapping) else _call(change, before)
-    )
-    data = encode_value(after, codec, key)
-    if known != old.value:
-        with suppress(DecodeError):  # of a codec that does not write JSON
-            stored, seen, new = (decode_value(one, _EXACT, key) for one in (old.value, known, data))
-            merged = _with_unknown(stored, seen, new)
-            whole = encode_value(merged, _EXACT, key)
-            # A model can also read a field under an earlier name, which would undo the change.
-            if merged != new and encode_value(decode_value(whole, codec, key), codec, key) == data:
-                data = whole
-    return Value(key, data, codec, after)
+    def __init__(self, key: str, stored: bytes, codec: Codec[Any]) -> None:
+        self._key, self._stored, self._codec = key, stored, codec
+        self.before = decode_value(stored, codec, key)
+        """The function of an update may change this object."""
+        self._known = stored
+        if codec is not JSON:
+            with suppress(InvalidArgument):  # the change may repair the value
+                self._known = encode_value(self.before, codec, key)
+
+    def to(self, after: Any) -> Value:
+        """Return the new value, with the stored fields that the model does not know."""
+        key, codec = self._key, self._codec
+        data = encode_value(after, codec, key)
+        if self._known != self._stored:
+            with suppress(DecodeError):  # of a codec that does not write JSON
+                forms = (self._stored, self._known, data)
+                stored, seen, new = (decode_value(one, _EXACT, key) for one in forms)
+                merged = _with_unknown(stored, seen, new)
+                whole = encode_value(merged, _EXACT, key)
+                # A model can also read a field under an earlier name, which would undo the change.
+                if (
+                    merged != new
+                    and encode_value(decode_value(whole, codec, key), codec, key) == data
+                ):
+                    data = whole
+        return Value(key, data, codec, after)
+
+    def with_fields(self, fields: Mapping[str, Any], paths: set[str] | None = None) -> Value:
+        """Return the new value for a mapping of fields.
+
+        `paths` are the nested fields that indexes read. Raises `AmbiguousName` if they are needed.
+        """
+        try:  # A validator could convert a value again that already has the type of its field.
+            return self.to(with_paths(self.before, fields, paths))
+        except InvalidArgument:
+            if not (is_model(self.before) or dataclasses.is_dataclass(self.before)):
+                raise
+        return self.to(patched(self.before, fields, self._key))
+
+    def by_function(self, change: object) -> Value:
+        return self.to(_call(change, self.before))
 
 
 def _with_unknown(stored: Any, seen: Any, new: Any, *, is_top: bool = True) -> Any:
@@ -115,12 +135,6 @@ def with_paths(value: Any, fields: Mapping[Any, Any], paths: set[str] | None) ->
     return _with_nested({**value, **flat} if flat else value, fields, paths)
 
 
-def has_nested(record: Mapping[str, Any], path: str) -> bool:
-    head, _, rest = path.partition(".")
-    inner = record.get(head)
-    return isinstance(inner, Mapping) and (rest in inner or has_nested(inner, rest))
-
-
 def _with_nested(value: Any, fields: Mapping[Any, Any], paths: set[str] | None) -> Any:
     flat = {name: one for name, one in fields.items() if not _may_be_path(value, name)}
     groups: dict[str, dict[str, Any]] = {}
@@ -160,7 +174,7 @@ def _with_fields(value: Any, fields: Mapping[str, Any]) -> Any:
     kind = value.__class__
     if not (dataclasses.is_dataclass(kind) or hasattr(value, "__replace__")):  # as in copy.replace
         raise InvalidArgument(f"the fields of {kind.__name__} cannot be replaced: pass a function")
-    with suppress(TypeError, ValueError):  # the original error may show the values
+    with suppress(AttributeError, TypeError, ValueError):  # the error may show the values
         if dataclasses.is_dataclass(kind):
             return dataclasses.replace(value, **fields)
         # A pydantic model would accept an unknown field, but not write it.

@@ -1,0 +1,78 @@
+"""`put_many` and `delete_all`: errors, pages, and records that change during the call."""
+
+from collections.abc import Iterator
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from kvorum import KV, Conflict, IndexEntry, InvalidArgument, UniqueViolation
+from kvorum.patterns import Collection, Index, Unique
+from kvorum.patterns.collection import bulk
+
+
+@pytest.fixture
+def users(memory: KV, monkeypatch: pytest.MonkeyPatch) -> Collection[Any]:
+    monkeypatch.setattr(bulk, "GROUP_RECORDS", 3)
+    return Collection(memory, "user", indexes={"n": Index("n", type=int), "mail": Unique("mail")})
+
+
+async def test_a_generator_may_repeat_an_id_and_reuse_an_object(users: Collection[Any]) -> None:
+    def rows() -> Iterator[tuple[int, Any]]:
+        row = {}
+        for number in range(10):
+            row["n"] = number
+            yield number // 2, row
+
+    assert await users.put_many(rows(), ttl=60) == 10
+    assert [entry.value["n"] for entry in await users.list() if entry.expires_at] == [1, 3, 5, 7, 9]
+    assert [one async for one in users.verify()] == []
+
+
+@pytest.mark.parametrize(
+    ("wrong", "error"),
+    [((4, {"mail": "0"}), UniqueViolation), ((True, {}), InvalidArgument), ("ab", InvalidArgument)],
+)
+async def test_the_records_before_an_error_are_written(
+    users: Collection[Any], wrong: Any, error: type[Exception]
+) -> None:
+    with pytest.raises(error):
+        await users.put_many(wrong if n == 4 else (n, {"mail": str(n)}) for n in range(9))
+    assert {entry.key for entry in await users.list()} - {"5"} == set("0123")
+
+
+async def test_only_records_are_deleted_and_each_counts_once(
+    memory: KV, users: Collection[Any]
+) -> None:
+    await users.put_many({n: {"n": [n, n + 1]} for n in range(12)})
+    await memory.put("user:1:profile", {})
+    await memory.put("other", {}, index_entries=[IndexEntry("user:n", "x")])
+    assert await users.delete_all("n", start=5) == 8
+    assert await users.delete_all() == 4
+    assert [one.key for one in await memory.list()] == [
+        "collection:user",
+        "other",
+        "user:1:profile",
+    ]
+
+
+async def test_a_changed_record_is_deleted_only_if_it_still_matches(
+    memory: KV, users: Collection[Any]
+) -> None:
+    await users.put_many({name: {"n": 1} for name in ("moved", "edited", "same")})
+    changes, delete = {"moved": [{"n": 2}], "edited": [{"n": 1, "x": 1}]}, KV.delete
+
+    async def late(kv: KV, key: str, **options: Any) -> bool:
+        if waiting := changes.get(name := key.removeprefix("user:")):
+            await users.put(name, waiting.pop())
+        return await delete(kv, key, **options)
+
+    with patch.object(KV, "delete", late):
+        assert await users.delete_all("n", 1) == 2
+        changes["moved"] = [{"n": 2}] * 1000
+        with (
+            patch("kvorum._calls.deadline.MAX_PAUSE_SECONDS", 0),
+            pytest.raises(Conflict, match="user 'moved'"),
+        ):
+            await users.delete_all("n", 2)
+    assert [entry.key for entry in await memory.list("user:")] == ["user:moved"]
