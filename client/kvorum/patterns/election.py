@@ -18,7 +18,7 @@ from kvorum.durations import Duration, to_milliseconds
 from kvorum.entry import Entry
 from kvorum.errors import Compacted, DeadlineExceeded, OutcomeUnknown, QuotaExceeded, Unavailable
 from kvorum.kv import KV
-from kvorum.patterns.shared.arguments import check_atomic
+from kvorum.patterns.shared.arguments import Id, check_atomic, check_id
 from kvorum.patterns.shared.late_expiry import next_change, read_time_after
 from kvorum.patterns.shared.leases import AtomicT
 from kvorum.patterns.shared.wait_queue import LEADS, LockPartition, Ticket, owner_of, read_callers
@@ -93,15 +93,18 @@ class Election:
     A process that restarts with the same `candidate` within the `ttl` leads again at once. Names
     must be unique: if two processes have the same one, the second takes the place of the first,
     which can notice that after a third of the `ttl`. Without a `candidate`, a process is shown by
-    its host and process number, and cannot resume its place.
+    its host and process number, and cannot resume its place. An int or a UUID as `name` or
+    `candidate` means the same as its text, which `leader` returns.
 
     Cost: two round trips for a term without other candidates, and one to resign. Limits: 1,000
     candidates.
     """
 
     def __init__(
-        self, kv: KV, name: str, *, candidate: str | None = None, ttl: Duration = 10
+        self, kv: KV, name: Id, *, candidate: Id | None = None, ttl: Duration = 10
     ) -> None:
+        name = check_id("name", name)
+        candidate = None if candidate is None else check_id("candidate", candidate)
         self._kv = check_one_partition(kv, name, "the election")
         self._name = name
         self._prefix = keys.prefix("election", keys.escape(name))

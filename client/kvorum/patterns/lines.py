@@ -16,7 +16,7 @@ from kvorum.entry import Entry, Page
 from kvorum.errors import DecodeError, InvalidArgument, InvalidCursor
 from kvorum.kv import KV
 from kvorum.patterns.lock import Caller, LineKind, NamedLine
-from kvorum.patterns.shared.arguments import check_text
+from kvorum.patterns.shared.arguments import Id, check_id, check_text
 from kvorum.patterns.shared.wait_queue import LEADS, MAX_CALLERS, LockPartition, owner_of
 from kvorum.toolkit import (
     NO_REVISION,  # noqa: F401 - released versions have this name here
@@ -44,9 +44,10 @@ class LinePage:
 
 
 async def read_line(
-    kv: KV, kind: LineKind, name: str, *, timeout: float | None = None
+    kv: KV, kind: LineKind, name: Id, *, timeout: float | None = None
 ) -> NamedLine | None:
     """Read the callers of a lock, a semaphore or an election. None if it has no callers."""
+    name = check_id("name", name)
     prefix = keys.prefix(_check_kind(kind), keys.escape(name))
     deadline = Deadline.of(check_store(kv), timeout)
     home = await LockPartition.of(check_store(kv), prefix, name, deadline.left())
@@ -54,7 +55,7 @@ async def read_line(
     return _line(kind, name, page.entries, page)
 
 
-async def find_lines(kv: KV, kind: LineKind, name: str) -> list[NamedLine]:
+async def find_lines(kv: KV, kind: LineKind, name: Id) -> list[NamedLine]:
     """Like `read_line`, for the lines with this name in all partitions."""
     stores = await kv.partitions()
     found = await asyncio.gather(*(read_line(one, kind, name) for one in stores))

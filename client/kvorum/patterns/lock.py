@@ -16,7 +16,7 @@ from kvorum import keys
 from kvorum.durations import Duration, to_milliseconds, to_seconds
 from kvorum.errors import InvalidArgument, LockLost, LockTimeout
 from kvorum.kv import KV
-from kvorum.patterns.shared.arguments import check_atomic, check_type
+from kvorum.patterns.shared.arguments import Id, check_atomic, check_id, check_type
 from kvorum.patterns.shared.leases import AtomicT
 from kvorum.patterns.shared.wait_queue import LockPartition, Ticket, owner_of, read_callers
 from kvorum.toolkit import Deadline, check_store, current_caller, evicts, needs_its_keys
@@ -120,9 +120,10 @@ class Semaphore:
     callers have to give the same number of `permits`: another number than that of the present
     callers raises `InvalidArgument`.
 
-    `name` may be any text. `wait` is how long others may keep the caller waiting, by default
-    without a limit; 0 does not wait. After that time, a block raises `LockTimeout`. `owner` is the
-    name that `line` shows, by default the host and process. Tasks and threads can share one object.
+    `name` may be any text, or an int or a UUID, which means the same as its text. `wait` is how
+    long others may keep the caller waiting, by default without a limit; 0 does not wait. After that
+    time, a block raises `LockTimeout`. `owner` is the name that `line` shows, by default the host
+    and process. Tasks and threads can share one object.
     """
 
     _area = "semaphore"
@@ -130,7 +131,7 @@ class Semaphore:
     def __init__(
         self,
         kv: KV,
-        name: str,
+        name: Id,
         *,
         permits: int,
         ttl: Duration = 30,
@@ -139,8 +140,8 @@ class Semaphore:
         cancel: bool = True,
     ) -> None:
         self._kv = check_store(kv)
-        self._name = name
-        self._prefix = keys.prefix(self._area, keys.escape(name))
+        self._name = check_id("name", name)
+        self._prefix = keys.prefix(self._area, keys.escape(self._name))
         self._permits = _check_permits(permits)
         self._ttl_ms = to_milliseconds("ttl", ttl)
         self._wait = None if wait is None else _wait_seconds(wait)
@@ -235,7 +236,7 @@ class Lock(Semaphore):
     def __init__(
         self,
         kv: KV,
-        name: str,
+        name: Id,
         *,
         ttl: Duration = 30,
         wait: Duration | None = None,

@@ -55,7 +55,7 @@ from kvorum.patterns.queue.schedules import schedule_of
 from kvorum.patterns.queue.search import Search
 from kvorum.patterns.queue.worker.runners import Handler, runner_factory
 from kvorum.patterns.queue.worker.worker import Worker
-from kvorum.patterns.shared.arguments import check_text, check_type, check_writes
+from kvorum.patterns.shared.arguments import Id, check_id, check_text, check_type, check_writes
 from kvorum.patterns.shared.stopping import StopFlag, check_stop, stop_or_signals, unless_stopped
 from kvorum.toolkit import Deadline, check_one_partition, check_partition_of_writes
 from kvorum.transaction import Transaction
@@ -81,24 +81,26 @@ class Queue(Generic[T]):
     second, and wait for jobs without polling. Loops over `consume` of one `Queue` share this.
 
     `type` says how values are written. Jobs with a higher `priority` come first, and then the
-    oldest ones. Several workers can change this order slightly.
+    oldest ones. Several workers can change this order slightly. An int or a UUID as `name`, or as
+    the `key` of a job, means the same as its text.
     """
 
     @overload
-    def __init__(self: "Queue[str]", kv: KV, name: str, *, type: Literal["text"]) -> None: ...
+    def __init__(self: "Queue[str]", kv: KV, name: Id, *, type: Literal["text"]) -> None: ...
 
     @overload
-    def __init__(self: "Queue[bytes]", kv: KV, name: str, *, type: Literal["bytes"]) -> None: ...
+    def __init__(self: "Queue[bytes]", kv: KV, name: Id, *, type: Literal["bytes"]) -> None: ...
 
     @overload
-    def __init__(self: "Queue[T]", kv: KV, name: str, *, type: Typed[T]) -> None: ...
+    def __init__(self: "Queue[T]", kv: KV, name: Id, *, type: Typed[T]) -> None: ...
 
     @overload
     def __init__(
-        self: "Queue[Any]", kv: KV, name: str, *, type: ValueType | None = None
+        self: "Queue[Any]", kv: KV, name: Id, *, type: ValueType | None = None
     ) -> None: ...
 
-    def __init__(self, kv: KV, name: str, *, type: ValueType | None = None) -> None:
+    def __init__(self, kv: KV, name: Id, *, type: ValueType | None = None) -> None:
+        name = check_id("name", name)
         self._kv = check_one_partition(kv, name, "the queue")
         self._given_kv = kv
         """The store as the program has given it. Handlers get this one, because they may also use
@@ -117,7 +119,7 @@ class Queue(Generic[T]):
         delay: Duration | None = None,
         at: datetime | None = None,
         priority: int = 0,
-        key: str | None = None,
+        key: Id | None = None,
         timeout: float | None = None,
     ) -> str:
         """Add a job, and return its ID.
@@ -149,7 +151,7 @@ class Queue(Generic[T]):
         delay: Duration | None = None,
         at: datetime | None = None,
         priority: int = 0,
-        key: str | None = None,
+        key: Id | None = None,
     ) -> str:
         """Add a job in a transaction, and return its ID. The parameters are those of `put`.
 
@@ -158,7 +160,7 @@ class Queue(Generic[T]):
         """
         check_partition_of_writes(self._kv, check_writes(atomic))
         check_type("priority", priority, int, "an int")
-        key = None if key is None else check_key(key)
+        key = None if key is None else check_key(check_id("key", key))
         time = distinct(datetime.now(UTC))
         if wait := delay_of(time, delay, at):
             time += wait
@@ -170,7 +172,7 @@ class Queue(Generic[T]):
 
     async def schedule(
         self,
-        key: str,
+        key: Id,
         value: T,
         *,
         every: Duration | None = None,
@@ -189,13 +191,13 @@ class Queue(Generic[T]):
 
         Raises `UniqueViolation` if a job of `put` has this `key`, and is neither finished nor dead.
         """
-        check_key(key)
+        key = check_key(check_id("key", key))
         schedule = schedule_of(every, cron, timezone)
         data = encode_value(value, self._codec, key)
         deadline = Deadline.of(self._kv, timeout)
         return await ScheduledJobs(self._kv, self._keys, deadline).put(key, data, schedule)
 
-    async def unschedule(self, key: str, *, timeout: float | None = None) -> bool:
+    async def unschedule(self, key: Id, *, timeout: float | None = None) -> bool:
         """End the schedule with this key, and return whether there was one.
 
         An attempt that is running can still finish. No further attempt begins.
@@ -203,7 +205,7 @@ class Queue(Generic[T]):
         deadline = Deadline.of(self._kv, timeout)
         scheduled = ScheduledJobs(self._kv, self._keys, deadline)
         while True:
-            entry, _ = await scheduled.with_key(check_key(key))
+            entry, _ = await scheduled.with_key(check_key(check_id("key", key)))
             if entry is None or JobRecord.read(entry).schedule is None:
                 return False
             with suppress(Conflict):

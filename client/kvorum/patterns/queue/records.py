@@ -164,9 +164,7 @@ def _check_note(name: str, value: Any) -> None:
 def check_key(key: object) -> str:
     """Return the key of a job. Raise `InvalidArgument` if it is not text that can be stored."""
     if not isinstance(key, str):
-        raise InvalidArgument(
-            f"the key of a job must be str, not {key.__class__.__name__}: use str()"
-        )
+        raise InvalidArgument(f"the key of a job must be str, not {key.__class__.__name__}")
     try:
         key.encode()
     except UnicodeEncodeError:

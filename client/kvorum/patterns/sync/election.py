@@ -12,6 +12,7 @@ from typing import Any, Self
 from kvorum import toolkit
 from kvorum.durations import Duration
 from kvorum.patterns import election as asynchronous
+from kvorum.patterns.shared.arguments import Id
 from kvorum.patterns.shared.leases import AtomicT
 from kvorum.sync import SyncKV
 
@@ -76,14 +77,15 @@ class Election:
     A process that restarts with the same `candidate` within the `ttl` leads again at once. Names
     must be unique: if two processes have the same one, the second takes the place of the first,
     which can notice that after a third of the `ttl`. Without a `candidate`, a process is shown by
-    its host and process number, and cannot resume its place.
+    its host and process number, and cannot resume its place. An int or a UUID as `name` or
+    `candidate` means the same as its text, which `leader` returns.
 
     Cost: two round trips for a term without other candidates, and one to resign. Limits: 1,000
     candidates.
     """
 
     def __init__(
-        self, kv: SyncKV, name: str, *, candidate: str | None = None, ttl: Duration = 10
+        self, kv: SyncKV, name: Id, *, candidate: Id | None = None, ttl: Duration = 10
     ) -> None:
         self._kv = kv
         build: Any = asynchronous.Election

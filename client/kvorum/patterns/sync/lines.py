@@ -9,13 +9,14 @@ from kvorum import toolkit
 from kvorum.patterns import lines as asynchronous
 from kvorum.patterns.lines import LinePage
 from kvorum.patterns.lock import LineKind, NamedLine
+from kvorum.patterns.shared.arguments import Id
 from kvorum.sync import SyncKV
 
 __all__ = ["LinePage", "list_lines", "read_line"]
 
 
 def read_line(
-    kv: SyncKV, kind: LineKind, name: str, *, timeout: float | None = None
+    kv: SyncKV, kind: LineKind, name: Id, *, timeout: float | None = None
 ) -> NamedLine | None:
     """Read the callers of a lock, a semaphore or an election. None if it has no callers."""
     return toolkit.check_sync_store(kv).run(

@@ -12,6 +12,7 @@ from kvorum import toolkit
 from kvorum.durations import Duration
 from kvorum.patterns import lock as asynchronous
 from kvorum.patterns.lock import Caller, Held, Line, LineKind, NamedLine
+from kvorum.patterns.shared.arguments import Id
 from kvorum.sync import SyncKV
 
 __all__ = ["Caller", "Held", "Line", "LineKind", "Lock", "NamedLine", "Semaphore"]
@@ -38,15 +39,16 @@ class Semaphore:
     callers have to give the same number of `permits`: another number than that of the present
     callers raises `InvalidArgument`.
 
-    `name` may be any text. `wait` is how long others may keep the caller waiting, by default
-    without a limit; 0 does not wait. After that time, a block raises `LockTimeout`. `owner` is the
-    name that `line` shows, by default the host and process. Tasks and threads can share one object.
+    `name` may be any text, or an int or a UUID, which means the same as its text. `wait` is how
+    long others may keep the caller waiting, by default without a limit; 0 does not wait. After that
+    time, a block raises `LockTimeout`. `owner` is the name that `line` shows, by default the host
+    and process. Tasks and threads can share one object.
     """
 
     def __init__(
         self,
         kv: SyncKV,
-        name: str,
+        name: Id,
         *,
         permits: int,
         ttl: Duration = 30,
@@ -114,7 +116,7 @@ class Lock(Semaphore):
     def __init__(
         self,
         kv: SyncKV,
-        name: str,
+        name: Id,
         *,
         ttl: Duration = 30,
         wait: Duration | None = None,

@@ -31,6 +31,7 @@ from kvorum.patterns.queue import (
 )
 from kvorum.patterns.queue.worker.runners import Handler
 from kvorum.patterns.shared import threads
+from kvorum.patterns.shared.arguments import Id
 from kvorum.patterns.shared.stopping import StopFlag, stop_or_signals
 from kvorum.sync import SyncKV
 from kvorum.transaction import SyncTransaction
@@ -144,24 +145,25 @@ class Queue(Generic[T]):
     second, and wait for jobs without polling. Loops over `consume` of one `Queue` share this.
 
     `type` says how values are written. Jobs with a higher `priority` come first, and then the
-    oldest ones. Several workers can change this order slightly.
+    oldest ones. Several workers can change this order slightly. An int or a UUID as `name`, or as
+    the `key` of a job, means the same as its text.
     """
 
     @overload
-    def __init__(self: Queue[str], kv: SyncKV, name: str, *, type: Literal["text"]) -> None: ...
+    def __init__(self: Queue[str], kv: SyncKV, name: Id, *, type: Literal["text"]) -> None: ...
 
     @overload
-    def __init__(self: Queue[bytes], kv: SyncKV, name: str, *, type: Literal["bytes"]) -> None: ...
+    def __init__(self: Queue[bytes], kv: SyncKV, name: Id, *, type: Literal["bytes"]) -> None: ...
 
     @overload
-    def __init__(self: Queue[T], kv: SyncKV, name: str, *, type: Typed[T]) -> None: ...
+    def __init__(self: Queue[T], kv: SyncKV, name: Id, *, type: Typed[T]) -> None: ...
 
     @overload
     def __init__(
-        self: Queue[Any], kv: SyncKV, name: str, *, type: ValueType | None = None
+        self: Queue[Any], kv: SyncKV, name: Id, *, type: ValueType | None = None
     ) -> None: ...
 
-    def __init__(self, kv: SyncKV, name: str, *, type: ValueType | None = None) -> None:
+    def __init__(self, kv: SyncKV, name: Id, *, type: ValueType | None = None) -> None:
         self._kv = kv
         build: Any = asynchronous.Queue
         self._inner: asynchronous.Queue[T] = build(toolkit.async_store(kv), name, type=type)
@@ -173,7 +175,7 @@ class Queue(Generic[T]):
         delay: Duration | None = None,
         at: datetime | None = None,
         priority: int = 0,
-        key: str | None = None,
+        key: Id | None = None,
         timeout: float | None = None,
     ) -> str:
         """Add a job, and return its ID.
@@ -199,7 +201,7 @@ class Queue(Generic[T]):
         delay: Duration | None = None,
         at: datetime | None = None,
         priority: int = 0,
-        key: str | None = None,
+        key: Id | None = None,
     ) -> str:
         """Add a job in a transaction, and return its ID. The parameters are those of `put`.
 
@@ -212,7 +214,7 @@ class Queue(Generic[T]):
 
     def schedule(
         self,
-        key: str,
+        key: Id,
         value: T,
         *,
         every: Duration | None = None,
@@ -237,7 +239,7 @@ class Queue(Generic[T]):
             )
         )
 
-    def unschedule(self, key: str, *, timeout: float | None = None) -> bool:
+    def unschedule(self, key: Id, *, timeout: float | None = None) -> bool:
         """End the schedule with this key, and return whether there was one.
 
         An attempt that is running can still finish. No further attempt begins.
