@@ -93,6 +93,10 @@ def adapted_patterns(random: Random) -> Iterator[None]:
         mock.patch.object(wait_queue.secrets, "token_hex", token_hex),
         mock.patch.object(releasing, "_WAIT_SECONDS", 0.1),
         mock.patch.object(releasing, "_PAUSE_SECONDS", 0.01),
+        # The simulated event loop accepts no work from threads.
+        mock.patch.object(
+            releasing, "start_in_background", lambda _, work: asyncio.create_task(work())
+        ),
         mock.patch.object(renewed_lease, "_RETRY_SECONDS", 0.01),
         mock.patch.object(leases, "this_process", return_value="simulated"),
         mock.patch.object(election, "_RETRY_SECONDS", 0.01),
