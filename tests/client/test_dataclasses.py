@@ -2,7 +2,7 @@
 
 import subprocess
 import sys
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field, make_dataclass, replace
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from typing import Annotated, Any, Generic, TypeVar
@@ -99,6 +99,7 @@ async def test_a_put_needs_no_type_for_a_dataclass(store: KV) -> None:
         (list[Square], [Tile(1, "secret")], "loses data"),
         (list[Order], ["secret"], "another type"),
         (list[Point], ["secret"], "Expected `object`"),
+        ("json", make_dataclass("Late", [("x", "Absent")])("secret"), "does not define"),
         (Service, None, "pydantic cannot convert Service: .*KV"),
     ],
 )

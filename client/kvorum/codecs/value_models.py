@@ -135,13 +135,20 @@ def _standard_model(kind: Any) -> Model:
     try:
         return _pydantic_model(kind)
     except (NameError, PydanticUserError) as error:
-        reason = str(error).partition("\n")[0].partition(". ")[0]
-        raise InvalidValue(f"pydantic cannot convert {name_of(kind)}: {reason}") from None
+        raise _not_convertible(kind, error) from None
+
+
+def _not_convertible(kind: Any, error: Exception) -> InvalidValue:
+    """The error concerns the type, and no value. Its advice would suit only pydantic's classes."""
+    reason = re.split(r"\n|[.;] ", str(error))[0]
+    if getattr(error, "code", None) == "class-not-fully-defined":
+        reason = "an annotation names a class that its module does not define at run time"
+    return InvalidValue(f"pydantic cannot convert {name_of(kind)}: {reason}")
 
 
 def _pydantic_model(kind: Any) -> Model:
     # A slow import of an optional library. The caller knows that it is installed.
-    from pydantic import TypeAdapter, ValidationError  # noqa: PLC0415 - see above
+    from pydantic import PydanticUserError, TypeAdapter, ValidationError  # noqa: PLC0415 - above
     from pydantic_core import PydanticSerializationError  # noqa: PLC0415 - see above
 
     adapter: TypeAdapter[Any] = TypeAdapter(kind)
@@ -169,6 +176,8 @@ def _pydantic_model(kind: Any) -> Model:
                     if own
                     else "it has another type, or one of its parts has"
                 ) from None
+            except PydanticUserError as error:
+                raise _not_convertible(kind, error) from None
             lost = _lost_fields(instance, plain, from_json)
             if lost is None:
                 return plain
