@@ -32,6 +32,9 @@ _logger: Final = logging.getLogger("kvorum.patterns")
 
 _ADVICE: Final = "pass a function of the arguments, such as key=lambda user: f'profile:{user.id}'"
 
+_SIGNATURE_OPTIONS: Final[Any] = {"annotation_format": 3} if sys.version_info >= (3, 14) else {}
+"""3 is `annotationlib.Format.FORWARDREF`. An annotation can name a class that is defined later."""
+
 _closures: Final = WeakKeyDictionary[object, set[str]]()
 """For each cache, the names of its functions that use variables of an enclosing function."""
 
@@ -190,12 +193,7 @@ def _name(function: Callable[..., Any]) -> str:
 
 
 def _signature(function: Callable[..., Any]) -> inspect.Signature:
-    options: dict[str, Any] = {}
-    if sys.version_info >= (3, 14):
-        from annotationlib import Format  # noqa: PLC0415 - new in this version
-
-        options["annotation_format"] = Format.FORWARDREF  # Annotations can name later classes.
     try:
-        return inspect.signature(function, **options)
+        return inspect.signature(function, **_SIGNATURE_OPTIONS)
     except (TypeError, ValueError):  # a built-in function
         return inspect.signature(lambda *_, **__: None)
