@@ -10,7 +10,9 @@ which would otherwise all expire.
 
 Some work must write before it can delete. Each limit therefore has a *headroom* beyond it, which
 only transactions with `use_headroom` may fill. The client decides which ones these are, because the
-node cannot tell them from those that add work. The field does not reach the log.
+node cannot tell them from those that add work. The field does not reach the log. The headroom of a
+node's quota ends while the disk still has room for a second copy of the store, because a rewrite of
+the files and a snapshot need this room.
 
 An alarm ends automatically when the value is clearly better than the limit, so that it does not
 change with every write. Deleted data still needs space until the history is compacted and the
@@ -42,8 +44,14 @@ from kvorumpb.v1.namespace_pb2 import RoomReport
 MIN_FREE_BYTES: Final = 256 * MIB
 """The default for the free space that must remain in the file system."""
 NODE_HEADROOM_FACTOR: Final = 2
-"""The headroom of a node ends at this multiple of its quota, and at this fraction of its minimum of
-free space. A disk already needs room for twice the quota, to receive a snapshot."""
+"""The headroom of a node ends at this fraction of its minimum of free space, and at the latest at
+this multiple of its quota."""
+MIN_HEADROOM_SHARE: Final = 0.1
+"""A store may exceed its quota by this share even if no copy fits. Otherwise, a small disk or the
+temporary files of a rewrite would leave no headroom at all."""
+COPY_FACTOR: Final = 1.1
+"""The room for a copy of the store, as a multiple of its size. The store still grows after its
+headroom has ended: until the next measurement, and by the history of deletes."""
 NAMESPACE_HEADROOM_FACTOR: Final = 4
 """The headroom of a namespace ends at this multiple of its quota. Moving and deleting tiny records
 nearly triples their size, until their history ends. The limits of the nodes protect the disks."""
@@ -101,7 +109,7 @@ class Bounds:
         quota, store = self.quota_bytes, space.store_bytes
         if quota and store >= (self._clear_store_bytes if Alarm.QUOTA in had else quota):
             text = f"the store of {node} uses {store:,} bytes, and its quota is {quota:,}"
-            fits = store < quota * NODE_HEADROOM_FACTOR
+            fits = self._quota_has_headroom(space)
             alarms.append(Alarm(kind=Alarm.QUOTA, node=node, message=text, has_headroom=fits))
         least, free = self.min_free_bytes, space.free_bytes
         if free is not None and free < (
@@ -118,6 +126,12 @@ class Bounds:
         if space.free_bytes is not None:
             spare.append(space.free_bytes - self._clear_free_bytes)
         return min(spare, default=None)
+
+    def _quota_has_headroom(self, space: Space) -> bool:
+        store, free = space.store_bytes, space.free_bytes
+        if free is None or free >= store * COPY_FACTOR + self.min_free_bytes:
+            return store < self.quota_bytes * NODE_HEADROOM_FACTOR
+        return store - self.quota_bytes < self.quota_bytes * MIN_HEADROOM_SHARE
 
     @property
     def _clear_store_bytes(self) -> int:
@@ -158,31 +172,34 @@ class SpaceMonitor:
         self._changed = changed
         self._thread = WorkerThread("kvorum-space")
         self._reclaiming = WorkerThread("kvorum-reclaim")
-        """A separate thread for `reclaim`, which is frequent and must not delay the
-        measurements."""
-        self._next_reclaim = 0.0
+        """A rewrite can take minutes. Without measurements, no headroom would end meanwhile."""
         self._log_bytes = self._state_bytes = self._idle_periods = 0
 
     async def run(self) -> None:
         """Measure the space regularly. Raises StorageError if the disk has failed."""
         loop = asyncio.get_running_loop()
-        while True:
-            groups = frozenset(self._complete())
-            self._update(await loop.run_in_executor(self._thread, self._measure, groups))
-            full = self._engines() if self.alarms else self._over_quota()
-            if full and loop.time() >= self._next_reclaim and self._may_reclaim():
-                began = loop.time()
-                for engine in full:
-                    await loop.run_in_executor(self._thread, engine.reclaim)
-                took = loop.time() - began
-                self._next_reclaim = loop.time() + max(RECLAIM_SECONDS, RECLAIM_PAUSES * took)
-            await asyncio.sleep(PERIOD_SECONDS)
+        rewriting: asyncio.Task[None] | None = None
+        try:
+            while True:
+                groups = frozenset(self._complete())
+                self._update(await loop.run_in_executor(self._thread, self._measure, groups))
+                if rewriting is not None and rewriting.done():
+                    rewriting.result()
+                    rewriting = None
+                full = self._engines() if self.alarms else self._over_quota()
+                if full and rewriting is None:
+                    rewriting = asyncio.create_task(self._reclaim_and_pause(full))
+                await asyncio.sleep(PERIOD_SECONDS)
+        finally:
+            if rewriting is not None:
+                rewriting.cancel()
 
     async def reclaim(self, engine: Engine) -> None:
-        """Rewrite the files of one state, if the disk has room for that. Raises StorageError."""
-        free = self.space.free_bytes
-        if free is None or free >= engine.data_bytes() + self.bounds.min_free_bytes:
-            await asyncio.get_running_loop().run_in_executor(self._reclaiming, engine.reclaim)
+        """Rewrite the files of one state, as far as the disk has room. Raises StorageError."""
+        kept = self.bounds.min_free_bytes
+        if self.alarms:  # A rewrite must not start an alarm, but it may use the reserve to end one.
+            kept = min(kept, self.space.free_bytes or 0) // NODE_HEADROOM_FACTOR
+        await asyncio.get_running_loop().run_in_executor(self._reclaiming, engine.reclaim, kept)
 
     def report(self) -> RoomReport:
         """Report the room for further replicas, which is none before the disk was measured."""
@@ -229,10 +246,12 @@ class SpaceMonitor:
         if before != {alarm.kind for alarm in self.alarms}:
             self._changed()
 
-    def _may_reclaim(self) -> bool:
-        """Whether there is room to rewrite files, whose old versions are deleted afterwards."""
-        free = self.space.free_bytes
-        return free is None or free >= self.space.store_bytes + self.bounds.min_free_bytes
+    async def _reclaim_and_pause(self, engines: Sequence[Engine]) -> None:
+        loop = asyncio.get_running_loop()
+        began = loop.time()
+        for engine in engines:
+            await self.reclaim(engine)
+        await asyncio.sleep(max(RECLAIM_SECONDS, RECLAIM_PAUSES * (loop.time() - began)))
 
 
 class Quota:

@@ -158,8 +158,12 @@ class Engine(Protocol):
         compute the writes since the last call.
         """
 
-    def reclaim(self) -> None:
-        """Free the disk space of deleted and replaced data. Reads and rewrites the whole store."""
+    def reclaim(self, min_free_bytes: int = 0) -> None:
+        """Free the disk space of deleted and replaced data. Reads and rewrites the whole store.
+
+        The new files leave `min_free_bytes` free. If the disk is too full for all of them, the call
+        rewrites a part or nothing, and the next call continues.
+        """
 
     def size_bytes(self) -> int:
         """The approximate disk space (or memory) that the engine uses.

@@ -1,6 +1,7 @@
 """Tests the alarms of nodes with little space, and the writes that are refused then."""
 
 import asyncio
+import threading
 from collections.abc import Iterable
 from pathlib import Path
 from random import Random
@@ -8,7 +9,7 @@ from random import Random
 import pytest
 
 from kvorum._shared.status import from_status
-from kvorum.errors import QuotaExceeded
+from kvorum.errors import QuotaExceeded, StorageError
 from kvorum.limits import KIB, MIB
 from kvorum_node.raft.types import NodeId
 from kvorum_node.requests.dispatch import Dispatcher
@@ -41,7 +42,7 @@ from kvorumpb.v1.kv_pb2 import (
     RegisterClientRequest,
     TxnRequest,
 )
-from tests.support.eventually import eventually
+from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.calls import execute
 from tests.support.node.driven_node import DrivenNode
 from tests.support.node.node_group import NodeGroup
@@ -145,14 +146,19 @@ def test_calls_that_need_space(takes: bool, call: Call) -> None:
 @pytest.mark.parametrize(
     ("store", "free", "namespace_fits", "fits"),
     [
-        (1999, 201, True, True),
-        (2000, 201, True, False),
-        (1999, 200, True, False),
-        (1999, 201, False, False),
+        (1999, None, True, True),
+        (1999, 10_000, True, True),
+        (2000, 10_000, True, False),
+        (1999, 10_000, False, False),
+        (1500, 2051, True, True),
+        (1500, 2049, True, False),  # A copy of the store would hardly fit.
+        (1099, 201, True, True),
+        (1100, 201, True, False),
+        (1099, 200, True, False),
     ],
 )
 def test_a_write_needs_headroom_in_all_limits(
-    store: int, free: int, namespace_fits: bool, fits: bool
+    store: int, free: int | None, namespace_fits: bool, fits: bool
 ) -> None:
     quota = Shortage(QuotaExceeded("full"), namespace_fits)
     shortage = worst_shortage(BOUNDS.alarms("n1", Space(store, free)), quota)
@@ -224,6 +230,34 @@ async def test_the_space_monitor_reclaims_space_and_reports_alarms(
         await asyncio.gather(running, return_exceptions=True)
         storage.close()
         space_monitor.close()
+
+
+async def test_the_headroom_also_ends_during_a_rewrite(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    size_bytes, may_end = 1000, threading.Event()
+
+    def reclaim(*_: object) -> None:
+        nonlocal size_bytes
+        size_bytes = 2000
+        may_end.wait(2 * DEADLINE_SECONDS)
+        raise StorageError("the disk has failed")
+
+    storage = Storage.open(tmp_path / "n1", Identity("test", NodeId(1)), fsync=False)
+    monkeypatch.setattr("kvorum_node.requests.space.PERIOD_SECONDS", 0.01)
+    monkeypatch.setattr(storage.log, "size_bytes", lambda: 0)
+    monkeypatch.setattr(storage.state, "size_bytes", lambda: size_bytes)
+    monkeypatch.setattr(storage.state, "reclaim", reclaim)
+    monitor = SpaceMonitor("n1", storage, BOUNDS, changed=lambda: None)
+    running = asyncio.create_task(monitor.run())
+    try:
+        await eventually(lambda: [alarm.has_headroom for alarm in monitor.alarms] == [False])
+    finally:
+        may_end.set()
+        with pytest.raises(StorageError):
+            await running
+        storage.close()
+        monitor.close()
 
 
 @shared_loop

@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
 from random import Random
+from types import SimpleNamespace
 
 import psutil
 import pytest
@@ -62,6 +63,35 @@ async def test_a_flush_with_many_deletes_does_not_rewrite_the_state(
         delete(state, range(600 * turn, 600 * (turn + 1)), Family.HISTORY)
         await flush_and_compact(state)
     assert psutil.Process().io_counters().write_chars - before < 30 * 8 * 70_000
+
+
+async def test_a_nearly_full_disk_is_reclaimed_in_steps_that_fit(
+    state: RocksEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def set_free(size: int) -> None:
+        for module in ("engine", "blob_files"):
+            name = f"kvorum_node.storage.rocks.{module}.disk_usage"
+            monkeypatch.setattr(name, lambda _: SimpleNamespace(free=size))
+
+    def blob_files() -> set[Path]:
+        return set(tmp_path.glob("*.blob"))
+
+    set_free(0)
+    for first in range(0, 160, 10):
+        put(state, range(first, first + 10), 70_000)
+        await flush_and_compact(state)
+    files = blob_files()
+    delete(state, (number for number in range(160) if number % 10 > 2))
+    for _ in range(2):
+        await flush_and_compact(state)
+        state.reclaim()
+    assert blob_files() == files
+    set_free(2 * MIB)
+    for _ in range(16):
+        files = blob_files()
+        state.reclaim(MIB)
+        assert sum(new.stat().st_size for new in blob_files() - files) < 2 * MIB
+    assert state.data_bytes() < 50 * 70_000
 
 
 async def test_blob_files_with_much_garbage_are_copied(state: RocksEngine) -> None:

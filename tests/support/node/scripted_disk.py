@@ -82,8 +82,8 @@ class ScriptedDisk:
     def review_garbage(self, quota_bytes: int = 0, work_seconds: float = 0.0) -> bool:
         return self.engine.review_garbage(quota_bytes, work_seconds)
 
-    def reclaim(self) -> None:
-        self.engine.reclaim()
+    def reclaim(self, min_free_bytes: int = 0) -> None:
+        self.engine.reclaim(min_free_bytes)
 
     def estimate_rows(self) -> int:
         return self.engine.estimate_rows()

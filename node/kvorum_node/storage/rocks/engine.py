@@ -48,6 +48,7 @@ from contextlib import ExitStack, contextmanager
 from enum import Enum
 from itertools import islice
 from pathlib import Path
+from shutil import disk_usage
 from typing import Any, Final, Self, cast
 from weakref import WeakValueDictionary
 
@@ -73,6 +74,7 @@ from kvorum_node.storage.engine import REPLACE_NODE, Batch, Family, WeakScans
 from kvorum_node.storage.file_budget import MIN_DATABASE_FILES, FileBudget
 from kvorum_node.storage.memory_budget import MAX_WRITE_BUFFERS, EngineBudget
 from kvorum_node.storage.pinned_folder import PinnedFolder
+from kvorum_node.storage.rocks.blob_files import fitting_cutoff
 from kvorum_node.storage.rocks.errors import is_of_rocksdb, storage_error
 from kvorum_node.storage.rocks.garbage import (
     Unflushed,
@@ -176,6 +178,8 @@ class RocksEngine:
         """The size of all writes, and of those in files. RocksDB counts only in large steps."""
         self.unflushed = Unflushed()
         self._blob_cutoff = BLOB_AGE_CUTOFF
+        self._garbage_before_copying: int | None = None
+        """Set while `reclaim` copies blob files. Further garbage is the originals of the copies."""
         self._write_number = 0
         self._scans: WeakScans[Scan] = WeakScans()
         self._syncing = threading.Lock()
@@ -221,7 +225,11 @@ class RocksEngine:
             mark = _open_mark(folder, create=create) if role is Role.LOG else None
             if mark is not None:
                 undo.callback(mark.close)
+            cutoff = BLOB_AGE_CUTOFF
             try:
+                if role is Role.STATE:  # Compactions start before the first `review_garbage`.
+                    cutoff = fitting_cutoff(folder.path, cutoff)
+                    options.set_blob_gc_age_cutoff(cutoff)
                 # For an existing column family, RocksDB uses the options of its own OPTIONS file,
                 # unless they are passed for that column family.
                 database = Rdict(str(folder.path), options, column_families={"default": options})
@@ -229,6 +237,7 @@ class RocksEngine:
                 raise storage_error(f"cannot open {path}", error, folder) from error
             undo.pop_all()
         engine = cls(path, role, database, mark, memory, fsync=fsync, folder=folder)
+        engine._blob_cutoff = cutoff
         try:
             engine._refuse_lost_writes()
             engine._keep_recovered_writes()
@@ -397,27 +406,35 @@ class RocksEngine:
                 f"cannot create a checkpoint of {self._path}", error, self._folder
             ) from error
 
-    def reclaim(self) -> None:
+    def reclaim(self, min_free_bytes: int = 0) -> None:
         with self._reclaiming:
             if self._closed:
                 return
             try:
+                # A backup or a scan can keep all old tables until the rewrite has ended.
+                needed_bytes = min_free_bytes + self.data_bytes() - self._blob_bytes()[1]
+                if disk_usage(self._files).free < needed_bytes:
+                    return
+                self._set_blob_cutoff(self._blob_cutoff, needed_bytes)
                 written = self._written_bytes
                 self._database.compact_range(None, None)
                 self._flushed_bytes = written
                 garbage, blobs = self._blob_bytes()
                 if garbage > _KEPT_GARBAGE * blobs:
-                    self._rewrite_blob_files()
+                    self._rewrite_blob_files(needed_bytes)
             except Exception as error:  # rocksdict raises nothing more precise
                 if not self._closed:  # otherwise `close` has cancelled it
                     raise self._fail("compact", error) from error
 
-    def _rewrite_blob_files(self) -> None:
+    def _rewrite_blob_files(self, min_free_bytes: int) -> None:
         """A blob file keeps its size until a compaction has copied all its remaining values."""
         options = CompactOptions()
         options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
-        self._set_blob_cutoff(1.0)
-        self._database.compact_range(None, None, options)
+        self._set_blob_cutoff(1.0, min_free_bytes)
+        if self._blob_cutoff:
+            self._garbage_before_copying = self._blob_bytes()[0]
+            self._database.compact_range(None, None, options)
+            self._garbage_before_copying = None
         self._set_blob_cutoff(BLOB_AGE_CUTOFF)
 
     def size_bytes(self) -> int:
@@ -441,7 +458,7 @@ class RocksEngine:
 
     def review_garbage(self, quota_bytes: int = 0, work_seconds: float = 0.0) -> bool:
         cutoff = BLOB_AGE_CUTOFF if is_worth_copying(*self._blob_bytes()) else 0.0
-        if cutoff != self._blob_cutoff and not self._reclaiming.locked():
+        if not self._reclaiming.locked():
             try:
                 self._set_blob_cutoff(cutoff)
             except Exception as error:  # rocksdict raises nothing more precise
@@ -462,10 +479,19 @@ class RocksEngine:
         garbage = self._property("rocksdb.live-blob-file-garbage-size")
         return garbage, self._property("rocksdb.live-blob-file-size")
 
-    def _set_blob_cutoff(self, cutoff: float) -> None:
-        """RocksDB syncs its OPTIONS file while rocksdict holds the GIL, so this must be rare."""
-        self._database.set_options({"blob_garbage_collection_age_cutoff": str(cutoff)})
-        self._blob_cutoff = cutoff
+    def _set_blob_cutoff(self, cutoff: float, min_free_bytes: int = 0) -> None:
+        """Set this cutoff, or a lower one whose copies fit on the disk.
+
+        RocksDB syncs its OPTIONS file while rocksdict holds the GIL, so changes must be rare.
+        """
+        if cutoff:
+            garbage, blobs = self._blob_bytes()
+            cutoff = fitting_cutoff(
+                self._files, cutoff, value_bytes=blobs - garbage, min_free_bytes=min_free_bytes
+            )
+        if cutoff != self._blob_cutoff:
+            self._database.set_options({"blob_garbage_collection_age_cutoff": str(cutoff)})
+            self._blob_cutoff = cutoff
 
     def _current_unflushed(self) -> Unflushed:
         """RocksDB does not report its flushes, so look whether it has a new write buffer."""
@@ -477,7 +503,10 @@ class RocksEngine:
 
     def _live_file_bytes(self) -> int:
         tables = self._property("rocksdb.live-sst-files-size")
-        return tables + self._property("rocksdb.live-blob-file-size")
+        if (before := self._garbage_before_copying) is None:
+            return tables + self._property("rocksdb.live-blob-file-size")
+        garbage, blobs = self._blob_bytes()
+        return tables + blobs - max(garbage - before, 0)
 
     def estimate_rows(self) -> int:
         """RocksDB's estimate, which is inaccurate until deletes are compacted."""
