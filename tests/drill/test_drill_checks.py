@@ -73,6 +73,19 @@ def test_a_failed_call_is_a_finding() -> None:
     assert finding.startswith("1 x kill: Counter.add (worker): Closed")
 
 
+def test_only_a_full_store_may_refuse_writes_and_nothing_may_be_left_behind() -> None:
+    refused, lost = (Call("put", "old", 0, error=one) for one in ("QuotaExceeded", "Unavailable"))
+    phases = [
+        Phase("full", 0, 1, calls=[refused, lost], is_full=True),
+        Phase("cut", 1, 2, calls=[refused], left_behind={"locks": 2, "jobs": 0}),
+    ]
+    assert report.findings(phases) == [
+        "1 x full: put (old): Unavailable",
+        "1 x cut: put (old): QuotaExceeded",
+        "2 x cut: locks left behind",
+    ]
+
+
 def test_a_slow_call_belongs_to_the_phase_that_delayed_it_and_is_no_finding() -> None:
     phases = [Phase("no fault", 0, 5), Phase("freeze", 5, 10), Phase("return", 10, 15)]
     slow, late = Call("put", "old", 4.9, 10.1), Call("get", "last", 16, 17)

@@ -8,7 +8,13 @@ import pytest
 
 pytestmark = pytest.mark.slow
 
-FAULTS = ("kill-namespace-leader", "freeze-follower", "slow-follower", "restart-default-leader")
+FAULTS = (
+    "kill-namespace-leader",
+    "freeze-follower",
+    "slow-follower",
+    "cut-default-leader",
+    "restart-default-leader",
+)
 RUN_SECONDS = 300
 
 
@@ -29,6 +35,7 @@ def test_no_call_fails_and_no_result_is_wrong(tmp_path: Path) -> None:
     rows = {line[1]: dict(zip(head, line, strict=True)) for line in lines}
     assert rows.keys() >= {"no fault", *FAULTS, *(f"return from {fault}" for fault in FAULTS)}
     assert {(row["failed"], row["wrong"]) for row in rows.values()} == {("0", "0")}
+    assert rows["cut-default-leader"]["left"] == "0"
     assert sum(int(row["calls"]) for row in rows.values()) > 100
     assert any(row["terms"] != "0/0" for row in rows.values())
     assert {path.stem for path in tmp_path.glob("*.log")} == {"n1", "n2", "n3", "workers"}

@@ -30,7 +30,15 @@ EXT4_GOING_FLAGS_NOLOGFLUSH: Final = (2).to_bytes(4, sys.byteorder)
 class Disks:
     """The data directories of the nodes: DIR/<node>/data."""
 
-    def __init__(self, directory: Path, names: Collection[str], *, may_mount: bool) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        names: Collection[str],
+        *,
+        may_mount: bool,
+        size_bytes: int = IMAGE_BYTES,
+    ) -> None:
+        self._size_bytes = size_bytes
         self._directory = directory
         self._mounted: list[Path] = []
         self.lacks_full = self._probe_mount(may_mount=may_mount)
@@ -111,8 +119,8 @@ class Disks:
         path.mkdir(parents=True, exist_ok=True)
         image = path.with_suffix(".ext4")
         with image.open("wb") as file:
-            file.truncate(IMAGE_BYTES)
-        _run("mkfs.ext4", "-q", "-F", image)
+            file.truncate(self._size_bytes)
+        _run("mkfs.ext4", "-q", "-F", "-m0", image)
         _run("mount", "-o", "loop", image, path)
         self._mounted.append(path)
 

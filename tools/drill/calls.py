@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final
 
-from kvorum.errors import KvorumError
+from kvorum.errors import KvorumError, QuotaExceeded
 
 SLOW_SECONDS: Final = 0.5
 """Longer calls are logged."""
@@ -61,7 +61,9 @@ class Caller:
             return await result if inspect.isawaitable(result) else result
         except KvorumError as error:
             call.error = type(error).__name__
-            log.error("failed call: %s: %s: %s", call, call.error, error)
+            # A full store refuses thousands of calls, which would hide all other lines.
+            level = logging.DEBUG if isinstance(error, QuotaExceeded) else logging.ERROR
+            log.log(level, "failed call: %s: %s: %s", call, call.error, error)
             raise CallFailedError from error
         finally:
             call.ended = time.monotonic()

@@ -1,4 +1,4 @@
-"""Three nodes with default settings behind proxies, and the faults of one node."""
+"""Three nodes behind proxies, and the faults of one node."""
 
 import asyncio
 import time
@@ -11,6 +11,7 @@ from typing import Final, assert_never
 
 import kvorum
 from kvorum.errors import KvorumError
+from kvorum.limits import MIB
 from kvorum.patterns import FeatureFlags, RateLimiter
 from tools.chaos.disks import Disks
 from tools.chaos.faults import DELAY_MS
@@ -32,6 +33,17 @@ TRANSFER_SECONDS: Final = 25.0
 """Enough for two attempts of the nodes to return a namespace to its preferred leader."""
 POLL_SECONDS: Final = 0.25
 """Frequent requests for the status would be a large part of the load."""
+OUTAGE_SECONDS: Final = 3.0
+"""How long `cut` prevents an election: longer than a release waits, but shorter than a call."""
+DISK_BYTES: Final = 1024 * MIB
+QUOTA_BYTES: Final = DISK_BYTES * 2 // 5
+SMALL_DISK_FLAGS: Final = (
+    f"--quota-bytes={QUOTA_BYTES}",
+    f"--min-free-bytes={DISK_BYTES // 80}",
+    f"--log-max-bytes={DISK_BYTES // 80}",
+    f"--memory-bytes={384 * MIB}",
+)
+"""A twentieth of the sizes of the Helm chart, and the smallest write buffers."""
 
 
 class Fault(StrEnum):
@@ -40,6 +52,8 @@ class Fault(StrEnum):
     KILL = "kill"
     FREEZE = "freeze"
     SLOW = "slow"
+    CUT = "cut"
+    """Nobody reaches the node. At first, the other nodes do not reach each other either."""
     RESTART = "restart"
 
 
@@ -83,6 +97,11 @@ class Cluster:
             case Fault.SLOW:
                 directions = between((name,), (*NAMES, CLIENT))
                 await self.network.set(dict.fromkeys(directions, Quality(delay_ms=DELAY_MS)))
+            case Fault.CUT:
+                cut_off = between((name,), (*NAMES, CLIENT))
+                await self.network.set(cut_off | between(NAMES, NAMES))
+                await asyncio.sleep(OUTAGE_SECONDS)
+                await self.network.set(cut_off)
             case Fault.RESTART:
                 await self.nodes.stop(name)
             case _:
@@ -134,17 +153,26 @@ class Cluster:
 
 
 @asynccontextmanager
-async def running_cluster(data: Path, logs: Path, history: int) -> AsyncIterator[Cluster]:
-    """Start the nodes, and make `history` calls in each group."""
+async def running_cluster(
+    data: Path, logs: Path, history: int, *, small_disks: bool
+) -> AsyncIterator[Cluster]:
+    """Start the nodes, and make `history` calls in each group.
+
+    The nodes have default settings, except with `small_disks`, which needs a mount namespace.
+    """
 
     def pid_of(name: str) -> int | None:
         return nodes.pid_of(name)
 
     async with AsyncExitStack() as stack:
         network = await stack.enter_async_context(Proxies(NAMES, pid_of))
-        disks = Disks(data, NAMES, may_mount=False)
+        disks = Disks(data, NAMES, may_mount=small_disks, size_bytes=DISK_BYTES)
+        stack.callback(disks.remove)
+        if small_disks and disks.lacks_full:
+            raise SystemExit(disks.lacks_full)
+        flags = SMALL_DISK_FLAGS if small_disks else ()
         disks.lacks_slow = "intercepting each fsync would slow down the nodes"
-        nodes: Nodes = Nodes(logs, network.places, list(NAMES), disks)
+        nodes: Nodes = Nodes(logs, network.places, list(NAMES), disks, flags)
         stack.push_async_callback(nodes.admin.close)
         stack.callback(nodes.kill_all)
         await nodes.revive()

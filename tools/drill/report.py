@@ -21,6 +21,13 @@ class Phase:
     """How many terms have passed in each group. An election with split votes needs several."""
     loses_leader: bool = False
     calls: list[Call] = field(default_factory=list)
+    is_full: bool = False
+    """Whether the store may refuse writes."""
+    left_behind: dict[str, int] = field(default_factory=dict)
+    """The count for each kind of thing that holders.py has given back in this phase."""
+
+    def has_failed(self, call: Call) -> bool:
+        return bool(call.error) and not (self.is_full and call.error == "QuotaExceeded")
 
     def overlap(self, call: Call) -> float:
         """The seconds that the call has spent in this phase. Negative if it was outside."""
@@ -40,22 +47,38 @@ def assign(calls: Iterable[Call], phases: Sequence[Phase]) -> None:
 
 
 def findings(phases: Sequence[Phase]) -> list[str]:
-    """Return a line for each kind of failed call and wrong result."""
+    """Return a line for each kind of failed call, wrong result and thing that is left behind."""
     counts = Counter(
         f"{phase.name}: {call}: {call.error or call.wrong}"
         for phase in phases
         for call in phase.calls
-        if call.error or phase.is_wrong(call)
+        if phase.has_failed(call) or phase.is_wrong(call)
     )
-    return [f"{count} x {text}" for text, count in counts.items()]
+    for phase in phases:
+        for kind, count in phase.left_behind.items():
+            counts[f"{phase.name}: {kind} left behind"] += count
+    return [f"{count} x {text}" for text, count in counts.items() if count]
 
 
 def table(phases: Sequence[Phase]) -> str:
     """Return a table in Markdown."""
-    line = "| {:36} | {:>7} | {:>5} | {:>6} | {:>5} | {:>5} | {:>9} | {:49} |".format
+    line = (
+        "| {:36} | {:>7} | {:>5} | {:>7} | {:>6} | {:>5} | {:>4} | {:>5} | {:>9} | {:49} |".format
+    )
     lines = [
-        line("phase", "seconds", "calls", "failed", "wrong", "terms", "longest s", "longest call"),
-        line("---", *6 * ["---:"], "---"),
+        line(
+            "phase",
+            "seconds",
+            "calls",
+            "refused",
+            "failed",
+            "wrong",
+            "left",
+            "terms",
+            "longest s",
+            "longest call",
+        ),
+        line("---", *8 * ["---:"], "---"),
     ]
     for phase in phases:
         longest = max(phase.calls, key=lambda call: call.seconds, default=None)
@@ -64,8 +87,10 @@ def table(phases: Sequence[Phase]) -> str:
                 phase.name,
                 round(phase.ended - phase.began),
                 len(phase.calls),
-                sum(bool(call.error) for call in phase.calls),
+                sum(bool(call.error) and not phase.has_failed(call) for call in phase.calls),
+                sum(map(phase.has_failed, phase.calls)),
                 sum(map(phase.is_wrong, phase.calls)),
+                sum(phase.left_behind.values()) if phase.left_behind else "",
                 "/".join(map(str, phase.terms)),
                 *((f"{longest.seconds:.2f}", str(longest)) if longest else ("", "")),
             )

@@ -5,16 +5,18 @@ import json
 import sys
 import time
 from asyncio.subprocess import PIPE
-from collections.abc import AsyncIterator, Iterable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from contextlib import asynccontextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Final
 
+from kvorum.errors import KvorumError
 from kvorum.local_cluster.cluster import tail
 from tools.chaos.nodes import PATIENCE_SECONDS, TooLateError, dies_with_us
 from tools.drill import report
 from tools.drill.calls import Call, log
-from tools.drill.cluster import Cluster, Fault, Role
+from tools.drill.cluster import DEFAULT, NAMESPACE, Cluster, Fault, Role
+from tools.drill.holders import holding
 from tools.drill.report import Phase
 
 SETTLE_SECONDS: Final = 2.0
@@ -29,42 +31,62 @@ class Drill:
         self.findings: list[str] = []
         """The reasons why the drill has failed."""
 
-    async def run(self, faults: Iterable[tuple[Fault, Role]], log_file: Path) -> None:
+    async def run(self, scenario: Callable[[], Awaitable[None]], log_file: Path) -> None:
         self._terms = await self._cluster.terms()
         async with self._workers(log_file):
-            async with self._phase("no fault"):
+            async with self.phase("no fault"):
                 await asyncio.sleep(self._seconds)
             try:
-                for fault, role in faults:
-                    await self._inject_and_repair(fault, role)
-            except TooLateError as error:
-                self.findings.append(f"the drill could not continue: {error}")
+                await scenario()
+            except* (TooLateError, KvorumError) as errors:
+                for error in errors.exceptions:
+                    self.note(f"the drill could not continue: {error!r}")
         self._cluster.nodes.look_for_accidents()
         self.findings += [*self._cluster.nodes.accidents, *report.findings(self.phases)]
+
+    def note(self, finding: str) -> None:
+        self.findings.append(f"{self.phases[-1].name}: {finding}")
+
+    async def inject_all(self, faults: Iterable[tuple[Fault, Role]]) -> None:
+        for fault, role in faults:
+            await self._inject_and_repair(fault, role)
 
     async def _inject_and_repair(self, fault: Fault, role: Role) -> None:
         cluster = self._cluster
         if not await cluster.has_two_leaders():
-            async with self._phase("transfer of default"):
+            async with self.phase("transfer of default"):
                 await cluster.separate_leaders()
                 await asyncio.sleep(SETTLE_SECONDS)
         node = await cluster.node_with(role)
-        async with self._phase(f"{fault}-{role}", faulty=node) as phase:
-            phase.loses_leader = role is not Role.FOLLOWER and fault in (Fault.KILL, Fault.FREEZE)
+        group = NAMESPACE if role is Role.NAMESPACE_LEADER else DEFAULT
+        async with (
+            holding(cluster.nodes.target, group)
+            if fault is Fault.CUT
+            else nullcontext() as holders,
+            self.phase(f"{fault}-{role}", faulty=node) as phase,
+        ):
+            stops_leader = role is not Role.FOLLOWER and fault in (Fault.KILL, Fault.FREEZE)
+            phase.loses_leader = stops_leader or fault is Fault.CUT
+            if holders:  # The proxies run in this event loop, so no release precedes the fault.
+                holders.give_back()
             await cluster.inject(fault, node)
             # A new leader keeps a namespace for ten seconds. A node that returns earlier has time
             # to catch up, which would hide a premature transfer. A short freeze would hide long
             # waits, because they end with it.
             is_long = role is Role.NAMESPACE_LEADER or fault is Fault.FREEZE
             await asyncio.sleep(self._seconds * (2 if is_long else 1))
-        async with self._phase(f"return from {fault}-{role}"):
+            if holders:  # After the repair, the proxies would deliver the first releases.
+                phase.left_behind = await holders.left_behind()
+        async with self.phase(f"return from {fault}-{role}"):
             await cluster.repair()
             await asyncio.sleep(SETTLE_SECONDS)
 
     @asynccontextmanager
-    async def _phase(self, name: str, faulty: str = "") -> AsyncIterator[Phase]:
+    async def phase(
+        self, name: str, faulty: str = "", *, is_full: bool = False
+    ) -> AsyncIterator[Phase]:
         log.info("%s %s", name, faulty)
-        phase = Phase(name, time.monotonic(), time.monotonic())
+        phase = Phase(name, time.monotonic(), time.monotonic(), is_full=is_full)
         self.phases.append(phase)
         try:
             yield phase
