@@ -51,7 +51,7 @@ async def a_value_has_its_type_or_that_of_the_default(kv: KV, blocking: SyncKV) 
     assert_type(await kv.get_value("k", "", type="text"), str)
     assert_type(await kv.get_value("k", type=list[User]), list[User] | None)
     assert_type(blocking.get_value("k", 0, type=User), User | int)
-    users = blocking.get_value("k", [], type=list[User])
+    users = blocking.get_value("k", list[User](), type=list[User])
     assert_type(users, list[User])
     blocking.put("k", None, type=User | None)
 
