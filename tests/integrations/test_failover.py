@@ -6,6 +6,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack
 from functools import partial
+from itertools import count
 
 import pytest
 import slowapi
@@ -141,6 +142,23 @@ async def starlette_visit(kv: KV, middleware: str) -> Visit:
     return visit
 
 
+async def request_session_visit(kv: KV, stack: AsyncExitStack) -> Visit:
+    """Each request replaces the token."""
+    app, expected = FastAPI(), count(1)
+    app.add_middleware(SessionMiddleware, store=SessionStore(kv, ttl=600), request_session=True)
+    client = await stack.enter_async_context(client_of(app))
+
+    @app.get("/")
+    async def page(request: Request) -> int:
+        request.session["visits"] = visits = int(request.session.get("visits", 0)) + 1
+        return visits
+
+    async def visit() -> None:
+        assert (await client.get("/")).json() == next(expected)
+
+    return visit
+
+
 async def openfeature_visit(flags: FeatureFlags) -> Visit:
     await flags.wait_for(await flags.set("checkout", percentage=100))
     provider = KvorumProvider(flags)
@@ -169,6 +187,7 @@ async def test_a_failover_only_delays_requests(
         limits_visit(target),
         await starlette_visit(kv, "sessions"),
         await starlette_visit(kv, "rate limits"),
+        await request_session_visit(kv, stack),
         await openfeature_visit(flags),
     ]
     served = Counter[Visit]()

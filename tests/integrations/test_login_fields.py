@@ -262,3 +262,50 @@ async def test_an_invalid_history_ends_only_earlier_tokens(kv, browser):
     browser.receive(response)
     await browser.get(sets(b=2))
     assert await browser.get() == {"cart": 1, "a": 1, "b": 2}
+
+
+async def test_a_delayed_request_stays_logged_in_while_a_page_writes(kv, browser):
+    await browser.get(sets(user="ann", profile="x" * 4000))
+    delayed = browser.copy()
+    for number in range(30):
+        await browser.get(sets(last_seen=number))
+    assert (await delayed.get(sets(a=1))).keys() == {"cart", "user", "profile", "a"}
+    history = await kv.get(f"{{a}}:{browser.cookies['session'][:16]}:tokens", type="bytes")
+    assert len(history.value) < 12_000
+
+
+async def test_a_function_with_an_earlier_token_loses_no_update(browser):
+    def add(request):
+        return request.state.session.update(lambda data: {"cart": data["cart"] + 1})
+
+    earlier = browser.copy()
+    await browser.get(sets(last_seen=1))
+    await browser.get(add)
+    await earlier.get(add)
+    assert [(await one.get())["cart"] for one in (browser, earlier)] == [3, 2]
+
+
+async def test_a_subclass_sees_the_reads_and_writes_of_all_tokens(kv):
+    class Checked(SessionStore):
+        banned = "nobody"
+
+        async def refresh(self, token):
+            session = await super().refresh(token)
+            return None if session is None or session.data.get("user") == self.banned else session
+
+        async def update(self, token, fields, known, *, remove):
+            lower = {name: value.lower() for name, value in fields.items()}
+            await super().update(token, lower, remove=remove)
+            return await super().update(token, checked=True)
+
+    store = Checked(kv, name="{a}", ttl=1800)
+    browser = Browser(store=store, request_session=True)
+    await browser.get(sets(user="ann"))
+    earlier = browser.copy()
+    await browser.get(sets(user="BOB"))
+    await earlier.get(sets(a="A"))
+    await earlier.get(lambda request: request.state.session.update({"b": "B"}))
+    assert await browser.get() == {"user": "bob", "b": "b", "checked": True}
+    assert await earlier.get() == {"user": "ann", "a": "a", "b": "b", "checked": True}
+    store.banned = "ann"
+    assert await earlier.get() == {}

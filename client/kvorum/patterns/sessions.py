@@ -48,6 +48,7 @@ from kvorum.errors import InvalidArgument, InvalidToken, LimitExceeded, QuotaExc
 from kvorum.kv import KV
 from kvorum.patterns.shared.arguments import Id, check_id, check_text
 from kvorum.patterns.shared.marks import starts_in_calling_thread
+from kvorum.patterns.shared.session_hooks import Hook
 from kvorum.toolkit import (
     Deadline,
     StrongConsistency,
@@ -129,6 +130,13 @@ class SessionPage:
 
     def __len__(self) -> int:
         return len(self.sessions)
+
+
+_Result = Awaitable[Session | None]
+_REFRESH: Final = Hook[Callable[["SessionStore", float | None], _Result]]("refresh")
+_UPDATE: Final = Hook[Callable[["SessionStore", Fields, list[str], float | None], _Result]](
+    "update"
+)
 
 
 class SessionStore:
@@ -249,6 +257,9 @@ class SessionStore:
         it, so that its user can still log out.
         """
         parsed = _Token.parse(token)
+        if hook := _REFRESH.get(parsed.text):
+            with _REFRESH.set(parsed.text, None):
+                return await hook(self, timeout)
         deadline = Deadline.of(self._kv, timeout)
         while found := await self._read(parsed, deadline.left(), self._consistency):
             if found.is_over:
@@ -307,9 +318,16 @@ class SessionStore:
         given = {} if fields is None or callable(fields) else _check_data(fields)
         removed = _check_names(remove)
 
+        def added(data: dict[str, Any]) -> dict[str, Any]:
+            return (_check_data(fields(data)) if callable(fields) else given) | more
+
+        if hook := _UPDATE.get(parsed.text):
+            with _UPDATE.set(parsed.text, None):
+                return await hook(self, added if callable(fields) else added({}), removed, timeout)
+
         def changed(old: Mapping[str, Any]) -> bytes:
             data = dict(old)
-            data |= (_check_data(fields(data)) if callable(fields) else given) | more
+            data |= added(data)
             for name in removed:
                 data.pop(name, None)
             return _encode(data)

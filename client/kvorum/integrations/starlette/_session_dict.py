@@ -13,16 +13,17 @@ import re
 from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy
+from dataclasses import replace
 from hashlib import sha256
 from json import dumps
 from typing import Any, Final
 
-from kvorum.errors import LimitExceeded, QuotaExceeded
+from kvorum.errors import InvalidToken, LimitExceeded, QuotaExceeded
 from kvorum.integrations import STORE_IS_AWAY
 from kvorum.integrations.starlette._request_session import RequestSession, _Cookie
 from kvorum.patterns import Session, SessionStore
 from kvorum.patterns._rotation.visit import Saved, Visit, emptied_by
-from kvorum.patterns.sessions import UNTIL_CLOSED, Fields, _check_names
+from kvorum.patterns.sessions import _REFRESH, _UPDATE, UNTIL_CLOSED, Fields
 from kvorum.patterns.shared.arguments import Id
 
 _MAX_RECEIPTS: Final = 8
@@ -109,21 +110,20 @@ class DictSession(RequestSession):
         return self._session
 
     async def _load_token(self) -> Session | None:
-        await super().load()
-        if visit := self._new_visit(self._receipts.values()):
-            if self._session is None:
-                self._session = await visit.load(only_earlier=True)
-            elif self._receipts:
-                self._session = await visit.load()
-            self._visit = None if self._session is None else visit
-        return self._session
+        token = self._token or ""
 
-    def _new_visit(self, receipts: Iterable[str]) -> Visit | None:
-        """A mock or a wrapper of a store has only the public methods, and so no earlier tokens."""
-        kind: type = type(self._store)
-        if self._token is None or not issubclass(kind, SessionStore):
-            return None
-        return Visit(self._store, self._token, receipts)
+        async def refresh(store: SessionStore, timeout: float | None) -> Session | None:
+            current = await SessionStore.refresh(store, token, timeout=timeout)
+            self._visit = Visit(store, token, self._receipts.values())
+            if current is not None and not self._receipts:
+                return current
+            seen = await self._visit.load(timeout)
+            return seen and replace(seen, refreshed=current is not None and current.refreshed)
+
+        with _REFRESH.set(token, refresh):
+            if await super().load() is None:
+                self._visit = None
+        return self._session
 
     async def login(
         self, user: Id, data: Mapping[str, Any] | None = None, *, remember: bool = True
@@ -145,15 +145,23 @@ class DictSession(RequestSession):
     async def _update_existing(
         self, token: str, found: Session, fields: Fields | None, remove: Iterable[str]
     ) -> Session | None:
-        visit, remove = self._visit, _check_names(remove)
-        if visit is None or not visit.needs_token:
-            updated = await super()._update_existing(token, found, fields, remove)
-            if visit is None or updated is not None:
-                return updated
-        if saved := await visit.update(found, fields or {}, remove):
-            return saved.session
-        self._visit = None
-        return None
+        async def update(
+            store: SessionStore, fields: Fields, remove: list[str], timeout: float | None
+        ) -> Session | None:
+            visit = self._visit
+            if visit is None or not visit.needs_token:
+                updated = await SessionStore.update(
+                    store, token, fields, found, remove=remove, timeout=timeout
+                )
+                if visit is None or updated is not None:
+                    return updated
+            if saved := await visit.update(found, fields, remove, timeout):
+                return saved.session
+            self._visit = None
+            return None
+
+        with _UPDATE.set(token, update):
+            return await super()._update_existing(token, found, fields, remove)
 
     async def rotate(self) -> Session | None:
         self._check_cookie_can_be_set()
@@ -186,30 +194,41 @@ class DictSession(RequestSession):
             self._is_remembered = is_remembered
         if not (changed or removed):
             return
-        visit, seen = self._visit, self._session
+        token, seen = self._token, self._session
         rotates = self._login_fields is None or not changed.keys().isdisjoint(self._login_fields)
-        if visit is None or seen is None:
+        if self._visit is None or token is None or seen is None:
             if changed and rotates and self._cookie in (_Cookie.KEEP, _Cookie.RENEW):
                 await self.rotate()
             await self.update(changed, remove=removed)
             return
-        try:
-            saved = await visit.save(seen, changed, removed, rotates=rotates)
-        except QuotaExceeded:
-            # A log-out takes effect even if its farewell message does not fit.
-            if (emptied := dict.fromkeys(emptied_by(changed, seen))) or removed:
-                await visit.save(seen, emptied, removed, rotates=rotates)
-            raise
-        if saved is None:
-            self._cookie = _Cookie.LEAVE
-            return
-        self._accept(saved)
-        if saved.receipt is not None:
-            names = sha256(dumps(sorted(changed)).encode()).hexdigest()[:8]
-            self._new_receipts[self._prefix + names] = self._cookie_value(saved.receipt)
+
+        async def update(
+            store: SessionStore, fields: Fields, remove: list[str], timeout: float | None
+        ) -> Session | None:
+            if (visit := self._visit) is None:  # A subclass writes again, after the rotation.
+                new = self._token or token
+                return await SessionStore.update(store, new, fields, remove=remove, timeout=timeout)
+            added = fields(dict(seen.data)) if callable(fields) else fields
+            try:
+                saved = await visit.save(seen, added, remove, rotates=rotates, timeout=timeout)
+            except QuotaExceeded:
+                # A log-out takes effect even if its farewell message does not fit.
+                if (emptied := dict.fromkeys(emptied_by(added, seen))) or remove:
+                    await visit.save(seen, emptied, remove, rotates=rotates, timeout=timeout)
+                raise
+            if saved is None:
+                self._cookie = _Cookie.LEAVE
+                return None
+            self._accept(saved)
+            if saved.receipt is not None:
+                names = sha256(dumps(sorted(added)).encode()).hexdigest()[:8]
+                self._new_receipts[self._prefix + names] = self._cookie_value(saved.receipt)
+            return saved.session
+
+        with _UPDATE.set(token, update):
+            self._session = await self._store.update(token, changed, seen, remove=removed) or seen
 
     def _accept(self, saved: Saved) -> None:
-        self._session = saved.session
         if saved.token is not None:
             self._token, self._cookie, self._visit = saved.token, _Cookie.SET, None
 
@@ -228,7 +247,10 @@ class DictSession(RequestSession):
             cookies |= dict.fromkeys(self._receipts, "")
         if self._needs_spare or self._spare:
             cookies[self._prefix] = cookies[name] if self._needs_spare else ""
-        self._visit = self._new_visit(())  # for a background task or a WebSocket
+        kind: type = type(self._store)  # A mock only claims to be an instance.
+        if self._token is not None and issubclass(kind, SessionStore):
+            with suppress(InvalidToken):  # A test double can have its own tokens.
+                self._visit = Visit(self._store, self._token, ())  # for a task or a WebSocket
         return cookies
 
     async def _has_to_renew(self, max_age: int | None) -> bool:

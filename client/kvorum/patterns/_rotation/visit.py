@@ -6,6 +6,7 @@ import secrets
 from base64 import urlsafe_b64decode
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
+from copy import deepcopy
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from hashlib import sha256
@@ -21,8 +22,6 @@ from kvorum.patterns.sessions import (
     Fields,
     Session,
     SessionStore,
-    _check_data,
-    _check_names,
     _encode,
     _Found,
     _found,
@@ -73,12 +72,9 @@ class Visit:
         self.is_overtaken = False
         """Another request has replaced the token, and its response may still be on the way."""
 
-    async def load(self, *, only_earlier: bool = False) -> Session | None:
-        """The session as the token and the receipts show it.
-
-        `only_earlier` is for a token that `refresh` has refused, which a subclass can override.
-        """
-        if (state := await self._read()) is None or (only_earlier and not self.is_overtaken):
+    async def load(self, timeout: float | None) -> Session | None:
+        """The session as the token and the receipts show it."""
+        if (state := await self._read(timeout)) is None:
             return None
         token, history = self._token.hash, state.history
         if token != history.current:
@@ -89,12 +85,18 @@ class Visit:
             if not state.is_used and state.life_age >= state.found.idle * REFRESH_FRACTION:
                 self._put_unused_life(state)
                 with suppress(QuotaExceeded):
-                    await self._commit(state)
+                    await self._commit(state, timeout)
         self.needs_token = bool(history.late_fields(token, self._receipts))
         return replace(state.found.session, data=self._view(state, {}))
 
     async def save(
-        self, seen: Session, fields: Mapping[str, Any], removed: Collection[str], *, rotates: bool
+        self,
+        seen: Session,
+        fields: Mapping[str, Any],
+        removed: Collection[str],
+        *,
+        rotates: bool,
+        timeout: float | None,
     ) -> Saved | None:
         """Store changes. With `rotates`, no existing token gets the values that are set."""
 
@@ -122,7 +124,7 @@ class Visit:
             state.history.add_late(_hash(receipt), added, state.data)
             return Saved(session, receipt=receipt)
 
-        return await self._change(write)
+        return await self._change(write, timeout)
 
     async def renew(self, seen: Session, max_age: float | None) -> Saved | None:
         """Replace the token to merge late fields, or if its cookie needs a new `max_age`."""
@@ -139,23 +141,33 @@ class Visit:
 
         return await self._change(write)
 
-    async def update(self, seen: Session, fields: Fields, remove: Iterable[str]) -> Saved | None:
-        """Like `SessionStore.update`, but the caller sees only the data of its own token."""
-        removed = _check_names(remove)
+    async def update(
+        self, seen: Session, fields: Fields, removed: Collection[str], timeout: float | None
+    ) -> Saved | None:
+        """Like `SessionStore.update`, but the caller sees only the data of its own token.
+
+        With an earlier token, a function runs twice: on the current data, so that no update is
+        lost, and on the data of that token, so that its result reveals nothing newer.
+        """
+
+        def fields_for(data: dict[str, Any]) -> dict[str, Any]:
+            return dict(fields(deepcopy(data)) if callable(fields) else fields)
 
         def write(state: _State) -> Saved | None:
             view = self._view(state, seen.data)
-            added = _check_data(fields(view) if callable(fields) else fields)
-            state.data |= added
+            late = state.history.late_fields(state.history.current, self._receipts)
+            stored = fields_for(state.data | late)
+            added = fields_for(view) if self.is_overtaken else stored
+            state.data |= stored
             if copy := state.history.copies.get(self._token.hash):
                 copy.data |= added
-            state.history.withdraw(state.data, added)
+            state.history.withdraw(state.data, stored)
             self._withdraw(state, removed, ())
-            if not added:
+            if not (added or stored):
                 state.atomic.use_headroom()
             return Saved(_with_data(state, self._view(state, view | added)))
 
-        return await self._change(write)
+        return await self._change(write, timeout)
 
     async def rotate(self, seen: Session) -> Saved | None:
         """End all tokens. The new one gets only the data that this request may see."""
@@ -222,9 +234,11 @@ class Visit:
         state.atomic.put(state.life_key, life, ttl=ttl, index_entries=entries, type="json")
         state.atomic.delete(self._sessions._refreshed(name))
 
-    async def _change(self, write: Callable[[_State], Saved | None]) -> Saved | None:
+    async def _change(
+        self, write: Callable[[_State], Saved | None], timeout: float | None = None
+    ) -> Saved | None:
         kv = self._sessions._kv
-        deadline = Deadline.of(kv, None)
+        deadline = Deadline.of(kv, timeout)
         async with take_turn(kv, self._sessions._data(self._token.id), deadline.left()):
             while state := await self._read(deadline.left()):
                 if not state.history.knows(self._token.hash) or (saved := write(state)) is None:
