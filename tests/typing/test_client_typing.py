@@ -225,13 +225,11 @@ async def caches_have_the_type_of_their_values(kv: KV) -> None:
         return {"name": str(number)}
 
     assert_type(await user(1), dict[str, str])
-    assert_type(await user.forget(1), bool)
-    await user.forget("1")  # type: ignore[arg-type]  # the function's own arguments
     await user("1")  # type: ignore[arg-type]  # the function's own arguments
     await texts.set("a", 1)  # type: ignore[arg-type]  # no text
 
 
-async def cached_methods_keep_their_result_types(cache: Cache[Any]) -> None:
+async def cached_methods_keep_their_types(cache: Cache[Any]) -> None:
     class Shop:
         @cache.cached(key=str)
         async def price(self, item: int) -> int:
@@ -252,8 +250,15 @@ async def cached_methods_keep_their_result_types(cache: Cache[Any]) -> None:
         async def size(self) -> int:
             return 1
 
+    class FreeShop(Shop):
+        async def price(self, item: int) -> int:
+            return 0
+
+    await FreeShop().price(1)
+    await Shop().price("1")  # type: ignore[arg-type]  # the method's own arguments
     assert_type(await Shop().price(item=1), int)
-    assert_type(await Shop.price.forget(Shop(), 1), bool)
+    assert_type(await Shop.tax.forget(1), bool)
+    await Shop.tax.forget("1")  # type: ignore[arg-type]  # the function's own arguments
     assert_type(await Shop.named("a"), str)
     assert_type(await Shop().named("a"), str)
     assert_type(await Shop.tax(1), float)

@@ -16,6 +16,7 @@ from typing import Any
 from uuid import UUID
 
 import pytest
+from django.utils.functional import SimpleLazyObject
 
 from kvorum import InvalidArgument, SyncKV
 from kvorum.patterns.shared.mistakes import warn_once
@@ -113,10 +114,19 @@ def test_a_constant_key_suits_one_object(
 
     shop = Shop()
     assert shop.top() == shop.top(limit=1) == [Book("Emma")]
-    assert Shop.top.forget(shop)
+    assert vars(Shop.top)["forget"](shop)
     assert not caplog.messages
     Shop().top()
     assert "its key is constant" in caplog.text
+
+
+def test_a_constant_key_loads_no_lazy_argument(cache: Cache[Any]) -> None:
+    @cache.cached(key="menu")
+    def menu(user: object, context: dict[str, object]) -> str:
+        return "home"
+
+    user = SimpleLazyObject(lambda: pytest.fail("the user was loaded"))
+    assert menu(user, {"user": user}) == "home"
 
 
 def test_closures_that_share_keys_are_reported(
@@ -136,12 +146,13 @@ def test_closures_that_share_keys_are_reported(
 
 
 def test_models_that_are_read_as_dicts_are_reported(
-    cache: Cache[Any], caplog: pytest.LogCaptureFixture
+    sync_kv: SyncKV, cache: Cache[Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     books = [Book("Emma")]
     with pytest.raises(InvalidArgument, match="would be read as a dict"):
         cache.get_or_compute("top", lambda: books)
-    cache.set("top", books)
+    Cache(sync_kv, "pages", ttl=60).set("top", books)
+    assert Cache(sync_kv, "pages", ttl=60, type=list[Book]).get("top") == books
     assert cache.get_or_compute("top", list, type=list[Book]) == books
     assert not caplog.messages
     assert cache.get("top") == cache.get("top") == [{"title": "Emma"}]

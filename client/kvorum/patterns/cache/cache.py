@@ -388,6 +388,29 @@ class Cache(Generic[T]):
                     return entry.value
         return DECLINED
 
+    @overload
+    def cached(
+        self,
+        *,
+        key: Id | Callable[..., Id],
+        tags: Iterable[Id] | Callable[..., Iterable[Id]] = (),
+        ttl: Duration | None = None,
+        stale_while_revalidate: Duration | None = None,
+    ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]: ...
+
+    @overload
+    def cached(
+        self,
+        *,
+        key: None = None,
+        tags: Iterable[Id] | Callable[..., Iterable[Id]] = (),
+        ttl: Duration | None = None,
+        stale_while_revalidate: Duration | None = None,
+    ) -> Callable[
+        [Callable[P, Awaitable[R]]],
+        CachedFunction[P, Coroutine[Any, Any, R], Coroutine[Any, Any, bool]],
+    ]: ...
+
     def cached(
         self,
         *,
@@ -395,10 +418,7 @@ class Cache(Generic[T]):
         tags: Iterable[Id] | Callable[..., Iterable[Id]] = (),
         ttl: Duration | None = None,
         stale_while_revalidate: Duration | None = None,
-    ) -> Callable[
-        [Callable[P, Awaitable[R]]],
-        CachedFunction[P, Coroutine[Any, Any, R], Coroutine[Any, Any, bool]],
-    ]:
+    ) -> Callable[[Callable[P, Awaitable[R]]], Callable[P, Coroutine[Any, Any, R]]]:
         """A decorator for async functions. Their calls go through `get_or_compute`.
 
             @pages.cached(tags=lambda user: [f"user:{user}"])
@@ -412,7 +432,8 @@ class Cache(Generic[T]):
 
         The default key consists of the qualified name of the function and its arguments. These can
         be JSON values, bytes, UUIDs, Decimals, times, enums, tuples and sets. A call with another
-        object, such as `self`, raises `InvalidArgument`.
+        object, such as `self`, raises `InvalidArgument`. Type checkers know `forget` only for the
+        default key. Pass a key of your own to `delete`.
         """
         tags_of = tags if callable(tags) else check_tags(tags)
 

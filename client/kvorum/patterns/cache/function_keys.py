@@ -152,7 +152,8 @@ def _constant_key(function: Callable[..., Any], key: Id) -> Callable[..., Id]:
                     warn_once(
                         _logger,
                         "the cached function %s was called with different arguments, but its key "
-                        "is constant, so all calls get the same result: leave out the key, or %s",
+                        "is constant, so all calls get the same result: %s. If the arguments do "
+                        "not matter, write key=lambda *_, **__: 'your key'",
                         _name(function),
                         _ADVICE,
                     )
@@ -162,9 +163,15 @@ def _constant_key(function: Callable[..., Any], key: Id) -> Callable[..., Id]:
 
 
 def _identify(value: Any) -> object:
-    """Return what tells an argument from others, without calling it or keeping it alive."""
-    with suppress(TypeError, RecursionError):
-        return _describe(value)
+    """Return what tells an argument from others, without calling it or keeping it alive.
+
+    This runs for each hit, so only the length of a container counts.
+    """
+    kind = type(value)  # `isinstance` would load a lazy object, such as Django's `request.user`.
+    if kind in (list, tuple, set, frozenset, dict):
+        return kind, len(value)
+    if issubclass(kind, (int, float, str, bytes, UUID, Decimal, date, time, timedelta)):
+        return value
     with suppress(TypeError):
         reference = ref(value)  # The ID of the object itself could be used again.
         return id(reference), reference

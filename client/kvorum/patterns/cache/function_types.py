@@ -8,7 +8,11 @@ F_co = TypeVar("F_co", covariant=True)
 
 
 class CachedFunction(Protocol[P, R_co, F_co]):
-    """The result of the decorator `Cache.cached`."""
+    """The result of the decorator `Cache.cached` without a key.
+
+    With a key, the result is a plain `Callable`. It can be a method, and type checkers neither bind
+    a protocol like a method nor let a function replace it.
+    """
 
     __name__: str
     __qualname__: str
@@ -17,10 +21,4 @@ class CachedFunction(Protocol[P, R_co, F_co]):
 
     def forget(self, *args: P.args, **kwargs: P.kwargs) -> F_co:
         """Delete the entry of the call with these arguments, like `Cache.delete`."""
-        ...
-
-    def __get__(
-        self, instance: object, owner: type | None = None, /
-    ) -> "CachedFunction[..., R_co, F_co]":
-        """Accept any arguments for a method. Type checkers do not say whether it is static."""
         ...

@@ -21,6 +21,9 @@ _logger: Final = logging.getLogger("kvorum.patterns")
 _MAX_NOTED_KEYS: Final = 100
 _SCALARS: Final = (str, int, float, type(None))
 
+_noted: Final = set[tuple[str, str]]()
+"""The caches and keys that have received models. A program can create a `Cache` for each call."""
+
 
 class StoredModels:
     """Warns if `get` returns dicts for a key to which `set` has given models.
@@ -31,17 +34,16 @@ class StoredModels:
     def __init__(self, cache_name: str, codec: Codec[Any]) -> None:
         self._cache_name = cache_name
         self._is_plain = _is_plain(codec)
-        self._keys = set[str]()
 
     def note_set(self, key: str, value: object) -> None:
-        self._keys.discard(key)
+        _noted.discard((self._cache_name, key))
         if self._is_plain and _holds_model(value):
-            if len(self._keys) >= _MAX_NOTED_KEYS:
-                self._keys.clear()
-            self._keys.add(key)
+            if len(_noted) >= _MAX_NOTED_KEYS:
+                _noted.clear()
+            _noted.add((self._cache_name, key))
 
     def note_get(self, key: str) -> None:
-        if key in self._keys:
+        if self._is_plain and (self._cache_name, key) in _noted:
             warn_once(
                 _logger,
                 "the cache %r returns dicts for the models or dataclasses that were stored in it: "

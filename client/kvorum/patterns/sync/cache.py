@@ -249,6 +249,26 @@ class Cache(Generic[T]):
             start_here=True,
         )
 
+    @overload
+    def cached(
+        self,
+        *,
+        key: Id | Callable[..., Id],
+        tags: Iterable[Id] | Callable[..., Iterable[Id]] = (),
+        ttl: Duration | None = None,
+        stale_while_revalidate: Duration | None = None,
+    ) -> Callable[[Callable[P, R]], Callable[P, R]]: ...
+
+    @overload
+    def cached(
+        self,
+        *,
+        key: None = None,
+        tags: Iterable[Id] | Callable[..., Iterable[Id]] = (),
+        ttl: Duration | None = None,
+        stale_while_revalidate: Duration | None = None,
+    ) -> Callable[[Callable[P, R]], CachedFunction[P, R, bool]]: ...
+
     def cached(
         self,
         *,
@@ -256,7 +276,7 @@ class Cache(Generic[T]):
         tags: Iterable[Id] | Callable[..., Iterable[Id]] = (),
         ttl: Duration | None = None,
         stale_while_revalidate: Duration | None = None,
-    ) -> Callable[[Callable[P, R]], CachedFunction[P, R, bool]]:
+    ) -> Callable[[Callable[P, R]], Callable[P, R]]:
         """A decorator for functions. Their calls go through `get_or_compute`.
 
             @pages.cached(tags=lambda user: [f"user:{user}"])
@@ -270,7 +290,8 @@ class Cache(Generic[T]):
 
         The default key consists of the qualified name of the function and its arguments. These can
         be JSON values, bytes, UUIDs, Decimals, times, enums, tuples and sets. A call with another
-        object, such as `self`, raises `InvalidArgument`.
+        object, such as `self`, raises `InvalidArgument`. Type checkers know `forget` only for the
+        default key. Pass a key of your own to `delete`.
         """
         tags_of = tags if callable(tags) else check_tags(tags)
 
