@@ -410,14 +410,19 @@ class SessionStore:
         """End a session. Return whether it existed.
 
         With `retire`, `is_retired` recognizes the token. Use it for a log-out that deletes the
-        cookie.
+        cookie. A store whose headroom is full ends the session without retiring the token.
         """
-        parsed = _Token.parse(token)
+        parsed, deadline = _Token.parse(token), Deadline.of(self._kv, timeout)
         atomic = self._kv.atomic().check(self._life(parsed), exists=True)
         atomic.delete_range(self._prefix(parsed.id))
         if retire:
             self._retire(atomic.use_headroom(), parsed.hash)
-        return (await atomic.otherwise().commit(timeout=timeout)).succeeded
+        try:
+            return (await atomic.otherwise().commit(timeout=timeout)).succeeded
+        except QuotaExceeded:
+            if not retire:
+                raise
+        return await self.destroy(token, timeout=deadline.left())
 
     @starts_in_calling_thread
     async def is_retired(self, token: str, *, timeout: float | None = None) -> bool:

@@ -9,6 +9,7 @@ import pytest
 import kvorum
 from kvorum import QuotaExceeded
 from kvorum.patterns import Cache, FeatureFlags, Lock, Queue, SessionStore
+from kvorum.patterns._rotation.visit import Visit
 from kvorum.patterns.queue import layout
 from tests.support.client.jobs import take
 from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually
@@ -96,3 +97,12 @@ async def test_beyond_the_headroom_a_worker_finishes_its_job_and_waits(kv, caplo
     taking = asyncio.create_task(take(queue))
     await eventually(lambda: "waits for space in the store" in caplog.text)
     await cancel(taking)
+
+
+async def test_beyond_the_headroom_users_can_still_log_out(kv):
+    sessions = SessionStore(kv, name="{a}", ttl=60)
+    (ann, _), (bob, _) = await sessions.create("ann"), await sessions.create("bob")
+    await fill(kv, 4 * QUOTA_BYTES)
+    assert await sessions.destroy(ann, retire=True)
+    assert await Visit(sessions, bob, ()).end()
+    assert [await sessions.get(token) for token in (ann, bob)] == [None, None]

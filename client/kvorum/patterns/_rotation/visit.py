@@ -186,7 +186,10 @@ class Visit:
         atomic = self._sessions._kv.atomic().use_headroom()
         atomic.delete_range(self._sessions._prefix(self._token.id))
         self._sessions._retire(atomic, state.history.current)
-        await atomic.commit()
+        try:
+            await atomic.commit()
+        except QuotaExceeded:  # The headroom is full too, but a delete needs no space.
+            await self._sessions._kv.delete_range(self._sessions._prefix(self._token.id))
         return True
 
     def _view(self, state: _State, seen: Mapping[str, Any]) -> dict[str, Any]:

@@ -155,7 +155,7 @@ class SessionStore:
         """End a session. Return whether it existed.
 
         With `retire`, `is_retired` recognizes the token. Use it for a log-out that deletes the
-        cookie.
+        cookie. A store whose headroom is full ends the session without retiring the token.
         """
         return self._kv.run(
             lambda _: self._inner.destroy(token, retire=retire, timeout=timeout), start_here=True
