@@ -2,13 +2,15 @@
 //
 // A late answer is no reason to try another node: the cluster may be busy, and a second attempt
 // would add load. If the node answers no call at all, the channel therefore sends a health check.
-// The attempts end only if the node is not ready, or does not answer this check either.
+// The attempts end if the node does not answer this check either, or if it is not ready while the
+// next node is. In an outage, they wait: only the node can tell that a write was not applied.
 import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 import { Metadata, status } from "@grpc/grpc-js";
 import type { Client, MethodDefinition, ServiceError } from "@grpc/grpc-js";
 
 const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
-/** A HealthCheckResponse with this status. */
+/** A HealthCheckResponse with each status. */
+const SERVING = Buffer.from([0x08, 0x01]);
 const NOT_SERVING = Buffer.from([0x08, 0x02]);
 
 const same = (bytes: Buffer) => bytes;
@@ -28,8 +30,9 @@ export class Channel {
 
   /** `patienceMs` is the silence before a health check, and the time for it. Undefined: none. */
   constructor(
-    readonly address: string,
+    private readonly address: string,
     private readonly client: Client,
+    private readonly connectToNext: () => Client,
     private readonly patienceMs?: number,
   ) {}
 
@@ -74,7 +77,7 @@ export class Channel {
       await pause(since + patienceMs - performance.now());
       if (since !== this.silentSince || !this.attempts.size) continue;
       if (this.isClosed) return;
-      const problem = await this.checkHealth(patienceMs);
+      const problem = await this.whyLeave(patienceMs);
       if (since !== this.silentSince) continue;
       this.silentSince = performance.now();
       if (!problem) continue;
@@ -84,18 +87,28 @@ export class Channel {
     this.isWatched = false;
   }
 
-  /** Returns the problem of the node. An error is none, because a busy node may refuse checks. */
-  private checkHealth(ms: number): Promise<string | undefined> {
-    return new Promise((resolve) => {
-      const call = this.client.makeUnaryRequest(HEALTH_CHECK, same, same, Buffer.of(), (_, answer) =>
-        resolve(answer?.equals(NOT_SERVING) ? "is not ready" : undefined),
-      );
-      void pause(ms).then(() => {
-        resolve("does not answer");
-        call.cancel();
-      });
-    });
+  private async whyLeave(ms: number): Promise<string | undefined> {
+    const health = await checkHealth(this.client, ms);
+    if (!health) return "does not answer";
+    if (!health.equals(NOT_SERVING) || this.isClosed) return undefined;
+    const next = this.connectToNext(); // Behind a Service, only a new connection leads elsewhere.
+    const healthOfNext = await checkHealth(next, ms);
+    next.close();
+    return healthOfNext?.equals(SERVING) ? "is not ready" : undefined;
   }
+}
+
+/** Returns undefined after a silence. An error is an empty answer: a busy node may refuse checks. */
+function checkHealth(client: Client, ms: number): Promise<Buffer | undefined> {
+  return new Promise((resolve) => {
+    const call = client.makeUnaryRequest(HEALTH_CHECK, same, same, Buffer.of(), (_, answer) =>
+      resolve(answer ?? Buffer.of()),
+    );
+    void pause(ms).then(() => {
+      resolve(undefined);
+      call.cancel();
+    });
+  });
 }
 
 /** If the event loop was blocked, timers run first. This also waits until answers were read. */

@@ -98,7 +98,7 @@ export type Call = <In, Out>(method: MethodDefinition<In, Out>, request: () => I
 
 export class Connection {
   private readonly channels: Channel[];
-  private readonly open: (address: string) => Channel;
+  private readonly open: (index: number) => Channel;
   private readonly readToken: () => string | undefined;
   private readonly calls = new Semaphore(MAX_CONCURRENT_CALLS);
   private readonly timeoutMs: number;
@@ -118,11 +118,11 @@ export class Connection {
     const options = { ...CHANNEL_OPTIONS, ...name };
     this.timeoutMs = timeoutMs ?? 30_000;
     const patienceMs = Math.max(this.timeoutMs * PATIENCE_SHARE, MIN_PATIENCE_MS);
-    this.open = (address) => {
-      const client = new Client(address.trim(), security, options);
-      return new Channel(address, client, 2 * patienceMs < ATTEMPT_MS ? patienceMs : undefined);
-    };
-    this.channels = addresses.map(this.open);
+    const ms = 2 * patienceMs < ATTEMPT_MS ? patienceMs : undefined;
+    const nodes = addresses.map((address) => address.trim());
+    const connect = (index: number) => new Client(nodes[index % nodes.length], security, options);
+    this.open = (index) => new Channel(nodes[index], connect(index), () => connect(index + 1), ms);
+    this.channels = nodes.map((_, index) => this.open(index));
     this.current = randomInt(addresses.length);
   }
 
@@ -196,7 +196,7 @@ export class Connection {
     if (this.isClosed || channel !== this.channels[this.current]) return;
     if (reason !== "OVERLOADED" && performance.now() - channel.openedAt >= MIN_CHANNEL_AGE_MS) {
       channel.close();
-      this.channels[this.current] = this.open(channel.address);
+      this.channels[this.current] = this.open(this.current);
     }
     this.current = (this.current + 1) % this.channels.length;
   }

@@ -128,8 +128,10 @@ async def test_a_connection_that_fails_is_replaced(example: Path, node: SecuredN
     assert sorted(int(one["results"][0]["add"]["value"]) for one in added) == list(range(1, 101))
 
 
-@pytest.mark.parametrize(("state", "attempts"), [("frozen", 2), ("cut off", 2), ("busy", 1)])
-async def test_a_call_with_a_short_timeout_leaves_a_silent_node_unless_it_is_busy(
+@pytest.mark.parametrize(
+    ("state", "attempts"), [("frozen", 2), ("cut off", 2), ("busy", 1), ("outage", 1)]
+)
+async def test_a_call_with_a_short_timeout_leaves_a_silent_node_only_if_that_can_help(
     example: Path, node: SecuredNode, state: str, attempts: int
 ) -> None:
     peers, checks, answering = list[str](), list[bytes](), asyncio.Event()
@@ -139,13 +141,14 @@ async def test_a_call_with_a_short_timeout_leaves_a_silent_node_unless_it_is_bus
         if peers[-1] == peers[0]:
             await answering.wait()
 
-    async def health(request: bytes, _: Any) -> bytes:
+    async def health(request: bytes, context: Any) -> bytes:
         checks.append(request)
         if state == "frozen":
             await answering.wait()
-        if state == "busy" and len(checks) == 3:  # more than half of the timeout
+        if state in ("busy", "outage") and len(checks) == 3:
             answering.set()
-        status = "SERVING" if state == "busy" else "NOT_SERVING"
+        is_ready = state == "busy" or (state == "cut off" and context.peer() not in peers[:1])
+        status = "SERVING" if is_ready else "NOT_SERVING"
         return bytes(HealthCheckResponse(status=status).SerializeToString())
 
     async with behind_proxy(example, node, hold_first_connection, health, timeoutMs=6000) as ts:
