@@ -10,6 +10,7 @@ from kvorum import KV, SyncKV
 from kvorum.integrations.openfeature import KvorumProvider
 from kvorum.integrations.opentelemetry import instrument
 from kvorum.integrations.starlette import (
+    Check,
     RateLimitMiddleware,
     RequestSession,
     SessionMiddleware,
@@ -34,6 +35,13 @@ def use_middleware(app: Starlette, store: SessionStore, limiter: RateLimiter) ->
     app.add_middleware(SessionMiddleware, store=find, eager=True)
     app.add_middleware(RateLimitMiddleware, limiter=limiter, identify=client_address)
     assert_type(limiter.window, float)
+
+
+def use_checks(app: Starlette, limiter: RateLimiter) -> list[Check]:
+    RateLimitMiddleware(app, checks=lambda _: [(limiter, 42, 1)])
+    checks = [(limiter, "ann", 1)]
+    checks.append((limiter, "all", 1))
+    return checks
 
 
 def use_the_rest(kv: KV, threads: SyncKV, flags: FeatureFlags) -> None:

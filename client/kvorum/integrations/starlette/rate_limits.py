@@ -39,8 +39,11 @@ from kvorum.toolkit import check_timeout, key_of_rate_limit
 
 log = logging.getLogger(__name__)
 
-Check = tuple[RateLimiter, Id, int]
+Check = tuple[RateLimiter, str, int]
 """A limiter, an identifier and a cost."""
+
+_AnyCheck = tuple[RateLimiter, Id, int]
+"""`Check` stays narrower, because programs read its identifier as text."""
 
 DEFAULT_CHECK_SECONDS: Final = FAILOVER_SECONDS
 """How long a request waits for the decision of the store."""
@@ -125,7 +128,7 @@ class RateLimitMiddleware:
         *,
         limiter: RateLimiter | Callable[[HTTPConnection], RateLimiter] | None = None,
         identify: Callable[[HTTPConnection], Id | Awaitable[Id | None] | None] = client_address,
-        checks: Callable[[HTTPConnection], Iterable[Check]] | None = None,
+        checks: Callable[[HTTPConnection], Iterable[_AnyCheck]] | None = None,
         on_unavailable: Literal["allow", "refuse"] = "allow",
         timeout: float = DEFAULT_CHECK_SECONDS,
         refusal: Callable[[HTTPConnection, RateDecisions], Response] = too_many_requests,
@@ -178,7 +181,7 @@ class RateLimitMiddleware:
         refusal.headers["Retry-After"] = str(max(1, ceil(decisions.retry_after)))
         await respond(refusal, self.app, scope, receive, send)
 
-    async def _checks_of(self, connection: HTTPConnection) -> list[Check]:
+    async def _checks_of(self, connection: HTTPConnection) -> list[_AnyCheck]:
         if self._checks is not None:
             return list(self._checks(connection))
         identifier = self._identify(connection)
@@ -191,7 +194,7 @@ class RateLimitMiddleware:
             limiter = limiter(connection)
         return [(limiter, identifier, 1)]
 
-    async def _decide(self, checks: list[Check]) -> RateDecisions:
+    async def _decide(self, checks: list[_AnyCheck]) -> RateDecisions:
         limiter, identifier, _ = checks[0]
         key = key_of_rate_limit(encode_key(limiter.rule(identifier).key))
         with guard(limiter.kv, self._timeout, partial(limiter.peek, identifier), key):
