@@ -57,7 +57,7 @@ class Connection:
         """Increases when the target may have become another store: when it is opened again after
         `close`, and after a fork if it is in memory."""
         self._opener = opener
-        self._is_in_memory = is_in_memory
+        self.is_in_memory: Final = is_in_memory
         self._thread: LoopThread | None = None
         """The thread of the backend. None if it runs in the event loop of the program."""
         self._owns_thread = False
@@ -103,7 +103,7 @@ class Connection:
         thread = self._thread or LoopThread(asyncio.get_running_loop())
         if self._wait is not None:
             return self, thread
-        other = Connection(self._opener, is_in_memory=self._is_in_memory, reopen=self.reopen)
+        other = Connection(self._opener, is_in_memory=self.is_in_memory, reopen=self.reopen)
         other._resolver, other.generation = self._resolver, self.generation
         other.serve_threads(thread)
         return other, thread
@@ -226,7 +226,7 @@ class Connection:
         if self._stamp.is_inherited():
             forks.keep(self._resolver, self._thread, self._loop)
             self._forget_backend()
-            self.generation += self._is_in_memory
+            self.generation += self.is_in_memory
             self._opening, self._lock, self._stamp = None, RLock(), ProcessStamp()
 
     def _forget_backend(self) -> None:

@@ -83,11 +83,12 @@ def start_in_background(kv: KV, work: Callable[[], Coroutine[Any, Any, None]]) -
 def store_identity(kv: KV) -> Hashable:
     """Return a value that is equal for the stores of one `open` that select the same data.
 
-    It changes when the store is opened again after `close`, and after a fork if it is in memory.
+    It changes when a store in memory loses its data: when it is opened again, and after a fork.
     """
     backend = kv._backend  # noqa: SLF001 - only patterns need this
     connection = backend.connection
-    return connection, connection.generation, backend.reference, backend.partition_key
+    generation = connection.generation if connection.is_in_memory else 0
+    return connection, generation, backend.reference, backend.partition_key
 
 
 def async_store(kv: SyncKV) -> KV:

@@ -51,7 +51,7 @@ async def test_objects_share_one_task_that_ends_with_the_store(
 
 
 @pytest.mark.parametrize("loads", [True, False])
-def test_a_store_that_is_opened_again_gets_a_new_copy(loads: bool) -> None:
+def test_a_store_in_memory_that_is_opened_again_gets_a_new_copy(loads: bool) -> None:
     async def first() -> None:
         async with kv:
             if loads:
@@ -69,6 +69,22 @@ def test_a_store_that_is_opened_again_gets_a_new_copy(loads: bool) -> None:
     flags = FeatureFlags(kv)
     asyncio.run(first())
     asyncio.run(second())
+
+
+def test_a_directory_that_is_opened_again_keeps_its_copy_and_shows_writes(tmp_path: Path) -> None:
+    async def check(*, after: Any = None) -> bool:
+        async with kv:
+            if after:
+                await after("sale")
+            is_enabled = flags.is_enabled("sale")
+            await flags.wait_for(0)
+            return is_enabled
+
+    kv = kvorum.open(tmp_path)
+    flags = FeatureFlags(kv)
+    assert asyncio.run(check(after=flags.turn_on))
+    assert asyncio.run(check())
+    assert not asyncio.run(check(after=flags.turn_off))
 
 
 async def test_checks_see_recent_writes_before_the_copy_is_loaded(memory: KV) -> None:

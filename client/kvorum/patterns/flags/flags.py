@@ -123,8 +123,7 @@ class FeatureFlags:
 
     @property
     def _copy(self) -> LocalCopy:
-        """The copy for checks. A store that was opened again needs a new one: it can have other
-        flags, and lower revisions."""
+        """The copy for checks. A store in memory needs a new one whenever it is opened again."""
         if self._own is not None:
             return self._own
         if (identity := store_identity(self._kv)) != self._shared[0]:
@@ -441,8 +440,11 @@ class FeatureFlags:
         self, name: str, flag: Flag | None, revision: int, deadline: Deadline
     ) -> int:
         """Let the next check see the write, and return its revision."""
-        self._copy.remember(name, flag, revision, self._stale_seconds)
-        return await self._copy.wait_for_write(revision, deadline.seconds_left)
+        local = self._copy
+        local.remember(name, flag, revision, self._stale_seconds)
+        if local.is_abandoned():
+            local.start(self._records, at_once=True)
+        return await local.wait_for_write(revision, deadline.seconds_left)
 
     # Opening and closing.
 

@@ -136,6 +136,10 @@ class LocalCopy:
         """Whether the copy is updated in the parent of this process, and not here."""
         return (running := self._running) is not None and running.is_inherited()
 
+    def is_abandoned(self) -> bool:
+        """Whether the copy has flags that no task updates, as after its store was closed."""
+        return self._state is not None and self._running is None
+
     def start(self, records: Records, *, at_once: bool = False) -> None:
         """Load and update the copy in the background, if this process still has to begin that.
 
