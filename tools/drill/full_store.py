@@ -26,6 +26,8 @@ from tools.drill.holders import count_keys, holding
 from tools.drill.run import SETTLE_SECONDS, Drill
 from tools.drill.worker import TTL_SECONDS
 
+FOLDERS: Final = 3
+"""The operator deletes the uploads in one of these."""
 RESULT_MIB: Final = 4
 JOBS: Final = {
     "mails": 20,
@@ -96,9 +98,12 @@ class FullStore:
     async def _upload(self) -> None:
         with suppress(QuotaExceeded):
             for number in itertools.count():
-                await _documents(self._kv.atomic(), f"upload:{number % 3}:{number}").commit()
-                if number * MIB > QUOTA_BYTES * 3 // 4:
-                    await asyncio.sleep(WRITE_SECONDS)
+                uploads = self._kv.atomic()
+                for folder in range(FOLDERS):
+                    _documents(uploads, f"upload:{folder}:{number}")
+                await uploads.commit()
+                if number * FOLDERS * MIB > QUOTA_BYTES * 0.85:
+                    await asyncio.sleep(FOLDERS * WRITE_SECONDS)
 
     async def _work(self, name: str) -> None:
         await self._queues[name].run(self._handle, max_attempts=1, stop=self._stop)

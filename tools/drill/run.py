@@ -45,6 +45,7 @@ class Drill:
         self.findings += [*self._cluster.nodes.accidents, *report.findings(self.phases)]
 
     def note(self, finding: str) -> None:
+        log.error(finding)
         self.findings.append(f"{self.phases[-1].name}: {finding}")
 
     async def inject_all(self, faults: Iterable[tuple[Fault, Role]]) -> None:
