@@ -56,6 +56,20 @@ async def test_only_records_are_deleted_and_each_counts_once(
     ]
 
 
+@pytest.mark.parametrize(
+    ("stored", "bounds"),
+    [(5, {"end": None}), ("5", {"prefix": None}), (5, {"end": "2"}), ("5", {"start": 7})],
+)
+async def test_a_bound_that_would_select_all_records_is_refused(
+    memory: KV, stored: Any, bounds: Any
+) -> None:
+    events = Collection(memory, "event", indexes={"at": Index("at")})
+    await events.put(1, {"at": stored})
+    with pytest.raises(InvalidArgument):
+        await events.delete_all("at", **bounds)
+    assert await events.delete_all("at", start=stored) == 1
+
+
 async def test_a_changed_record_is_deleted_only_if_it_still_matches(
     memory: KV, users: Collection[Any]
 ) -> None:

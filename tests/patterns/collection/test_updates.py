@@ -73,6 +73,22 @@ async def test_a_strict_model_validates_all_fields_together(memory: KV) -> None:
     assert (await stays.get(1)).value.end.year == 2031
 
 
+async def test_the_assertions_of_a_dataclass_judge_the_converted_values(memory: KV) -> None:
+    @dataclass
+    class Bill:
+        due: Decimal
+
+        def __post_init__(self) -> None:
+            assert isinstance(self.due, Decimal)
+            assert self.due >= 0
+
+    bills = Collection(memory, "bill", type=Bill)
+    await bills.update(1, {"due": "1.5"}, default=Bill(Decimal(0)))
+    with pytest.raises(InvalidArgument):
+        await bills.update(1, {"due": "-1"})
+    assert (await bills.get(1)).value == Bill(Decimal("1.5"))
+
+
 async def test_a_union_is_the_type_of_a_collection(memory: KV) -> None:
     indexes = {"since": Index("since")}
     homes = Collection(
@@ -113,7 +129,8 @@ async def test_an_outdated_flat_key_does_not_hide_a_nested_field(
     memory: KV, change: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     warn_once.cache_clear()
-    users = Collection(memory, "user", indexes={"email": Unique("profile.email")})
+    indexes = {"email": Unique("profile.email"), "name": Index("profile.name")}
+    users = Collection(memory, "user", indexes=indexes)
     await users.put("ann", {"profile.email": "old", "profile.name": "old"})
     await Collection(memory, "user").update("ann", change)
     assert (await users.get("ann")).value == NESTED | {"profile.name": "old"}

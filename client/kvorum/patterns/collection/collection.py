@@ -279,8 +279,8 @@ class Collection(Generic[T]):
                 else:
                     new = await in_calling_thread(partial(update.by_function, change), deadline)
                 if any(hiding_keys(new.given)):
-                    indexed = await self._indexed_paths(deadline)
-                    new = update.to(without_outdated_keys(stored.decoded, new.given, indexed))
+                    unique = await self._unique_paths(deadline)
+                    new = update.to(without_outdated_keys(stored.decoded, new.given, unique))
                 try:
                     return await self._write(
                         new, revision, None, deadline, keep_ttl=bool(old), old=old
@@ -304,9 +304,9 @@ class Collection(Generic[T]):
         index: str | None = None,
         value: IndexValue | EllipsisType = ...,
         *,
-        start: Bound | None = None,
-        end: Bound | None = None,
-        prefix: Bound | None = None,
+        start: Bound | EllipsisType = ...,
+        end: Bound | EllipsisType = ...,
+        prefix: Bound | EllipsisType = ...,
         timeout: float | None = None,
     ) -> int:
         """Delete all records, or all records that `find` would return. Return their number.
@@ -315,11 +315,16 @@ class Collection(Generic[T]):
         deleted only while it matches. A record that is written during the call can remain. Each 128
         records need two round trips, and `timeout` applies to each round trip.
 
-        Raises `InvalidArgument` if the search has a type or a shape that the index does not have.
+        Raises `InvalidArgument` if the search has a type or a shape that the index does not have,
+        and for None as a bound, so that a missing value cannot widen the search.
+
         The search is repeated if a found record has changed. Raises `Conflict` after as many
         attempts as `KV.transaction` makes.
         """
-        bounds = _bounds(index, value, start, end, prefix)
+        given: tuple[object, ...] = (start, end, prefix)
+        if None in given:
+            raise InvalidArgument("start, end and prefix cannot be None: omit an open bound")
+        bounds = _bounds(index, value, *(None if one is ... else one for one in given))
 
         async def read(cursor: str | None) -> Page[Any]:
             deadline, size = Deadline.of(self._kv, timeout), bulk.GROUP_RECORDS
@@ -533,10 +538,10 @@ class Collection(Generic[T]):
                 fields, await nested_paths(self._catalog, deadline, update.before)
             )
 
-    async def _indexed_paths(self, deadline: Deadline) -> set[str]:
+    async def _unique_paths(self, deadline: Deadline) -> set[str]:
         with self._catalog.naming_prefixes("--write"):
             rules = self._catalog.rules(await self._catalog.read(deadline), dict)
-        return {path for rule in rules for path in rule.stored.paths}
+        return {path for rule in rules if rule.stored.unique for path in rule.stored.paths}
 
     async def _write(
         self,

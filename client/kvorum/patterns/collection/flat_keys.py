@@ -26,12 +26,12 @@ def is_hidden(record: Mapping[str, Any], path: str) -> bool:
     return "." in path and path in record and _nested(record, path) not in (..., record[path])
 
 
-def without_outdated_keys(old: Any, new: Mapping[str, Any], indexed: Container[str]) -> Any:
-    """Remove each indexed flat key that would hide a change of its nested field."""
+def without_outdated_keys(old: Any, new: Mapping[str, Any], unique: Container[str]) -> Any:
+    """Remove each flat key that would hide a change of its nested field from a unique index."""
     outdated = {
         name
         for name in hiding_keys(new)
-        if name in indexed and isinstance(old, Mapping)
+        if name in unique and isinstance(old, Mapping)
         if old.get(name, ...) == new[name] and _nested(old, name) != _nested(new, name)
     }
     return {name: one for name, one in new.items() if name not in outdated} if outdated else new

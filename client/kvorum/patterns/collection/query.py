@@ -88,6 +88,8 @@ async def search(
                     await compat.check_found(catalog, rule, bounds, page, deadline, options=options)
                 if not (page.entries and bounds.keys() <= {"value", "prefix"}):
                     _report_mismatch(rule_in(version), bounds, is_strict=is_strict)
+                if is_strict:
+                    _check_range(rule_in(version), bounds, page)
                 return page
             try:  # A program may write all records with `index_entries`, which creates no catalog.
                 if (await catalog.open(deadline)).revision:
@@ -156,6 +158,20 @@ def _report_mismatch(rule: Rule, bounds: Arguments, *, is_strict: bool) -> None:
         if is_strict:
             raise InvalidArgument(f"{message}, which {mismatch}")
         warn_once(_logger, "%s, which %s", message, mismatch)
+
+
+def _check_range(rule: Rule, bounds: Arguments, page: Page[Any]) -> None:
+    """All numbers sort before all text. Without a declared type, only the result can show this."""
+    if any(rule.definition.types):
+        return
+    values = (one.index_value or "" for one in page if one.key.startswith(rule.schema.prefix))
+    for value in values:
+        side, wrong = ("end", str) if value.startswith(TYPED) else ("start", int)
+        if isinstance(bounds.get(side), wrong):
+            raise InvalidArgument(
+                f"the {side} is {wrong.__name__}, unlike values of the index {rule.name!r}, so it "
+                "would select all of them: convert it"
+            )
 
 
 def _converted(index: Definition, name: str, bounds: Arguments, unchecked: Unchecked) -> Arguments:

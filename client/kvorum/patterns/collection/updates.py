@@ -174,7 +174,7 @@ def _with_fields(value: Any, fields: Mapping[str, Any]) -> Any:
     kind = value.__class__
     if not (dataclasses.is_dataclass(kind) or hasattr(value, "__replace__")):  # as in copy.replace
         raise InvalidArgument(f"the fields of {kind.__name__} cannot be replaced: pass a function")
-    with suppress(AttributeError, TypeError, ValueError):  # the error may show the values
+    with suppress(AssertionError, AttributeError, TypeError, ValueError):  # They can show values.
         if dataclasses.is_dataclass(kind):
             return dataclasses.replace(value, **fields)
         # A pydantic model would accept an unknown field, but not write it.

@@ -216,9 +216,9 @@ class Collection(Generic[T]):
         index: str | None = None,
         value: IndexValue | EllipsisType = ...,
         *,
-        start: Bound | None = None,
-        end: Bound | None = None,
-        prefix: Bound | None = None,
+        start: Bound | EllipsisType = ...,
+        end: Bound | EllipsisType = ...,
+        prefix: Bound | EllipsisType = ...,
         timeout: float | None = None,
     ) -> int:
         """Delete all records, or all records that `find` would return. Return their number.
@@ -227,7 +227,9 @@ class Collection(Generic[T]):
         deleted only while it matches. A record that is written during the call can remain. Each 128
         records need two round trips, and `timeout` applies to each round trip.
 
-        Raises `InvalidArgument` if the search has a type or a shape that the index does not have.
+        Raises `InvalidArgument` if the search has a type or a shape that the index does not have,
+        and for None as a bound, so that a missing value cannot widen the search.
+
         The search is repeated if a found record has changed. Raises `Conflict` after as many
         attempts as `KV.transaction` makes.
         """
