@@ -40,6 +40,8 @@ from kvorum_node.group.snapshots.stream import (
     Chunk,
     FilesRefused,
     Header,
+    Incomplete,
+    Interrupted,
     SnapshotFailed,
 )
 from kvorum_node.peers import wire
@@ -66,6 +68,14 @@ NO_DIRECTORY = "has sent no ID of its data directory"
 KNOWN_ADDRESS = "kvorum-known-address"
 """Metadata key of that refusal: the address of the caller according to the member."""
 
+_BROKEN_STREAM = (
+    grpc.StatusCode.UNAVAILABLE,
+    grpc.StatusCode.CANCELLED,
+    grpc.StatusCode.DEADLINE_EXCEEDED,
+    grpc.StatusCode.INTERNAL,
+    grpc.StatusCode.UNKNOWN,
+)
+"""The statuses with which gRPC or a proxy ends a stream that the peer has not refused."""
 _PROBE_SECONDS = 1.0
 _MAX_LANE_MESSAGES = 1024
 _NOTICE_SECONDS = 0.02
@@ -195,7 +205,7 @@ class Transport:
 
     async def send_snapshot(
         self, peer: NodeId, header: Header, chunks: AsyncIterator[Chunk]
-    ) -> Index:
+    ) -> Index | Incomplete:
         """Send a snapshot to a peer. This is the Stream of group/snapshots/stream.py."""
         peer = node_of(peer)
         address = self._addresses.get(peer)
@@ -215,9 +225,10 @@ class Transport:
                         async for chunk in chunks:
                             await call.write(wire.encode_chunk(chunk))
                         await call.done_writing()
-                    return Index((await call).index)
+                    return wire.decode_answer(await call)
             except grpc.aio.AioRpcError as error:
-                kind = SNAPSHOT_FAILURES.get(error.code(), SnapshotFailed)
+                other = Interrupted if error.code() in _BROKEN_STREAM else SnapshotFailed
+                kind = SNAPSHOT_FAILURES.get(error.code(), other)
                 raise kind(error.details() or error.code().name) from error
             finally:
                 call.cancel()

@@ -9,7 +9,7 @@ from typing import TypedDict, assert_never
 
 from google.protobuf.message import DecodeError
 
-from kvorum_node.group.snapshots.stream import Chunk, Header
+from kvorum_node.group.snapshots.stream import Chunk, Header, Incomplete
 from kvorum_node.raft import messages as raft
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.types import Entry, EntryKind, GroupId, Index, NodeId, Position, Term
@@ -198,6 +198,8 @@ def encode_header(header: Header, hello: pb.PeerHello) -> pb.SnapshotMessage:
             files_bytes=header.files_bytes,
             sender=header.sender,
             recipient=header.recipient,
+            transfer=header.transfer,
+            continues=header.continues,
         )
     )
 
@@ -213,6 +215,8 @@ def decode_header(wire: pb.SnapshotHeader) -> Header:
         last=last,
         configuration=_decode_configuration(wire.configuration, f"the snapshot at {last} has"),
         files_bytes=wire.files_bytes,
+        transfer=wire.transfer,
+        continues=wire.continues,
     )
 
 
@@ -225,3 +229,13 @@ def encode_chunk(chunk: Chunk) -> pb.SnapshotMessage:
 
 def decode_chunk(wire: pb.SnapshotChunk) -> Chunk:
     return Chunk(wire.data, wire.checksum, last=wire.last)
+
+
+def encode_answer(answer: Index | Incomplete) -> pb.InstallSnapshotResponse:
+    if isinstance(answer, Incomplete):
+        return pb.InstallSnapshotResponse(offset=answer.offset)
+    return pb.InstallSnapshotResponse(index=answer)
+
+
+def decode_answer(wire: pb.InstallSnapshotResponse) -> Index | Incomplete:
+    return Incomplete(wire.offset) if wire.HasField("offset") else Index(wire.index)

@@ -136,11 +136,11 @@ class RaftService:
             await self._abort_unreadable(NodeId(first.header.hello.sender), problem, context)
         chunks = self._chunks(node_of(header.sender), messages)
         try:
-            index = await self._node.driver.snapshots.receive(header, chunks)
+            answer = await self._node.driver.snapshots.receive(header, chunks)
         except SnapshotFailed as failure:
             codes = {kind: code for code, kind in SNAPSHOT_FAILURES.items()}
             await context.abort(codes[type(failure)], str(failure))
-        return raft_pb2.InstallSnapshotResponse(index=index)
+        return wire.encode_answer(answer)
 
     async def _chunks(
         self, sender: NodeId, messages: AsyncIterator[Sized[raft_pb2.SnapshotMessage]]

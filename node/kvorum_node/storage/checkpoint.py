@@ -103,6 +103,8 @@ class Checkpoint:
         self.path = path
         self._names = sorted(file.name for file in path.iterdir() if _NAME.fullmatch(file.name))
         self.size_bytes = sum((path / name).stat().st_size for name in self._names)
+        self._ends: dict[str, tuple[int, int]] = {}
+        """The offset in the stream, and the checksum, after each file that was read."""
 
     @classmethod
     @asynccontextmanager
@@ -139,26 +141,36 @@ class Checkpoint:
                 # Deleting the last link of a large file takes long.
                 await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, delete, own))
 
-    async def chunks(self, throttle: Throttle) -> AsyncGenerator[bytes, None]:
-        """The stream. No chunk is empty. Raises StorageError if a file cannot be read."""
-        chunks = self._chunks()
+    async def chunks(self, throttle: Throttle, offset: int = 0) -> AsyncGenerator[bytes, None]:
+        """The stream. No chunk is empty. Raises StorageError if a file cannot be read.
+
+        `offset` is 0, or the end of a chunk from an earlier call.
+        """
+        chunks = (chunk for start, chunk in self._chunks(offset) if start >= offset)
         while chunk := await asyncio.to_thread(next, chunks, b""):
             await throttle.wait(len(chunk))
             yield chunk
 
-    def _chunks(self) -> Iterator[bytes]:
-        yield bytes([FORMAT])
-        checksum = crc32(bytes([FORMAT]))
+    def _chunks(self, skipped_bytes: int) -> Iterator[tuple[int, bytes]]:
+        """The chunks with their offsets, without the files that end within `skipped_bytes`."""
+        yield 0, bytes([FORMAT])
+        offset, checksum = 1, crc32(bytes([FORMAT]))
         for name in self._names:
+            if name in self._ends and self._ends[name][0] <= skipped_bytes:
+                offset, checksum = self._ends[name]
+                continue
             with reporting("read", self.path / name), (self.path / name).open("rb") as file:
                 size = os.fstat(file.fileno()).st_size
                 chunk = bytes([len(name)]) + name.encode() + _SIZE.pack(size)
                 while chunk:
                     checksum = crc32(chunk, checksum)
-                    yield chunk
+                    yield offset, chunk
+                    offset += len(chunk)
                     chunk = file.read(limits.MAX_SNAPSHOT_CHUNK_BYTES)
-            yield _CHECKSUM.pack(checksum)
-        yield _END
+            yield offset, _CHECKSUM.pack(checksum)
+            offset += _CHECKSUM.size
+            self._ends[name] = offset, checksum
+        yield offset, _END
 
 
 @dataclass(frozen=True, slots=True)

@@ -2,13 +2,14 @@
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
+from dataclasses import replace
 from zlib import crc32
 
 import pytest
 
 from kvorum.errors import OutcomeUnknown, StorageError
 from kvorum_node.group.snapshots import transfer
-from kvorum_node.group.snapshots.stream import Chunk, Header, SnapshotFailed
+from kvorum_node.group.snapshots.stream import Chunk, Header, Incomplete, SnapshotFailed
 from kvorum_node.machine import Machine
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.messages import AppendEntries, AppendEntriesReply
@@ -82,7 +83,9 @@ class Sender:
         self._more.set()
 
 
-async def receive(n1: DrivenNode, chunks: Sequence[Chunk], about: Header | None = None) -> Index:
+async def receive(
+    n1: DrivenNode, chunks: Sequence[Chunk], about: Header | None = None
+) -> Index | Incomplete:
     sender = Sender(n1, chunks, about)
     sender.end()
     return await sender.receiving
@@ -225,6 +228,20 @@ async def test_a_newer_stream_replaces_an_older_one(term: int, sender: int) -> N
         assert await receive(n1, chunks, header(term=term, sender=sender)) == LAST
         with pytest.raises(SnapshotFailed, match="replaced by a newer one"):
             await first.receiving
+        assert hash_of(n1.group.machine) == hash_of(source())
+
+
+async def test_a_transfer_continues_although_its_broken_stream_seems_open() -> None:
+    async with DrivenNode() as n1:
+        chunks, about = chunks_of(source()), replace(header(), transfer=7)
+        first = Sender(n1, chunks[:3], about)
+        await eventually(lambda: first.taken == 3)
+        await n1.settle()
+        about = replace(about, continues=True)
+        with pytest.raises(SnapshotFailed, match="n1 does not have its beginning"):
+            await receive(n1, [], replace(about, transfer=8))
+        assert await receive(n1, [], about) == await first.receiving == Incomplete(3000)
+        assert await receive(n1, chunks[3:], about) == LAST
         assert hash_of(n1.group.machine) == hash_of(source())
 
 

@@ -4,7 +4,7 @@ from dataclasses import fields
 
 import pytest
 
-from kvorum_node.group.snapshots.stream import Chunk, Header
+from kvorum_node.group.snapshots.stream import Chunk, Header, Incomplete
 from kvorum_node.peers import wire
 from kvorum_node.peers.wire import NotUnderstood
 from kvorum_node.raft import messages
@@ -142,7 +142,8 @@ def test_every_kind_of_entry_is_tested() -> None:
 
 
 def test_a_snapshots_header_and_chunks_survive_the_round_trip() -> None:
-    header = Header(GROUP, SENDER, RECIPIENT, TERM, Position(Index(9), Term(3)), MEMBERS)
+    last = Position(Index(9), Term(3))
+    header = Header(GROUP, SENDER, RECIPIENT, TERM, last, MEMBERS, transfer=4, continues=True)
     hello = raft_pb2.PeerHello(cluster_id="c", sender=SENDER, recipient=RECIPIENT, address="h2:1")
     arrived = raft_pb2.SnapshotMessage.FromString(
         wire.encode_header(header, hello).SerializeToString()
@@ -152,6 +153,8 @@ def test_a_snapshots_header_and_chunks_survive_the_round_trip() -> None:
     for chunk in (Chunk(b"\x00data\xff", 2**32 - 1), Chunk(b"", 7, last=True)):
         message = wire.encode_chunk(chunk).SerializeToString()
         assert wire.decode_chunk(raft_pb2.SnapshotMessage.FromString(message).chunk) == chunk
+    for answer in (Index(9), Incomplete(0), Incomplete(2**40)):
+        assert wire.decode_answer(wire.encode_answer(answer)) == answer
 
 
 def test_install_snapshot_has_no_protobuf_form() -> None:

@@ -78,6 +78,20 @@ async def test_the_copy_has_the_state_at_the_start_of_the_block(
         assert list(copy.scan(Family.DATA, b"", None)) == expected
 
 
+async def test_the_stream_continues_after_each_chunk_without_reading_earlier_files(
+    engine: RocksEngine, tmp_path: Path
+) -> None:
+    throttle, offset = Throttle(10**12), 0
+    async with Checkpoint.take(engine, tmp_path / "checkpoints") as checkpoint:
+        remaining = [chunk async for chunk in checkpoint.chunks(throttle)]
+        while remaining:
+            offset += len(remaining.pop(0))
+            assert [chunk async for chunk in checkpoint.chunks(throttle, offset)] == remaining
+        for file in checkpoint.path.iterdir():
+            file.unlink()
+        assert [chunk async for chunk in checkpoint.chunks(throttle, offset - 1)] == [b"\0"]
+
+
 async def test_the_rate_is_limited_and_a_cancelled_checkpoint_is_deleted(
     engine: RocksEngine, tmp_path: Path
 ) -> None:

@@ -46,9 +46,9 @@ class Files:
     def size_bytes(self) -> int:
         return len(self.data)
 
-    async def chunks(self, throttle: Throttle) -> AsyncGenerator[bytes, None]:
+    async def chunks(self, throttle: Throttle, offset: int = 0) -> AsyncGenerator[bytes, None]:
         size = self.size_bytes // CHUNKS + 1
-        for start in range(0, self.size_bytes, size):
+        for start in range(offset, self.size_bytes, size):
             await throttle.wait(size)
             yield self.data[start : start + size]
 

@@ -1,4 +1,4 @@
-"""Sends snapshots over the simulated network: one connection for each snapshot, chunk by chunk.
+"""Sends snapshots over the simulated network: one connection for each stream, chunk by chunk.
 
 The sender uses `Streams.carry`, and the recipient `Snapshots.receive`, as with gRPC. The sender
 sends the next chunk when the recipient has taken the previous one. A connection breaks if a message
@@ -14,7 +14,13 @@ from random import Random
 from typing import Any
 
 from kvorum_node.group.members import removed_from_cluster
-from kvorum_node.group.snapshots.stream import Chunk, Header, SnapshotFailed
+from kvorum_node.group.snapshots.stream import (
+    Chunk,
+    Header,
+    Incomplete,
+    Interrupted,
+    SnapshotFailed,
+)
 from kvorum_node.peers import wire
 from kvorum_node.raft.types import Index, NodeId, node_of
 from kvorumpb.v1.raft_pb2 import PeerHello, SnapshotMessage
@@ -45,7 +51,7 @@ class Streams:
 
     async def carry(
         self, sender: Process, peer: NodeId, header: Header, chunks: AsyncIterator[Chunk]
-    ) -> Index:
+    ) -> Index | Incomplete:
         """Send a snapshot. This is the `Stream` of the sender."""
         host = self._hosts.get(peer)
         if host is None:
@@ -56,17 +62,23 @@ class Streams:
         self.note("stream", sender.host, host, header.last)
         try:
             connection.send(connection.accept, _through_wire(header))
+            is_empty = True
             async for chunk in chunks:
+                is_empty = False
                 if not await connection.put(chunk):
                     break
-            index = await connection.outcome()
+            if is_empty:  # the recipient of any other stream stops reading at the last chunk
+                connection.send(connection.end, None)
+            answer = await connection.outcome()
         except SnapshotFailed as failure:
             self.counts[type(failure).__name__] += 1
             raise
         else:
-            self.counts["completed"] += 1
-            self.counts["completed with files"] += bool(header.files_bytes)
-            return index
+            if not isinstance(answer, Incomplete):
+                self.counts["completed"] += 1
+                self.counts["completed with files"] += bool(header.files_bytes)
+                self.counts["completed after an interruption"] += header.continues
+            return answer
         finally:
             self._open.remove(connection)
             connection.hang_up()
@@ -96,12 +108,12 @@ class _Connection:
         self._back = (host.node, sender.host.node)
         # The side of the sender.
         self._taken: asyncio.Future[None] | None = None
-        self._outcome: Index | SnapshotFailed | None = None
+        self._outcome: Index | Incomplete | SnapshotFailed | None = None
         # The side of the recipient.
         self._arrived: deque[Chunk] = deque()
         self._ended = False
         self._waiting: asyncio.Future[None] | None = None
-        self._receiving: asyncio.Task[Index] | None = None
+        self._receiving: asyncio.Task[Index | Incomplete] | None = None
 
     # The side of the sender.
 
@@ -117,11 +129,11 @@ class _Connection:
             await self._taken
         return self._outcome is None
 
-    async def outcome(self) -> Index:
+    async def outcome(self) -> Index | Incomplete:
         if self._outcome is None:
             self._taken = asyncio.get_running_loop().create_future()
             await self._taken
-        if isinstance(self._outcome, int):
+        if isinstance(self._outcome, int | Incomplete):
             return self._outcome
         assert self._outcome is not None
         raise self._outcome
@@ -134,7 +146,7 @@ class _Connection:
     def _has_taken(self, _: object) -> None:
         self.sender.call(self._wake_sender)
 
-    def _answered(self, outcome: Index | SnapshotFailed) -> None:
+    def _answered(self, outcome: Index | Incomplete | SnapshotFailed) -> None:
         if self._outcome is None:
             self._outcome = outcome
             self.sender.call(self._wake_sender)
@@ -161,9 +173,9 @@ class _Connection:
         self._receiving = process.loop.create_task(receiving)
         self._receiving.add_done_callback(self._received)
 
-    def _received(self, task: "asyncio.Task[Index]") -> None:
+    def _received(self, task: "asyncio.Task[Index | Incomplete]") -> None:
         if task.cancelled():
-            self._reply(SnapshotFailed("the recipient has given up"))
+            self._reply(Interrupted("the recipient has given up"))
             return
         error = task.exception()
         if error is None:
@@ -173,11 +185,17 @@ class _Connection:
         elif self.recipient is not None:
             self.recipient.unhandled("a snapshot could not be received", error)
 
-    def _reply(self, outcome: Index | SnapshotFailed) -> None:
+    def _reply(self, outcome: Index | Incomplete | SnapshotFailed) -> None:
         self._ended = True
         if self.recipient is not None and not self.recipient.dead:
             lost = partial(self._lost, self._streams)
             self._streams.network.send(self._back, outcome, self._answered, lost, once=True)
+
+    def end(self, _: object) -> None:
+        """The end of the stream has arrived."""
+        self._ended = True
+        if self.recipient is not None:
+            self.recipient.call(self._wake_recipient)
 
     def _arrive(self, chunk: Chunk) -> None:
         self._arrived.append(chunk)  # it may arrive before the header was processed
@@ -211,7 +229,7 @@ class _Connection:
 
     def broke(self) -> None:
         """Let both sides notice the broken connection, each after a random time."""
-        self._streams.after_a_while(lambda: self._answered(SnapshotFailed("the connection broke")))
+        self._streams.after_a_while(lambda: self._answered(Interrupted("the connection broke")))
         self._streams.after_a_while(self._break_recipient)
 
     def _break_recipient(self) -> None:

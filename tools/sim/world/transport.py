@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 from kvorum.errors import FeatureUnavailable
 from kvorum_node.group.feature_level import Report
 from kvorum_node.group.members import removed_from_cluster
-from kvorum_node.group.snapshots.stream import Chunk, Header
+from kvorum_node.group.snapshots.stream import Chunk, Header, Incomplete
 from kvorum_node.peers import wire
 from kvorum_node.raft.messages import (
     AppendEntries,
@@ -91,7 +91,7 @@ class Transport:
 
     async def send_snapshot(
         self, peer: NodeId, header: Header, chunks: AsyncIterator[Chunk]
-    ) -> Index:
+    ) -> Index | Incomplete:
         return await self._around.streams.carry(self._process, node_of(peer), header, chunks)
 
     def set_members(self, members: Mapping[NodeId, str]) -> None:

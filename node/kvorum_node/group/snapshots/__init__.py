@@ -2,6 +2,7 @@
 
 transfer.py        sends the state to a follower that lags too far behind
 stream.py          the header, the chunks and the errors of such a transfer
+joined_streams.py  joins the streams of a transfer that was interrupted
 received_files.py  turns received files into a state database
 reconciliation.py  makes log and state agree after a restart
 export.py          streams the state to a backup

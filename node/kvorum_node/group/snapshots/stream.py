@@ -29,6 +29,12 @@ class Header:
     files_bytes: int = 0
     """The size of the files in the stream (storage/checkpoint.py). 0 if it has rows instead."""
 
+    transfer: int = 0
+    """Distinguishes the transfers of one term. 0 if the sender cannot continue this transfer."""
+
+    continues: bool = False
+    """Whether the chunks follow those that the recipient has from earlier streams."""
+
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
@@ -39,8 +45,20 @@ class Chunk:
     last: bool = False
 
 
+@dataclass(frozen=True, slots=True)
+class Incomplete:
+    """The answer to a stream that ends before the last chunk, if the transfer can continue."""
+
+    offset: int
+    """The size of the data that the recipient has."""
+
+
 class SnapshotFailed(Exception):
     """The snapshot was not delivered or not accepted. The message contains the reason."""
+
+
+class Interrupted(SnapshotFailed):
+    """The stream has broken or stalled. The recipient may still have the data that has arrived."""
 
 
 class FilesRefused(SnapshotFailed):
@@ -51,11 +69,11 @@ class CannotStore(SnapshotFailed):
     """The disk of the recipient has no room for the files, or has failed. Retry much later."""
 
 
-Stream = Callable[[NodeId, Header, AsyncIterator[Chunk]], Awaitable[Index]]
+Stream = Callable[[NodeId, Header, AsyncIterator[Chunk]], Awaitable[Index | Incomplete]]
 """Sends a snapshot to a node, and returns the result of `Snapshots.receive` there.
 
-It takes the next chunk only when the recipient has room for it. It raises SnapshotFailed if the
-stream breaks or the recipient refuses the snapshot."""
+It takes the next chunk only when the recipient has room for it. It raises Interrupted if the
+stream breaks, and another SnapshotFailed if the recipient refuses the snapshot."""
 
 
 async def checked(chunks: AsyncIterator[Chunk]) -> AsyncGenerator[bytes, None]:

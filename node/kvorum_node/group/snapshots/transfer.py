@@ -12,16 +12,22 @@ Rules:
 - The core requests a snapshot (`Ready.snapshots_to`) and gets one report for it. There is at most
   one stream to a follower, and a group receives one snapshot at a time. A snapshot is read and
   written in chunks, so that the event loop can do other work in between.
-- A staged state has no effect until the core has accepted it. If a stream breaks, both sides
-  discard it, and the next one starts from the beginning.
+- A staged state has no effect until the core has accepted it.
+- A transfer of files can consist of several streams. If a stream breaks, the leader keeps its
+  checkpoint, and the follower waits for further chunks. The leader sends a stream without chunks,
+  which the follower answers with its offset, and then a stream with the remaining chunks. The
+  checksums continue across all streams.
+- After any other failure, both sides discard the snapshot, and the next one starts from the
+  beginning. This includes a broken stream of rows, which cannot be read from an offset.
 - The host provides the transport (`Stream`): peers/transport.py uses gRPC.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator
-from contextlib import aclosing, closing
-from dataclasses import dataclass, field
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from contextlib import aclosing, closing, suppress
+from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import count
 from typing import TYPE_CHECKING, Final
 from zlib import crc32
 
@@ -29,32 +35,41 @@ from kvorum.errors import StorageError
 from kvorum.limits import MIB
 from kvorum_node.background import cancel_tasks
 from kvorum_node.group.group import Group
+from kvorum_node.group.snapshots.joined_streams import JoinedStreams
 from kvorum_node.group.snapshots.received_files import ReceivedFiles
 from kvorum_node.group.snapshots.stream import (
     CannotStore,
     Chunk,
     FilesRefused,
     Header,
+    Incomplete,
+    Interrupted,
     SnapshotFailed,
     Stream,
     checked,
     row_chunks,
 )
 from kvorum_node.machine import levels
-from kvorum_node.machine.snapshot import MAX_UNSYNCED_BYTES, SnapshotDamaged
+from kvorum_node.machine.snapshot import MAX_UNSYNCED_BYTES, SnapshotDamaged, SnapshotReader
 from kvorum_node.raft.messages import InstallSnapshot
 from kvorum_node.raft.types import GroupId, Index, NodeId, Position, Term, node_name
 from kvorum_node.stats import Stats
 from kvorum_node.storage.checkpoint import CheckpointUnavailable, Throttle
 from kvorum_node.storage.engine import Engine
-from kvorum_node.storage.state_database import DatabaseId
+from kvorum_node.storage.state_database import DatabaseId, Files
 
 if TYPE_CHECKING:
     from kvorum_node.group.driver import Driver
 
 STALLED_SECONDS: Final = 30.0
-"""The transfer is cancelled if the follower accepts no chunk for this long. The follower may be
+"""A stream is cancelled if the follower accepts no chunk for this long. The follower may be
 syncing during that time."""
+
+RECONNECT_SECONDS: Final = 60.0
+"""How long the leader tries to reach the follower after an interruption."""
+
+MAX_STREAMS_WITHOUT_PROGRESS: Final = 3
+"""A transfer fails if this many streams in a row deliver nothing, for example to a hanging disk."""
 
 RETRY_SECONDS: Final = 1.0
 """How long the report of a failure is delayed. After the report, the core sends another snapshot as
@@ -86,6 +101,8 @@ class _Sending:
 class _Receiving:
     header: Header
     task: asyncio.Task[None]
+    streams: JoinedStreams | None
+    """None if the transfer cannot continue. The task then ends with its only stream."""
 
 
 class Snapshots:
@@ -104,6 +121,7 @@ class Snapshots:
         self._files = files
         self._stats = stats
         self._stream = stream
+        self._transfer_numbers = count(1)
         self._sending: dict[tuple[GroupId, NodeId], _Sending] = {}
         self._receiving: dict[GroupId, _Receiving] = {}
         self._installing: dict[GroupId, asyncio.Future[bool]] = {}
@@ -190,18 +208,18 @@ class Snapshots:
         if group.feature_level >= levels.FILES:
             try:
                 async with group.state.checkpoint() as files:
-                    chunks = files.chunks(self._throttle)
-                    return await self._stream_to(sending, chunks, files.size_bytes)
+                    send = partial(self._send_files, group, files)
+                    return await self._transfer(sending, send, files.size_bytes)
             except (CheckpointUnavailable, FilesRefused) as error:
                 name = node_name(sending.node)
                 group.logger.warning("sends %s rows instead of files: %s", name, error)
         with closing(group.machine.read_snapshot()) as reader:
-            return await self._stream_to(sending, row_chunks(reader))
+            return await self._transfer(sending, partial(self._send_rows, reader))
 
-    async def _stream_to(
-        self, sending: _Sending, data: AsyncGenerator[bytes, None], files_bytes: int = 0
+    async def _transfer(
+        self, sending: _Sending, send: Callable[[Header], Awaitable[None]], files_bytes: int = 0
     ) -> Index:
-        """Send data that has the current state of the group. Raises SnapshotFailed."""
+        """Call `send` with the header of the current state of the group. Raises SnapshotFailed."""
         group, name = sending.group, node_name(sending.node)
         if not _leads_in(group, sending.term):
             raise SnapshotFailed("leadership was lost before the stream began")
@@ -210,7 +228,7 @@ class Snapshots:
         size = f" ({files_bytes:,} bytes of files)" if files_bytes else ""
         group.logger.info("sends %s a snapshot at %s%s", name, header.last, size)
         try:
-            await self._stream_unless_stalled(header, data)
+            await send(header)
         except SnapshotFailed as error:
             sending.needed_after = None
             self._stats.snapshots_send_failures += 1
@@ -224,23 +242,68 @@ class Snapshots:
         group.logger.info("has sent %s the snapshot at %s", name, header.last)
         return header.last.index
 
+    async def _send_rows(self, reader: SnapshotReader, header: Header) -> None:
+        await self._stream_unless_stalled(header, row_chunks(reader), 0, {0: 0})
+
+    async def _send_files(self, group: Group, files: Files, header: Header) -> None:
+        """Send streams until the follower has the snapshot. Raises SnapshotFailed."""
+        header = replace(header, transfer=next(self._transfer_numbers))
+        subject = f"the snapshot at {header.last} for {node_name(header.recipient)}"
+        offset, checksums, without_progress = 0, {0: 0}, 0
+        while True:
+            try:
+                data = files.chunks(self._throttle, offset)
+                return await self._stream_unless_stalled(header, data, offset, checksums)
+            except Interrupted as error:
+                group.logger.warning("%s was interrupted: %s", subject, error)
+            header = replace(header, continues=True)
+            answer = await self._ask_for_offset(header)
+            if not isinstance(answer, Incomplete):
+                return None  # only the answer to the last stream was lost
+            without_progress = 0 if answer.offset > offset else without_progress + 1
+            offset = answer.offset
+            if without_progress == MAX_STREAMS_WITHOUT_PROGRESS or offset not in checksums:
+                raise SnapshotFailed(f"it accepts nothing after {offset:,} bytes")
+            if group.log.first_index() > header.last.index + 1:
+                raise SnapshotFailed("the log no longer has the entries that follow it")
+            group.logger.info("continues %s after %s bytes", subject, f"{offset:,}")
+
+    async def _ask_for_offset(self, header: Header) -> Index | Incomplete:
+        """Raises SnapshotFailed if the follower is unreachable, or has discarded the data."""
+        try:
+            async with asyncio.timeout(RECONNECT_SECONDS):
+                while True:
+                    with suppress(Interrupted):
+                        return await self._stream(header.recipient, header, _no_chunks())
+                    await asyncio.sleep(RETRY_SECONDS)
+        except TimeoutError:
+            raise SnapshotFailed(f"it was unreachable for {RECONNECT_SECONDS:g} s") from None
+
     async def _stream_unless_stalled(
-        self, header: Header, data: AsyncGenerator[bytes, None]
+        self,
+        header: Header,
+        data: AsyncGenerator[bytes, None],
+        offset: int,
+        checksums: dict[int, int],
     ) -> None:
         try:
             async with (
                 asyncio.timeout(STALLED_SECONDS) as timeout,
                 aclosing(data),
-                aclosing(_chunks(header, data, timeout)) as chunks,
+                aclosing(_chunks(header, data, timeout, offset, checksums)) as chunks,
             ):
-                await self._stream(header.recipient, header, chunks)
+                answer = await self._stream(header.recipient, header, chunks)
         except TimeoutError:
-            raise SnapshotFailed(f"it has accepted nothing for {STALLED_SECONDS:g} s") from None
+            raise Interrupted(f"it has accepted nothing for {STALLED_SECONDS:g} s") from None
+        if isinstance(answer, Incomplete):
+            raise Interrupted("the stream ended before the snapshot was complete")
 
     # Receiving.
 
-    async def receive(self, header: Header, chunks: AsyncIterator[Chunk]) -> Index:
-        """Receive a snapshot. Returns once the core has accepted it or did not need it.
+    async def receive(self, header: Header, chunks: AsyncIterator[Chunk]) -> Index | Incomplete:
+        """Receive a stream. Returns the index once the core has the snapshot or does not need it.
+
+        A transfer that can continue outlives this call, also if the call is cancelled.
 
         Raises:
             SnapshotFailed: the state of this node is unchanged.
@@ -258,30 +321,49 @@ class Snapshots:
             )
         if header.last.index <= group.raft.log.committed:
             return header.last.index
-        task = asyncio.create_task(self._receive(group, header, chunks))
-        receiving = self._receiving[header.group] = _Receiving(header, task)
+        receiving = self._find(header) if header.continues else self._begin(group, header, chunks)
+        if receiving.streams is not None:
+            await receiving.streams.append(chunks, receiving.task)
+            if not receiving.task.done():
+                return Incomplete(receiving.streams.offset)
         try:
-            await task
+            await receiving.task
         except asyncio.CancelledError:
-            if receiving is self._receiving.get(header.group):
-                raise  # the caller was cancelled
+            if (caller := asyncio.current_task()) is not None and caller.cancelling():
+                raise
             raise SnapshotFailed(
                 "it was replaced by a newer one, or the node has stopped"
             ) from None
-        finally:
-            if receiving is self._receiving.get(header.group):
-                del self._receiving[header.group]
         return header.last.index
 
+    def _begin(self, group: Group, header: Header, chunks: AsyncIterator[Chunk]) -> _Receiving:
+        def forget(task: asyncio.Task[None]) -> None:
+            if receiving is self._receiving.get(group.id):
+                del self._receiving[group.id]
+            with suppress(SnapshotFailed, asyncio.CancelledError):
+                task.result()  # there may be no stream that takes the error
+
+        streams = JoinedStreams(STALLED_SECONDS + RECONNECT_SECONDS) if header.transfer else None
+        task = asyncio.create_task(self._receive(group, header, streams or chunks))
+        task.add_done_callback(forget)
+        receiving = self._receiving[group.id] = _Receiving(header, task, streams)
+        return receiving
+
+    def _find(self, header: Header) -> _Receiving:
+        receiving = self._receiving.get(header.group)
+        if receiving is None or receiving.header != replace(header, continues=False):
+            raise SnapshotFailed(f"{node_name(header.recipient)} does not have its beginning")
+        return receiving
+
     async def _wait_for_turn(self, header: Header) -> None:
-        """Wait until the group receives no other snapshot. Cancels an older one."""
+        """Wait until the group can receive the stream. A new transfer cancels an older one."""
         while True:
             installing = self._installing.get(header.group)
             if installing is not None:  # the core may accept the staged state: do not touch it
                 await asyncio.wait([installing])
                 continue
             current = self._receiving.get(header.group)
-            if current is None:
+            if current is None or header.continues:
                 return
             is_newer = header.term > current.header.term
             if not is_newer and header.sender != current.header.sender:
@@ -394,14 +476,27 @@ def _header(sending: _Sending, files_bytes: int) -> Header:
     )
 
 
+async def _no_chunks() -> AsyncIterator[Chunk]:
+    for chunk in list[Chunk]():
+        yield chunk
+
+
 async def _chunks(
-    header: Header, data: AsyncIterator[bytes], timeout: asyncio.Timeout
+    header: Header,
+    data: AsyncIterator[bytes],
+    timeout: asyncio.Timeout,
+    offset: int,
+    checksums: dict[int, int],
 ) -> AsyncGenerator[Chunk, None]:
-    """Add the checksums. A request for a chunk shows that the previous one was accepted."""
+    """Add the checksums. A request for a chunk shows that the previous one was accepted.
+
+    `data` begins at `offset`. `checksums` collects the checksum at the end offset of each chunk.
+    """
     now = asyncio.get_running_loop().time
-    checksum = 0
+    checksum = checksums[offset]
     async for part in data:
-        checksum = crc32(part, checksum)
+        offset += len(part)
+        checksum = checksums[offset] = crc32(part, checksum)
         timeout.reschedule(now() + STALLED_SECONDS)
         yield Chunk(part, checksum)
     checking_seconds = header.files_bytes / _MIN_CHECKED_BYTES_PER_SECOND

@@ -644,6 +644,8 @@ class SnapshotHeader(_message.Message):
     FILES_BYTES_FIELD_NUMBER: _builtins.int
     SENDER_FIELD_NUMBER: _builtins.int
     RECIPIENT_FIELD_NUMBER: _builtins.int
+    TRANSFER_FIELD_NUMBER: _builtins.int
+    CONTINUES_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     term: _builtins.int
     """The term of the leader that sends the snapshot."""
@@ -659,6 +661,10 @@ class SnapshotHeader(_message.Message):
     sender: _builtins.int
     """The member IDs of both sides. 0: the ID of the node in `hello`."""
     recipient: _builtins.int
+    transfer: _builtins.int
+    """Distinguishes the transfers of one term. 0 if the sender cannot continue this transfer."""
+    continues: _builtins.bool
+    """The chunks follow those that the recipient has from earlier streams of this transfer."""
     @_builtins.property
     def hello(self) -> Global___PeerHello: ...
     def __init__(
@@ -673,10 +679,12 @@ class SnapshotHeader(_message.Message):
         files_bytes: _builtins.int = ...,
         sender: _builtins.int = ...,
         recipient: _builtins.int = ...,
+        transfer: _builtins.int = ...,
+        continues: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "files_bytes", b"files_bytes", "group", b"group", "hello", b"hello", "last_index", b"last_index", "last_term", b"last_term", "recipient", b"recipient", "sender", b"sender", "term", b"term"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "continues", b"continues", "files_bytes", b"files_bytes", "group", b"group", "hello", b"hello", "last_index", b"last_index", "last_term", b"last_term", "recipient", b"recipient", "sender", b"sender", "term", b"term", "transfer", b"transfer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -691,7 +699,7 @@ class SnapshotChunk(_message.Message):
     LAST_FIELD_NUMBER: _builtins.int
     data: _builtins.bytes
     checksum: _builtins.int
-    """The CRC32 of all data in the stream up to and including this chunk."""
+    """The CRC32 of all data in the transfer up to and including this chunk."""
     last: _builtins.bool
     """True in the last chunk."""
     def __init__(
@@ -714,17 +722,25 @@ class InstallSnapshotResponse(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     INDEX_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log and the state of the recipient now reach at least to this index."""
+    offset: _builtins.int
+    """Replaces `index` if a stream with a `transfer` number has ended before the last chunk: the size
+    of the data that the recipient has.
+    """
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
+        offset: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_offset", b"_offset", "offset", b"offset"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_offset", b"_offset", "index", b"index", "offset", b"offset"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__offset: _TypeAlias = _typing.Literal["offset"]  # noqa: Y015
+    _WhichOneofArgType__offset: _TypeAlias = _typing.Literal["_offset", b"_offset"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__offset) -> _WhichOneofReturnType__offset | None: ...
 
 Global___InstallSnapshotResponse: _TypeAlias = InstallSnapshotResponse  # noqa: Y015

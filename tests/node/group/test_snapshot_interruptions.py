@@ -1,0 +1,165 @@
+"""Tests that a transfer of files continues after an interruption, or ends without leftovers."""
+
+import asyncio
+import os
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from kvorum import limits
+from kvorum_node.group.feature_level import Report
+from kvorum_node.group.snapshots import transfer
+from kvorum_node.group.snapshots.stream import Chunk, Header, Incomplete, Interrupted
+from kvorum_node.machine import levels
+from kvorum_node.raft.types import Index, NodeId
+from tests.support.eventually import eventually
+from tests.support.node.node_group import Member, NodeGroup
+from tests.support.node.state_files import databases_in
+
+# grpc.aio has one poller per process, which is not reliable after its event loop was closed.
+pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="session")]
+
+
+@pytest.fixture(autouse=True)
+def _small_chunks_and_short_pauses(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "MAX_SNAPSHOT_CHUNK_BYTES", 4096)
+    monkeypatch.setattr(transfer, "RETRY_SECONDS", 0.05)
+
+
+class Transfer:
+    """The streams of a leader to a follower. They pause after five chunks, until `interrupt`."""
+
+    def __init__(self, group: NodeGroup, leader: Member, follower: Member) -> None:
+        self.group, self.leader, self.follower = group, leader, follower
+        self.pauses = True
+        self.sent: list[Chunk] = []
+        self.change_answer: Callable[[Index | Incomplete], Index | Incomplete] = lambda one: one
+        self._paused: asyncio.Event | None = None
+        self._stream = leader.node.driver.snapshots._stream
+        leader.node.driver.snapshots._stream = self._send
+
+    async def interrupt(self) -> None:
+        """Cut the link when the follower has everything before the next pause."""
+        snapshots = self.follower.node.driver.snapshots
+
+        def has_arrived() -> bool:
+            offsets = [one.streams.offset for one in snapshots._receiving.values() if one.streams]
+            return offsets == [sum(len(chunk.data) for chunk in self.sent)]
+
+        await eventually(lambda: self._paused and has_arrived())
+        await self.follower.link.cut()
+        assert self._paused is not None
+        self._paused.set()
+        self._paused = None
+
+    async def finish(self) -> int:
+        """Let the follower catch up. Returns the number of transfers that have failed."""
+        self.pauses = False
+        self.follower.link.heal()
+        await eventually(lambda: self.leader.node.stats.snapshots_sent)
+        await self.group.same()
+        assert self.follower.node.stats.snapshots_received == 1
+        return self.leader.node.stats.snapshots_send_failures
+
+    async def _send(
+        self, peer: NodeId, header: Header, chunks: AsyncIterator[Chunk]
+    ) -> Index | Incomplete:
+        return self.change_answer(await self._stream(peer, header, self._pausing(chunks)))
+
+    async def _pausing(self, chunks: AsyncIterator[Chunk]) -> AsyncIterator[Chunk]:
+        async for chunk in chunks:
+            self.sent.append(chunk)
+            yield chunk
+            if self.pauses and len(self.sent) % 5 == 0:
+                self._paused = asyncio.Event()
+                await self._paused.wait()
+                return
+
+
+async def write_until_the_log_is_cut(leader: Member) -> None:
+    applied = leader.applied
+    while leader.first_index <= applied + 1:
+        await leader.put(os.urandom(8).hex().encode(), os.urandom(30_000))
+
+
+@asynccontextmanager
+async def interrupted(directory: Path) -> AsyncIterator[Transfer]:
+    report = Report.of_this_version(levels.FILES)
+    async with NodeGroup(3, directory, log_max_bytes=1 << 16, report=report) as group:
+        leader, [follower, _] = await group.leader(), await group.followers()
+        await eventually(lambda: leader.node.replica.feature_level.current == levels.FILES)
+        await follower.stop()
+        await write_until_the_log_is_cut(leader)
+        sending = Transfer(group, leader, follower)
+        await follower.start(None)
+        await sending.interrupt()
+        yield sending
+        await eventually(lambda: not list(directory.glob("*/checkpoints/*")))
+        await eventually(lambda: len(databases_in(directory / f"n{follower.id}")) == 1)
+
+
+async def test_nothing_is_sent_twice_after_broken_connections_and_a_lost_answer(
+    tmp_path: Path,
+) -> None:
+    def lose_the_index(answer: Index | Incomplete) -> Incomplete:
+        if isinstance(answer, Incomplete):
+            return answer
+        sending.change_answer = lambda one: one
+        raise Interrupted("the answer was lost")
+
+    async with interrupted(tmp_path) as sending:
+        sending.change_answer = lose_the_index
+        for _ in range(transfer.MAX_STREAMS_WITHOUT_PROGRESS):
+            await sending.leader.put(b"meanwhile")
+            sending.follower.link.heal()
+            await sending.interrupt()
+        assert await sending.finish() == 0
+        assert len(set(sending.sent)) == len(sending.sent)
+
+
+async def test_streams_that_do_not_fit_together_are_discarded(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with interrupted(tmp_path) as sending:
+        sending.change_answer = lambda one: Incomplete(1) if isinstance(one, Incomplete) else one
+        assert await sending.finish() == 1
+    assert "damaged during the transfer" in caplog.text
+
+
+async def test_a_transfer_begins_again_after_a_restart_of_the_follower(tmp_path: Path) -> None:
+    async with interrupted(tmp_path) as sending:
+        sending.pauses = False
+        await sending.follower.stop()
+        await sending.follower.start(None)
+        assert await sending.finish() == 1
+
+
+async def test_a_snapshot_that_is_older_than_the_log_is_not_continued(tmp_path: Path) -> None:
+    async with interrupted(tmp_path) as sending:
+        await write_until_the_log_is_cut(sending.leader)
+        assert await sending.finish() == 1
+
+
+async def test_a_transfer_without_progress_fails(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def stuck(header: Header, chunks: AsyncIterator[Chunk]) -> Index | Incomplete:
+        return Incomplete(1) if header.continues else await receive(header, chunks)
+
+    async with interrupted(tmp_path) as sending:
+        snapshots = sending.follower.node.driver.snapshots
+        receive, snapshots.receive = snapshots.receive, stuck
+        assert await sending.finish() == 1
+    assert "it accepts nothing after 1 bytes" in caplog.text
+
+
+async def test_both_sides_delete_their_files_after_a_long_interruption(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(transfer, "RECONNECT_SECONDS", 0.1)
+    monkeypatch.setattr(transfer, "STALLED_SECONDS", 3.0)
+    async with interrupted(tmp_path) as sending:
+        await eventually(lambda: sending.leader.node.stats.snapshots_send_failures)
+        await eventually(lambda: sending.follower.node.stats.snapshots_receive_failures)
