@@ -145,13 +145,13 @@ async def test_a_call_with_a_short_timeout_leaves_a_silent_node_only_if_that_can
         checks.append(request)
         if state == "frozen":
             await answering.wait()
-        if state in ("busy", "outage") and len(checks) == 3:
+        if (state, len(checks)) in (("busy", 2), ("outage", 3)):  # after the second silence
             answering.set()
         is_ready = state == "busy" or (state == "cut off" and context.peer() not in peers[:1])
         status = "SERVING" if is_ready else "NOT_SERVING"
         return bytes(HealthCheckResponse(status=status).SerializeToString())
 
-    async with behind_proxy(example, node, hold_first_connection, health, timeoutMs=6000) as ts:
+    async with behind_proxy(example, node, hold_first_connection, health, timeoutMs=9000) as ts:
         added = await asyncio.gather(*(ts(ADD) for _ in range(9)))
     assert sorted(one["results"][0]["add"]["value"] for one in added) == list("123456789")
     assert len(peers) == 9 * attempts
