@@ -1,12 +1,13 @@
 """A full store uses up no attempts, and a refused job runs again only when there is space."""
 
 import asyncio
+import json
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 import kvorum
-from kvorum import QuotaExceeded
+from kvorum import QuotaExceeded, keys
 from kvorum.access import AccessAdmin
 from kvorum.patterns import FinalError, Queue
 from kvorum.patterns.permissions import prefixes
@@ -35,7 +36,6 @@ class Space:
 def space(monkeypatch):
     space = Space()
     monkeypatch.setattr(Quota, "refusal", lambda _: space.shortage)
-    monkeypatch.setattr(search, "_PARKED_SECONDS", 0.1)
     monkeypatch.setattr(consumer, "_RETRY_SECONDS", 0.02)
     return space
 
@@ -43,6 +43,7 @@ def space(monkeypatch):
 async def test_refused_jobs_wait_without_writes_while_others_drain(kv, space, monkeypatch, caplog):
     monkeypatch.setattr(layout, "_WINDOW", 2)  # No kind of job may hide another kind.
     monkeypatch.setattr(listing, "_PLACE_WINDOW", 2)
+    monkeypatch.setattr(search, "_PARKED_SECONDS", 0.1)
     queue, began, done = Queue(kv, "a"), [], []
     for _ in range(5):
         await queue.put("writes", priority=1)
@@ -86,14 +87,50 @@ async def test_each_kind_of_worker_leaves_the_job_until_there_is_space(
     tmp_path, space, handler, processes
 ):
     async with kvorum.open(tmp_path) as kv:
-        queue, outcomes = Queue(kv, "a"), []
-        await queue.put("book")
+        outcomes = []
+        await Queue(kv, "a").put("book")
         for step in (space.fill, space.fill, space.free):
             step()
-            await queue.run(
+            await Queue(kv, "a").run(
                 handler, processes=processes, until_empty=True, on_outcome=outcomes.append, **ONCE
             )
         assert [(one.state, one.attempt) for one in outcomes] == [("released", 1), ("finished", 1)]
+
+
+async def test_parked_jobs_that_an_old_worker_has_moved_hide_no_others(kv, space, monkeypatch):
+    monkeypatch.setattr(layout, "_WINDOW", 2)
+    queue, queue_keys, done = Queue(kv, "a"), layout.QueueKeys("a"), []
+    for _ in range(3):
+        await queue.put("writes", priority=1)
+    space.fill()
+
+    async def handle(job):
+        if job.value == "writes":
+            await kv.add("count")
+        done.append(job.value)
+
+    await queue.run(handle, until_empty=True, backoff=1000)
+    for hold in await kv.list(queue_keys.holds):
+        await kv.delete(hold.key)
+    parked, _ = await queue_keys.read_area(kv, "later", 10, None)
+    assert await queue_keys.make_ready(kv, parked)  # 0.8.0 does this if many jobs are due.
+    space.free()
+    await queue.put("reads")
+    space.fill()
+    await Queue(kv, "a").run(handle, until_empty=True, **ONCE)
+    assert done == ["reads"]
+    assert (await queue.statistics()).dead == 0
+
+
+async def test_old_workers_read_the_true_time_of_the_run_after_a_refused_one(kv):
+    queue = Queue(kv, "a")
+    job_id = await queue.schedule("report", 1, every=600)
+    for hold in await kv.list("queue:a:hold:"):
+        await kv.delete(hold.key)
+    async with await take(queue, backoff=3600):
+        raise QuotaExceeded("full")
+    notes = json.loads((await kv.get(f"queue:a:job:{job_id}")).metadata)
+    assert keys.parse_time(notes["first_due"]) == (await queue.get(job_id)).due_at
 
 
 async def test_a_job_waits_for_the_partition_that_it_writes_to(memory):

@@ -25,6 +25,7 @@ Rules of this file:
 - A job that a full store has refused is *parked*: 4,000 years are added to its TIME. Parked jobs
   thus have their own range, and hide no other jobs however long they wait. Workers take them only
   if the store has space (full_store.py). Versions up to 0.8.0 take them like other delayed jobs.
+  They can also move them to ready places. There, a job is not parked, as it would hide others.
 """
 
 import logging
@@ -128,7 +129,7 @@ class JobPlace:
 
     @property
     def is_parked(self) -> bool:
-        return self.area != "running" and self.time[:1] in _TRUE_MILLENNIA
+        return self.area == "later" and self.time[:1] in _TRUE_MILLENNIA
 
     @property
     def parked(self) -> "JobPlace":
