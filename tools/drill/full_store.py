@@ -40,7 +40,7 @@ MAX_STARTS: Final = 3
 WRITE_SECONDS: Final = 0.25
 """The time for each MiB near a limit. The disks are small, but the nodes measure no more often."""
 FILL_SECONDS: Final = 600.0
-RECOVERY_SECONDS: Final = 120.0
+RECOVERY_SECONDS: Final = 300.0
 
 
 class FullStore:
