@@ -4,8 +4,9 @@
 // would add load. If the node answers no call at all, the channel therefore sends a health check.
 // The attempts end if the node does not answer this check either, or if it is not ready while the
 // next node is. In an outage, they wait: only the node can tell that a write was not applied.
+// A node that is not connected yet counts as not ready, because all connections may be slow.
 import { setImmediate, setTimeout as sleep } from "node:timers/promises";
-import { Metadata, status } from "@grpc/grpc-js";
+import { connectivityState, Metadata, status } from "@grpc/grpc-js";
 import type { Client, MethodDefinition, ServiceError } from "@grpc/grpc-js";
 
 const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
@@ -88,7 +89,9 @@ export class Channel {
   }
 
   private async whyLeave(ms: number): Promise<string | undefined> {
-    const health = await checkHealth(this.client, ms);
+    const state = this.client.getChannel().getConnectivityState(false);
+    const health =
+      state === connectivityState.READY ? await checkHealth(this.client, ms) : NOT_SERVING;
     if (!health) return "does not answer";
     if (!health.equals(NOT_SERVING) || this.isClosed) return undefined;
     const next = this.connectToNext(); // Behind a Service, only a new connection leads elsewhere.

@@ -11,6 +11,7 @@ from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import grpc.aio
 import pytest
@@ -37,6 +38,7 @@ from tests.support.typescript import (
     connected,
     install,
 )
+from tools.support.port_forwards import Link, Streams, port_of
 from tools.support.wire_client import WireClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
@@ -67,6 +69,7 @@ async def behind_proxy(
     node: SecuredNode,
     before_answer: Callable[[Any], Awaitable[None]],
     health: Callable[[bytes, Any], Awaitable[bytes]] | None = None,
+    link: Link | None = None,
     **options: Any,
 ) -> AsyncIterator[TypeScript]:
     """`before_answer` gets the gRPC context of each transaction or list of the node."""
@@ -90,6 +93,8 @@ async def behind_proxy(
         service = grpc.method_handlers_generic_handler("grpc.health.v1.Health", check)
         proxy.add_generic_rpc_handlers([service])
     address = f"127.0.0.1:{proxy.add_insecure_port('127.0.0.1:0')}"
+    if link is not None:
+        link.target_port, address = port_of(address), link.address
     await proxy.start()
     try:
         async with (
@@ -156,6 +161,27 @@ async def test_a_call_with_a_short_timeout_leaves_a_silent_node_only_if_that_can
     assert sorted(one["results"][0]["add"]["value"] for one in added) == list("123456789")
     assert len(peers) == 9 * attempts
     assert len(checks) < 9, "the calls share their health checks"
+
+
+@pytest.mark.parametrize(("first", "others"), [(3, 3), (3600, 0)], ids=["slow network", "frozen"])
+async def test_a_call_waits_for_its_connection_unless_another_one_is_faster(
+    example: Path, node: SecuredNode, first: float, others: float
+) -> None:
+    delays = iter([first])
+
+    class Slow(Link):
+        async def connect(self) -> Streams:
+            await asyncio.sleep(next(delays, others))
+            return await super().connect()
+
+    async def health(_request: bytes, _context: Any) -> bytes:
+        return bytes(HealthCheckResponse(status="SERVING").SerializeToString())
+
+    async with (
+        Slow(0, 0) as link,
+        behind_proxy(example, node, AsyncMock(), health, link, timeoutMs=6000) as ts,
+    ):
+        assert (await ts(ADD))["succeeded"]
 
 
 async def test_a_burst_waits_in_the_client(example: Path, node: SecuredNode) -> None:
