@@ -46,6 +46,7 @@ BENCHMARKS = {
     "steady-disk --megabytes 1 --rounds 4 --history 1 --idle 0.1": {"phase", "most_disk_mb"},
     "repeated-use --uses 20 --records 1 --history 5": {"pattern", "ratio", "worst"},
     "repeated-use --uses 20 --records 1 --only lock --node": {"ratio", "killed_start_seconds"},
+    "flushes --uses 20 --megabytes 1 --only put": {"written_kb_per_use", "killed_start_seconds"},
     "steady-expiry --minutes 0.01 --interval 0.3 --ttl 0.1": {"expiry_lag_seconds", "disk_mib"},
     "mass-expiry --records 200 --ttl 0.5": {"phase", "seconds", "call", "p99_ms"},
     "cold-reads --megabytes 4 --seconds 0.05": {"reads_per_get", "per_second", "load"},

@@ -23,6 +23,7 @@ from typer import BadParameter, Option
 
 import kvorum
 from kvorum import KV
+from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import Cache, Collection, Index, Lock, Queue, RateLimiter, SessionStore
 from tools.bench import options, stores
 from tools.bench.figures import Row
@@ -30,7 +31,7 @@ from tools.bench.figures import Row
 PARTS: Final = 20
 VALUE_BYTES: Final = 1_000
 BATCH_RECORDS: Final = 100
-IDLE_BYTES: Final = 100
+IDLE_BYTES: Final = 10_000
 """An idle store writes less than this in a second."""
 HISTORIES_SECONDS: Final = (5, 3600)
 
@@ -104,17 +105,20 @@ async def until_idle(process: psutil.Process) -> None:
         await asyncio.sleep(1)
 
 
-async def measure(process: psutil.Process, kv: KV, pattern: str, part_uses: int) -> Row:
+async def measure(
+    process: psutil.Process, kv: KV, pattern: Callable[[KV], Uses], part_uses: int
+) -> Row:
     await until_idle(process)
     written, costs = process.io_counters().write_chars, []
-    async with aclosing(PATTERNS[pattern](kv)) as uses:
+    async with aclosing(pattern(kv)) as uses:
         for _ in range(PARTS):
             before = stores.cpu_seconds_of([process])
             for _ in range(part_uses):
                 await anext(uses)
             # The system counts CPU time in steps of 10 ms.
             costs.append(max(1000 * (stores.cpu_seconds_of([process]) - before), 10) / part_uses)
-    print(pattern, *(f"{cost:.1f}" for cost in costs), file=sys.stderr)
+    print(pattern.__name__, *(f"{cost:.1f}" for cost in costs), file=sys.stderr)
+    await until_idle(process)  # The last compaction counts too.
     written = process.io_counters().write_chars - written
     return {
         "first_ms": costs[0],
@@ -125,11 +129,21 @@ async def measure(process: psutil.Process, kv: KV, pattern: str, part_uses: int)
     }
 
 
+async def measure_starts(cluster: LocalCluster, kv: KV) -> Row:
+    row: dict[str, float] = {}
+    cluster.kill("n1")
+    for column in ("killed_start_seconds", "clean_start_seconds"):
+        await cluster.restart("n1")
+        await kv.put("started", 1)
+        row[column] = stores.cpu_seconds_of(stores.processes_of(cluster))
+    return row
+
+
 async def embedded(pattern: str, part_uses: int, records: int, history: int) -> Row:
     with tempfile.TemporaryDirectory(prefix="kvorum-bench-") as directory:
         async with kvorum.open(directory, history=history, timeout=stores.PATIENCE_SECONDS) as kv:
             await fill(kv, records)
-            return await measure(psutil.Process(), kv, pattern, part_uses)
+            return await measure(psutil.Process(), kv, PATTERNS[pattern], part_uses)
 
 
 async def on_node(pattern: str, part_uses: int, records: int, history: int) -> Row:
@@ -138,13 +152,8 @@ async def on_node(pattern: str, part_uses: int, records: int, history: int) -> R
         kvorum.open(cluster.target, timeout=stores.PATIENCE_SECONDS) as kv,
     ):
         await fill(kv, records)
-        row = dict(await measure(stores.processes_of(cluster)[0], kv, pattern, part_uses))
-        cluster.kill("n1")
-        for column in ("killed_start_seconds", "clean_start_seconds"):
-            await cluster.restart("n1")
-            await kv.put("started", 1)
-            row[column] = stores.cpu_seconds_of(stores.processes_of(cluster))
-        return row
+        costs = await measure(stores.processes_of(cluster)[0], kv, PATTERNS[pattern], part_uses)
+        return {**costs, **await measure_starts(cluster, kv)}
 
 
 async def scenario(
