@@ -1,9 +1,10 @@
 """The storage engine on RocksDB. Only this package imports rocksdict.
 
-engine.py    the engine, and what a crash may lose
-options.py   the options of a database
-scan.py      reads a range of keys
-errors.py    converts the exceptions of rocksdict
+engine.py      the engine, and what a crash may lose
+options.py     the options of a database
+scan.py        reads a range of keys
+key_lists.py   lets scans of small ranges avoid tombstones
+errors.py      converts the exceptions of rocksdict
 """
 
 from kvorum_node.storage.rocks.engine import RocksEngine, Role, SharedMemory

@@ -297,10 +297,11 @@ class RocksEngine:
     def scan(
         self, family: Family, start: bytes, end: bytes | None, *, reverse: bool = False
     ) -> Iterator[tuple[bytes, bytes]]:
-        lower, upper = family + start, _upper_bound(family, end)
-        tombstones = self.unflushed.tombstones
+        return self._scan(family + start, _upper_bound(family, end), reverse=reverse)
+
+    def _scan(self, lower: bytes, upper: bytes, *, reverse: bool = False) -> Scan:
         try:
-            scan = Scan(self._database, self._folder, lower, upper, tombstones, reverse=reverse)
+            scan = Scan(self._database, self._folder, lower, upper, self.unflushed, reverse=reverse)
         except Exception as error:  # rocksdict raises nothing more precise
             if not is_of_rocksdb(error):
                 raise
@@ -309,8 +310,7 @@ class RocksEngine:
         return scan
 
     def count(self, family: Family, start: bytes, end: bytes | None) -> Iterator[int]:
-        scan = cast("Scan", self.scan(family, start, end))
-        return scan.count(self._database)
+        return self._scan(family + start, _upper_bound(family, end)).count(self._database)
 
     def has_scans(self) -> bool:
         return bool(self._scans)
@@ -363,13 +363,26 @@ class RocksEngine:
             unflushed = self._current_unflushed()
             unflushed.garbage_bytes += estimate_garbage(batch, self.get)
             unflushed.tombstones.add(batch)
+        self._list_slow_range()
+        self.unflushed.key_lists.before_write(batch)
         try:
             self._database.write(native, self._write_options)
         except Exception as error:  # rocksdict raises nothing more precise
             raise self._fail("write", error) from error
         self._write_number = number
+        self.unflushed.key_lists.after_write(batch)
         if batch.range_deletes:
             self._must_reclaim = True
+
+    def _list_slow_range(self) -> None:
+        """This is part of a write, so that no other write can happen during the scan."""
+        if bounds := self.unflushed.tombstones.take_slow_range():
+            lower, upper = bounds
+            try:
+                keys = (lower[:1] + key for key, _ in self._scan(lower, upper))
+                self.unflushed.key_lists.create(lower, upper, keys)
+            except StorageError:  # The next scan of the range reports the damage.
+                return
 
     def sync(self) -> None:
         with self._syncing:

@@ -20,6 +20,7 @@ from kvorum.errors import StorageError
 from kvorum.limits import KIB, MIB
 from kvorum_node.storage.engine import Batch, Family
 from kvorum_node.storage.memory_budget import DEFAULT_WRITE_BUFFER_BYTES
+from kvorum_node.storage.rocks.key_lists import KeyLists
 from kvorum_node.storage.rocks.tombstones import Tombstones
 
 GARBAGE_SHARE: Final = 0.2
@@ -28,7 +29,7 @@ MIN_FLUSH_BYTES: Final = 256 * KIB
 MAX_FLUSH_BYTES: Final = DEFAULT_WRITE_BUFFER_BYTES
 """The bounds for the garbage that causes a flush."""
 PASSED_TOMBSTONES: Final = 500_000
-"""Passing these takes about as long as a compaction. One lock reaches them in 1,000 uses."""
+"""Passing these takes about as long as a compaction. Scans with a list of keys pass none."""
 REPLAY_SECONDS: Final = 2.0
 """The limit for the replay of all states of a node together, in CPU time. With the reading of the
 log, a start then takes at most 3 s longer. A lower limit costs more disk writes."""
@@ -56,6 +57,8 @@ class Unflushed:
     is_chosen: bool = False
     """Set by `slows_start`. An idle state sees it only seconds later, at its next review."""
     tombstones: Tombstones = field(default_factory=Tombstones)
+    key_lists: KeyLists = field(default_factory=KeyLists)
+    """They let scans avoid the tombstones until the flush."""
 
 
 def slows_scans(unflushed: Unflushed) -> bool:
