@@ -133,7 +133,7 @@ class Engine(Protocol):
         """The value of the key; None if there is none."""
 
     def get_cached(self, family: Family, key: bytes) -> bytes | Declined | None:
-        """Like `get`, but decline if it would have to read a file."""
+        """Like `get`, but decline if it might have to read a file."""
 
     def load(self, rows: Sequence[RowKey]) -> list[bytes | None]:
         """Like `get` for each row, but other threads can run meanwhile. `close` waits for it."""

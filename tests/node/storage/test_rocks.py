@@ -63,6 +63,23 @@ def test_a_row_in_a_file_is_cached_after_it_was_loaded(tmp_path: Path) -> None:
         assert engine.get_cached(LOG, b"a") == b"1"
 
 
+def test_a_row_is_not_cached_if_the_index_of_its_file_is_not(tmp_path: Path) -> None:
+    with closing(RocksEngine.open(tmp_path, Role.STATE)) as engine:
+        write(engine, b"a", b"1")
+        engine.reclaim()  # Only the files of level 0 keep their whole index in the cache.
+    with closing(RocksEngine.open(tmp_path, Role.STATE)) as engine:
+        assert engine.get_cached(LOG, b"a") is DECLINED
+
+
+def test_an_absent_row_is_not_fetched_because_that_leaks_memory(tmp_path: Path) -> None:
+    with (
+        closing(RocksEngine.open(tmp_path, Role.STATE)) as engine,
+        patch.object(engine, "_database", wraps=engine._database) as database,
+    ):
+        assert engine.get_cached(LOG, b"a") is None
+        database.key_may_exist.assert_called_once_with(LOG + b"a")
+
+
 def test_an_engine_works_and_closes_while_threads_load_rows(tmp_path: Path) -> None:
     """rocksdict refuses some calls with "Already borrowed" while another thread is inside it."""
     engine, started = RocksEngine.open(tmp_path / "state", Role.STATE), threading.Barrier(5)

@@ -272,12 +272,16 @@ class RocksEngine:
             raise storage_error(f"cannot read {self._path}", error, self._folder) from error
 
     def get_cached(self, family: Family, key: bytes) -> bytes | Declined | None:
+        # Workarounds for two defects of `fetch` in rocksdict 0.3.29: it leaks 32 bytes if the key
+        # is absent, and it returns an empty value if the index of a file is not cached.
         try:
+            if not self._database.key_may_exist(family + key):
+                return None
             found = self._database.key_may_exist(family + key, fetch=True)
         except Exception as error:  # rocksdict raises nothing more precise
             raise storage_error(f"cannot read {self._path}", error, self._folder) from error
         may_exist, value = cast("tuple[bool, bytes | None]", found)
-        return DECLINED if may_exist and value is None else value
+        return DECLINED if may_exist and not value else value
 
     def load(self, rows: Sequence[RowKey]) -> list[bytes | None]:
         with self._loads_changed:
