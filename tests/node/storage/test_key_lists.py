@@ -65,6 +65,14 @@ def test_a_range_has_no_list_while_it_is_large(state: RocksEngine, count: int, s
     assert listed(state) == []
 
 
+def test_a_range_has_no_list_while_its_tombstones_cost_less_than_seeks(state: RocksEngine) -> None:
+    write(state, [b"lock:%d" % number for number in range(150)])
+    use_lock(state, 200)
+    assert listed(state) is None
+    use_lock(state, 800)
+    assert listed(state)
+
+
 def test_a_failed_write_neither_hides_nor_adds_a_key(state: RocksEngine) -> None:
     use_lock(state)
     write(state, [b"lock:b"])
@@ -107,6 +115,7 @@ def test_scans_agree_with_the_model(
         monkeypatch.setattr(tombstones, name, 1)
     monkeypatch.setattr(key_lists, "MAX_KEYS", 6)
     monkeypatch.setattr(key_lists, "MAX_LISTS", 3)
+    monkeypatch.setattr(key_lists, "MIN_TOMBSTONES_PER_KEY", 0)
     random, model, scans, listed_scans = Random(seed), MemoryEngine(), [], 0
 
     def family() -> Family:

@@ -382,9 +382,10 @@ class RocksEngine:
         """This is part of a write, so that no other write can happen during the scan."""
         if bounds := self.unflushed.tombstones.take_slow_range():
             lower, upper = bounds
+            tombstones = self.unflushed.tombstones.between(lower, upper)
             try:
                 keys = (lower[:1] + key for key, _ in self._scan(lower, upper))
-                self.unflushed.key_lists.create(lower, upper, keys)
+                self.unflushed.key_lists.create(lower, upper, keys, tombstones)
             except StorageError:  # The next scan of the range reports the damage.
                 return
 

@@ -28,7 +28,9 @@ LISTED_FAMILIES: Final = (Family.DATA, Family.INDEX)
 MAX_LISTS: Final = 256
 MAX_KEYS: Final = 256
 MAX_LIST_BYTES: Final = 32 * KIB
-"""A range with more keys, or more bytes of keys, has no list. A seek costs more than a step."""
+"""A range with more keys, or more bytes of keys, has no list."""
+MIN_TOMBSTONES_PER_KEY: Final = 4
+"""With fewer tombstones, passing them is faster than a seek for each key."""
 
 _lower_bound: Final = attrgetter("lower")
 
@@ -52,12 +54,14 @@ class KeyLists:
             return None
         return found.keys[bisect_left(found.keys, lower) : bisect_left(found.keys, upper)]
 
-    def create(self, lower: bytes, upper: bytes, all_keys: Iterable[bytes]) -> None:
+    def create(
+        self, lower: bytes, upper: bytes, all_keys: Iterable[bytes], tombstones: int
+    ) -> None:
         """List a range if the limits allow it. The new list replaces those that it overlaps."""
         others = [one for one in self._lists if one.upper <= lower or upper <= one.lower]
         if lower < upper and lower[:1] in LISTED_FAMILIES and len(others) < MAX_LISTS:
             keys = list(islice(all_keys, MAX_KEYS + 1))
-            if _is_short(keys):
+            if _is_short(keys) and tombstones >= MIN_TOMBSTONES_PER_KEY * len(keys):
                 self._lists = tuple(sorted([*others, _KeyList(lower, upper, keys)]))
 
     def before_write(self, batch: Batch) -> None:
