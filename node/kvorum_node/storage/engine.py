@@ -169,11 +169,12 @@ class Engine(Protocol):
         compute the writes since the last call.
         """
 
-    def reclaim(self, min_free_bytes: int = 0) -> None:
+    def reclaim(self, min_free_bytes: int | None = None) -> None:
         """Free the disk space of deleted and replaced data. Reads and rewrites the whole store.
 
         The new files leave `min_free_bytes` free. If the disk is too full for all of them, the call
-        rewrites a part or nothing, and the next call continues.
+        rewrites a part or nothing, and the next call continues. With None, the tables are always
+        rewritten, for callers that must erase deleted rows.
         """
 
     def size_bytes(self) -> int:

@@ -71,7 +71,7 @@ class MemoryEngine:
     def review_garbage(self, quota_bytes: int = 0, work_seconds: float = 0.0) -> bool:
         return False
 
-    def reclaim(self, min_free_bytes: int = 0) -> None:
+    def reclaim(self, min_free_bytes: int | None = None) -> None:
         pass
 
     def data_bytes(self) -> int:

@@ -5,6 +5,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import psutil
 import pytest
@@ -65,18 +66,45 @@ async def test_a_flush_with_many_deletes_does_not_rewrite_the_state(
     assert psutil.Process().io_counters().write_chars - before < 30 * 8 * 70_000
 
 
+def set_free(monkeypatch: pytest.MonkeyPatch, size: int) -> None:
+    for module in ("engine", "blob_files"):
+        name = f"kvorum_node.storage.rocks.{module}.disk_usage"
+        monkeypatch.setattr(name, lambda _: SimpleNamespace(free=size))
+
+
+def test_deleted_rows_can_be_erased_even_if_no_copy_fits(
+    state: RocksEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put(state, range(100), 1000)
+    state.sync()
+    delete(state, [50])
+    state.sync()
+    set_free(monkeypatch, 50_000)
+    state.reclaim()  # A restore does this for the hashes of tokens.
+    secret = Random(50).randbytes(1000)[100:132]
+    assert not any(secret in file.read_bytes() for file in tmp_path.glob("*.sst"))
+
+
+def test_reviews_do_not_list_unchanged_blob_files_again(
+    state: RocksEngine, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    put(state, [0], 70_000)
+    state.sync()
+    set_free(monkeypatch, 0)
+    listing = Mock(return_value=[70_000])
+    monkeypatch.setattr("kvorum_node.storage.rocks.blob_files._sizes_from_oldest", listing)
+    for _ in range(5):
+        state.review_garbage()
+    assert listing.call_count == 1
+
+
 async def test_a_nearly_full_disk_is_reclaimed_in_steps_that_fit(
     state: RocksEngine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def set_free(size: int) -> None:
-        for module in ("engine", "blob_files"):
-            name = f"kvorum_node.storage.rocks.{module}.disk_usage"
-            monkeypatch.setattr(name, lambda _: SimpleNamespace(free=size))
-
     def blob_files() -> set[Path]:
         return set(tmp_path.glob("*.blob"))
 
-    set_free(0)
+    set_free(monkeypatch, 0)
     for first in range(0, 160, 10):
         put(state, range(first, first + 10), 70_000)
         await flush_and_compact(state)
@@ -84,9 +112,9 @@ async def test_a_nearly_full_disk_is_reclaimed_in_steps_that_fit(
     delete(state, (number for number in range(160) if number % 10 > 2))
     for _ in range(2):
         await flush_and_compact(state)
-        state.reclaim()
+        state.reclaim(0)
     assert blob_files() == files
-    set_free(2 * MIB)
+    set_free(monkeypatch, 2 * MIB)
     for _ in range(16):
         files = blob_files()
         state.reclaim(MIB)

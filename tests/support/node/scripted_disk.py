@@ -88,7 +88,7 @@ class ScriptedDisk:
     def review_garbage(self, quota_bytes: int = 0, work_seconds: float = 0.0) -> bool:
         return self.engine.review_garbage(quota_bytes, work_seconds)
 
-    def reclaim(self, min_free_bytes: int = 0) -> None:
+    def reclaim(self, min_free_bytes: int | None = None) -> None:
         self.engine.reclaim(min_free_bytes)
 
     def estimate_rows(self) -> int:

@@ -172,7 +172,7 @@ class DiskEngine:
     def review_garbage(self, quota_bytes: int = 0, work_seconds: float = 0.0) -> bool:
         return False
 
-    def reclaim(self, min_free_bytes: int = 0) -> None:
+    def reclaim(self, min_free_bytes: int | None = None) -> None:
         pass
 
     def estimate_rows(self) -> int:

@@ -95,6 +95,8 @@ from kvorum_node.storage.rocks.options import (
 from kvorum_node.storage.rocks.scan import Scan
 from kvorum_node.storage.sync_mark import SyncMark
 
+_FREE_STEP_BYTES: Final = 32 * MIB
+"""The cutoff of the blob files follows the free space in steps of this size."""
 _KEPT_GARBAGE: Final = 0.01
 """`reclaim` does not rewrite the blob files for a smaller share of deleted values."""
 _CHECKED_ROWS: Final = 256
@@ -180,6 +182,8 @@ class RocksEngine:
         """The size of all writes, and of those in files. RocksDB counts only in large steps."""
         self.unflushed = Unflushed()
         self._blob_cutoff = BLOB_AGE_CUTOFF
+        self._reviewed: tuple[float, ...] = ()
+        """The values from which `_review_blob_cutoff` has last chosen the cutoff."""
         self._garbage_before_copying: int | None = None
         """Set while `reclaim` copies blob files. Further garbage is the originals of the copies."""
         self._write_number = 0
@@ -451,14 +455,14 @@ class RocksEngine:
                 f"cannot create a checkpoint of {self._path}", error, self._folder
             ) from error
 
-    def reclaim(self, min_free_bytes: int = 0) -> None:
+    def reclaim(self, min_free_bytes: int | None = None) -> None:
         with self._reclaiming:
             if self._closed:
                 return
             try:
                 # A backup or a scan can keep all old tables until the rewrite has ended.
-                needed_bytes = min_free_bytes + self.data_bytes() - self._blob_bytes()[1]
-                if disk_usage(self._files).free < needed_bytes:
+                needed_bytes = (min_free_bytes or 0) + self.data_bytes() - self._blob_bytes()[1]
+                if min_free_bytes is not None and disk_usage(self._files).free < needed_bytes:
                     return
                 self._set_blob_cutoff(self._blob_cutoff, needed_bytes)
                 written = self._written_bytes
@@ -502,10 +506,9 @@ class RocksEngine:
         return self._written_bytes - self._flushed_bytes
 
     def review_garbage(self, quota_bytes: int = 0, work_seconds: float = 0.0) -> bool:
-        cutoff = BLOB_AGE_CUTOFF if is_worth_copying(*self._blob_bytes()) else 0.0
         if not self._reclaiming.locked():
             try:
-                self._set_blob_cutoff(cutoff)
+                self._review_blob_cutoff()
             except Exception as error:  # rocksdict raises nothing more precise
                 raise self._fail("configure", error) from error
         unflushed = self._current_unflushed()
@@ -518,6 +521,14 @@ class RocksEngine:
                 (size := unflushed.garbage_bytes) > 0 and is_worth_flushing(size, self.data_bytes())
             )
         )
+
+    def _review_blob_cutoff(self) -> None:
+        """Listing the files blocks the event loop for milliseconds, so it needs a change."""
+        garbage, blobs = self._blob_bytes()
+        free_steps = disk_usage(self._files).free // _FREE_STEP_BYTES if blobs else 0
+        if (values := (garbage, blobs, free_steps, self._blob_cutoff)) != self._reviewed:
+            self._reviewed = values
+            self._set_blob_cutoff(BLOB_AGE_CUTOFF if is_worth_copying(garbage, blobs) else 0.0)
 
     def _blob_bytes(self) -> tuple[int, int]:
         """The garbage in the blob files, and their whole size."""
