@@ -141,6 +141,25 @@ def test_a_task_that_writes_waits_for_space(
     assert ("finished", "FAILED") not in sent
 
 
+@pytest.mark.parametrize(("argument", "status"), [(1, "SUCCESSFUL"), (2, "FAILED")])
+def test_a_task_runs_once_if_the_headroom_ends_meanwhile(
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    sent: list[tuple[str, str]],
+    argument: int,
+    status: str,
+) -> None:
+    def refusal(_: Quota) -> Shortage | None:
+        is_full = ("started", "RUNNING") in sent and "waits for the store" not in caplog.text
+        return Shortage(kvorum.QuotaExceeded("full"), has_headroom=False) if is_full else None
+
+    result = tasks.succeed_at.enqueue(argument)
+    monkeypatch.setattr(Quota, "refusal", refusal)
+    work()
+    assert fresh(result).status == status
+    assert sent[1:] == [("started", "RUNNING"), ("finished", status)]
+
+
 def test_a_task_runs_and_its_result_expires(sent: list[tuple[str, str]]) -> None:
     result = tasks.echo.enqueue((1, b"two"), by_id={3: None})
     assert (fresh(result), result.status, result.attempts) == (result, "READY", 0)

@@ -12,7 +12,7 @@ from kvorum._shared.operations import is_read_only
 from kvorum.codecs import Codec, Key, ValueType, codec_of, decode_key, encode_value
 from kvorum.durations import Duration
 from kvorum.entry import IndexEntry, instant
-from kvorum.errors import InvalidArgument
+from kvorum.errors import InvalidArgument, QuotaExceeded
 from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 from kvorum.model import AtomicResult, Comparison, LeaseOrId, RateLimit
 from kvorumpb.v1.command_pb2 import Operation, TransactionResult
@@ -32,6 +32,7 @@ class Atomic:
     """Lets a pattern that has added operations refuse an unsuitable namespace before the commit.
     The function gets the timeout."""
     _may_use_headroom = False
+    _was_refused = False
 
     def __init__(
         self,
@@ -296,6 +297,8 @@ class Atomic:
         The headroom beyond a quota is limited, so do not use it for writes that add work. `commit`
         still raises `QuotaExceeded` if it is full too, or if the nodes are older than 0.8.0. A full
         store costs a second round trip, during which later writes can overtake this one.
+
+        If `commit` still raises `QuotaExceeded`, nothing was written, and you may call it again.
         """
         self._may_use_headroom = True
         return self
@@ -321,7 +324,16 @@ class Atomic:
         if not self._may_use_headroom:
             return self._read(await self._carry_out(call, timeout))
         deadline = Deadline(self._default_timeout if timeout is None else check_timeout(timeout))
-        result = await send_with_headroom(lambda one: self._carry_out(one, deadline.left()), call)
+        if self._was_refused:  # The backend has added its own fields to the first call.
+            call = Call()
+            call.txn.transaction.CopyFrom(self._transaction)
+        try:
+            result = await send_with_headroom(
+                lambda one: self._carry_out(one, deadline.left()), call
+            )
+        except QuotaExceeded:
+            self._committed, self._was_refused = False, True
+            raise
         return self._read(result)
 
     def _append_check(self, check: Any) -> Self:

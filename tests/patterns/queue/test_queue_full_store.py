@@ -97,6 +97,20 @@ async def test_each_kind_of_worker_leaves_the_job_until_there_is_space(
         assert [(one.state, one.attempt) for one in outcomes] == [("released", 1), ("finished", 1)]
 
 
+async def test_finish_waits_for_the_headroom_until_its_timeout(kv, space, caplog):
+    queue = Queue(kv, "a")
+    await queue.put(1)
+    async with await take(queue, **ONCE) as job:
+        space.fill(has_headroom=False)
+        with pytest.raises(QuotaExceeded):
+            await job.finish(kv.atomic().add("results"), timeout=1.9)
+        finishing = asyncio.create_task(job.finish(kv.atomic().add("results")))
+        await eventually(lambda: finishing.done() or "waits for the store" in caplog.text)
+        space.fill(has_headroom=True)
+        await finishing
+    assert ((await kv.get("results")).value, await queue.get(job.id)) == (1, None)
+
+
 async def test_parked_jobs_that_an_old_worker_has_moved_hide_no_others(kv, space, monkeypatch):
     monkeypatch.setattr(layout, "_WINDOW", 2)
     queue, queue_keys, done = Queue(kv, "a"), layout.QueueKeys("a"), []

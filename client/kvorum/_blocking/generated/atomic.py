@@ -265,6 +265,8 @@ class SyncAtomic(Blocking):
         The headroom beyond a quota is limited, so do not use it for writes that add work. `commit`
         still raises `QuotaExceeded` if it is full too, or if the nodes are older than 0.8.0. A full
         store costs a second round trip, during which later writes can overtake this one.
+
+        If `commit` still raises `QuotaExceeded`, nothing was written, and you may call it again.
         """
         self._inner.use_headroom()
         return self

@@ -5,6 +5,7 @@ Modules:
     queue.py           `Queue`
     job.py             a job as the program sees it
     attempt.py         the block in which a job runs, and its outcome
+    results.py         commits the transaction of `Job.finish`
     failures.py        why an attempt has failed; exceptions that decide about the next one
     full_store.py      lets jobs wait until a full store has space
     consumer.py        takes jobs, also during an outage

@@ -9,7 +9,8 @@ from kvorum.codecs import Codec
 from kvorum.kv import KV
 from kvorum.model import AtomicResult
 from kvorum.patterns.queue.attempt import Attempt, State
-from kvorum.patterns.queue.taken_job import FINISH_SECONDS, TakenJob
+from kvorum.patterns.queue.results import commit_results
+from kvorum.patterns.queue.taken_job import TakenJob
 from kvorum.patterns.shared.arguments import check_atomic
 
 T = TypeVar("T")
@@ -66,10 +67,10 @@ class Job(Generic[T]):
 
         Raises like `Atomic.commit`: `Conflict` also if another worker has taken the job. Then
         nothing is written, so the results are written exactly once. The default `timeout` is an
-        hour, so that an outage of the store does not cause the work to be repeated.
+        hour, so that an outage or a full store does not cause the work to be repeated.
         """
         with self._attempt.finishing(check_atomic(atomic)):
-            return await atomic.commit(timeout=FINISH_SECONDS if timeout is None else timeout)
+            return await commit_results(self.id, atomic, timeout)
 
     async def __aenter__(self) -> Self:
         await self._attempt.__aenter__()

@@ -44,7 +44,7 @@ FINISH_SECONDS: Final = 3600.0
 _WAIT_SECONDS: Final = 10.0
 """How often a worker that waits for a commit logs this, and checks whether it has to stop."""
 _RETRY_SECONDS: Final = 0.2
-_FULL_RETRY_SECONDS: Final = 1.0
+FULL_RETRY_SECONDS: Final = 1.0
 """Must be shorter than the time for which other workers leave the job alone (search.py)."""
 _LATE: Final = timedelta(seconds=1)
 _POSTPONEMENT: Final = timedelta(seconds=10)
@@ -302,7 +302,7 @@ class TakenJob:
                 continue
             except QuotaExceeded as error:  # Without its outcome, the attempt would count.
                 self._keep_waiting(error)
-                await asyncio.sleep(_FULL_RETRY_SECONDS)
+                await asyncio.sleep(FULL_RETRY_SECONDS)
                 continue
             if doubt is not None and result.failed_check == 0:
                 raise doubt

@@ -106,7 +106,7 @@ class Job(Generic[T]):
 
         Raises like `Atomic.commit`: `Conflict` also if another worker has taken the job. Then
         nothing is written, so the results are written exactly once. The default `timeout` is an
-        hour, so that an outage of the store does not cause the work to be repeated.
+        hour, so that an outage or a full store does not cause the work to be repeated.
         """
         return self._kv.run(lambda _: self._inner.finish(toolkit.unwrap(atomic), timeout=timeout))
 

@@ -207,7 +207,9 @@ def _record_failure(
     # After a time limit or a stop, this thread no longer decides what becomes of the task.
     done = replace(run.failed(error), is_reported=is_last and _has_job(backend, run.call, job))
     pause = error.seconds if isinstance(error, RetryLater) else 0.0
-    with suppress(Conflict):  # Another attempt has begun, or the worker has reported this one.
+    # After a conflict, another attempt has begun, or the worker has reported this one. A refusal
+    # must not replace the error of the task, because the attempt would not count.
+    with suppress(Conflict, QuotaExceeded):
         _put_unfinished(backend, backend.run_key(run.call.queue, job.id), done, revision, pause)
         if done.is_reported:
             _send_finished(backend, done.result(job.id, "FAILED", backend.alias))

@@ -29,8 +29,8 @@ from kvorum.errors import Conflict
 from kvorum.kv import KV
 from kvorum.model import AtomicResult
 from kvorum.patterns.queue.failures import Failure
+from kvorum.patterns.queue.results import commit_results, commit_results_sync
 from kvorum.patterns.queue.running_job import running
-from kvorum.patterns.queue.taken_job import FINISH_SECONDS
 from kvorum.patterns.shared.arguments import check_type
 from kvorum.sync import SyncKV
 
@@ -165,11 +165,11 @@ class BlockingJob(_OffLoopJob[T]):
 
         Raises like `Atomic.commit`: `Conflict` also if another worker has taken the job. Then
         nothing is written, so the results are written exactly once. The default `timeout` is an
-        hour, so that an outage of the store does not cause the work to be repeated.
+        hour, so that an outage or a full store does not cause the work to be repeated.
         """
         check_type("the transaction", atomic, SyncAtomic, "from a store of kvorum.open_sync")
         with self._finishing(atomic):
-            return atomic.commit(timeout=FINISH_SECONDS if timeout is None else timeout)
+            return commit_results_sync(self.id, atomic, timeout)
 
 
 class _AsyncJob(_OffLoopJob[T]):
@@ -183,7 +183,7 @@ class _AsyncJob(_OffLoopJob[T]):
     async def finish(self, atomic: Atomic, *, timeout: float | None = None) -> AtomicResult:
         check_type("the transaction", atomic, Atomic, "from a store of kvorum.open")
         with self._finishing(atomic):
-            return await atomic.commit(timeout=FINISH_SECONDS if timeout is None else timeout)
+            return await commit_results(self.id, atomic, timeout)
 
 
 def is_async(function: object) -> bool:
