@@ -41,7 +41,6 @@ NODE_LAYERS = (
     "problems",
     "storage",
     "machine",
-    "prefetch",
     "validation",
     "access",
     "watches",

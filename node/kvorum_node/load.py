@@ -33,12 +33,6 @@ INTERVAL_SECONDS: Final = 0.5
 _INTERVALS_PER_LIMIT: Final = 6
 """Reading the limit for each interval would take a twentieth of the CPU time of an idle node."""
 
-_SAMPLE_SECONDS: Final = 0.02
-_SLOW_SHARE: Final = 0.2
-_SLOW_SAMPLES: Final = 4
-"""A pause of a virtual machine also looks like a wait for the disk, but ends only one sample."""
-_LONG_WAITS_SECONDS: Final = 5.0
-
 
 class _Stalls(threading.local):
     """Adds up the time in which this thread does not run within `with stalls:`.
@@ -48,57 +42,20 @@ class _Stalls(threading.local):
     """
 
     seconds = 0.0
-    """Of the blocks that have ended."""
-    _began = 0.0
     _depth = 0
 
     def __enter__(self) -> None:
         if not self._depth:
-            self._began = time.monotonic() - time.thread_time()
+            self.seconds -= time.monotonic() - time.thread_time()
         self._depth += 1
 
     def __exit__(self, *_: object) -> None:
         self._depth -= 1
         if not self._depth:
-            self.seconds += time.monotonic() - time.thread_time() - self._began
+            self.seconds += time.monotonic() - time.thread_time()
 
 
 stalls: Final = _Stalls()
-
-
-class DiskWaits:
-    """Tells whether the event loop spends much of its time waiting for the disk.
-
-    A *sample* lasts until the loop has stalled for _SAMPLE_SECONDS. It is *slow* if the disk has
-    taken more than _SLOW_SHARE of its time. If the last _SLOW_SAMPLES were slow, the waits count as
-    long for _LONG_WAITS_SECONDS. The next sample begins only afterwards, because the node
-    prefetches meanwhile, which hides the waits.
-    """
-
-    def __init__(self) -> None:
-        self._long_until: float | None = None
-        self._slow_samples = 0
-        self._begin_sample()
-
-    def are_long(self) -> bool:
-        """Cheap enough for each call."""
-        if self._long_until is not None:
-            if time.monotonic() >= self._long_until:
-                self._begin_sample()
-        elif (stalled := stalls.seconds - self._stalled) >= _SAMPLE_SECONDS:
-            began, waited = self._began, self._waited
-            self._begin_sample()
-            for_disk = stalled - (self._waited - waited)  # A stall can also be a wait for a core.
-            is_slow = for_disk > _SLOW_SHARE * (self._began - began)
-            self._slow_samples = self._slow_samples + 1 if is_slow else 0
-            if self._slow_samples >= _SLOW_SAMPLES:
-                self._long_until = self._began + _LONG_WAITS_SECONDS
-        return self._long_until is not None
-
-    def _begin_sample(self) -> None:
-        self._began, self._stalled = time.monotonic(), stalls.seconds
-        self._waited = waited_seconds()
-        self._long_until = None
 
 
 async def measure_load(report: Callable[[float], None], root: Path = Path("/")) -> None:

@@ -75,27 +75,6 @@ async def test_load(
     assert loads == pytest.approx([expected, expected])
 
 
-def test_only_repeated_waits_for_the_disk_are_long(monkeypatch: pytest.MonkeyPatch) -> None:
-    clocks: SimpleNamespace = SimpleNamespace(now=0, waited=0, monotonic=lambda: clocks.now)
-    monkeypatch.setattr(load, "time", clocks)
-    monkeypatch.setattr(load, "waited_seconds", lambda: clocks.waited)
-    monkeypatch.setattr(load.stalls, "seconds", 0)
-    waits = load.DiskWaits()
-
-    def after(seconds: float, stalled: float = 0, for_core: float = 0) -> bool:
-        clocks.now += seconds
-        clocks.waited += for_core
-        load.stalls.seconds += stalled
-        return waits.are_long()
-
-    assert not after(3, stalled=3), "one pause"
-    assert not any(after(1, stalled=0.1) for _ in range(9)), "a small share"
-    assert not any(after(1, stalled=0.8, for_core=0.8) for _ in range(9)), "too little CPU time"
-    assert [after(0.05, stalled=0.03) for _ in range(4)] == [False, False, False, True]
-    assert [after(4), after(2, stalled=2), after(0)] == [True, False, False]
-    assert after(0.05, stalled=0.03), "the disk is still slow"
-
-
 async def test_the_disk_reads_of_calls_are_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only reads advance the simulated time, each by one second."""
     get = Table.get
