@@ -1,6 +1,6 @@
 """How a program computes the entries of a record in one index.
 
-`Role` has the cases, in the order of the rules in docs/patterns/collection.md. All of them apply
+`Role` has the cases, in the order of the rules in docs/architecture/catalog.md. All of them apply
 the types of the catalog. Only the `type` of an `Index` refuses the text or the integers of a model.
 """
 
