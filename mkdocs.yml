@@ -129,6 +129,7 @@ nav:
           - architecture/time.md
           - architecture/watches.md
           - architecture/slices.md
+          - architecture/prefetching.md
           - architecture/storage.md
           - architecture/namespaces.md
           - architecture/sharing.md

@@ -41,6 +41,7 @@ NODE_LAYERS = (
     "problems",
     "storage",
     "machine",
+    "prefetch",
     "validation",
     "access",
     "watches",

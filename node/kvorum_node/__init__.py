@@ -25,6 +25,7 @@ The layers, from the top. Each one imports only from those below it:
     watches/           sends changes to clients
     access/            users, roles, permissions and the audit log
     validation/        checks requests against the limits
+    prefetch/          lets reads from the disk overlap
     machine/           the state machine
     storage/           the engines, the stored log and the data directory
     problems.py        the faults that the status, the log and the alerts report

@@ -33,6 +33,13 @@ INTERVAL_SECONDS: Final = 0.5
 _INTERVALS_PER_LIMIT: Final = 6
 """Reading the limit for each interval would take a twentieth of the CPU time of an idle node."""
 
+_SAMPLE_SECONDS: Final = 0.02
+_SLOW_SHARE: Final = 0.2
+_SLOW_SAMPLES: Final = 4
+"""A pause of a virtual machine also looks like a wait for the disk, but ends only one sample."""
+_FIRST_PERIOD_SECONDS: Final = 0.25
+_MAX_PERIOD_SECONDS: Final = 4.0
+
 
 class _Stalls(threading.local):
     """Adds up the time in which this thread does not run within `with stalls:`.
@@ -42,20 +49,72 @@ class _Stalls(threading.local):
     """
 
     seconds = 0.0
+    """Of the blocks that have ended."""
+    cpu_seconds = 0.0
+    """The time in which the thread has run within these blocks."""
+    _began = (0.0, 0.0)
     _depth = 0
 
     def __enter__(self) -> None:
         if not self._depth:
-            self.seconds -= time.monotonic() - time.thread_time()
+            self._began = time.monotonic(), time.thread_time()
         self._depth += 1
 
     def __exit__(self, *_: object) -> None:
         self._depth -= 1
         if not self._depth:
-            self.seconds += time.monotonic() - time.thread_time()
+            began, cpu_began = self._began
+            passed, ran = time.monotonic() - began, time.thread_time() - cpu_began
+            self.seconds += passed - ran
+            self.cpu_seconds += ran
 
 
 stalls: Final = _Stalls()
+
+
+class DiskWaits:
+    """Tells whether the event loop waits so long for the disk that prefetching is worth its cost.
+
+    A *sample* lasts until the loop has stalled for _SAMPLE_SECONDS. It is *slow* if the disk has
+    taken more than _SLOW_SHARE of its time, and more than the CPU time of the work that has
+    waited, which prefetching would about double.
+
+    If the last _SLOW_SAMPLES were slow, the waits count as long for a period. The next sample
+    begins only afterwards, because prefetching hides the waits. Each further slow sample doubles
+    the period, so a short burst of reads from the disk causes only a short period.
+    """
+
+    def __init__(self) -> None:
+        self._long_until: float | None = None
+        self._slow_samples = 0
+        self._period = _FIRST_PERIOD_SECONDS
+        self._begin_sample()
+
+    def are_long(self) -> bool:
+        """Cheap enough for each call."""
+        if self._long_until is not None:
+            if time.monotonic() >= self._long_until:
+                self._begin_sample()
+        elif stalls.seconds - self._stalled >= _SAMPLE_SECONDS:
+            self._slow_samples = self._slow_samples + 1 if self._is_slow() else 0
+            self._begin_sample()
+            if self._slow_samples < _SLOW_SAMPLES:
+                self._period = _FIRST_PERIOD_SECONDS
+            else:
+                self._long_until = self._began + self._period
+                self._period = min(2 * self._period, _MAX_PERIOD_SECONDS)
+        return self._long_until is not None
+
+    def _is_slow(self) -> bool:
+        for_core = waited_seconds() - self._waited  # A stall can also be a wait for a core.
+        for_disk = stalls.seconds - self._stalled - for_core
+        seconds = time.monotonic() - self._began
+        return for_disk > max(_SLOW_SHARE * seconds, stalls.cpu_seconds - self._ran)
+
+    def _begin_sample(self) -> None:
+        self._began, self._stalled, self._ran = time.monotonic(), stalls.seconds, stalls.cpu_seconds
+        self._waited = waited_seconds()
+        self._long_until = None
 
 
 async def measure_load(report: Callable[[float], None], root: Path = Path("/")) -> None:

@@ -38,6 +38,7 @@ from kvorum_node.namespaces.store import NamespaceMapStore
 from kvorum_node.peers.inbound import Inbound
 from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.peers.transport import Transport
+from kvorum_node.prefetch.prefetcher import Prefetcher
 from kvorum_node.problems import Problems
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_name
 from kvorum_node.replica import Environment, Replica, SharedParts
@@ -75,6 +76,7 @@ class Node:
         placement: PlacementSettings = PlacementSettings(),  # noqa: B008 - it is frozen
         environment: Environment | None = None,
         message_bytes: int = DEFAULT_BUDGET_BYTES,
+        may_prefetch: bool = False,
     ) -> None:
         """Create a node with an open storage.
 
@@ -91,6 +93,7 @@ class Node:
             max_feature_level: the leader does not raise the level above this; 0: no limit.
             audit: the audit log for calls on data, which the caller closes.
             message_bytes: the memory for calls, replies and events.
+            may_prefetch: whether threads may read from the disk (prefetch/).
 
         Raises:
             StorageError: the log or the state is damaged.
@@ -116,6 +119,7 @@ class Node:
             storage=storage,
             driver=self.driver,
             admission=self.admission,
+            prefetcher=Prefetcher(message_bytes, self.stats) if may_prefetch else None,
             space_monitor=self.space_monitor,
             snapshot_throttle=self._throttle,
             notices=self._notices,
@@ -409,6 +413,8 @@ class Node:
         await self.router.close()
         await self._transport.stop()
         self.driver.close()
+        if self._shared.prefetcher is not None:
+            self._shared.prefetcher.close()
         self._disk_monitor.close()
         try:
             self.storage.close()

@@ -44,6 +44,7 @@ from kvorum_node.machine.machine import Announce
 from kvorum_node.namespaces.reports import Degradation
 from kvorum_node.peers.client import PeerClient
 from kvorum_node.peers.security import PeerSecurity
+from kvorum_node.prefetch.prefetcher import Prefetcher
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.core import Raft
 from kvorum_node.raft.types import (
@@ -98,6 +99,7 @@ class SharedParts:
     storage: Storage
     driver: Driver
     admission: Admission
+    prefetcher: Prefetcher | None
     space_monitor: SpaceMonitor
     snapshot_throttle: Throttle
     exports: list[GroupId] = field(default_factory=list[GroupId])
@@ -525,6 +527,7 @@ class Replica:
             tick_seconds=self._shared.timing.tick_seconds,
             stats=self._shared.stats,
             default=default,
+            prefetcher=self._shared.prefetcher,
         )
 
     def _initialize_log(self, log: RaftLogStore, addresses: Mapping[NodeId, str]) -> None:

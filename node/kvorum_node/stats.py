@@ -196,6 +196,7 @@ class Stats:
         """Requests that this node has sent to the leader, each for all its waiting reads."""
         self.follower_read_timeouts = 0
         """How often this node has refused its waiting reads, because they took too long."""
+        self.prefetched_rows = 0
 
         self.snapshots_sent = 0
         self.snapshots_send_failures = 0

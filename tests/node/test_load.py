@@ -75,6 +75,33 @@ async def test_load(
     assert loads == pytest.approx([expected, expected])
 
 
+def test_only_repeated_waits_for_the_disk_are_long(monkeypatch: pytest.MonkeyPatch) -> None:
+    clocks: SimpleNamespace = SimpleNamespace(now=0, waited=0, monotonic=lambda: clocks.now)
+    monkeypatch.setattr(load, "time", clocks)
+    monkeypatch.setattr(load, "waited_seconds", lambda: clocks.waited)
+    monkeypatch.setattr(load.stalls, "seconds", 0)
+    monkeypatch.setattr(load.stalls, "cpu_seconds", 0)
+    waits = load.DiskWaits()
+
+    def after(seconds: float, stalled: float = 0, for_core: float = 0, ran: float = 0) -> bool:
+        load.stalls.cpu_seconds += ran
+        clocks.now += seconds
+        clocks.waited += for_core
+        load.stalls.seconds += stalled
+        return waits.are_long()
+
+    assert not after(3, stalled=3), "one pause"
+    assert not any(after(1, stalled=0.1) for _ in range(9)), "a small share"
+    assert not any(after(1, stalled=0.8, for_core=0.8) for _ in range(9)), "too little CPU time"
+    assert not any(after(1, stalled=0.4, ran=0.5) for _ in range(9)), "most rows are cached"
+    for _ in range(2):
+        assert not any(after(0.05, stalled=0.03) for _ in range(3))
+        for period in (0.25, 0.5, 1, 2, 4, 4):
+            assert after(0.05, stalled=0.03)
+            assert [after(period - 0.1), after(0.2, stalled=0.2), after(0)] == [True, False, False]
+        assert not after(1, stalled=0.03), "the cache is warm again"
+
+
 async def test_the_disk_reads_of_calls_are_stalls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Only reads advance the simulated time, each by one second."""
     get = Table.get

@@ -1,12 +1,14 @@
-// A library for LD_PRELOAD that counts and delays the file reads of the main thread, which runs the
-// event loop of a node. The file $SLOW_READS contains a `struct shared`.
+// A library for LD_PRELOAD that counts and delays the file reads of a node, except for those of
+// flushes and compactions. The file $SLOW_READS contains a `struct shared`.
 
 #define _GNU_SOURCE
 #include <err.h>
 #include <fcntl.h>
 #include <stdint.h>
 #include <stdlib.h>
+#include <string.h>
 #include <sys/mman.h>
+#include <sys/prctl.h>
 #include <sys/syscall.h>
 #include <unistd.h>
 
@@ -20,8 +22,10 @@ __attribute__((constructor)) static void map_file(void) {
 }
 
 ssize_t pread(int file, void *buffer, size_t size, off_t offset) {
-    if (gettid() == getpid()) {
-        shared->reads++;
+    char thread[16] = "";
+    prctl(PR_GET_NAME, thread);
+    if (!strstr(thread, "rocksdb")) {
+        __atomic_add_fetch(&shared->reads, 1, __ATOMIC_RELAXED);
         if (shared->delay_us) usleep(shared->delay_us);
     }
     return syscall(SYS_pread64, file, buffer, size, offset);

@@ -512,7 +512,7 @@ class Driver:
             group.raft.advance(ready, applied=group.machine.applied)
             for node in ready.snapshots_to:
                 self.snapshots.send(group, node)
-            if group.raft.has_ready():
+            if group.raft.has_ready() and not group.entry_prefetch.is_loading:  # It wakes later.
                 self.wake(group.id)
         if (self._may_cut and work) or len(self._serving) == len(self.groups):
             self._may_cut = False

@@ -46,6 +46,8 @@ from kvorum_node.group.submissions import (
 from kvorum_node.load import BUSY_LOAD, CALM_LOAD, stalls
 from kvorum_node.machine import FORMAT, Applied, Machine
 from kvorum_node.pacing import begin_slice
+from kvorum_node.prefetch.entries import EntryPrefetch
+from kvorum_node.prefetch.prefetcher import Prefetcher
 from kvorum_node.raft.candidate import Candidate
 from kvorum_node.raft.configuration import Change
 from kvorum_node.raft.core import Raft
@@ -134,6 +136,7 @@ class Group:
         tick_seconds: float = 0.05,
         stats: Stats | None = None,
         default: "Group | None" = None,
+        prefetcher: Prefetcher | None = None,
     ) -> None:
         """`default` is the default group, if this is another one. It describes the cluster."""
         self.id = group
@@ -143,6 +146,8 @@ class Group:
         self.log = log
         self.state = state
         self.clock = clock
+        self.prefetcher = prefetcher
+        self.entry_prefetch = EntryPrefetch(prefetcher, machine, state, wake)
         nodes = None if default is None else default.members
         self.members: Members = Members(raft, log, machine, not_leader=self.not_leader, nodes=nodes)
         self.stalled = StalledFollowers(raft)
@@ -363,7 +368,7 @@ class Group:
 
         The next Ready has the remaining entries, including one that was begun.
         """
-        if ready.committed:
+        if ready.committed and (entries := self.entry_prefetch.applicable(ready.committed)):
             proposals = self._proposals
             loop = asyncio.get_running_loop()
             # The pauses between sweeps depend on the loop's clock, which a simulation controls. The
@@ -372,7 +377,7 @@ class Group:
             exactly, must_pause = clock(), begin_slice(share * _APPLY_SLICES)
             used = thread_time()
             with stalls:
-                applied = self.machine.apply_run(ready.committed, proposals.keys(), must_pause)
+                applied = self.machine.apply_run(entries, proposals.keys(), must_pause)
             self.work_seconds += thread_time() - used
             if applied is not None:
                 self._listener.on_applied(applied)

@@ -16,6 +16,7 @@ of the first page, so that no record expires between two pages.
 """
 
 from collections.abc import Callable, Container, Iterator
+from itertools import islice
 from typing import Final, Protocol, TypeAlias, assert_never
 
 from kvorum import limits
@@ -201,11 +202,7 @@ class _Index:
         self._may_read = may_read
         self._name = selection.index
         self._read_point = read_point
-        start, end = layout.index_range(selection.index, selection.start, selection.end)
-        if last is not None:
-            position = layout.index_key(selection.index, last.value, last.key)
-            start, end = (start, position) if selection.reverse else (position + b"\0", end)
-        self._entries = view.tables.index.scan(start, end, reverse=selection.reverse)
+        self._entries = _index_entries(view, selection, last)
 
     def rows(self, view: View) -> _Rows:
         for stored, _ in self._entries:
@@ -222,6 +219,25 @@ class _Index:
                 yield Position(key, value), record
             else:
                 yield None
+
+
+def keys_of_index_page(request: ListRequest, group: GroupId, view: View) -> Iterator[bytes]:
+    """The keys of the records that a page reads if it skips none. Raises like `Listing`."""
+    selection = select(group, request)
+    _, last = _begin(request, selection, view)
+    count = (request.page_size or limits.DEFAULT_PAGE_RECORDS) + 1
+    for stored, _ in islice(_index_entries(view, selection, last), count):
+        yield layout.split_index_key(stored, selection.index)[1]
+
+
+def _index_entries(
+    view: View, selection: Selection, last: Position | None
+) -> Iterator[tuple[bytes, bytes]]:
+    start, end = layout.index_range(selection.index, selection.start, selection.end)
+    if last is not None:
+        position = layout.index_key(selection.index, last.value, last.key)
+        start, end = (start, position) if selection.reverse else (position + b"\0", end)
+    return view.tables.index.scan(start, end, reverse=selection.reverse)
 
 
 def _begin(

@@ -18,7 +18,7 @@ other space. Installing them is one batch, which switches the spaces and empties
 files of a snapshot replace the whole engine instead (`switch_to`).
 """
 
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Final, TypeAlias, assert_never
 
@@ -32,7 +32,7 @@ from kvorum_node.machine.content_hash import HASH_FORMAT, ContentHasher, RowHash
 from kvorum_node.machine.counting import Counts, View
 from kvorum_node.machine.documents import Documents
 from kvorum_node.machine.horizon import NEVER_MS
-from kvorum_node.machine.listing import Listing
+from kvorum_node.machine.listing import Listing, keys_of_index_page
 from kvorum_node.machine.overdue import MAX_LEASE_OVERDUE_MS, NeedsLogTime, Overdue
 from kvorum_node.machine.readers import Readers, old_rows
 from kvorum_node.machine.sizes import list_sizes
@@ -382,6 +382,10 @@ class Machine:
             touches = self._touches.after(request.touched_after, request.prefix, self.applied)
             response.touches.CopyFrom(touches)
         return listing
+
+    def keys_of_index_page(self, request: ListRequest) -> Iterator[bytes]:
+        """The keys whose records a list by index is going to read. Raises like begin_list."""
+        return keys_of_index_page(request, self._group, self._current_view())
 
     def list_sizes(
         self, request: ListRequest, response: ListResponse, must_pause: Callable[[], bool] = never

@@ -15,7 +15,7 @@ from typing import Final
 from kvorum_node.machine.horizon import NEVER_MS, Horizon
 from kvorum_node.machine.steps import Steps
 from kvorum_node.storage import layout
-from kvorum_node.storage.engine import Batch, Engine, Family
+from kvorum_node.storage.engine import Batch, Engine, Family, RowKey
 from kvorum_node.storage.layout import Space, StoredLease
 
 _STEP_ROWS: Final = 5_000
@@ -41,6 +41,10 @@ class Table:
             return self.changed[key]
         # One lookup for all keys of an entry would save less than it costs to collect the keys.
         return self._engine.get(self._family, self._prefix + key)
+
+    def row_key(self, key: bytes) -> RowKey:
+        """Where the engine stores the key."""
+        return self._family, self._prefix + key
 
     def put(self, key: bytes, value: bytes | None) -> None:
         """Write a value. None deletes the key."""

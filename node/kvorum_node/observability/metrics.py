@@ -358,6 +358,12 @@ class _NodeCollector(Collector):
             " has not answered. These reads then go to the leader.",
             self._stats.follower_read_timeouts,
         )
+        yield _counter(
+            "server_prefetched_rows",
+            "Rows that threads have loaded into the cache, because the node was waiting for its"
+            " disk. If it grows all the time, the working set does not fit in memory.",
+            self._stats.prefetched_rows,
+        )
 
     def _rpcs(self) -> Iterator[Metric]:
         labels = ["grpc_service", "grpc_method"]

@@ -238,6 +238,7 @@ def _open_node(config: NodeConfig, identity: Identity) -> tuple[Node, Audit]:
             max_feature_level=config.max_feature_level,
             audit=audit,
             message_bytes=budget.message_bytes,
+            may_prefetch=True,
             placement=PlacementSettings(
                 config.host or os.environ.get("KUBERNETES_NODE_NAME") or socket.gethostname(),
                 config.zone or os.environ.get("KUBERNETES_ZONE", ""),

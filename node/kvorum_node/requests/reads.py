@@ -1,6 +1,7 @@
 """Executes the reads of a dispatch, as soon as the state is new enough for their consistency.
 
-A read that is not complete after one slice (pacing.py) continues in long_reads.py.
+A read that is not complete after one slice (pacing.py) continues in long_reads.py. On a node that
+waits for its disk, a read first waits until threads have loaded its rows (prefetch/).
 """
 
 import asyncio
@@ -26,7 +27,9 @@ from kvorum_node.group.read_queue import Read
 from kvorum_node.load import stalls
 from kvorum_node.machine.overdue import NeedsLogTime
 from kvorum_node.machine.steps import Steps, advance, after, always
-from kvorum_node.pacing import begin_slice
+from kvorum_node.pacing import SLICE_SECONDS, begin_slice
+from kvorum_node.prefetch.prefetcher import Prefetcher
+from kvorum_node.prefetch.rows import rows_of_read
 from kvorum_node.requests.admission import Admission
 from kvorum_node.requests.long_reads import LongReads, counts_by_index
 from kvorum_node.requests.message import Answer, Message, timeout_seconds, too_late
@@ -78,13 +81,60 @@ class Reads:
         self._slow = slow
         self._refusal = refusal
         self._long_reads = LongReads(admission)
+        self._prefetching = 0
+        """The number of reads that wait for their rows before they start."""
 
     async def close(self) -> None:
-        """End long reads with an error."""
+        """Wait until all reads have started, and end long reads with an error."""
+        while self._prefetching:  # noqa: ASYNC110 - the prefetcher limits this time
+            await asyncio.sleep(SLICE_SECONDS)
         await self._long_reads.close()
 
     def start(self, reads: list[PendingRead], message: Message) -> None:
         """Start the reads. Those with the same consistency share a read round."""
+        if (prefetcher := self._group.prefetcher) and prefetcher.is_needed():
+            self._start_when_loaded(prefetcher, reads, message)
+        else:
+            self._start(reads, message)
+
+    def _start_when_loaded(
+        self, prefetcher: Prefetcher, reads: list[PendingRead], message: Message
+    ) -> None:
+        """No read waits for the rows of another one. Reads that are ready start together."""
+        loaded: list[PendingRead] = []
+
+        def start_loaded() -> None:
+            ready = loaded.copy()
+            loaded.clear()
+            self._prefetching -= len(ready)
+            self._start(ready, message.copy())
+
+        def on_loaded(read: PendingRead) -> None:
+            loaded.append(read)
+            if len(reads) == 1:
+                start_loaded()
+            elif len(loaded) == 1:
+                asyncio.get_running_loop().call_soon(start_loaded)
+
+        self._prefetching += len(reads)
+        for read in reads:
+            self._prefetch(prefetcher, read, partial(on_loaded, read))
+
+    def _prefetch(
+        self, prefetcher: Prefetcher, read: PendingRead, then: Callable[[], None]
+    ) -> None:
+        group, read.is_prefetched = self._group, True
+        prefetcher.load(group.state.engine, rows_of_read(group.machine, read.request), then)
+
+    async def _prefetch_long(self, read: PendingRead) -> None:
+        """The slices of a long read can be the first ones that wait for the disk."""
+        prefetcher = self._group.prefetcher
+        if prefetcher and not read.is_prefetched and prefetcher.is_needed():
+            is_loaded = asyncio.Event()
+            self._prefetch(prefetcher, read, is_loaded.set)
+            await is_loaded.wait()
+
+    def _start(self, reads: list[PendingRead], message: Message) -> None:
         linearizable: list[PendingRead] = []
         lease: list[PendingRead] = []
         stale: list[PendingRead] = []
@@ -269,6 +319,7 @@ class Reads:
         reply, began = None, asyncio.get_running_loop().time()
         try:
             while reply is None:
+                await self._prefetch_long(read)
                 await self._long_reads.next_slice()
                 self._require_wanted(read, message, began)
                 with stalls:
@@ -277,7 +328,7 @@ class Reads:
             self._wait_for_time(read, message)
             return
         except _StartAgain:
-            self.start([read], message)
+            self._start([read], message)
             return
         except KvorumError as error:
             self._stats.errors[error.code] += 1

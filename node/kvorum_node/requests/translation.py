@@ -62,6 +62,7 @@ class PendingRead:
     """How often it has needed a newer log time."""
     is_long: bool = False
     """Whether an earlier attempt has needed more than one slice."""
+    is_prefetched: bool = False
 
 
 def only_reads(call: Call, request: str | None) -> bool:

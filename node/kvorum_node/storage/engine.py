@@ -10,15 +10,17 @@ a model of it.
 
 All methods except `sync`, `reclaim` and `size_bytes` are called from one thread. These three may
 run in other threads at the same time. Only `sync` and `reclaim` wait for the disk. Other threads
-may also call `get` and `scan`, if they discard what they have read during a write.
+may also call `get` and `scan`, if they discard what they have read during a write. Any number of
+threads may call `load` at any time.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from enum import Enum
 from itertools import islice
-from typing import Final, Generic, Protocol, TypeVar
+from typing import Final, Generic, Protocol, TypeAlias, TypeVar
 from weakref import ref
 
+from kvorum._shared.declined import Declined
 from kvorum.errors import KvorumError, StorageError
 
 S = TypeVar("S")
@@ -70,6 +72,9 @@ class Family(bytes, Enum):
     LEASE = b"T"
     VALUE = b"V"
     EXPIRY = b"X"
+
+
+RowKey: TypeAlias = tuple[Family, bytes]
 
 
 class Batch:
@@ -126,6 +131,12 @@ def count_in_parts(rows: Iterator[object]) -> Iterator[int]:
 class Engine(Protocol):
     def get(self, family: Family, key: bytes) -> bytes | None:
         """The value of the key; None if there is none."""
+
+    def get_cached(self, family: Family, key: bytes) -> bytes | Declined | None:
+        """Like `get`, but decline if it might have to read a file."""
+
+    def load(self, rows: Sequence[RowKey]) -> list[bytes | None]:
+        """Like `get` for each row, but other threads can run meanwhile. `close` waits for it."""
 
     def scan(
         self, family: Family, start: bytes, end: bytes | None, *, reverse: bool = False

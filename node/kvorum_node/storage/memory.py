@@ -5,15 +5,16 @@ of a hundred records must not copy a million. Therefore, a scan reads the live m
 first gives each running scan the old values of the keys that it changes.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from heapq import merge
 from itertools import chain, groupby
 from typing import Protocol, cast
 
 from sortedcontainers import SortedDict
 
+from kvorum._shared.declined import Declined
 from kvorum.errors import StorageError
-from kvorum_node.storage.engine import Batch, Family, WeakScans, count_in_parts
+from kvorum_node.storage.engine import Batch, Family, RowKey, WeakScans, count_in_parts
 
 
 class MemoryEngine:
@@ -26,6 +27,12 @@ class MemoryEngine:
 
     def get(self, family: Family, key: bytes) -> bytes | None:
         return self._map(family).get(key)
+
+    def get_cached(self, family: Family, key: bytes) -> bytes | Declined | None:
+        return self.get(family, key)
+
+    def load(self, rows: Sequence[RowKey]) -> list[bytes | None]:
+        return [self.get(*row) for row in rows]
 
     def scan(
         self, family: Family, start: bytes, end: bytes | None, *, reverse: bool = False

@@ -4,6 +4,7 @@ import os
 import random
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 from unittest.mock import Mock, patch
@@ -11,6 +12,7 @@ from unittest.mock import Mock, patch
 import psutil
 import pytest
 
+from kvorum._shared.declined import DECLINED
 from kvorum.errors import DataDirectoryInUse, StorageError
 from kvorum.limits import KIB, MIB
 from kvorum_node.storage.data_directory import Storage
@@ -49,6 +51,55 @@ def test_a_sync_of_the_log_calls_fsync(tmp_path: Path) -> None:
         with patch.object(engine, "_database", wraps=engine._database) as database:
             engine.sync()
         database.flush_wal.assert_called_once_with(sync=True)
+
+
+def test_a_row_in_a_file_is_cached_after_it_was_loaded(tmp_path: Path) -> None:
+    with closing(RocksEngine.open(tmp_path, Role.STATE)) as engine:
+        write(engine, b"a", b"1")
+        assert (engine.get_cached(LOG, b"a"), engine.get_cached(LOG, b"b")) == (b"1", None)
+        engine.sync()
+        assert engine.get_cached(LOG, b"a") is DECLINED
+        assert engine.load([(LOG, b"b"), (LOG, b"a")]) == [None, b"1"]
+        assert engine.get_cached(LOG, b"a") == b"1"
+
+
+def test_a_row_is_not_cached_if_the_index_of_its_file_is_not(tmp_path: Path) -> None:
+    with closing(RocksEngine.open(tmp_path, Role.STATE)) as engine:
+        write(engine, b"a", b"1")
+        engine.reclaim()  # Only the files of level 0 keep their whole index in the cache.
+    with closing(RocksEngine.open(tmp_path, Role.STATE)) as engine:
+        assert engine.get_cached(LOG, b"a") is DECLINED
+
+
+def test_an_absent_row_is_not_fetched_because_that_leaks_memory(tmp_path: Path) -> None:
+    with (
+        closing(RocksEngine.open(tmp_path, Role.STATE)) as engine,
+        patch.object(engine, "_database", wraps=engine._database) as database,
+    ):
+        assert engine.get_cached(LOG, b"a") is None
+        database.key_may_exist.assert_called_once_with(LOG + b"a")
+
+
+def test_an_engine_works_and_closes_while_threads_load_rows(tmp_path: Path) -> None:
+    """rocksdict refuses some calls with "Already borrowed" while another thread is inside it."""
+    engine, started = RocksEngine.open(tmp_path / "state", Role.STATE), threading.Barrier(5)
+    write(engine, b"a", bytes(MIB))
+
+    def load() -> None:
+        started.wait()
+        while True:
+            engine.load([(LOG, b"a")] * 8)
+
+    with ThreadPoolExecutor(4) as threads, closing(engine):
+        loads = [threads.submit(load) for _ in range(4)]
+        started.wait()
+        engine.sync()
+        write(engine, b"b", b"")
+        engine.review_garbage()
+        engine.checkpoint(tmp_path / "checkpoint")
+        engine.reclaim()
+    assert all("the engine is closed" in str(one.exception()) for one in loads)
+    RocksEngine.open(tmp_path / "state", Role.STATE).close()
 
 
 def test_an_open_scan_does_not_keep_the_directory_locked(tmp_path: Path) -> None:

@@ -22,6 +22,7 @@ from kvorum_node.group.read_queue import Read
 from kvorum_node.group.snapshots.stream import Chunk, Header, SnapshotFailed, Stream
 from kvorum_node.group.submissions import Write
 from kvorum_node.machine import Machine
+from kvorum_node.prefetch.prefetcher import Prefetcher
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.core import Raft
 from kvorum_node.raft.leader import Leader
@@ -63,7 +64,9 @@ class DrivenNode(GroupListener):
         log_max_entries: int = LOG_MAX_ENTRIES,
         stream: Stream | None = None,
         clock_ms: int = 1_000,
+        prefetcher: Prefetcher | None = None,
     ) -> None:
+        self._prefetcher = prefetcher
         storage = storage or Storage.memory(Identity("test", NodeId(1)))
         databases = storage.databases if state is None else MemoryDatabases({GROUP: state})
         self.storage = replace(storage, log=log or storage.log, databases=databases)
@@ -119,6 +122,7 @@ class DrivenNode(GroupListener):
             wake=self.driver.wake,
             listener=self,
             tick_seconds=self.driver._tick_seconds,
+            prefetcher=self._prefetcher,
         )
         self.driver.add_group(added)
         return added

@@ -1,10 +1,10 @@
 """A storage engine that can block or fail at the request of a test, and records its calls."""
 
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from kvorum.errors import StorageError
-from kvorum_node.storage.engine import Batch, Engine, Family
+from kvorum_node.storage.engine import Batch, Engine, Family, RowKey
 from kvorum_node.storage.memory import MemoryEngine
 
 HELD_SECONDS = 30.0
@@ -47,6 +47,12 @@ class ScriptedDisk:
 
     def get(self, family: Family, key: bytes) -> bytes | None:
         return self.engine.get(family, key)
+
+    def get_cached(self, family: Family, key: bytes) -> bytes | None:
+        return self.get(family, key)
+
+    def load(self, rows: Sequence[RowKey]) -> list[bytes | None]:
+        return [self.get(*row) for row in rows]
 
     def scan(
         self, family: Family, start: bytes, end: bytes | None, *, reverse: bool = False

@@ -15,7 +15,7 @@ from random import Random
 from typing import TypeAlias
 
 from kvorum.errors import StorageError
-from kvorum_node.storage.engine import Batch, Family
+from kvorum_node.storage.engine import Batch, Family, RowKey
 
 Change: TypeAlias = tuple[bytes, bytes | None]
 """A key, which begins with the tag of its family, and its new value. None deletes the key."""
@@ -113,6 +113,12 @@ class DiskEngine:
 
     def get(self, family: Family, key: bytes) -> bytes | None:
         return self.disk.content.get(family.value + key)
+
+    def get_cached(self, family: Family, key: bytes) -> bytes | None:
+        return self.get(family, key)
+
+    def load(self, rows: Sequence[RowKey]) -> list[bytes | None]:
+        return [self.get(*row) for row in rows]
 
     def scan(
         self, family: Family, start: bytes, end: bytes | None, *, reverse: bool = False

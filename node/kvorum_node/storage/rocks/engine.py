@@ -36,14 +36,14 @@ Therefore, the engine flushes the drive after each sync.
 After a failed write or sync, all later ones fail as well: after a failed fsync, the next one may
 succeed although data was lost.
 
-rocksdict holds the GIL during all calls except sync, reclaim and close. A batch is written in one
-call, because it is atomic. Keep batches below 1 MiB if possible: a value of 25 MiB blocks all
+rocksdict holds the GIL during all calls except load, sync, reclaim and close. A batch is written in
+one call, because it is atomic. Keep batches below 1 MiB if possible: a value of 25 MiB blocks all
 threads for 30 ms (STATE) or 80 ms (LOG).
 """
 
 import os
 import threading
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from enum import Enum
 from itertools import islice
@@ -66,11 +66,12 @@ from rocksdict import (
 )
 
 from kvorum._platform import system
+from kvorum._shared.declined import DECLINED, Declined
 from kvorum.errors import DataDirectoryInUse, StorageError
 from kvorum.limits import MIB
 from kvorum_node.storage import forked_rocksdb
 from kvorum_node.storage.directory_lock import Reach
-from kvorum_node.storage.engine import REPLACE_NODE, Batch, Family, WeakScans
+from kvorum_node.storage.engine import REPLACE_NODE, Batch, Family, RowKey, WeakScans
 from kvorum_node.storage.file_budget import MIN_DATABASE_FILES, FileBudget
 from kvorum_node.storage.memory_budget import MAX_WRITE_BUFFERS, EngineBudget
 from kvorum_node.storage.pinned_folder import PinnedFolder
@@ -150,7 +151,8 @@ class SharedMemory:
 class RocksEngine:
     """An engine in one directory.
 
-    `sync` and `reclaim` may run in other threads. `close` waits for `sync`, and cancels `reclaim`.
+    `load`, `sync` and `reclaim` may run in other threads. `close` waits for the first two, and
+    cancels `reclaim`.
     """
 
     def __init__(
@@ -188,6 +190,8 @@ class RocksEngine:
         self._scans: WeakScans[Scan] = WeakScans()
         self._syncing = threading.Lock()
         self._reclaiming = threading.Lock()
+        self._loads = 0
+        self._loads_changed = threading.Condition(threading.Lock())
         self._must_reclaim = False
         self._failure: StorageError | None = None
         self._closed = False
@@ -270,6 +274,33 @@ class RocksEngine:
             if not is_of_rocksdb(error):
                 raise
             raise storage_error(f"cannot read {self._path}", error, self._folder) from error
+
+    def get_cached(self, family: Family, key: bytes) -> bytes | Declined | None:
+        # Workarounds for two defects of `fetch` in rocksdict 0.3.29: it leaks 32 bytes if the key
+        # is absent, and it returns an empty value if the index of a file is not cached.
+        try:
+            if not self._database.key_may_exist(family + key):
+                return None
+            found = self._database.key_may_exist(family + key, fetch=True)
+        except Exception as error:  # rocksdict raises nothing more precise
+            raise storage_error(f"cannot read {self._path}", error, self._folder) from error
+        may_exist, value = cast("tuple[bool, bytes | None]", found)
+        return DECLINED if may_exist and not value else value
+
+    def load(self, rows: Sequence[RowKey]) -> list[bytes | None]:
+        with self._loads_changed:
+            if self._closed:
+                raise StorageError(f"cannot read {self._path}: the engine is closed")
+            self._loads += 1
+        try:  # rocksdict releases the GIL only for a list of keys.
+            found = self._database.get([family + key for family, key in rows])
+        except Exception as error:  # rocksdict raises nothing more precise
+            raise storage_error(f"cannot read {self._path}", error, self._folder) from error
+        finally:
+            with self._loads_changed:
+                self._loads -= 1
+                self._loads_changed.notify()
+        return cast("list[bytes | None]", found)
 
     def scan(
         self, family: Family, start: bytes, end: bytes | None, *, reverse: bool = False
@@ -549,6 +580,8 @@ class RocksEngine:
             if self._closed:
                 return
             self._closed = True
+            with self._loads_changed:
+                self._loads_changed.wait_for(lambda: not self._loads)
             self._memory.engines.discard(self)
             cancelled, folder = self._reclaiming.locked(), self._folder
             if cancelled:
