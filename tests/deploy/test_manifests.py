@@ -32,6 +32,7 @@ from tests.support.releases import (
     BEFORE_DECLARATIONS,
     BEFORE_EVICTION,
     BEFORE_FEATURE_LEVELS,
+    BEFORE_HEADROOM,
     PREVIOUS,
     python_of,
 )
@@ -107,6 +108,7 @@ def test_the_settings_fit_the_pod(objects: list[Object]) -> None:
         BEFORE_BATCHED_FORWARDING,
         BEFORE_CATALOGS,
         BEFORE_DECLARATIONS,
+        BEFORE_HEADROOM,
         PREVIOUS,
     ],
 )

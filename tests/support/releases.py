@@ -28,8 +28,11 @@ BEFORE_CATALOGS = "b856256"
 BEFORE_DECLARATIONS = "bf17885"
 """The release 0.6.0."""
 
-PREVIOUS = "84ee90b"
-"""The previous release, 0.7.0."""
+BEFORE_HEADROOM = "84ee90b"
+"""The release 0.7.0."""
+
+PREVIOUS = "ae4a19b"
+"""The previous release, 0.8.0."""
 
 
 def has_commit(commit: str) -> bool:

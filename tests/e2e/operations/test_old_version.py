@@ -33,6 +33,7 @@ from tests.support.releases import (
     BEFORE_DECLARATIONS,
     BEFORE_EVICTION,
     BEFORE_FEATURE_LEVELS,
+    BEFORE_HEADROOM,
     PREVIOUS,
     python_of,
 )
@@ -40,7 +41,13 @@ from tools.chaos.nodes import until
 from tools.support.wire_client import WireClient
 
 NAMES = ("n1", "n2", "n3")
-RECENT = (BEFORE_BATCHED_FORWARDING, BEFORE_CATALOGS, BEFORE_DECLARATIONS, PREVIOUS)
+RECENT = (
+    BEFORE_BATCHED_FORWARDING,
+    BEFORE_CATALOGS,
+    BEFORE_DECLARATIONS,
+    BEFORE_HEADROOM,
+    PREVIOUS,
+)
 OLD_CLIENT = Path(__file__).with_name("old_client_program.py")
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
