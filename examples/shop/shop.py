@@ -81,7 +81,7 @@ class Shop:
 
     def __init__(self, kv: KV) -> None:
         self.kv = kv
-        self.users = Collection(kv, "user", indexes={"email": Unique("email")})
+        self.users = Collection(kv, "user", indexes={"email": Unique("email", type=str)})
         self.members = Paginator(kv, keys.prefix("user"), page_size=10)
         self.sessions = SessionStore(kv, ttl=timedelta(hours=2), lifetime=LIFETIME)
         self.pages = Cache(kv, "pages", ttl=300)

@@ -16,7 +16,7 @@ import {
 const kv = await Kvorum.connect({ target: process.argv[2], namespace: process.argv[3] });
 
 const members = await Collection.open<{ email: string }>(kv, "member", {
-  email: { fields: ["email"], unique: true },
+  email: { fields: ["email"], types: ["text"], unique: true },
 });
 await members.put("ann", { email: "ann@example.org" });
 await members.put("bob", { email: "ann@example.org" }).catch((error) => console.log(error.reason));

@@ -1,8 +1,8 @@
 """Records with secondary indexes.
 
     users = Collection(kv, "user", indexes={
-        "email": Unique("email"),
-        "city": Index("city"),
+        "email": Unique("email", type=str),
+        "city": Index("city", type=str),
     })
     await users.create("1", {"name": "Alice", "email": "alice@example.org", "city": "Rome"})
     alice = await users.get_by("email", "alice@example.org")

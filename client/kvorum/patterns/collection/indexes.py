@@ -34,7 +34,9 @@ _MAPPINGS: Final = (dict, Mapping)
 class Index:
     """An index in which several records can have the same value.
 
-        Index("address.city"), Index(("city", "age")), Index("price", type=Decimal)
+        Index("address.city", type=str)
+        Index(("city", "age"), type=(str, int))
+        Index("price", type=Decimal)
 
     A field is a key of a mapping, or an attribute of an object. A dot leads to a nested field.
     Several fields form one value, a tuple. A function gets the value of the record, and must always
