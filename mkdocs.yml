@@ -3,6 +3,8 @@ site_name: kvorum
 site_description: A replicated, strongly consistent key-value store for Python developers
 docs_dir: docs
 site_dir: .site
+use_directory_urls: false  # so that links also work without a web server
+extra_css: [style.css]
 theme:
   name: material
   features: [content.code.copy, navigation.indexes, navigation.sections, navigation.top, toc.follow]
@@ -53,6 +55,8 @@ nav:
   - Get started:
       - install.md
       - quick-start.md
+      - keys.md
+      - values.md
       - coming-from.md
       - example.md
   - Build an application:
@@ -78,12 +82,13 @@ nav:
           - patterns/workers.md
           - patterns/near_cache.md
           - patterns/chunked.md
-      - values.md
       - client.md
+      - embedded.md
       - leases.md
       - namespaces.md
       - partitions.md
       - testing.md
+      - changing-an-application.md
       - other-languages.md
       - patterns/protocol.md
       - etcd.md
@@ -117,25 +122,6 @@ nav:
       - data-model.md
       - chaos.md
       - performance.md
-      - Architecture:
-          - architecture/index.md
-          - architecture/client.md
-          - architecture/call-path.md
-          - architecture/write-path.md
-          - architecture/read-path.md
-          - architecture/forwarding.md
-          - architecture/raft.md
-          - architecture/state-machine.md
-          - architecture/time.md
-          - architecture/watches.md
-          - architecture/slices.md
-          - architecture/prefetching.md
-          - architecture/storage.md
-          - architecture/namespaces.md
-          - architecture/sharing.md
-          - architecture/process.md
-          - architecture/etcd.md
-          - architecture/testing.md
   - Look something up:
       - glossary.md
       - limits.md
@@ -166,3 +152,23 @@ nav:
       - reference/keys.md
       - reference/errors.md
       - reference/limits.md
+  - Architecture, for contributors:
+      - architecture/index.md
+      - architecture/client.md
+      - architecture/call-path.md
+      - architecture/write-path.md
+      - architecture/read-path.md
+      - architecture/forwarding.md
+      - architecture/raft.md
+      - architecture/state-machine.md
+      - architecture/time.md
+      - architecture/watches.md
+      - architecture/slices.md
+      - architecture/prefetching.md
+      - architecture/storage.md
+      - architecture/namespaces.md
+      - architecture/sharing.md
+      - architecture/process.md
+      - architecture/catalog.md
+      - architecture/etcd.md
+      - architecture/testing.md

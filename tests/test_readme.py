@@ -118,6 +118,17 @@ def test_the_quick_start_can_run_again(tmp_path: Path) -> None:
         exec(program, {})
 
 
+@pytest.mark.slow
+def test_the_first_programs_pass_a_type_checker(tmp_path: Path) -> None:
+    pytest.importorskip("mypy", reason="`make check` installs mypy, and runs this test")
+    programs = [*blocks_of("README.md"), *programs_of("docs/quick-start.md")]
+    for number, program in enumerate(programs):
+        (tmp_path / f"program_{number}.py").write_text(program)
+    command = [sys.executable, "-m", "mypy", *tmp_path.iterdir()]
+    checked = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert checked.returncode == 0, checked.stdout + checked.stderr
+
+
 def prose_of(page: str) -> str:
     """The page without its fenced blocks."""
     return re.sub(r"^ *```.*?^ *```", "", (ROOT / page).read_text(), flags=re.M | re.S)

@@ -48,7 +48,7 @@ def test_stores_are_empty_and_the_tests_of_the_manual_pass(
     suite: pytest.Pytester, target: str
 ) -> None:
     suite.makepyfile(test_manual="\n".join(blocks_of("docs/testing.md")))
-    suite.runpytest_subprocess(f"--kvorum-target={target}").assert_outcomes(passed=3 + 4)
+    suite.runpytest_subprocess(f"--kvorum-target={target}").assert_outcomes(passed=3 + 6)
 
 
 @pytest.mark.slow

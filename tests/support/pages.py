@@ -20,21 +20,22 @@ def commands_of(page: str) -> list[str]:
 def programs_of(page: str) -> list[str]:
     """The complete programs of a page, and one program with all its other examples.
 
-    The other examples run with the open store `kv`. It is blocking unless the first of them uses
-    asyncio. A store in memory replaces the local cluster.
+    The other examples run with the open store `kv`. It is blocking unless the first example with
+    `kv` uses asyncio. A store in memory replaces the local cluster.
     """
     blocks = [block.replace(LOCAL_CLUSTER, "memory:") for block in blocks_of(page)]
     whole = [block for block in blocks if "asyncio.run(" in block or "__main__" in block]
     parts = [block for block in blocks if block not in whole]
     if not parts:
         return whole
-    uses_asyncio = re.search(r"\b(await|async) ", parts[0])
+    first = next((part for part in parts if re.search(r"\bkv\b", part)), "")
+    uses_asyncio = re.search(r"\b(await|async) ", first)
     opening = "async with kvorum.open" if uses_asyncio else "with kvorum.open_sync"
     body = textwrap.indent("\n".join(parts), " " * 8)
     program = f"""
 import asyncio
 
-async def main():
+async def main() -> None:
     import kvorum
     {opening}("memory:") as kv:
 {body}
