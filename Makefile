@@ -56,6 +56,7 @@ check: setup  ## Check format, lint rules, types, architecture, generated code a
 	$(BIN)/ruff check $(SOURCES)
 	$(BIN)/mypy $(TYPED)
 	$(BIN)/basedpyright
+	$(BIN)/python -m pytest --quiet tests/test_readme.py::test_the_first_programs_pass_a_type_checker
 	$(BIN)/python -m pytest --quiet tests/test_layers.py tests/test_tidy.py tests/test_tests_tidy.py
 	$(BIN)/python tools/generate/proto.py --check
 	$(BIN)/python tools/generate/sync.py --check
@@ -63,6 +64,7 @@ check: setup  ## Check format, lint rules, types, architecture, generated code a
 	$(BIN)/python tools/generate/chart.py --check
 	$(BIN)/python tools/generate/cli_reference.py --check
 	$(BIN)/python tools/generate/metrics_reference.py --check
+	$(BIN)/python tools/generate/api_reference.py --check
 	$(BIN)/zensical build --strict >/dev/null
 
 format: setup  ## Format the sources
@@ -255,6 +257,7 @@ docs: setup  ## Generate the reference pages, and build the documentation in .si
 	$(BIN)/python tools/generate/chart.py
 	$(BIN)/python tools/generate/cli_reference.py
 	$(BIN)/python tools/generate/metrics_reference.py
+	$(BIN)/python tools/generate/api_reference.py
 	$(BIN)/zensical build --strict
 
 demo-picture: $(call with,node)  ## Run the demo, and draw its output for the README; use an idle machine
