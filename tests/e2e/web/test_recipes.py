@@ -130,12 +130,12 @@ sorted(statuses)"""
 
 def test_flask_unblocks_and_logs_out(request: pytest.FixtureRequest) -> None:
     request.addfinalizer(close_shared_stores)
-    names = application_of("docs/flask-limiter.md")
+    names = application_of("docs/flask.md", 2)
     assert names["browser"].get("/").status_code == 429
     names["app"].test_cli_runner().invoke(limiter_command, "clear --key 127.0.0.1", input="y")
     assert names["browser"].get("/").status_code == 200
 
-    browser = application_of("docs/flask-caching.md", 1)["browser"]
+    browser = application_of("docs/flask.md", 1)["browser"]
     with browser.session_transaction() as session:
         key = f"sessions:session:{session.sid}"
     assert shared_store("memory:").delete(key)
