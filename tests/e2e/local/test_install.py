@@ -122,6 +122,8 @@ PATTERN_PAGES = sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("docs/p
 
 @pytest.mark.parametrize("page", ["README.md", *PATTERN_PAGES])
 def test_the_client_alone_runs_every_pattern(client_alone: Path, tmp_path: Path, page: str) -> None:
+    if "@dataclass" in (ROOT / page).read_text():  # Only programs in this directory find pydantic.
+        pip_install(client_alone, "--target", tmp_path, "pydantic", cwd=tmp_path)
     for program in programs_of(page):
         assert run(client_alone / "bin/python", "-W", "error", "-c", program, cwd=tmp_path)
 
