@@ -70,6 +70,8 @@ class _Stalls(threading.local):
 
 
 stalls: Final = _Stalls()
+scan_stalls: Final = _Stalls()
+"""The part of `stalls` that prefetching cannot avoid. Use it only within `with stalls:`."""
 
 
 class DiskWaits:
@@ -77,7 +79,7 @@ class DiskWaits:
 
     A *sample* lasts until the loop has stalled for _SAMPLE_SECONDS. It is *slow* if the disk has
     taken more than _SLOW_SHARE of its time, and more than the CPU time of the work that has
-    waited, which prefetching would about double.
+    waited, which prefetching would about double. Scans do not count.
 
     If the last _SLOW_SAMPLES were slow, the waits count as long for a period. The next sample
     begins only afterwards, because prefetching hides the waits. Each further slow sample doubles
@@ -95,7 +97,7 @@ class DiskWaits:
         if self._long_until is not None:
             if time.monotonic() >= self._long_until:
                 self._begin_sample()
-        elif stalls.seconds - self._stalled >= _SAMPLE_SECONDS:
+        elif stalls.seconds - scan_stalls.seconds - self._stalled >= _SAMPLE_SECONDS:
             self._slow_samples = self._slow_samples + 1 if self._is_slow() else 0
             self._begin_sample()
             if self._slow_samples < _SLOW_SAMPLES:
@@ -107,13 +109,14 @@ class DiskWaits:
 
     def _is_slow(self) -> bool:
         for_core = waited_seconds() - self._waited  # A stall can also be a wait for a core.
-        for_disk = stalls.seconds - self._stalled - for_core
-        seconds = time.monotonic() - self._began
-        return for_disk > max(_SLOW_SHARE * seconds, stalls.cpu_seconds - self._ran)
+        for_disk = stalls.seconds - scan_stalls.seconds - self._stalled - for_core
+        ran = stalls.cpu_seconds - scan_stalls.cpu_seconds - self._ran
+        return for_disk > max(_SLOW_SHARE * (time.monotonic() - self._began), ran)
 
     def _begin_sample(self) -> None:
-        self._began, self._stalled, self._ran = time.monotonic(), stalls.seconds, stalls.cpu_seconds
-        self._waited = waited_seconds()
+        self._began, self._waited = time.monotonic(), waited_seconds()
+        self._stalled = stalls.seconds - scan_stalls.seconds
+        self._ran = stalls.cpu_seconds - scan_stalls.cpu_seconds
         self._long_until = None
 
 

@@ -13,7 +13,7 @@ from functools import cached_property
 from typing import Final
 from weakref import WeakKeyDictionary
 
-from kvorum_node.load import stalls
+from kvorum_node.load import scan_stalls, stalls
 
 SLICE_SECONDS: Final = 0.01
 
@@ -47,11 +47,11 @@ def begin_slice(slices: float = 1) -> Callable[[], bool]:
 async def run_in_slices(
     steps: Iterable[object], after_pause: Callable[[], None] = lambda: None
 ) -> None:
-    """Run all steps, and let the event loop do other work after each slice."""
+    """Run all steps of a scan, and let the event loop do other work after each slice."""
     remaining = iter(steps)
     while True:
         must_pause = begin_slice()
-        with stalls:
+        with stalls, scan_stalls:
             if not any(must_pause() for _ in remaining):
                 return
         await asyncio.sleep(0)

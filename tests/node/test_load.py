@@ -13,9 +13,15 @@ from kvorum.admin import ClusterAdmin
 from kvorum.monitoring import node_status
 from kvorum_node import load
 from kvorum_node.load import cpu_limit
+from kvorum_node.machine.listing import Listing
 from kvorum_node.machine.tables import Table
+from kvorum_node.requests.dispatch import Dispatcher
+from kvorumpb.v1.kv_pb2 import Call, IndexSelection, ListRequest
 from tests.support import command_line
 from tests.support.cluster.workload import until
+from tests.support.eventually import eventually
+from tests.support.node.calls import ask_one
+from tests.support.node.driven_node import DrivenNode
 from tests.support.node.node_group import NEWEST, NodeGroup
 
 
@@ -100,6 +106,36 @@ def test_only_repeated_waits_for_the_disk_are_long(monkeypatch: pytest.MonkeyPat
             assert after(0.05, stalled=0.03)
             assert [after(period - 0.1), after(0.2, stalled=0.2), after(0)] == [True, False, False]
         assert not after(1, stalled=0.03), "the cache is warm again"
+
+
+@pytest.mark.parametrize(
+    ("listing", "are_long"),
+    [
+        pytest.param(ListRequest(), False, id="keys"),
+        pytest.param(ListRequest(index=IndexSelection(index="i"), count=True), False, id="count"),
+        pytest.param(ListRequest(index=IndexSelection(index="i")), True, id="page of an index"),
+    ],
+)
+async def test_scans_do_not_start_prefetching(
+    monkeypatch: pytest.MonkeyPatch, listing: ListRequest, *, are_long: bool
+) -> None:
+    clocks: SimpleNamespace = SimpleNamespace(now=0, monotonic=lambda: clocks.now, thread_time=int)
+
+    def slow_step(*_: object) -> bool:
+        clocks.now += 1
+        return True
+
+    async with DrivenNode(voters=1) as node:
+        await eventually(lambda: node.leads)
+        monkeypatch.setattr(load, "time", clocks)
+        monkeypatch.setattr(load, "waited_seconds", lambda: 0)
+        monkeypatch.setattr(Listing, "step", slow_step)
+        dispatcher, waits = Dispatcher(node.group), load.DiskWaits()
+        for _ in range(4):
+            assert not waits.are_long()
+            with load.stalls:  # like a session
+                await ask_one(dispatcher, Call(list=listing))
+        assert (clocks.now, waits.are_long()) == (4, are_long)
 
 
 async def test_the_disk_reads_of_calls_are_stalls(monkeypatch: pytest.MonkeyPatch) -> None:

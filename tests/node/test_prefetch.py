@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import AsyncIterator, Sequence
+from unittest.mock import patch
 
 import pytest
 
@@ -18,7 +19,7 @@ from kvorum_node.storage.engine import Family, RowKey
 from kvorum_node.storage.layout import MIN_APART_BYTES
 from kvorum_node.storage.memory import MemoryEngine
 from kvorumpb.v1.command_pb2 import Check, Operation, RateLimit, RateLimitOperation
-from kvorumpb.v1.kv_pb2 import Call, IndexSelection, ListRequest, Reply, TxnRequest
+from kvorumpb.v1.kv_pb2 import STALE, Call, IndexSelection, ListRequest, Reply, TxnRequest
 from tests.support.eventually import eventually
 from tests.support.node.calls import add, ask, ask_one, create_replies, error_of, get, put
 from tests.support.node.driven_node import NEVER_SECONDS, DrivenNode
@@ -191,6 +192,24 @@ async def test_little_more_than_a_page_of_large_values_is_loaded(node: ColdNode)
     await ask_one(node.dispatcher, find("large"))
     assert [len(rows) for rows in node.engine.loads if rows[0][0] is Family.VALUE] == [1] * 4
     assert node.engine.misses == []
+
+
+async def test_many_small_values_need_few_rounds(node: ColdNode) -> None:
+    await node.store(*(commands.put(key, bytes(MIN_APART_BYTES)) for key in KEYS[:50]))
+    with patch.object(node.prefetcher, "_submit", wraps=node.prefetcher._submit) as submit:
+        await ask_one(node.dispatcher, txn(*map(commands.get, KEYS[:50])))
+    assert [len(call.args[1]) for call in submit.mock_calls] == [50, 2, 2, 4, 8, 16, 16, 2]
+
+
+async def test_a_stale_read_may_load_for_most_of_its_time(node: ColdNode) -> None:
+    call, loop = get(0, b"k000"), asyncio.get_running_loop()
+    call.get.consistency, call.timeout_ms = STALE, 1000
+    with patch.object(loop, "time", return_value=loop.time()) as time:
+        replies = node.start(call)
+        time.return_value += 0.8
+        while not replies:  # noqa: ASYNC110 - the clock stands still
+            await asyncio.sleep(0)
+    assert replies[0].get.record.value == b"1"
 
 
 async def test_a_long_read_starts_to_prefetch_when_it_has_waited_for_the_disk(

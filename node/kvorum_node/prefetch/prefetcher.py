@@ -41,6 +41,7 @@ _BUDGET_PER_VALUE_THREAD: Final = 4 * limits.MAX_VALUE_BYTES
 threads therefore need half as much memory as the budget for messages."""
 _MIN_ROWS_PER_THREAD: Final = 3
 """Waking a thread costs more CPU time than loading a row."""
+_ROUND_ROWS_PER_THREAD: Final = 8
 
 _Wanted: TypeAlias = list[tuple["_Job", Row]]
 
@@ -50,12 +51,18 @@ class _Pool:
 
     def __init__(self, threads: int, *, rows_per_thread: int) -> None:
         self.threads = Threads(threads)
-        self.round_rows = threads * rows_per_thread
+        self._least_rows = threads * rows_per_thread
+        self._most_rows = threads * _ROUND_ROWS_PER_THREAD
         self.rows_per_thread = rows_per_thread
         self.queued_rows = 0
         self.undivided: dict[Engine, _Wanted] = {}
         self.pacer = Pacer()
         """For the work of its jobs in the event loop."""
+
+    def round_rows(self, taken_values: int) -> int:
+        """Rounds of values begin small, because a few values can fill a page. They then double,
+        because each round has to wait for the event loop."""
+        return min(max(self._least_rows, taken_values), self._most_rows)
 
 
 class _Found(NamedTuple):
@@ -76,7 +83,7 @@ class _Job:
     ) -> None:
         self.engine, self.rows, self.pool = engine, rows, pool
         self.loop = asyncio.get_running_loop()
-        self.loading_rows = 0
+        self.loading_rows = self.taken_values = 0
         self._then: Callable[[], None] | None = then
         """None after the end of the job."""
         self._values: list[Row] = []
@@ -95,6 +102,7 @@ class _Job:
 
     def take_values(self) -> Iterator[Row]:
         while self._values:
+            self.taken_values += 1
             yield self._values.pop(0)
 
     def end(self) -> None:
@@ -112,8 +120,8 @@ class Prefetcher:
         self.is_needed: Callable[[], bool] = DiskWaits().are_long
         """Whether `load` is worth its CPU time at present."""
         self._stats = stats
-        self._reads = _Pool(THREADS, rows_per_thread=8)
-        self._entries = _Pool(THREADS, rows_per_thread=8)
+        self._reads = _Pool(THREADS, rows_per_thread=_ROUND_ROWS_PER_THREAD)
+        self._entries = _Pool(THREADS, rows_per_thread=_ROUND_ROWS_PER_THREAD)
         """Entries must not queue behind reads, because all later calls wait for them."""
         threads = max(1, min(THREADS, message_bytes // _BUDGET_PER_VALUE_THREAD))
         self._values = _Pool(threads, rows_per_thread=1)
@@ -139,7 +147,7 @@ class Prefetcher:
         """Begin a round, or end the job. Values follow when all other rows are loaded."""
         with suppress(KvorumError):
             for rows, pool in ((job.rows, job.pool), (job.take_values(), self._values)):
-                if missing := (yield from _uncached(job, rows, pool.round_rows)):
+                if missing := (yield from _uncached(job, rows, pool.round_rows(job.taken_values))):
                     self._submit(job, missing, pool)
                     return
         job.end()

@@ -24,7 +24,7 @@ from kvorum.errors import (
 from kvorum_node.access.authorizer import Caller
 from kvorum_node.group.group import Group
 from kvorum_node.group.read_queue import Read
-from kvorum_node.load import stalls
+from kvorum_node.load import scan_stalls, stalls
 from kvorum_node.machine.overdue import NeedsLogTime
 from kvorum_node.machine.steps import Steps, advance, after, always
 from kvorum_node.pacing import SLICE_SECONDS, begin_slice
@@ -107,7 +107,9 @@ class Reads:
             ready = loaded.copy()
             loaded.clear()
             self._prefetching -= len(ready)
-            self._start(ready, message.copy())
+            own = message.copy()
+            own.queued_at = asyncio.get_running_loop().time()  # Loading was work on these reads.
+            self._start(ready, own)
 
         def on_loaded(read: PendingRead) -> None:
             loaded.append(read)
@@ -244,7 +246,8 @@ class Reads:
                 return self._first_slice(self._transact(call, message, at_ms), read, message)
             elif request.sizes:
                 reply.list.SetInParent()
-                self._group.machine.list_sizes(request, reply.list, begin_slice())
+                with stalls, scan_stalls:
+                    self._group.machine.list_sizes(request, reply.list, begin_slice())
             else:
                 return self._first_slice(self._list(call, message, at_ms), read, message)
         except KvorumError as error:
@@ -351,7 +354,13 @@ class Reads:
 
 def _slice(steps: Steps[Reply], read: PendingRead) -> Reply | None:
     """Run one slice. Each step of a list is a whole slice."""
-    return advance(steps, always if read.call.HasField("list") else begin_slice())
+    call = read.call
+    if not call.HasField("list"):
+        return advance(steps, begin_slice())
+    if call.list.HasField("index") and not call.list.count:
+        return advance(steps, always)
+    with stalls, scan_stalls:
+        return advance(steps, always)
 
 
 def _begin_list_slice(call: Call) -> Callable[[], bool]:
