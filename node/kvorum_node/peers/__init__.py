@@ -1,6 +1,7 @@
 """Communication between nodes.
 
 transport.py      connections to the other members, and the messages sent on them
+flow_control.py   makes a sender combine its messages while the recipient is behind
 inbound.py        the connections that the other members open to this node
 wire.py           converts Raft messages to and from protobuf
 client.py         calls to other nodes outside of Raft: joining and verification

@@ -5,6 +5,9 @@ messages, so that a large entry does not delay heartbeats. A lane queues a limit
 messages. Further messages are dropped and reported, and Raft sends them again if they are still
 needed. No method blocks the driver. A snapshot has its own connection, too.
 
+A lane collects its messages while the peer is behind (flow_control.py). It never holds back an
+election, and it writes a long queue anyway, so that collecting causes no losses.
+
 There are lanes to all members, and to nodes that have introduced themselves (`connect_to`). A node
 that joins, or was down for some time, receives messages from members that are missing in its
 own log. Without replies to these members, it would never receive the entries that add them.
@@ -45,9 +48,18 @@ from kvorum_node.group.snapshots.stream import (
     SnapshotFailed,
 )
 from kvorum_node.peers import wire
+from kvorum_node.peers.flow_control import SendWindow
 from kvorum_node.peers.round_trips import RoundTrips
 from kvorum_node.peers.security import PeerSecurity
-from kvorum_node.raft.messages import AppendEntries, Heartbeat, HeartbeatReply, Message
+from kvorum_node.raft.messages import (
+    AppendEntries,
+    Heartbeat,
+    HeartbeatReply,
+    Message,
+    RequestVote,
+    RequestVoteReply,
+    TimeoutNow,
+)
 from kvorum_node.raft.types import GroupId, Index, NodeId, node_name, node_of
 from kvorum_node.stats import Peer, Stats, clock
 from kvorum_node.storage.data_directory import Identity
@@ -78,6 +90,8 @@ _BROKEN_STREAM = (
 """The statuses with which gRPC or a proxy ends a stream that the peer has not refused."""
 _PROBE_SECONDS = 1.0
 _MAX_LANE_MESSAGES = 1024
+_MAX_COLLECTED_MESSAGES = _MAX_LANE_MESSAGES // 4
+_OF_ELECTIONS = (RequestVote, RequestVoteReply, TimeoutNow)
 _NOTICE_SECONDS = 0.02
 """The minimum time between two notices to a peer. Reads cause heartbeats much more often than the
 status of a node changes."""
@@ -89,7 +103,7 @@ _STOP_SECONDS = 1.0
 """How long `stop` waits until queued messages are sent. One of them may be the leader's request
 that its successor starts an election."""
 
-_Call: TypeAlias = "grpc.aio.StreamUnaryCall[raft_pb2.PeerMessage, raft_pb2.PeerStreamClosed]"
+_Call: TypeAlias = "grpc.aio.StreamStreamCall[raft_pb2.PeerMessage, raft_pb2.PeerWindow]"
 
 logger = logging.getLogger("kvorum.node")
 
@@ -386,6 +400,7 @@ class _Lane:
         self._unreachable = unreachable
         self._refused = refused
         self._queue: deque[tuple[GroupId, Message]] = deque()
+        self._window = SendWindow()
         self._has_work = asyncio.Event()
         self._ending = False
         self._connecting: asyncio.Timeout | None = None
@@ -405,6 +420,8 @@ class _Lane:
         if _is_empty_append(message):
             self._drop_empty_append(group)
         self._queue.append((group, message))
+        if isinstance(message, _OF_ELECTIONS) or len(self._queue) >= _MAX_COLLECTED_MESSAGES:
+            self._window.allow_one()
 
     def _drop_empty_append(self, group: GroupId) -> None:
         """Drop the newest queued message of the group if it is an append without entries.
@@ -500,29 +517,40 @@ class _Lane:
         Raises:
             AioRpcError: the peer has ended the stream.
         """
-        call = channel.stream_unary(
+        call = channel.stream_stream(
             STREAM_METHOD,
             request_serializer=partial(_serialize, self._stats),
-            response_deserializer=raft_pb2.PeerStreamClosed.FromString,
+            response_deserializer=raft_pb2.PeerWindow.FromString,
         )()
         # Also detect the end of the stream while there is nothing to send. Otherwise, the first
         # message to a restarted peer would be lost, for example a vote request.
         call.add_done_callback(lambda _: self._has_work.set())
+        self._window = SendWindow()
+        reading = asyncio.create_task(self._read_windows(call))
         try:
-            await call.write(raft_pb2.PeerMessage(hello=self._hello(self._peer)))
-            self.is_connected = True
-            await self._write_all(call)
-            await call.done_writing()
-            await call
-        except asyncio.InvalidStateError:
-            await call  # the peer has ended the stream: raise its status
+            with suppress(asyncio.InvalidStateError):  # the peer has ended the stream
+                await call.write(raft_pb2.PeerMessage(hello=self._hello(self._peer)))
+                self.is_connected = True
+                await self._write_all(call)
+                await call.done_writing()
+            await reading
+            await call.read()  # raises the status
         finally:
             call.cancel()
+            await cancel_tasks(reading)
+
+    async def _read_windows(self, call: _Call) -> None:
+        # An error of this task would form a reference cycle, which keeps the channel alive.
+        with suppress(grpc.aio.AioRpcError):
+            while isinstance(window := await call.read(), raft_pb2.PeerWindow):
+                self._window.renew(window)
+                self.flush()
 
     async def _write_all(self, call: _Call) -> None:
         """Write queued messages until the lane is stopped or the stream has ended."""
-        while self._queue or not (self._ending or call.done()):
-            if self._queue or self.report is not None:
+        while not call.done() and (self._queue or not self._ending):
+            may_write = self._window.is_open or self._ending
+            if may_write and (self._queue or self.report is not None):
                 await call.write(self._next_message())
             else:
                 self._has_work.clear()
@@ -543,7 +571,9 @@ class _Lane:
                     size += sum(len(entry.data) for entry in entries)
                 case Heartbeat() | HeartbeatReply():
                     beats = True
-        if beats and (now := clock()) >= self._next_notice:
+        now = clock()
+        self._window.stamp(message, now)
+        if beats and now >= self._next_notice:
             self._next_notice = now + _NOTICE_SECONDS
             message.notice.CopyFrom(self._notice())
             self._round_trips.stamp(message.notice)

@@ -14,6 +14,7 @@ newest ones. There are three exceptions:
 import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
+from contextlib import suppress
 from typing import NoReturn, TypeVar
 
 import grpc
@@ -28,9 +29,11 @@ from kvorum_node.group.members import removed_from_cluster
 from kvorum_node.group.snapshots.stream import Chunk, SnapshotFailed
 from kvorum_node.node import Node
 from kvorum_node.peers import wire
+from kvorum_node.peers.flow_control import ReceiveWindow
 from kvorum_node.peers.transport import KNOWN_ADDRESS, NO_DIRECTORY, SNAPSHOT_FAILURES
 from kvorum_node.raft.types import GroupId, NodeId, node_name, node_of
 from kvorum_node.services.errors import Context, abort
+from kvorum_node.stats import clock
 from kvorumpb.v1 import raft_pb2
 
 SERVICE = "kvorumpb.v1.Raft"
@@ -52,10 +55,10 @@ class RaftService:
         return grpc.method_handlers_generic_handler(
             SERVICE,
             {
-                "Stream": grpc.stream_unary_rpc_method_handler(
+                "Stream": grpc.stream_stream_rpc_method_handler(
                     self._stream,
                     request_deserializer=_with_size(raft_pb2.PeerMessage),
-                    response_serializer=raft_pb2.PeerStreamClosed.SerializeToString,
+                    response_serializer=raft_pb2.PeerWindow.SerializeToString,
                 ),
                 "InstallSnapshot": grpc.stream_unary_rpc_method_handler(
                     self._install_snapshot,
@@ -67,10 +70,11 @@ class RaftService:
 
     async def _stream(
         self, messages: AsyncIterator[Sized[raft_pb2.PeerMessage]], context: Context
-    ) -> raft_pb2.PeerStreamClosed:
+    ) -> None:
         first = await anext(aiter(messages), None)
         if first is None:
-            return raft_pb2.PeerStreamClosed()
+            await _respond(context, raft_pb2.PeerWindow())
+            return
         hello = first[0].hello
         await self._require_accepted(hello, context)
         sender = NodeId(hello.sender)
@@ -82,7 +86,7 @@ class RaftService:
                 removed.set()
 
         unsubscribe = self._node.replica.listen(check_if_removed)
-        receiving = asyncio.create_task(self._receive_all(sender, first, messages))
+        receiving = asyncio.create_task(self._receive_all(sender, first, messages, context))
         waiting = asyncio.create_task(removed.wait())
         self._node.inbound.streams[sender] += 1
         try:
@@ -100,17 +104,22 @@ class RaftService:
             receiving.cancel()
             waiting.cancel()
             await asyncio.gather(receiving, waiting, return_exceptions=True)
-        return raft_pb2.PeerStreamClosed()
+        await _respond(context, raft_pb2.PeerWindow())  # versions up to 0.8.0 need one response
 
     async def _receive_all(
         self,
         sender: NodeId,
         first: Sized[raft_pb2.PeerMessage],
         others: AsyncIterator[Sized[raft_pb2.PeerMessage]],
+        context: Context,
     ) -> None:
+        window = ReceiveWindow()
         self._receive(sender, *first)
         async for message, size_bytes in others:
+            response = window.receive(message, clock())
             self._receive(sender, message, size_bytes)
+            if response is not None:
+                await _respond(context, response)
 
     def _receive(self, sender: NodeId, message: raft_pb2.PeerMessage, size_bytes: int) -> None:
         self._node.replica.feature_level.admit(sender)
@@ -210,6 +219,11 @@ class RaftService:
             grpc.StatusCode.FAILED_PRECONDITION,
             f"{self._node} cannot read a message from {name}: {problem}",
         )
+
+
+async def _respond(context: Context, window: raft_pb2.PeerWindow) -> None:
+    with suppress(grpc.aio.InternalError):  # the caller has closed the stream
+        await context.write(window)
 
 
 def _with_size(kind: type[MessageT]) -> Callable[[bytes], Sized[MessageT]]:

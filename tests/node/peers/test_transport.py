@@ -283,12 +283,12 @@ async def test_failed_attempts_leave_no_channels_behind(monkeypatch: pytest.Monk
 
     A cancelled call keeps the native part of its channel alive, so no call may begin on one.
     """
-    stream_unary = Mock(side_effect=asyncio.CancelledError)
+    stream_stream = Mock(side_effect=asyncio.CancelledError)
     made: list[weakref.ref[grpc.aio.Channel]] = []
 
     def connect(address: str, *_: object, **options: Any) -> grpc.aio.Channel:
         channel = channels.connect(address, **options)
-        vars(channel)["stream_unary"] = stream_unary
+        vars(channel)["stream_stream"] = stream_stream
         made.append(weakref.ref(channel))
         return channel
 
@@ -298,8 +298,8 @@ async def test_failed_attempts_leave_no_channels_behind(monkeypatch: pytest.Monk
         monkeypatch.setattr(transport, "connect", connect)
         gc.disable()
         try:
-            await eventually(lambda: len(made) >= 6 or stream_unary.called)
-            stream_unary.assert_not_called()
+            await eventually(lambda: len(made) >= 6 or stream_stream.called)
+            stream_stream.assert_not_called()
             await eventually(lambda: not any(channel() for channel in made[:4]))
         finally:
             gc.enable()

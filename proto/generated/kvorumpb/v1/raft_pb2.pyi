@@ -78,6 +78,12 @@ class PeerMessage(_message.Message):
     MESSAGES_FIELD_NUMBER: _builtins.int
     NOTICE_FIELD_NUMBER: _builtins.int
     REPORT_FIELD_NUMBER: _builtins.int
+    SENT_US_FIELD_NUMBER: _builtins.int
+    BEGINS_WINDOW_FIELD_NUMBER: _builtins.int
+    sent_us: _builtins.int
+    """The sender's monotonic clock, in microseconds. 0 if the sender does not read windows."""
+    begins_window: _builtins.bool
+    """This is the first message after a window with a limit. The recipient responds with the next one."""
     @_builtins.property
     def hello(self) -> Global___PeerHello: ...
     @_builtins.property
@@ -97,14 +103,38 @@ class PeerMessage(_message.Message):
         messages: _abc.Iterable[Global___RaftMessage] | None = ...,
         notice: Global___PeerNotice | None = ...,
         report: _namespace_pb2.NodeReport | None = ...,
+        sent_us: _builtins.int = ...,
+        begins_window: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "notice", b"notice", "report", b"report"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello", "messages", b"messages", "notice", b"notice", "report", b"report"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["begins_window", b"begins_window", "hello", b"hello", "messages", b"messages", "notice", b"notice", "report", b"report", "sent_us", b"sent_us"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PeerMessage: _TypeAlias = PeerMessage  # noqa: Y015
+
+@_typing.final
+class PeerWindow(_message.Message):
+    """Makes the caller combine its Raft messages, because the recipient is behind."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    MESSAGES_FIELD_NUMBER: _builtins.int
+    messages: _builtins.int
+    """How many PeerMessages the caller should write at most until the next window. 0: no limit."""
+    def __init__(
+        self,
+        *,
+        messages: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["messages", b"messages"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PeerWindow: _TypeAlias = PeerWindow  # noqa: Y015
 
 @_typing.final
 class PeerNotice(_message.Message):
@@ -205,6 +235,8 @@ Global___PeerHello: _TypeAlias = PeerHello  # noqa: Y015
 
 @_typing.final
 class PeerStreamClosed(_message.Message):
+    """The last response of `Stream`, for callers that read no windows. It equals an empty PeerWindow."""
+
     DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
