@@ -33,9 +33,9 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 
 import kvorum
 from kvorum import KV, Change, codecs, limits
+from kvorum._cli_base import console
 from kvorum._importer import bulk
 from kvorum.admin import ClusterAdmin
-from kvorum.cli.common import console
 from kvorum.errors import KvorumError
 from kvorum.json_lines.records import Record
 from kvorum.local_cluster.cluster import LocalCluster, NodeReport

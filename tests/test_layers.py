@@ -104,7 +104,7 @@ CLIENT_LAYERS = (
     "etcd",
     "local_cluster",
     "testing",
-    "cli.common",
+    "_cli_base",
     "_importer",
     "_apply",
     "cli",
@@ -169,13 +169,13 @@ def test_the_node_imports_only_the_base_from_the_client() -> None:
     """Its commands also use the options and the output of the command line."""
     shared = ["console", "durations", "options", "paths", "root", "snapshot_view", "text"]
     allowed = {f"kvorum.{layer}" for layer in BASE}
-    for_commands = allowed | {f"kvorum.cli.common.{name}" for name in shared}
+    for_commands = allowed | {f"kvorum._cli_base.{name}" for name in shared}
     wrong = {
         f"{path.relative_to(NODE)} imports {module}"
         for path in sources(NODE)
         for module in imports(path)
         if is_under(module, "kvorum")
-        and module not in ("kvorum", "kvorum.cli.common")  # the imported names are checked
+        and module not in ("kvorum", "kvorum._cli_base")  # the imported names are checked
         and not any(
             is_under(module, package)
             for package in (for_commands if NODE / "commands" in path.parents else allowed)
@@ -324,11 +324,11 @@ def test_the_services_of_the_etcd_gateway_use_only_the_public_api() -> None:
 
 
 def test_a_group_of_commands_imports_no_other_group() -> None:
-    """Code that two groups need belongs to cli/common, which imports no group."""
+    """Code that two groups need belongs to _cli_base. cli/common only keeps old import paths."""
     packages = {path.parent.name for path in CLIENT.glob("cli/*/__init__.py")}
     assert packages == {"common", "cluster", "data", "nodes", "patterns", "security"}
     for package in packages:
-        names = {"app", "commands", *packages} - {package, "common"}
+        names = {"app", "commands", *packages} - {package}
         others = [f"kvorum.cli.{name}" for name in names]
         assert offenders(sources(CLIENT / "cli" / package), *others) == []
 
@@ -339,10 +339,10 @@ def test_what_commands_of_the_node_use_from_the_command_line_needs_only_the_base
         *("completion", "infer_value", "membership", "namespace_option"),
         *("namespace_view", "node_view", "part_file", "partitions", "store"),
     )
-    paths = [path for path in sources(CLIENT / "cli/common") if path.stem not in only_for_clients]
-    assert offenders(paths, *(f"kvorum.cli.common.{name}" for name in only_for_clients)) == []
+    paths = [path for path in sources(CLIENT / "_cli_base") if path.stem not in only_for_clients]
+    assert offenders(paths, *(f"kvorum._cli_base.{name}" for name in only_for_clients)) == []
     for path in paths:
-        assert imported_layers(path, "kvorum", CLIENT_LAYERS) <= {"cli.common", *BASE}, path
+        assert imported_layers(path, "kvorum", CLIENT_LAYERS) <= {"_cli_base", *BASE}, path
 
 
 def test_the_local_cluster_does_not_use_the_terminal() -> None:

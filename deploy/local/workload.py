@@ -29,8 +29,8 @@ from rich.console import Console
 
 import kvorum
 from kvorum import KV
-from kvorum.cli.common import console
-from kvorum.cli.common.store import choose_target
+from kvorum._cli_base import console
+from kvorum._cli_base.store import choose_target
 from kvorum.errors import KvorumError
 
 PREFIX: Final = "workload:"

@@ -2,6 +2,7 @@
 
 import subprocess
 import sys
+from importlib import import_module
 from importlib.abc import MetaPathFinder
 from importlib.metadata import version
 from io import StringIO
@@ -10,8 +11,8 @@ from itertools import pairwise, takewhile
 import pytest
 from rich.console import Console
 
+from kvorum._cli_base import console
 from kvorum.cli import commands, main
-from kvorum.cli.common import console
 from kvorum.cli.data import reading
 from tests.support.command_line import kvorum
 
@@ -135,7 +136,7 @@ def test_slow_modules_are_imported_only_by_commands_that_need_them() -> None:
     ("command", "unused"),
     [
         ("--version", ()),
-        ("node --help", ("kvorum.cli.common.store",)),
+        ("node --help", ("kvorum._cli_base.store",)),
         ("member list --help", ("kvorum.cli.nodes.namespace",)),
     ],
 )
@@ -168,3 +169,8 @@ def test_a_table_without_columns_to_truncate_wraps_text() -> None:
     assert "…" not in out.getvalue()
     assert "1234567890" in out.getvalue()
     assert len(out.getvalue().splitlines()) > 2
+
+
+def test_copies_of_the_demo_and_the_workload_keep_their_imports() -> None:
+    assert import_module("kvorum.cli.common").console is console
+    assert callable(import_module("kvorum.cli.common.store").choose_target)

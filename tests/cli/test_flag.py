@@ -9,7 +9,7 @@ import pytest
 
 import kvorum as library
 from kvorum import SyncKV
-from kvorum.cli.common.store import OpenStore
+from kvorum._cli_base.store import OpenStore
 from kvorum.cli.patterns.flag_store import Change
 from kvorum.patterns import Flag, sync
 from tests.support.command_line import Ran, kvorum

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 import pytest
 
 from kvorum import KV, SyncKV
-from kvorum.cli.common.store import OpenStore
+from kvorum._cli_base.store import OpenStore
 from tests.support.command_line import kvorum
 
 CALLERS = [

@@ -12,10 +12,10 @@ import typer.main
 from rich.console import Console
 
 from kvorum import KV, IndexEntry
+from kvorum._cli_base import namespace_view
+from kvorum._cli_base.store import OpenStore
 from kvorum.admin import Survey
 from kvorum.cli.app import app
-from kvorum.cli.common import namespace_view
-from kvorum.cli.common.store import OpenStore
 from kvorum.cli.nodes import namespace as commands
 from kvorum.monitoring.placement import ClusterState
 from kvorum.namespaces import (

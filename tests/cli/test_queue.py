@@ -15,8 +15,8 @@ from rich.console import Console
 
 import kvorum as library
 from kvorum import KV, SyncKV
-from kvorum.cli.common import console
-from kvorum.cli.common.store import OpenStore
+from kvorum._cli_base import console
+from kvorum._cli_base.store import OpenStore
 from kvorum.patterns import Queue, sync
 from kvorum.patterns.shared.leases import this_process
 from kvorum.toolkit import partition_of

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from kvorum import KV, IndexEntry
+from kvorum._cli_base.store import OpenStore
 from kvorum._importer import bulk, procedure
-from kvorum.cli.common.store import OpenStore
 from kvorum.cli.data import transfer
 from kvorum.patterns import Cache, Collection, Queue, SessionStore, ShardedCounter, Unique, chunked
 from tests.support.command_line import Ran, kvorum

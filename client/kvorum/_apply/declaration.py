@@ -25,11 +25,11 @@ import typer
 
 from kvorum import limits
 from kvorum._calls.arguments import check_count, check_history
+from kvorum._cli_base import text
+from kvorum._cli_base.mistakes import has_placeholder, prefix_warnings
+from kvorum._cli_base.namespace_settings import parse_history, parse_quota
+from kvorum._cli_base.paths import open_source
 from kvorum._shared import namespaces
-from kvorum.cli.common import text
-from kvorum.cli.common.mistakes import has_placeholder, prefix_warnings
-from kvorum.cli.common.namespace_settings import parse_history, parse_quota
-from kvorum.cli.common.paths import open_source
 from kvorum.errors import InvalidArgument
 from kvorum.patterns.permissions import prefixes
 from kvorum.security.connection import read_token_file

@@ -23,9 +23,9 @@ from kvorum import errors, limits
 from kvorum._apply.access_plan import Access, Plan, Step, TokenFiles
 from kvorum._apply.applied_entries import Record, digest
 from kvorum._apply.declaration import Declaration, Mistake, Namespace
+from kvorum._cli_base import console, namespace_view
+from kvorum._cli_base.store import cluster_addresses
 from kvorum.access import AccessAdmin
-from kvorum.cli.common import console, namespace_view
-from kvorum.cli.common.store import cluster_addresses
 from kvorum.namespaces import NamespaceInfo, Overview
 from kvorum.security.connection import read_token
 from kvorum.security.tokens import imported_token, token_id

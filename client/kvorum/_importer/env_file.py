@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from io import StringIO
 from typing import Final
 
+from kvorum._cli_base.text import TextInput
 from kvorum._importer import unsupported
 from kvorum._importer.json_values import Item
-from kvorum.cli.common.text import TextInput
 from kvorum.errors import InvalidArgument
 
 _ASSIGNMENT: Final = re.compile(r"(?!sep=.\W*\n)(export[ \t]+)?[A-Za-z_][\w.-]*[ \t]*=")

@@ -6,7 +6,7 @@ from enum import Enum
 from types import UnionType
 from typing import Any, Final
 
-from kvorum.cli.common import infer_value
+from kvorum._cli_base import infer_value
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines import records
 from kvorum.json_lines.json_text import Number

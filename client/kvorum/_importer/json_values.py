@@ -15,8 +15,8 @@ from dataclasses import dataclass, replace
 from typing import Any, Final, NoReturn, Protocol
 
 from kvorum import limits
+from kvorum._cli_base.text import TextInput
 from kvorum._importer import unsupported
-from kvorum.cli.common.text import TextInput
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines import json_text
 

@@ -9,7 +9,7 @@ from enum import Enum
 from typing import Any
 
 from kvorum import codecs, keys, limits
-from kvorum.cli.common import infer_value
+from kvorum._cli_base import infer_value
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines import fields, records
 from kvorum.json_lines.fields import (

@@ -7,14 +7,14 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import TYPE_CHECKING, Final
 
+from kvorum._cli_base import console
+from kvorum._cli_base.progress import RecordCounter
 from kvorum._importer import bulk
 from kvorum._importer.collections import Collections, indexes_in
 from kvorum._importer.columns import indexed_fields
 from kvorum._importer.destination import Destination, Taken
 from kvorum._importer.reader import Reader
 from kvorum._importer.record_writer import Put, RecordWriter
-from kvorum.cli.common import console
-from kvorum.cli.common.progress import RecordCounter
 from kvorum.errors import UniqueViolation
 from kvorum.json_lines.records import Record
 from kvorum.patterns.batch import CHUNK_ITEMS

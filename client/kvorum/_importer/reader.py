@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from kvorum import codecs
 from kvorum._calls import operations
+from kvorum._cli_base.text import TextInput, detect_encoding
 from kvorum._importer import containers, env_file, formats, rows, unsupported
 from kvorum._importer import other_stores as foreign
 from kvorum._importer.columns import Columns
@@ -19,7 +20,6 @@ from kvorum._importer.lifetimes import Lifetimes
 from kvorum._importer.other_stores import ValueEncoding
 from kvorum._importer.source import open_content
 from kvorum._importer.table import Table
-from kvorum.cli.common.text import TextInput, detect_encoding
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines.records import Record
 

@@ -8,9 +8,9 @@ import re
 from collections.abc import Callable
 from typing import Any, Final
 
+from kvorum._cli_base import infer_value
 from kvorum._importer.columns import Columns
 from kvorum._importer.other_stores import ValueEncoding
-from kvorum.cli.common import infer_value
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines.fields import check_object, kind_of, read_ttl
 from kvorum.json_lines.json_text import Number

@@ -14,9 +14,9 @@ from itertools import chain, islice
 from typing import Final
 
 from kvorum import limits
+from kvorum._cli_base.text import TextInput
 from kvorum._importer import unsupported
 from kvorum._importer.json_values import Item
-from kvorum.cli.common.text import TextInput
 from kvorum.errors import InvalidArgument
 
 SEPARATORS: Final = ",;\t|"

@@ -9,14 +9,15 @@
     nodes/          "Running nodes". The commands that run a node or change its data directory are
                     in kvorum_node/commands/
     security/       "Security"
-    common/         options, output and connections for all groups
+    common/         former import paths of kvorum/_cli_base/
 
 Exit statuses: 0 success, 1 failure (with one line `error: ...` on stderr), 2 wrong usage, 130
 interrupted, 143 terminated.
 
 Rules of this package:
 
-- A group imports common/ and the library, but no other group.
+- A group imports the library, but no other group. Options, output and connections that several
+  groups need are in kvorum/_cli_base/.
 - A command imports slow modules (grpc, psutil, rocksdict) inside its functions. This keeps
   `kvorum --help` fast.
 """

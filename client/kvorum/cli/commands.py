@@ -9,7 +9,7 @@ from typing import Final
 
 import typer
 
-from kvorum.cli.common import root
+from kvorum._cli_base import root
 
 _PANELS: Final = {
     "A cluster on this machine": {"cluster": "cluster.commands:app"},

@@ -62,6 +62,6 @@ def _completion() -> AbstractContextManager[None]:
     """Only the completion of a shell needs this module, which imports the client."""
     if "_KVORUM_COMPLETE" not in os.environ:
         return nullcontext()
-    from kvorum.cli.common.completion import whole_words  # noqa: PLC0415 - see above
+    from kvorum._cli_base.completion import whole_words  # noqa: PLC0415 - see above
 
     return whole_words()

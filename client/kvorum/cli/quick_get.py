@@ -9,7 +9,7 @@ import sys
 from argparse import ArgumentError, ArgumentParser
 from collections.abc import Sequence
 
-from kvorum.cli.common.store import NAMESPACE_VARIABLE, TARGET_VARIABLE, with_store
+from kvorum._cli_base.store import NAMESPACE_VARIABLE, TARGET_VARIABLE, with_store
 from kvorum.errors import KvorumError
 from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 
@@ -41,7 +41,7 @@ def run(arguments: Sequence[str]) -> int | None:
     except BrokenPipeError:
         pass  # The reader of the output has ended.
     except (KvorumError, OSError) as error:
-        from kvorum.cli.common import console  # noqa: PLC0415 - imports rich
+        from kvorum._cli_base import console  # noqa: PLC0415 - imports rich
 
         console.print_failure(error)
     return 1

@@ -13,7 +13,7 @@ kvorum/cli/nodes/node_commands.py passes the commands to the command line.
 
 Rules of this package:
 
-- Besides the shared base, it imports only the modules for options and output in kvorum/cli/common/.
+- Besides the shared base, it imports only the modules for options and output in kvorum/_cli_base/.
 - A command imports the rest of the node inside its function. `kvorum --help` must be fast, and must
   work without the extra `node`.
 """

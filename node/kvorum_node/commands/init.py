@@ -13,8 +13,8 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 from rich.markup import escape
 
-from kvorum.cli.common import console, paths
-from kvorum.cli.common.options import JsonOption
+from kvorum._cli_base import console, paths
+from kvorum._cli_base.options import JsonOption
 from kvorum.errors import InvalidArgument
 
 if TYPE_CHECKING:

@@ -10,8 +10,8 @@ from typing import Annotated
 import typer
 from rich.markup import escape
 
-from kvorum.cli.common import console, paths
-from kvorum.cli.common.options import JsonOption
+from kvorum._cli_base import console, paths
+from kvorum._cli_base.options import JsonOption
 from kvorum.errors import InvalidArgument
 
 

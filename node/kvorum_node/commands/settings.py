@@ -24,8 +24,8 @@ from typing import TYPE_CHECKING, Any, Final
 
 import typer
 
+from kvorum._cli_base import text
 from kvorum._shared.switches import BLOCKING_SESSIONS_VARIABLE, HELPER_VARIABLE
-from kvorum.cli.common import text
 
 if TYPE_CHECKING:
     from pydantic import ValidationError

@@ -13,10 +13,10 @@ import typer
 from rich.markup import escape
 
 from kvorum import limits
+from kvorum._cli_base import console, snapshot_view
+from kvorum._cli_base.options import STDIN, JsonOption
+from kvorum._cli_base.paths import open_source, size_of
 from kvorum._platform import system
-from kvorum.cli.common import console, snapshot_view
-from kvorum.cli.common.options import STDIN, JsonOption
-from kvorum.cli.common.paths import open_source, size_of
 from kvorum.errors import StorageError
 from kvorum.units import format_size
 from kvorum_node.commands.init import (

@@ -10,7 +10,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from kvorum import KV, IndexEntry, codecs, limits
-from kvorum.cli.common.store import OpenStore
+from kvorum._cli_base.store import OpenStore
 from kvorum.json_lines import records
 from kvorum.json_lines.records import Record
 from tests.support.command_line import kvorum

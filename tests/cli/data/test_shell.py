@@ -11,8 +11,8 @@ import pytest
 import typer
 
 from kvorum import KV
+from kvorum._cli_base.store import OpenStore
 from kvorum.cli.app import app
-from kvorum.cli.common.store import OpenStore
 from kvorum.cli.data.shell import Completer, split
 from tests.support.command_line import kvorum
 

@@ -17,8 +17,8 @@ from kvorum import (
     NoNodeReachable,
     OutcomeUnknown,
 )
+from kvorum._cli_base import membership
 from kvorum.admin import Survey
-from kvorum.cli.common import membership
 from kvorumpb.v1 import cluster_pb2
 from tests.support.command_line import AdminStub, Ran, kvorum
 from tests.support.eventually import DEADLINE_SECONDS

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from kvorum.cli.common import part_file
+from kvorum._cli_base import part_file
 from kvorum.errors import InvalidArgument
 from kvorum_node.bootstrap.recover import examine
 from tests.support.command_line import kvorum

@@ -206,7 +206,7 @@ def test_windows_runs_the_commands_of_a_client(windows: Machine, three_nodes: Lo
 
 PART_FILE = """
 from pathlib import Path
-from kvorum.cli.common import part_file
+from kvorum._cli_base import part_file
 try:
     with part_file.created(Path("out"), force=False), part_file.created(Path("out"), force=False):
         pass

@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 import typer
 from rich.markup import escape
 
+from kvorum._cli_base import console, membership, namespace_view, paths
+from kvorum._cli_base.options import FAILED, INTERRUPTED, JsonOption
 from kvorum._platform import system
 from kvorum.cli.cluster import output
 from kvorum.cli.cluster.logs import print_logs
-from kvorum.cli.common import console, membership, namespace_view, paths
-from kvorum.cli.common.options import FAILED, INTERRUPTED, JsonOption
 from kvorum.errors import MembershipChangeRefused, how_to_install
 from kvorum.local_cluster.cluster_file import (
     DEFAULT_DIRECTORY,

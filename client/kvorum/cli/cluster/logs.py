@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Final
 
 from rich.markup import escape
 
-from kvorum.cli.common import console
+from kvorum._cli_base import console
 
 if TYPE_CHECKING:
     from kvorum.local_cluster.cluster import LocalCluster, LocalNode

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rich.markup import escape
 
-from kvorum.cli.common import console, membership, node_view
+from kvorum._cli_base import console, membership, node_view
 from kvorum.local_cluster.cluster_file import (
     default_directory,
 )

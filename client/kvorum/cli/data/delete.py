@@ -10,12 +10,12 @@ from rich.markup import escape
 
 from kvorum import limits
 from kvorum._calls.ranges import prefix_end
-from kvorum.cli.common import console, infer_value
-from kvorum.cli.common.completion import complete_key
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import FAILED, JsonOption, TargetOption, TimeoutOption
-from kvorum.cli.common.progress import show_progress
-from kvorum.cli.common.store import with_store
+from kvorum._cli_base import console, infer_value
+from kvorum._cli_base.completion import complete_key
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import FAILED, JsonOption, TargetOption, TimeoutOption
+from kvorum._cli_base.progress import show_progress
+from kvorum._cli_base.store import with_store
 from kvorum.cli.data import entry_view
 from kvorum.codecs.codecs import encode_key
 from kvorum.errors import InvalidArgument, RangeTooLarge

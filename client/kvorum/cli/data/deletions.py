@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvorum import limits
-from kvorum.cli.common import console
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import FAILED, JsonOption, TargetOption, TimeoutOption
-from kvorum.cli.common.store import with_store
+from kvorum._cli_base import console
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import FAILED, JsonOption, TargetOption, TimeoutOption
+from kvorum._cli_base.store import with_store
 from kvorum.cli.data import entry_view
 from kvorum.errors import Compacted
 from kvorum.json_lines import json_text

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from rich.markup import escape
 
-from kvorum.cli.common import console
+from kvorum._cli_base import console
 from kvorum.errors import InvalidTarget
 from kvorum_node.storage.data_directory import stored_identity, unusable
 from kvorum_node.storage.directory_lock import is_open, last_pid

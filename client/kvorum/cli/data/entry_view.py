@@ -5,7 +5,7 @@ import shlex
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.cli.common import console
+from kvorum._cli_base import console
 from kvorum.json_lines import records
 
 if TYPE_CHECKING:

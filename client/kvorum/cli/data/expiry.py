@@ -6,11 +6,11 @@ import typer
 from rich.markup import escape
 
 from kvorum import limits
-from kvorum.cli.common import console
-from kvorum.cli.common.durations import METAVAR, seconds
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import FAILED, JsonOption, KeyArgument, TargetOption, TimeoutOption
-from kvorum.cli.common.store import with_store
+from kvorum._cli_base import console
+from kvorum._cli_base.durations import METAVAR, seconds
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import FAILED, JsonOption, KeyArgument, TargetOption, TimeoutOption
+from kvorum._cli_base.store import with_store
 from kvorum.json_lines import json_text
 
 

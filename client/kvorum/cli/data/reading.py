@@ -10,17 +10,17 @@ from rich.markup import escape
 from rich.text import Text
 
 from kvorum import codecs, limits
-from kvorum._shared.namespaces import partition_of
-from kvorum.cli.common import console
-from kvorum.cli.common.completion import complete_key
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import (
+from kvorum._cli_base import console
+from kvorum._cli_base.completion import complete_key
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import (
     FAILED,
     JsonOption,
     TargetOption,
     TimeoutOption,
 )
-from kvorum.cli.common.store import with_store
+from kvorum._cli_base.store import with_store
+from kvorum._shared.namespaces import partition_of
 from kvorum.cli.data.entry_view import describe, hint_if_pattern, preview, show_bytes
 from kvorum.errors import CrossPartition, DecodeError
 from kvorum.json_lines import json_text

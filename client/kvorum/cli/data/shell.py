@@ -18,10 +18,10 @@ import typer
 from rich.markup import escape
 
 from kvorum import limits
-from kvorum.cli.common import console
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import INTERRUPTED, TargetOption, TimeoutOption
-from kvorum.cli.common.store import OpenStore, choose_namespace, choose_target
+from kvorum._cli_base import console
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import INTERRUPTED, TargetOption, TimeoutOption
+from kvorum._cli_base.store import OpenStore, choose_namespace, choose_target
 from kvorum.errors import KvorumError
 from kvorum.json_lines import json_text
 

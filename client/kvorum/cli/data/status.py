@@ -7,15 +7,15 @@ import typer
 from rich.markup import escape
 
 from kvorum._calls.target import Directory, parse_target
-from kvorum.cli.common import console, namespace_view, node_view
-from kvorum.cli.common.durations import METAVAR, seconds
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import (
+from kvorum._cli_base import console, namespace_view, node_view
+from kvorum._cli_base.durations import METAVAR, seconds
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import (
     FAILED,
     JsonOption,
     TargetOption,
 )
-from kvorum.cli.common.store import choose_namespace, choose_target, with_admin
+from kvorum._cli_base.store import choose_namespace, choose_target, with_admin
 from kvorum.errors import KvorumError, PermissionDenied
 from kvorum.monitoring import node_status, placement
 

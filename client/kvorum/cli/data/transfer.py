@@ -12,18 +12,18 @@ from typing import TYPE_CHECKING, Annotated, BinaryIO, Final
 import typer
 
 from kvorum import limits, toolkit
+from kvorum._cli_base import console, part_file
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import TargetOption, TimeoutOption
+from kvorum._cli_base.partitions import ForeignOption
+from kvorum._cli_base.paths import open_source, size_of
+from kvorum._cli_base.progress import show_progress
+from kvorum._cli_base.store import choose_namespace, choose_target, with_store
 from kvorum._importer.formats import Format
 from kvorum._importer.other_stores import ValueEncoding
 from kvorum._importer.procedure import Import
 from kvorum._importer.reader import Options, Reader
 from kvorum._importer.record_writer import RETRY_SECONDS
-from kvorum.cli.common import console, part_file
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import TargetOption, TimeoutOption
-from kvorum.cli.common.partitions import ForeignOption
-from kvorum.cli.common.paths import open_source, size_of
-from kvorum.cli.common.progress import show_progress
-from kvorum.cli.common.store import choose_namespace, choose_target, with_store
 from kvorum.cli.data.reading import RevisionOption
 from kvorum.errors import InvalidArgument, KvorumError
 from kvorum.json_lines import records

@@ -12,11 +12,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 import typer
 
 from kvorum import limits
+from kvorum._cli_base import console
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import INTERRUPTED, JsonOption, TargetOption, TimeoutOption
+from kvorum._cli_base.store import with_store
 from kvorum._platform import system
-from kvorum.cli.common import console
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import INTERRUPTED, JsonOption, TargetOption, TimeoutOption
-from kvorum.cli.common.store import with_store
 from kvorum.cli.data import entry_view
 from kvorum.errors import CrossPartition
 from kvorum.json_lines import json_text

@@ -14,12 +14,12 @@ import typer
 from rich.markup import escape
 
 from kvorum._calls.target import Cluster, Directory, parse_target
+from kvorum._cli_base import console
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import JsonOption, TargetOption, TimeoutOption
+from kvorum._cli_base.store import choose_namespace, choose_target, with_path, with_store
 from kvorum._platform import system
 from kvorum._shared.namespaces import DEFAULT
-from kvorum.cli.common import console
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import JsonOption, TargetOption, TimeoutOption
-from kvorum.cli.common.store import choose_namespace, choose_target, with_path, with_store
 from kvorum.errors import InvalidArgument, how_to_install
 
 if TYPE_CHECKING:

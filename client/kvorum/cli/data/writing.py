@@ -5,17 +5,17 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from kvorum import limits
-from kvorum.cli.common import console, infer_value
-from kvorum.cli.common.durations import METAVAR, seconds
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import (
+from kvorum._cli_base import console, infer_value
+from kvorum._cli_base.durations import METAVAR, seconds
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import (
     JsonOption,
     KeyArgument,
     TargetOption,
     TimeoutOption,
 )
-from kvorum.cli.common.partitions import ForeignOption, require_own_partition
-from kvorum.cli.common.store import with_store
+from kvorum._cli_base.partitions import ForeignOption, require_own_partition
+from kvorum._cli_base.store import with_store
 from kvorum.json_lines import json_text
 
 if TYPE_CHECKING:

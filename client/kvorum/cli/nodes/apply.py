@@ -7,10 +7,10 @@ from typing import Annotated
 
 import typer
 
-from kvorum.cli.common import console
-from kvorum.cli.common.durations import METAVAR, seconds
-from kvorum.cli.common.options import ClusterOption
-from kvorum.cli.common.store import choose_target, with_path
+from kvorum._cli_base import console
+from kvorum._cli_base.durations import METAVAR, seconds
+from kvorum._cli_base.options import ClusterOption
+from kvorum._cli_base.store import choose_target, with_path
 from kvorum.errors import InvalidArgument
 
 

@@ -6,11 +6,11 @@ from typing import Annotated
 import typer
 
 from kvorum import limits
-from kvorum.cli.common import console
-from kvorum.cli.common.durations import METAVAR, seconds
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import ClusterOption, JsonOption
-from kvorum.cli.common.store import choose_namespace, choose_target, with_admin
+from kvorum._cli_base import console
+from kvorum._cli_base.durations import METAVAR, seconds
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import ClusterOption, JsonOption
+from kvorum._cli_base.store import choose_namespace, choose_target, with_admin
 
 
 def compact(

@@ -16,12 +16,12 @@ import typer
 import kvorum
 from kvorum import limits
 from kvorum._calls.target import Cluster, parse_target
+from kvorum._cli_base.durations import METAVAR, seconds
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import JsonOption, TargetOption, TimeoutOption
+from kvorum._cli_base.store import choose_namespace, choose_target, with_path
 from kvorum._platform import system
 from kvorum._shared.namespaces import DEFAULT
-from kvorum.cli.common.durations import METAVAR, seconds
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import JsonOption, TargetOption, TimeoutOption
-from kvorum.cli.common.store import choose_namespace, choose_target, with_path
 from kvorum.errors import InvalidArgument, how_to_install
 from kvorum.units import parse_size
 

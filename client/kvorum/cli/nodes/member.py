@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, TypeVar
 import typer
 from rich.markup import escape
 
-from kvorum.cli.common import console, node_view
-from kvorum.cli.common.durations import METAVAR, seconds
-from kvorum.cli.common.membership import (
+from kvorum._cli_base import console, node_view
+from kvorum._cli_base.durations import METAVAR, seconds
+from kvorum._cli_base.membership import (
     NOT_STARTED,
     ForceOption,
     explain_continued_join,
@@ -26,9 +26,9 @@ from kvorum.cli.common.membership import (
     showing_removal,
     waiting_text,
 )
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import FAILED, INTERRUPTED, ClusterOption, JsonOption
-from kvorum.cli.common.store import choose_namespace, choose_target, with_admin
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import FAILED, INTERRUPTED, ClusterOption, JsonOption
+from kvorum._cli_base.store import choose_namespace, choose_target, with_admin
 from kvorum.cli.nodes import node_commands
 from kvorum.errors import KvorumError, MembershipChangeRefused
 from kvorum.monitoring import node_status

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeVar
 import typer
 
 from kvorum import codecs, limits
+from kvorum._cli_base import console, namespace_view
+from kvorum._cli_base.durations import METAVAR
+from kvorum._cli_base.namespace_option import complete_namespace
+from kvorum._cli_base.namespace_settings import parse_history, parse_quota
+from kvorum._cli_base.options import JsonOption, TargetOption, TimeoutOption
+from kvorum._cli_base.store import choose_target, with_path, with_store
 from kvorum._shared import namespaces
-from kvorum.cli.common import console, namespace_view
-from kvorum.cli.common.durations import METAVAR
-from kvorum.cli.common.namespace_option import complete_namespace
-from kvorum.cli.common.namespace_settings import parse_history, parse_quota
-from kvorum.cli.common.options import JsonOption, TargetOption, TimeoutOption
-from kvorum.cli.common.store import choose_target, with_path, with_store
 from kvorum.cli.nodes import namespace_repair
 from kvorum.errors import InvalidArgument
 from kvorum.monitoring import placement

@@ -6,11 +6,11 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.markup import escape
 
+from kvorum._cli_base import console, snapshot_view
+from kvorum._cli_base.options import STDIN, ClusterOption, JsonOption
+from kvorum._cli_base.paths import open_source, size_of
+from kvorum._cli_base.store import with_admin
 from kvorum._shared import namespaces
-from kvorum.cli.common import console, snapshot_view
-from kvorum.cli.common.options import STDIN, ClusterOption, JsonOption
-from kvorum.cli.common.paths import open_source, size_of
-from kvorum.cli.common.store import with_admin
 from kvorum.errors import InvalidArgument
 
 if TYPE_CHECKING:

@@ -16,11 +16,11 @@ import typer
 from rich.markup import escape
 
 from kvorum._calls.target import Cluster, Directory, parse_target
+from kvorum._cli_base import console, part_file, snapshot_view
+from kvorum._cli_base.durations import METAVAR, seconds
+from kvorum._cli_base.options import JsonOption, TargetOption
+from kvorum._cli_base.store import choose_namespace, choose_target
 from kvorum._shared import namespaces
-from kvorum.cli.common import console, part_file, snapshot_view
-from kvorum.cli.common.durations import METAVAR, seconds
-from kvorum.cli.common.options import JsonOption, TargetOption
-from kvorum.cli.common.store import choose_namespace, choose_target
 from kvorum.cli.nodes import node_commands
 from kvorum.errors import InvalidArgument, InvalidTarget, PermissionDenied
 

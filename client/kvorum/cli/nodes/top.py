@@ -22,12 +22,12 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
+from kvorum._cli_base import console, namespace_view, node_view
+from kvorum._cli_base.durations import METAVAR, seconds
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import FAILED, ClusterOption, JsonOption
+from kvorum._cli_base.store import choose_namespace, choose_target, cluster_addresses
 from kvorum._platform import system
-from kvorum.cli.common import console, namespace_view, node_view
-from kvorum.cli.common.durations import METAVAR, seconds
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import FAILED, ClusterOption, JsonOption
-from kvorum.cli.common.store import choose_namespace, choose_target, cluster_addresses
 from kvorum.monitoring import node_status, placement
 from kvorum.monitoring.busiest import TABLES, Busiest, Row, find_busiest
 from kvorum.monitoring.placement import ClusterState

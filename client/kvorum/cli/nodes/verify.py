@@ -7,12 +7,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 from rich.markup import escape
 
+from kvorum._cli_base import console
+from kvorum._cli_base.durations import METAVAR, seconds
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import FAILED, ClusterOption, JsonOption
+from kvorum._cli_base.store import choose_namespace, choose_target, with_admin
 from kvorum._shared.namespaces import DEFAULT
-from kvorum.cli.common import console
-from kvorum.cli.common.durations import METAVAR, seconds
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import FAILED, ClusterOption, JsonOption
-from kvorum.cli.common.store import choose_namespace, choose_target, with_admin
 from kvorum.errors import KvorumError, NamespaceNotFound
 from kvorum.monitoring import placement
 

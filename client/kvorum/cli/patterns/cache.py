@@ -5,11 +5,11 @@ from typing import Annotated, Final
 import typer
 
 from kvorum import KV, limits
-from kvorum.cli.common import console
-from kvorum.cli.common.durations import METAVAR, seconds
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import FAILED, JsonOption, TargetOption, TimeoutOption
-from kvorum.cli.common.store import with_store
+from kvorum._cli_base import console
+from kvorum._cli_base.durations import METAVAR, seconds
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import FAILED, JsonOption, TargetOption, TimeoutOption
+from kvorum._cli_base.store import with_store
 from kvorum.cli.patterns.json_view import print_json
 from kvorum.patterns import Cache
 

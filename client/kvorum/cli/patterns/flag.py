@@ -10,11 +10,11 @@ from typing import Annotated, Any, Final
 import typer
 
 from kvorum import KV, limits
-from kvorum.cli.common import console
-from kvorum.cli.common.completion import from_store
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import JsonOption, TargetOption, TimeoutOption
-from kvorum.cli.common.partitions import ForeignOption
+from kvorum._cli_base import console
+from kvorum._cli_base.completion import from_store
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import JsonOption, TargetOption, TimeoutOption
+from kvorum._cli_base.partitions import ForeignOption
 from kvorum.cli.patterns import flag_store, flag_view
 from kvorum.cli.patterns.json_view import print_json
 from kvorum.patterns.flags import text

@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 import typer
 
 from kvorum import KV
-from kvorum.cli.common import console
-from kvorum.cli.common.store import with_store
+from kvorum._cli_base import console
+from kvorum._cli_base.store import with_store
 from kvorum.cli.patterns.partitions import choose_partition, require_own_keys
 from kvorum.errors import Conflict, DecodeError, InvalidArgument, PermissionDenied, UnknownFlag
 from kvorum.patterns import FeatureFlags, Flag

@@ -6,7 +6,7 @@ from typing import Any
 
 from rich.table import Table
 
-from kvorum.cli.common import console
+from kvorum._cli_base import console
 from kvorum.cli.patterns.flag_store import Listed
 from kvorum.cli.patterns.json_view import print_json
 from kvorum.errors import DecodeError

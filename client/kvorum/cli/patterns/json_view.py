@@ -1,6 +1,6 @@
 """The output of `--json`, in the same form for all patterns."""
 
-from kvorum.cli.common import console
+from kvorum._cli_base import console
 from kvorum.json_lines import json_text
 
 

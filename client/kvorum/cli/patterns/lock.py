@@ -11,13 +11,13 @@ import typer
 from typer.core import TyperCommand, TyperOption
 
 from kvorum import limits
+from kvorum._cli_base import completion, console
+from kvorum._cli_base.durations import METAVAR, seconds
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import FAILED, JsonOption, TargetOption, TimeoutOption
+from kvorum._cli_base.partitions import ForeignOption
+from kvorum._cli_base.store import with_store
 from kvorum._platform import system
-from kvorum.cli.common import completion, console
-from kvorum.cli.common.durations import METAVAR, seconds
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import FAILED, JsonOption, TargetOption, TimeoutOption
-from kvorum.cli.common.partitions import ForeignOption
-from kvorum.cli.common.store import with_store
 from kvorum.cli.patterns.json_view import print_json
 from kvorum.cli.patterns.partitions import require_own_keys
 from kvorum.errors import InvalidArgument, PermissionDenied

@@ -17,9 +17,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Final
 
+from kvorum._cli_base.options import FAILED
 from kvorum._platform import guard
 from kvorum._platform.guard import Outcome
-from kvorum.cli.common.options import FAILED
 from kvorum.patterns import Held
 
 _MAX_REPORT_SECONDS: Final = 0.25

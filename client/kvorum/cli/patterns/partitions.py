@@ -7,7 +7,7 @@ such keys only with --foreign, because they make the lists of the whole namespac
 from collections.abc import Sequence
 
 from kvorum import KV
-from kvorum.cli.common import console
+from kvorum._cli_base import console
 from kvorum.errors import InvalidArgument
 from kvorum.patterns.places import Place, is_foreign
 

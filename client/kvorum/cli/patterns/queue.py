@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 
 from kvorum import limits
-from kvorum.cli.common import completion, console, infer_value
-from kvorum.cli.common.durations import METAVAR, seconds
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import FAILED, JsonOption, TargetOption, TimeoutOption
-from kvorum.cli.common.partitions import ForeignOption
-from kvorum.cli.common.store import with_store
+from kvorum._cli_base import completion, console, infer_value
+from kvorum._cli_base.durations import METAVAR, seconds
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import FAILED, JsonOption, TargetOption, TimeoutOption
+from kvorum._cli_base.partitions import ForeignOption
+from kvorum._cli_base.store import with_store
 from kvorum.cli.patterns import queue_view as view
 from kvorum.cli.patterns.json_view import print_json
 from kvorum.cli.patterns.partitions import choose_partition, require_own_keys

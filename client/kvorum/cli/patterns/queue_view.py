@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from rich.text import Text
 
-from kvorum.cli.common import console
+from kvorum._cli_base import console
 from kvorum.json_lines import json_text
 from kvorum.patterns import JobInfo, JobState, QueueStatistics
 from kvorum.patterns.places import Place

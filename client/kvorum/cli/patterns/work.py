@@ -15,12 +15,11 @@ from typing import TYPE_CHECKING, Annotated, Any, Final, Literal
 import typer
 
 from kvorum import limits
-from kvorum._platform.poller import log_unless_spurious
-from kvorum.cli.common import console
-from kvorum.cli.common.durations import METAVAR, seconds
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import TargetOption, TimeoutOption
-from kvorum.cli.common.store import (
+from kvorum._cli_base import console
+from kvorum._cli_base.durations import METAVAR, seconds
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import TargetOption, TimeoutOption
+from kvorum._cli_base.store import (
     OpenStore,
     choose_namespace,
     choose_target,
@@ -28,6 +27,7 @@ from kvorum.cli.common.store import (
     with_path,
     with_store,
 )
+from kvorum._platform.poller import log_unless_spurious
 from kvorum.cli.patterns.queue import QueueArgument, app
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines import json_text

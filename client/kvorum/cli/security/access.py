@@ -10,13 +10,13 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 import typer
 from rich.markup import escape
 
+from kvorum._cli_base import console
+from kvorum._cli_base.durations import METAVAR, seconds
+from kvorum._cli_base.mistakes import prefix_warnings
+from kvorum._cli_base.namespace_option import NamespaceOption
+from kvorum._cli_base.options import ClusterOption, JsonOption
+from kvorum._cli_base.store import choose_namespace, choose_target, cluster_addresses
 from kvorum._shared.namespaces import DEFAULT
-from kvorum.cli.common import console
-from kvorum.cli.common.durations import METAVAR, seconds
-from kvorum.cli.common.mistakes import prefix_warnings
-from kvorum.cli.common.namespace_option import NamespaceOption
-from kvorum.cli.common.options import ClusterOption, JsonOption
-from kvorum.cli.common.store import choose_namespace, choose_target, cluster_addresses
 from kvorum.errors import InvalidArgument
 
 if TYPE_CHECKING:

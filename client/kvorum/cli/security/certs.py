@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 from rich.markup import escape
 
-from kvorum.cli.common import console
-from kvorum.cli.common.options import JsonOption
+from kvorum._cli_base import console
+from kvorum._cli_base.options import JsonOption
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

@@ -5,7 +5,7 @@ import math
 import typer
 
 from kvorum import limits
-from kvorum.cli.common.durations import seconds
+from kvorum._cli_base.durations import seconds
 from kvorum.units import parse_size
 
 

@@ -5,8 +5,8 @@ from typing import TYPE_CHECKING, Annotated
 
 import typer
 
-from kvorum.cli.common.completion import from_store
-from kvorum.cli.common.store import NAMESPACE_VARIABLE
+from kvorum._cli_base.completion import from_store
+from kvorum._cli_base.store import NAMESPACE_VARIABLE
 
 if TYPE_CHECKING:
     from kvorum import KV

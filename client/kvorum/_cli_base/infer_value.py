@@ -11,8 +11,8 @@ from typing import Annotated, Any
 import typer
 
 from kvorum import codecs
-from kvorum.cli.common.options import STDIN
-from kvorum.cli.common.text import decode
+from kvorum._cli_base.options import STDIN
+from kvorum._cli_base.text import decode
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines import json_text
 

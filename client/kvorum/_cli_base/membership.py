@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Annotated, Final
 import typer
 from rich.markup import escape
 
-from kvorum.cli.common import console, namespace_view
+from kvorum._cli_base import console, namespace_view
 from kvorum.errors import KvorumError, MembershipChangeRefused
 
 if TYPE_CHECKING:

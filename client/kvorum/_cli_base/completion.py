@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Final
 
 import typer
 
-from kvorum.cli.common.store import NAMESPACE_VARIABLE, TARGET_VARIABLE, with_store
+from kvorum._cli_base.store import NAMESPACE_VARIABLE, TARGET_VARIABLE, with_store
 from kvorum.errors import KvorumError
 
 if TYPE_CHECKING:

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import groupby
 from typing import TYPE_CHECKING, Any
 
-from kvorum.cli.common import console
+from kvorum._cli_base import console
 from kvorum.units import format_size
 
 if TYPE_CHECKING:

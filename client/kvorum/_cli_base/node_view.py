@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, Final
 
 from rich.markup import escape
 
-from kvorum.cli.common import console
+from kvorum._cli_base import console
 from kvorum.monitoring import node_status
 from kvorum.units import format_size
 

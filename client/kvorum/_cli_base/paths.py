@@ -8,7 +8,7 @@ from pathlib import Path
 
 import typer
 
-from kvorum.cli.common.options import STDIN
+from kvorum._cli_base.options import STDIN
 
 METAVAR = "DIRECTORY"
 

@@ -13,7 +13,7 @@ from rich.table import Table
 from rich.text import Text
 
 from kvorum import limits
-from kvorum.cli.common import console
+from kvorum._cli_base import console
 from kvorum.monitoring import placement
 from kvorum.monitoring.placement import ClusterState, Health, NodeLoad
 from kvorum.units import format_duration, format_size

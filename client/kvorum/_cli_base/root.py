@@ -5,9 +5,9 @@ from typing import Annotated, Any
 import typer
 from typer.core import TyperGroup
 
+from kvorum._cli_base import console
+from kvorum._cli_base.options import FAILED
 from kvorum._shared.version import installed_version
-from kvorum.cli.common import console
-from kvorum.cli.common.options import FAILED
 from kvorum.errors import KvorumError
 
 

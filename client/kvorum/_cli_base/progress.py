@@ -13,7 +13,7 @@ from rich.progress import (
     TimeElapsedColumn,
 )
 
-from kvorum.cli.common import console
+from kvorum._cli_base import console
 
 REFRESH_RECORDS: Final = 100
 """Update the progress bar only after this number of records, because each update takes time."""

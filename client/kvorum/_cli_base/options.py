@@ -4,7 +4,7 @@ from typing import Annotated, Final
 
 import typer
 
-from kvorum.cli.common.durations import METAVAR, seconds
+from kvorum._cli_base.durations import METAVAR, seconds
 
 FAILED: Final = 1
 INTERRUPTED: Final = 130
