@@ -1,5 +1,6 @@
 #!/bin/sh
 # Kill a node of the local cluster with SIGKILL, like a crash: `kill.sh n1|leader`
-# KVORUM is the command if it is not on the PATH: KVORUM=.venv/bin/kvorum
+# Runs $KVORUM, or else the `kvorum` on the PATH, or else that in the .venv of this checkout.
 set -eu
+PATH="$PATH:$(dirname "$0")/../../.venv/bin"
 exec "${KVORUM:-kvorum}" cluster kill "$@"

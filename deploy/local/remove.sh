@@ -1,5 +1,6 @@
 #!/bin/sh
 # Remove a node from the local cluster permanently: `remove.sh n1 [--keep-data]`
-# KVORUM is the command if it is not on the PATH: KVORUM=.venv/bin/kvorum
+# Runs $KVORUM, or else the `kvorum` on the PATH, or else that in the .venv of this checkout.
 set -eu
+PATH="$PATH:$(dirname "$0")/../../.venv/bin"
 exec "${KVORUM:-kvorum}" cluster remove "$@"

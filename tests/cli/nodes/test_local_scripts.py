@@ -1,6 +1,7 @@
 """Each script of deploy/local runs the command with its name, and is valid shell code."""
 
 import os
+import shutil
 import subprocess
 from pathlib import Path
 
@@ -46,3 +47,19 @@ def test_a_script_documents_its_usage(script: Path) -> None:
     assert f"`{script.name}" in script.read_text().splitlines()[1]
     helped = kvorum("cluster", script.stem, "--help")
     assert f"Usage: kvorum cluster {script.stem} " in helped.out
+
+
+@pytest.mark.parametrize("script", SCRIPTS, ids=lambda script: script.stem)
+def test_a_script_uses_the_checkout_unless_the_path_has_kvorum(
+    script: Path, tmp_path: Path
+) -> None:
+    checkout, programs = tmp_path / "a checkout", tmp_path / "bin"
+    copy = shutil.copytree(LOCAL, checkout / "deploy/local") / script.name
+    programs.mkdir()
+    (programs / "dirname").symlink_to(str(shutil.which("dirname")))
+    for stub in checkout / ".venv/bin/kvorum", programs / "kvorum":
+        stub.parent.mkdir(parents=True, exist_ok=True)
+        stub.write_text(f"#!/bin/sh\necho '{stub}'\n")
+        stub.chmod(0o755)
+        output = subprocess.check_output([copy], text=True, env={"PATH": programs}, cwd=tmp_path)
+        assert output == f"{stub}\n"
