@@ -70,7 +70,7 @@ class NodeConfig(BaseModel):
 
     It is an n and a number, and can never change for a data directory. If empty, the name is read
     from the data directory. A new node then gets its name from the cluster that it joins
-    (docs/operations/automatic-joining.md)."""
+    (docs/operations/members.md#automatic-joining)."""
 
     data_dir: Path = Field(examples=["/var/lib/kvorum/node"])
     """The data directory of the node.
@@ -86,7 +86,7 @@ class NodeConfig(BaseModel):
     """The address for probes and metrics over HTTP.
 
     Empty: disabled. Clients of this port see the state of the node, but no data
-    (docs/operations/process.md#probes)."""
+    (docs/operations/configuration.md#probes)."""
 
     peer_port: Annotated[int, Metavar("port")] = Field(default=0, ge=0, le=65_535)
     """A separate port for peers, the same on all members.
@@ -124,7 +124,7 @@ class NodeConfig(BaseModel):
 
     These are the advertised addresses of all nodes. The first of them creates the cluster, and must
     be the same on each node. An existing cluster is joined instead
-    (docs/operations/automatic-joining.md#create-the-cluster-automatically)."""
+    (docs/operations/members.md#create-the-cluster-automatically)."""
 
     bootstrap_access_control: Switch = False
     """With --bootstrap-nodes: begin with access control enabled.
@@ -212,13 +212,13 @@ class NodeConfig(BaseModel):
 
     In a container, use the limit of the container. The minimum is 384 MiB, and 0 means 1 GiB. If
     the value is above the real limit, the system may kill the node. With smaller values, more reads
-    need the disk (docs/operations/process.md#memory)."""
+    need the disk (docs/operations/configuration.md#memory)."""
 
     verify_interval_seconds: Seconds = Field(default=86_400.0, ge=0, le=366 * 86_400.0)
     """How often members compare their data. 0 is never.
 
     For this, each member reads its whole state. It spends at most a quarter of its time on that
-    (docs/operations/replacing-a-node.md#damaged-data)."""
+    (docs/operations/members.md#damaged-data)."""
 
     history_seconds: Seconds = Field(default=limits.DEFAULT_HISTORY_SECONDS, ge=1, le=10**9)
     """How long old revisions remain readable.

@@ -79,7 +79,7 @@ def print_problems(statuses: "Collection[cluster_pb2.GetStatusResponse | None]")
         console.out().print(
             f"[bold red]{escape(name)} is stalled[/]: it answers, but stores no entries. Check its"
             " log output and its disk. If you replace it, keep its data directory until it has been"
-            " removed: docs/operations/replacing-a-node.md",
+            " removed: docs/operations/members.md#replace-a-node",
             soft_wrap=True,
         )
 

@@ -218,7 +218,7 @@ def how_to_replace(node: NodeId) -> str:
     return (
         f"Replace {name}: add a new member with `kvorum member add HOST:PORT`, and then remove this"
         f" one with `kvorum member remove {name}`. Keep its data directory, if there is one, until"
-        " that has succeeded. See docs/operations/replacing-a-node.md"
+        " that has succeeded. See docs/operations/members.md#replace-a-node"
     )
 
 

@@ -31,7 +31,7 @@ COUNTED_ROWS: Final = 200
 REPLACE_NODE: Final = (
     "replace this node, but keep its data directory, which may have the only copy of some data."
     " If no other node has the data, restore a backup into another directory."
-    " See docs/operations/replacing-a-node.md"
+    " See docs/operations/members.md#replace-a-node"
 )
 """The end of each message about lost or damaged data. The store may have no other node."""
 
