@@ -39,10 +39,6 @@ BENCHMARKS = {
     },
     "security --seconds 0.1 --rounds 1": CALLS | {"case", "store"},
     "concurrent --seconds 0.1 --rounds 1": CALLS | {"case", "store"},
-    "scale --nodes 3 --in-flight 8 --blocking 2 --seconds 0.2 --rounds 1": {
-        "large_per_cpu_second",
-        "ratio",
-    },
     "steady-disk --megabytes 1 --rounds 4 --history 1 --idle 0.1": {"phase", "most_disk_mb"},
     "repeated-use --uses 20 --records 1 --history 5": {"pattern", "ratio", "worst"},
     "repeated-use --uses 20 --records 1 --only lock --node": {"ratio", "killed_start_seconds"},
@@ -116,6 +112,18 @@ async def test_a_fleet_calls_nodes_that_have_a_cpu_limit() -> None:
     )
     assert [(row["case"], row["errors"]) for row in rows] == [("put", 0), ("request", 0)]
     assert all(row["cpu_1_percent"] >= row["cpu_3_percent"] for row in rows)
+
+
+async def test_the_layouts_of_namespaces_are_compared() -> None:
+    if reason := cpu_limits.missing():
+        pytest.skip(reason)
+    clusters = ["1:default", "1:patterns", "1:2"]
+    rows = await results_of(
+        *("scale", "--rounds=1", "--seconds=0.2", "--workers=4"),
+        *(f"--cluster={one}" for one in clusters),
+    )
+    assert [(row["cluster"], row["errors"]) for row in rows] == [(one, 0) for one in clusters]
+    assert all(row["per_second"] > 0 for row in rows)
 
 
 async def test_spikes_are_offered_by_both_kinds_of_stores() -> None:

@@ -7,6 +7,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass
@@ -57,6 +58,16 @@ class Nodes:
             for process in self.processes:
                 stack.enter_context(cpu_limits.limited(process.pid, cores))
             yield
+
+    @contextmanager
+    def cpu_percents(self, cores: float) -> Iterator[list[int]]:
+        """After the block, the list has each node's use of this limit, the largest first."""
+        before = {node: cpu_seconds_of([node]) for node in self.processes}
+        began, percents = time.perf_counter(), list[int]()
+        yield percents
+        allowed = (time.perf_counter() - began) * cores
+        used = (cpu_seconds_of([node]) - then for node, then in before.items())
+        percents.extend(round(100 * seconds / allowed) for seconds in sorted(used, reverse=True))
 
     async def elections(self) -> int:
         pages = "".join([(await ask(one, "/metrics")).body for one in self.metrics_addresses])

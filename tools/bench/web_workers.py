@@ -24,11 +24,21 @@ async def render() -> str:
 class Worker:
     """One client. Sessions and caches cannot span partitions, so each partition has its own."""
 
-    def __init__(self, kv: KV, partitions: Sequence[KV]) -> None:
-        self._kv = kv
-        self._limiter = RateLimiter(kv, "api", limit=100, window=60)
-        self._sessions = [SessionStore(one, ttl=TTL_SECONDS) for one in partitions]
-        self._caches = [Cache(one, "pages", ttl=TTL_SECONDS) for one in partitions]
+    def __init__(self, sessions: Sequence[KV], limits: KV, pages: Sequence[KV], views: KV) -> None:
+        self._sessions = [SessionStore(one, ttl=TTL_SECONDS) for one in sessions]
+        self._limiter = RateLimiter(limits, "api", limit=100, window=60)
+        self._caches = [Cache(one, "pages", ttl=TTL_SECONDS) for one in pages]
+        self._kv = views
+
+    @classmethod
+    async def of(cls, *, sessions: KV, limits: KV, pages: KV, views: KV) -> "Worker":
+        """Each argument is the store of one pattern."""
+        return cls(await sessions.partitions(), limits, await pages.partitions(), views)
+
+    async def connect(self) -> None:
+        """Reach each partition, so that a measurement does not include new connections."""
+        for page in range(len(self._caches)):
+            await self.read_page(page)
 
     async def log_in(self, user: int) -> str:
         token, _ = await self._sessions[user % len(self._sessions)].create(str(user))
@@ -53,12 +63,12 @@ class Fleet:
         self._idle, self._tokens, self._hot_share = workers, tokens, hot_share
 
     @classmethod
-    async def prepare(cls, stores: Sequence[KV], hot_share: float) -> "Fleet":
+    async def prepare(cls, workers: list[Worker], hot_share: float) -> "Fleet":
         """Store the sessions and pages, and let each client make its first request."""
-        workers = [Worker(kv, await kv.partitions()) for kv in stores]
         tokens = await asyncio.gather(*map(workers[0].log_in, range(USERS)))
         for first in range(0, PAGES, 50):
             await asyncio.gather(*map(workers[0].read_page, range(first, first + 50)))
+        await asyncio.gather(*(worker.connect() for worker in workers))
         fleet = cls(workers, tokens, hot_share)
         await asyncio.gather(*map(fleet._request, workers))
         return fleet

@@ -18,7 +18,6 @@ used, beginning with the busiest node.
 """
 
 import sys
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack
 from enum import StrEnum, auto
@@ -33,7 +32,7 @@ from tools.bench import cpu_limits, options, stores
 from tools.bench.figures import Figure, Results, Row, compare
 from tools.bench.load import GO_NEEDS, go_load
 from tools.bench.stores import Nodes
-from tools.bench.web_workers import Fleet
+from tools.bench.web_workers import Fleet, Worker
 
 NAMESPACE: Final = "shop"
 
@@ -80,7 +79,8 @@ def scenario(
         opened = []
         for target in started.targets(workers):
             kv = kvorum.open(target, namespace=namespace, timeout=30, tls=tls or False, token=token)
-            opened.append(await stack.enter_async_context(kv))
+            await stack.enter_async_context(kv)
+            opened.append(await Worker.of(sessions=kv, limits=kv, pages=kv, views=kv))
         return started, (await Fleet.prepare(opened, hot_share)).measure
 
     async def start_go(stack: AsyncExitStack, name: str) -> tuple[Nodes, Measure]:
@@ -101,14 +101,9 @@ def scenario(
         started, repeat = await starting
         stack.enter_context(started.limited(cpu))
         for case in [call] if call else list(Call):
-            before = {node: stores.cpu_seconds_of([node]) for node in started.processes}
-            began = time.perf_counter()
-            row = dict((await repeat(case, seconds)).row())
-            allowed = (time.perf_counter() - began) * cpu
-            used = [stores.cpu_seconds_of([node]) - then for node, then in before.items()]
-            for rank, cpu_seconds in enumerate(sorted(used, reverse=True), 1):
-                row[f"cpu_{rank}_percent"] = round(100 * cpu_seconds / allowed)
-            yield case, row
+            with started.cpu_percents(cpu) as used:
+                row = dict((await repeat(case, seconds)).row())
+            yield case, row | {f"cpu_{rank}_percent": one for rank, one in enumerate(used, 1)}
 
     wanted = client or ([Client.LIBRARY] if namespace else list(Client))
     if namespace and wanted != [Client.LIBRARY]:
