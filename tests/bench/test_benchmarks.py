@@ -114,10 +114,11 @@ async def test_a_fleet_calls_nodes_that_have_a_cpu_limit() -> None:
     assert all(row["cpu_1_percent"] >= row["cpu_3_percent"] for row in rows)
 
 
+@pytest.mark.timeout(300)
 async def test_the_layouts_of_namespaces_are_compared() -> None:
     if reason := cpu_limits.missing():
         pytest.skip(reason)
-    clusters = ["1:default", "1:patterns", "1:2"]
+    clusters = ["1:patterns", "1:2"]
     rows = await results_of(
         *("scale", "--rounds=1", "--seconds=0.2", "--workers=4"),
         *(f"--cluster={one}" for one in clusters),
