@@ -128,6 +128,8 @@ def _empty_error(kind: type[KvorumError], args: tuple[Any, ...]) -> KvorumError:
 
 
 class InvalidArgument(KvorumError, ValueError):
+    """An argument of the call is wrong."""
+
     reason = "INVALID_ARGUMENT"
     code = Code.INVALID_ARGUMENT
 
@@ -142,6 +144,8 @@ class LimitExceeded(InvalidArgument):
 
 
 class InvalidCursor(InvalidArgument):
+    """The cursor was altered, or belongs to another list."""
+
     reason = "INVALID_PAGE_TOKEN"
 
 
@@ -152,6 +156,8 @@ class InvalidToken(InvalidArgument):
 
 
 class InvalidTarget(InvalidArgument):
+    """The target of `open` is not valid."""
+
     reason = "INVALID_TARGET"
 
 
@@ -214,10 +220,14 @@ class OperationFailed(KvorumError):
 
 
 class NotAnInteger(OperationFailed):
+    """`add` has found a value that is not an integer."""
+
     reason = "NOT_AN_INTEGER"
 
 
 class IntegerOverflow(OperationFailed, OverflowError):
+    """The sum of `add` needs more than 64 bits."""
+
     reason = "INTEGER_OVERFLOW"
     code = Code.OUT_OF_RANGE
 
@@ -263,16 +273,22 @@ class UniqueViolation(OperationFailed):
 
 
 class KeyNotFound(OperationFailed):
+    """A put should keep the value or the lease of a key, but the key is absent."""
+
     reason = "KEY_NOT_FOUND"
     code = Code.NOT_FOUND
 
 
 class LeaseNotFound(OperationFailed):
+    """The lease has expired, was revoked, or has never existed."""
+
     reason = "LEASE_NOT_FOUND"
     code = Code.NOT_FOUND
 
 
 class LeaseExists(OperationFailed):
+    """A lease with this ID exists already."""
+
     reason = "LEASE_EXISTS"
     code = Code.ALREADY_EXISTS
 
@@ -406,14 +422,20 @@ class NotLeader(Unavailable):
 
 
 class NoLeader(Unavailable):
+    """The node knows no leader, for example during an election."""
+
     reason = "NO_LEADER"
 
 
 class ShuttingDown(Unavailable):
+    """The node is stopping, and accepts no further calls."""
+
     reason = "SHUTTING_DOWN"
 
 
 class Overloaded(Unavailable):
+    """The node has no capacity for the call at the moment."""
+
     reason = "OVERLOADED"
     code = Code.RESOURCE_EXHAUSTED
 
@@ -564,6 +586,8 @@ class OutcomeUnknown(KvorumError):
 
 
 class DeadlineExceeded(KvorumError, TimeoutError):
+    """The timeout has passed. `maybe_applied` says whether a write may have been applied."""
+
     reason = "TIMEOUT"
     code = Code.DEADLINE_EXCEEDED
 
