@@ -104,12 +104,46 @@ def test_a_program_prints_what_its_comments_say(
         gc.collect()  # Unclosed resources cause warnings, which are errors.
     output, errors = capfd.readouterr()
     assert (errors, caplog.messages) == ("", [])
+    assert "print(" in program or "assert " in program
+    assert broken_promises(program, output) == []
+
+
+def broken_promises(program: str, output: str) -> list[tuple[str, str]]:
     printed = output.splitlines()
     promises = re.findall(r"print\(.*\)  # (.*)$", program, re.M)
-    assert promises or "assert " in program
     assert len(promises) == program.count("print(") == len(printed), output
-    broken = [pair for pair in zip(printed, promises, strict=True) if not keeps(*pair)]
-    assert broken == []
+    return [pair for pair in zip(printed, promises, strict=True) if not keeps(*pair)]
+
+
+def reading_order() -> list[str]:
+    navigation = re.findall(r" (\S+\.md)$", (ROOT / "mkdocs.yml").read_text(), re.M)
+    return ["README.md", *(f"docs/{page}" for page in navigation)]
+
+
+def test_the_navigation_has_every_page_once() -> None:
+    assert sorted(reading_order()) == PAGES
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_the_programs_run_in_reading_order_on_one_store(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Readers keep their store, so no page may be disturbed by the keys of an earlier one."""
+    store = str(tmp_path / "store")
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("KVORUM_TARGET", store)
+    failures = []
+    with open_sync(store):  # Otherwise each program would have to start a node.
+        for page in reading_order():
+            for program in programs_of(page):
+                command = [sys.executable, "-c", program.replace('"memory:"', repr(store))]
+                ran = subprocess.run(command, capture_output=True, text=True, check=False)
+                if ran.returncode or ran.stderr:
+                    failures.append(f"{page}: status {ran.returncode}, {ran.stderr}")
+                elif broken := broken_promises(program, ran.stdout):
+                    failures.append(f"{page}: {broken}")
+    assert not failures, "\n".join(failures)
 
 
 def test_the_quick_start_can_run_again(tmp_path: Path) -> None:
