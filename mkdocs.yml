@@ -63,8 +63,7 @@ nav:
       - web-applications.md
       - django.md
       - integrations.md
-      - flask-caching.md
-      - flask-limiter.md
+      - flask.md
       - Patterns:
           - patterns/index.md
           - patterns/collection.md
