@@ -138,7 +138,9 @@ def test_the_programs_run_in_reading_order_on_one_store(
         for page in reading_order():
             for program in programs_of(page):
                 command = [sys.executable, "-c", program.replace('"memory:"', repr(store))]
-                ran = subprocess.run(command, capture_output=True, text=True, check=False)
+                ran = subprocess.run(
+                    command, capture_output=True, text=True, timeout=60, check=False
+                )
                 if ran.returncode or ran.stderr:
                     failures.append(f"{page}: status {ran.returncode}, {ran.stderr}")
                 elif broken := broken_promises(program, ran.stdout):
