@@ -182,7 +182,17 @@ def _covering(start: bytes, end: bytes | None) -> bytes:
 
 
 def _remedy(option: str, prefix: bytes) -> str:
-    return f": grant {option} {shown(prefix)}"
+    """Only the client knows whether a pattern made the call, so the advice covers both cases.
+
+    The prefix of one key is too narrow for a pattern: that of a session contains its random ID.
+    """
+    grant = f": grant {option} {shown(prefix)}"
+    if not prefix:  # No pattern grants all keys.
+        return grant
+    return (
+        ". For a pattern, grant --pattern KIND:NAME, such as --pattern sessions or"
+        f" --pattern cache:pages. For your own keys{grant}"
+    )
 
 
 def _deny(what: str) -> NoReturn:

@@ -1,13 +1,15 @@
 """A denial names a prefix, and a role with this prefix allows the call."""
 
+import re
 from typing import Any
 
 import pytest
 
 from kvorum.errors import PermissionDenied
+from kvorum.patterns.permissions import prefixes
 from kvorum_node.access.calls import require_call
 from kvorum_node.access.permissions import Permissions
-from kvorumpb.v1.kv_pb2 import Call
+from kvorumpb.v1.kv_pb2 import Call, PutRequest
 
 
 @pytest.mark.parametrize(
@@ -27,3 +29,11 @@ def test_a_denial_names_the_prefix_to_grant(request_: dict[str, Any], prefix: st
     with pytest.raises(PermissionDenied, match=f": grant --{option} '{prefix}'$"):
         require_call(Permissions(), call)
     require_call(Permissions(**{option: [prefix.encode()]}), call)
+
+
+def test_the_denial_of_a_session_first_advises_a_grant_for_all_sessions() -> None:
+    with pytest.raises(PermissionDenied) as denial:
+        require_call(Permissions(), Call(put=PutRequest(key=b"session:first:data")))
+    [pattern] = re.findall(r"such as --pattern (\S+) .* --write", str(denial.value))
+    granted = Permissions(write=[prefix.encode() for prefix in prefixes(pattern)])
+    require_call(granted, Call(put=PutRequest(key=b"session:second:data")))
