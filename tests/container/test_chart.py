@@ -18,9 +18,7 @@ import pytest
 
 import kvorum
 from tests.container.application import Application
-from tests.container.images import save_images
-from tests.container.kubernetes import check_requirements, kubernetes
-from tests.container.podman import install_packages, run
+from tests.container.podman import run
 from tests.container.release import CHART, WAIT, Release
 from tests.kubernetes.control_plane import ControlPlane
 from tests.support.deploy.manifests import documented, program
@@ -30,29 +28,6 @@ from tests.support.polling import WAIT_SECONDS, wait_for
 from tests.support.releases import BEFORE_BATCHED_FORWARDING, PREVIOUS, has_commit
 
 pytestmark = pytest.mark.timeout(3600)
-
-DIAGNOSIS = """
-kubectl get pods,persistentvolumeclaims --all-namespaces --output wide
-kubectl events --all-namespaces --types Warning
-tail --lines 20 log/pods/*/*/*.log
-"""
-
-
-@pytest.fixture(scope="module")
-def plane(
-    request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[ControlPlane]:
-    check_requirements()  # before the build of the image, which takes minutes
-    install_packages("containerd", "containernetworking-plugins", "iproute2")
-    images = save_images(request.getfixturevalue("podman"), tmp_path_factory.mktemp("images"))
-    directory = tmp_path_factory.mktemp("kubernetes")
-    shutil.copytree(ROOT / "deploy", directory / "deploy")
-    shutil.copy(Path(__file__).with_name("values.yaml"), directory)
-    with kubernetes(directory, images) as plane:
-        shutil.rmtree(images.parent)
-        yield plane
-        if request.session.testsfailed:
-            print(plane.run(DIAGNOSIS).stdout, f"All logs are in {directory}.")
 
 
 @pytest.fixture(scope="module")

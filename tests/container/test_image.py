@@ -5,10 +5,12 @@ import shlex
 from typing import Final
 
 import pytest
+import yaml
 
 import kvorum
 from tests.container.images import IMAGE
 from tests.container.podman import Podman
+from tests.support.deploy.manifests import documented_files
 from tests.support.deploy.sandbox import ROOT
 from tests.support.polling import wait_for
 
@@ -40,6 +42,23 @@ def test_the_documented_container_serves(podman: Podman) -> None:
     wait_for(lambda: podman.succeeds("healthcheck", "run", "kvorum"))
     printed = [podman(*shlex.split(command)) for command in commands]
     assert '"hello"' in printed
+
+
+@pytest.mark.slow
+def test_the_documented_service_for_compose_serves_the_application(podman: Podman) -> None:
+    """An entry in /etc/hosts replaces the network of Compose."""
+    services = yaml.safe_load(documented_files(PAGE)["compose.yaml"])["services"]
+    node, application = services["kvorum"], services["web"]
+    podman(
+        *("run", "--detach", "--name=service", "--network=none", "--add-host=kvorum:127.0.0.1"),
+        *(f"--volume={volume}" for volume in node["volumes"]),
+        *(f"--env={name}={value}" for name, value in node["environment"].items()),
+        *(node["image"], *node["command"]),
+    )
+    wait_for(lambda: podman.succeeds("healthcheck", "run", "service"))
+    target = application["environment"]["KVORUM_TARGET"]
+    podman("exec", "service", "kvorum", "put", "answer", "42", "--target", target)
+    assert podman("exec", "service", "kvorum", "get", "answer") == "42"
 
 
 def documented_commands(heading: str) -> list[str]:

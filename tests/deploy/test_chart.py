@@ -17,6 +17,7 @@ from tests.support.deploy.manifests import (
     ALL_FEATURES,
     CHART,
     CHART_PAGE,
+    RUNBOOKS,
     Object,
     find,
     pod_specs,
@@ -55,7 +56,8 @@ def test_helm_lint_finds_nothing() -> None:
 
 
 def test_the_documented_values_are_valid() -> None:
-    examples = re.findall(r"^```yaml\n(.*?)^```", CHART_PAGE.read_text(), re.M | re.S)
+    pages = CHART_PAGE.read_text() + RUNBOOKS.read_text()
+    examples = re.findall(r"^```yaml\n(.*?)^```", pages, re.M | re.S)
     objects = render_chart(yaml.safe_load("".join(examples)))
     dashboard = find(objects, "ConfigMap", "kvorum-dashboard")["data"]["kvorum.json"]
     assert json.loads(dashboard)["panels"]

@@ -19,6 +19,7 @@ Object: TypeAlias = dict[str, Any]
 KUBERNETES: Final = Path(__file__).parents[3] / "deploy/kubernetes"
 PAGE: Final = KUBERNETES.parents[1] / "docs/operations/kustomize.md"
 CHART_PAGE: Final = PAGE.with_name("kubernetes.md")
+RUNBOOKS: Final = PAGE.with_name("kubernetes-runbooks.md")
 CHART: Final = KUBERNETES.parent / "helm/kvorum"
 OVERLAYS: Final = tuple(sorted(path.name for path in (KUBERNETES / "overlays").iterdir()))
 
@@ -97,10 +98,15 @@ def pod_specs(objects: list[Object]) -> Iterator[tuple[str, Object, Object]]:
 
 
 def documented(words: str) -> str:
-    """The first indented block of commands with these words in PAGE, or else in CHART_PAGE."""
-    text = PAGE.read_text("utf-8") + CHART_PAGE.read_text("utf-8")
+    """The first indented block of commands with these words in PAGE, CHART_PAGE or RUNBOOKS."""
+    text = "".join(page.read_text("utf-8") for page in (PAGE, CHART_PAGE, RUNBOOKS))
     blocks: list[str] = re.findall(r"(?<=\n\n)(?: {4}.*\n)+", text)
     return next(block for block in blocks if words in block)
+
+
+def documented_files(page: Path) -> dict[str, str]:
+    """The YAML blocks of a page that have a file name as their title."""
+    return dict(re.findall(r'^```yaml title="(.*?)"\n(.*?)^```', page.read_text(), re.M | re.S))
 
 
 def documented_hosts(namespace: str) -> list[str]:

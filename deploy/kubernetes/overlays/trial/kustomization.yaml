@@ -1,0 +1,21 @@
+# Three small nodes that fit on one machine, and create their cluster by themselves. They have no
+# TLS, access control or backups, so use them only to try kvorum.
+apiVersion: kustomize.config.k8s.io/v1beta1
+kind: Kustomization
+
+resources:
+  - ../../base
+
+images:
+  - name: kvorum
+    newName: kvorum
+    newTag: 0.8.0
+
+configMapGenerator:
+  - name: kvorum-settings
+    behavior: merge
+    literals:
+      - KVORUM_LOG_FORMAT=text
+
+patches:
+  - path: statefulset.yaml
