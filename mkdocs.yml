@@ -99,6 +99,7 @@ nav:
       - operations/container.md
       - operations/kubernetes.md
       - operations/kustomize.md
+      - operations/kubernetes-runbooks.md
       - operations/configuration.md
       - operations/security.md
       - operations/apply.md
