@@ -15,8 +15,12 @@ the same stream, so it cannot be lost without the stream, and no timeout is need
 """
 
 from math import inf
+from typing import TypeAlias
 
-from kvorumpb.v1.raft_pb2 import PeerMessage, PeerWindow
+from kvorumpb.v1.raft_pb2 import PeerMessage, PeerStreamClosed
+
+PeerWindow: TypeAlias = PeerStreamClosed
+"""The protocol keeps the name under which the response was released."""
 
 _LATE_SECONDS = 0.25
 """This is well above the 0.1 s for which a CPU limit suspends a node that keeps up."""

@@ -48,7 +48,7 @@ from kvorum_node.group.snapshots.stream import (
     SnapshotFailed,
 )
 from kvorum_node.peers import wire
-from kvorum_node.peers.flow_control import SendWindow
+from kvorum_node.peers.flow_control import PeerWindow, SendWindow
 from kvorum_node.peers.round_trips import RoundTrips
 from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.raft.messages import (
@@ -103,7 +103,7 @@ _STOP_SECONDS = 1.0
 """How long `stop` waits until queued messages are sent. One of them may be the leader's request
 that its successor starts an election."""
 
-_Call: TypeAlias = "grpc.aio.StreamStreamCall[raft_pb2.PeerMessage, raft_pb2.PeerWindow]"
+_Call: TypeAlias = "grpc.aio.StreamStreamCall[raft_pb2.PeerMessage, PeerWindow]"
 
 logger = logging.getLogger("kvorum.node")
 
@@ -520,7 +520,7 @@ class _Lane:
         call = channel.stream_stream(
             STREAM_METHOD,
             request_serializer=partial(_serialize, self._stats),
-            response_deserializer=raft_pb2.PeerWindow.FromString,
+            response_deserializer=PeerWindow.FromString,
         )()
         # Also detect the end of the stream while there is nothing to send. Otherwise, the first
         # message to a restarted peer would be lost, for example a vote request.
@@ -542,7 +542,7 @@ class _Lane:
     async def _read_windows(self, call: _Call) -> None:
         # An error of this task would form a reference cycle, which keeps the channel alive.
         with suppress(grpc.aio.AioRpcError):
-            while isinstance(window := await call.read(), raft_pb2.PeerWindow):
+            while isinstance(window := await call.read(), PeerWindow):
                 self._window.renew(window)
                 self.flush()
 

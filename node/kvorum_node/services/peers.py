@@ -29,7 +29,7 @@ from kvorum_node.group.members import removed_from_cluster
 from kvorum_node.group.snapshots.stream import Chunk, SnapshotFailed
 from kvorum_node.node import Node
 from kvorum_node.peers import wire
-from kvorum_node.peers.flow_control import ReceiveWindow
+from kvorum_node.peers.flow_control import PeerWindow, ReceiveWindow
 from kvorum_node.peers.transport import KNOWN_ADDRESS, NO_DIRECTORY, SNAPSHOT_FAILURES
 from kvorum_node.raft.types import GroupId, NodeId, node_name, node_of
 from kvorum_node.services.errors import Context, abort
@@ -58,7 +58,7 @@ class RaftService:
                 "Stream": grpc.stream_stream_rpc_method_handler(
                     self._stream,
                     request_deserializer=_with_size(raft_pb2.PeerMessage),
-                    response_serializer=raft_pb2.PeerWindow.SerializeToString,
+                    response_serializer=PeerWindow.SerializeToString,
                 ),
                 "InstallSnapshot": grpc.stream_unary_rpc_method_handler(
                     self._install_snapshot,
@@ -73,7 +73,7 @@ class RaftService:
     ) -> None:
         first = await anext(aiter(messages), None)
         if first is None:
-            await _respond(context, raft_pb2.PeerWindow())
+            await _respond(context, PeerWindow())
             return
         hello = first[0].hello
         await self._require_accepted(hello, context)
@@ -104,7 +104,7 @@ class RaftService:
             receiving.cancel()
             waiting.cancel()
             await asyncio.gather(receiving, waiting, return_exceptions=True)
-        await _respond(context, raft_pb2.PeerWindow())  # versions up to 0.8.0 need one response
+        await _respond(context, PeerWindow())  # versions up to 0.8.0 need one response
 
     async def _receive_all(
         self,
@@ -221,7 +221,7 @@ class RaftService:
         )
 
 
-async def _respond(context: Context, window: raft_pb2.PeerWindow) -> None:
+async def _respond(context: Context, window: PeerWindow) -> None:
     with suppress(grpc.aio.InternalError):  # the caller has closed the stream
         await context.write(window)
 

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from kvorum_node.peers.flow_control import ReceiveWindow, SendWindow
-from kvorumpb.v1.raft_pb2 import PeerMessage, PeerWindow
+from kvorum_node.peers.flow_control import PeerWindow, ReceiveWindow, SendWindow
+from kvorumpb.v1.raft_pb2 import PeerMessage
 
 
 @dataclass
@@ -23,7 +23,7 @@ class Stream:
     """The sender has something new to send in each step of 5 ms."""
 
     def __init__(self, latency_ms: int) -> None:
-        self._latency = latency_ms
+        self.latency_ms = latency_ms
         self._sender, self._recipient = SendWindow(), ReceiveWindow()
         self._messages = deque[tuple[int, int, PeerMessage]]()
         self._windows = deque[tuple[int, PeerWindow]]()
@@ -43,7 +43,7 @@ class Stream:
             self._sender.renew(self._windows.popleft()[1])
         if self._sender.is_open:
             self._sender.stamp(message := PeerMessage(), self._now / 1000)
-            self._messages.append((self._now + self._latency, self._written_at, message))
+            self._messages.append((self._now + self.latency_ms, self._written_at, message))
             self._written_at = self._now
         else:
             counts.held_ms += 5
@@ -57,7 +57,7 @@ class Stream:
             self._busy_until = now + read_ms
             if (window := self._recipient.receive(message, 86_400 + now / 1000)) is not None:
                 counts.windows += 1
-                self._windows.append((now + self._latency, window))
+                self._windows.append((now + self.latency_ms, window))
 
 
 @pytest.mark.parametrize("latency_ms", [0, 100, 400])
@@ -85,6 +85,15 @@ def test_the_limit_ends_ten_round_trips_after_a_pause(latency_ms: int) -> None:
     stream.run(1000)
     assert stream.run(5000, is_paused=True).held_ms == 0
     assert stream.run(11 * (2 * latency_ms + 5)).windows == 11
+    counts = stream.run(5000)
+    assert (counts.windows, counts.held_ms) == (0, 0)
+
+
+def test_the_limit_ends_on_a_link_that_stays_slower() -> None:
+    stream = Stream(0)
+    stream.run(1000)
+    stream.latency_ms = 400
+    assert stream.run(30_000).held_ms > 0
     counts = stream.run(5000)
     assert (counts.windows, counts.held_ms) == (0, 0)
 

@@ -8,6 +8,7 @@ from itertools import count
 import pytest
 
 from kvorum_node.peers import transport
+from kvorum_node.peers.flow_control import PeerWindow
 from kvorum_node.peers.transport import Transport
 from kvorum_node.raft.messages import Message
 from kvorum_node.raft.types import GroupId, NodeId
@@ -15,7 +16,7 @@ from kvorum_node.services import peers
 from kvorum_node.services.errors import Context
 from kvorum_node.storage.data_directory import Identity
 from kvorum_node.storage.known_peers import KnownPeers
-from kvorumpb.v1.raft_pb2 import PeerMessage, PeerWindow
+from kvorumpb.v1.raft_pb2 import PeerMessage
 from tests.support.eventually import eventually
 from tests.support.node.node_group import Member, NodeGroup
 from tests.support.raft.raft_messages import heartbeat, request_vote, timeout_now, vote

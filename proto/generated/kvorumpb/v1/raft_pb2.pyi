@@ -115,8 +115,10 @@ class PeerMessage(_message.Message):
 Global___PeerMessage: _TypeAlias = PeerMessage  # noqa: Y015
 
 @_typing.final
-class PeerWindow(_message.Message):
-    """Makes the caller combine its Raft messages, because the recipient is behind."""
+class PeerStreamClosed(_message.Message):
+    """A window: makes the caller combine its Raft messages, because the recipient is behind. The name is
+    from versions up to 0.8.0, which respond only at the end of a stream.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -134,7 +136,7 @@ class PeerWindow(_message.Message):
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-Global___PeerWindow: _TypeAlias = PeerWindow  # noqa: Y015
+Global___PeerStreamClosed: _TypeAlias = PeerStreamClosed  # noqa: Y015
 
 @_typing.final
 class PeerNotice(_message.Message):
@@ -232,23 +234,6 @@ class PeerHello(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___PeerHello: _TypeAlias = PeerHello  # noqa: Y015
-
-@_typing.final
-class PeerStreamClosed(_message.Message):
-    """The last response of `Stream`, for callers that read no windows. It equals an empty PeerWindow."""
-
-    DESCRIPTOR: _descriptor.Descriptor
-
-    def __init__(
-        self,
-    ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
-    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
-
-Global___PeerStreamClosed: _TypeAlias = PeerStreamClosed  # noqa: Y015
 
 @_typing.final
 class RaftMessage(_message.Message):
