@@ -24,7 +24,7 @@ KNOWN_SEEDS: Final = {
     "catch-up-from-the-newest": 0,
     "change-before-the-last-one": 9,
     "check-an-overdue-record": 0,
-    "commit-any-entry-at-the-index": 37,
+    "commit-any-entry-at-the-index": 49,
     "commit-by-counting": 10,
     "commit-by-half-of-joint": 61,
     "commit-without-own-sync": 2,
