@@ -10,6 +10,7 @@ so the nodes switch it on and off by the clock. The command fails if no node has
 """
 
 import os
+import select
 import subprocess
 import sys
 import tempfile
@@ -46,7 +47,7 @@ def install(counter: str) -> None:
 
     def wait_for(*rows: RowKey) -> None:
         for row in filter(is_cold, rows):
-            time.sleep(LATENCY_SECONDS)
+            select.select([], [], [], LATENCY_SECONDS)  # `time.sleep` fails under libfaketime.
             cached_until[row] = time.monotonic() + CACHED_SECONDS
 
     def slow_get(engine: RocksEngine, family: Family, key: bytes) -> bytes | None:
