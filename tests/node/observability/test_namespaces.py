@@ -61,7 +61,7 @@ async def test_each_group_has_series_until_it_is_dropped(caplog: pytest.LogCaptu
 
         drop.change_namespaces.drop.name = "cache"
         await group.call(drop)
-        assert "cache" not in render(node).decode()
+        assert 'kvorum_namespace="cache"' not in render(node).decode()
         await eventually(lambda: node.stats.groups.keys() == {DEFAULT_GROUP})
         assert Reading(render(node)).of("kvorum_server_calls_total", kind="write") == 1
 
