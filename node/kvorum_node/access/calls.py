@@ -189,9 +189,10 @@ def _remedy(option: str, prefix: bytes) -> str:
     grant = f": grant {option} {shown(prefix)}"
     if not prefix:  # No pattern grants all keys.
         return grant
+    only_reading = ", or --read-pattern to allow only reading" if option == "--read" else ""
     return (
         ". For a pattern, grant --pattern KIND:NAME, such as --pattern sessions or"
-        f" --pattern cache:pages. For your own keys{grant}"
+        f" --pattern cache:pages{only_reading}. For your own keys{grant}"
     )
 
 

@@ -26,8 +26,9 @@ from kvorumpb.v1.kv_pb2 import Call, PutRequest
 )
 def test_a_denial_names_the_prefix_to_grant(request_: dict[str, Any], prefix: str) -> None:
     call, option = Call(**request_), "write" if "put" in request_ else "read"
-    with pytest.raises(PermissionDenied, match=f": grant --{option} '{prefix}'$"):
+    with pytest.raises(PermissionDenied, match=f": grant --{option} '{prefix}'$") as denial:
         require_call(Permissions(), call)
+    assert ("--read-pattern" in str(denial.value)) == (option == "read" and prefix != "")
     require_call(Permissions(**{option: [prefix.encode()]}), call)
 
 
