@@ -188,7 +188,9 @@ async def test_calls_succeed_if_their_rows_are_not_loaded(
 
 
 async def test_little_more_than_a_page_of_large_values_is_loaded(node: ColdNode) -> None:
+    """These are the first values, even if a later record is found before theirs."""
     await node.store(*(indexed_put(key, bytes(MIB), "large") for key in KEYS[:10]))
+    await ask_one(node.dispatcher, txn(checks=[commands.exists(KEYS[9])]))
     await ask_one(node.dispatcher, find("large"))
     assert [len(rows) for rows in node.engine.loads if rows[0][0] is Family.VALUE] == [1] * 4
     assert node.engine.misses == []

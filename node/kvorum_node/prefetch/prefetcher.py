@@ -9,6 +9,7 @@ its caller continues, and reads the remaining rows in the event loop.
 """
 
 import asyncio
+from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -86,8 +87,9 @@ class _Job:
         self.loading_rows = self.taken_values = 0
         self._then: Callable[[], None] | None = then
         """None after the end of the job."""
-        self._values: list[Row] = []
-        """The separate values of the records that were found so far."""
+        self._values = OrderedDict[RowKey, RowKey | None]()
+        """The separate value of each record, once it is known. They keep the order of the records,
+        because a page that is full ends before the later ones."""
         self._size_bytes = 0
         self._timer = self.loop.call_later(MAX_WAIT_SECONDS, self.end)
 
@@ -95,15 +97,21 @@ class _Job:
     def may_continue(self) -> bool:
         return self._then is not None and self._size_bytes < MAX_JOB_BYTES
 
-    def add(self, found: _Found) -> None:
+    def expect(self, row: Row) -> None:
+        if row.find_value is not None:
+            self._values.setdefault(row.key)
+
+    def add(self, row: Row, found: _Found) -> None:
         self._size_bytes += found.size_bytes
         if found.value is not None:
-            self._values.append(Row(found.value))
+            self._values[row.key] = found.value
 
     def take_values(self) -> Iterator[Row]:
         while self._values:
-            self.taken_values += 1
-            yield self._values.pop(0)
+            _, value = self._values.popitem(last=False)
+            if value is not None:
+                self.taken_values += 1
+                yield Row(value)
 
     def end(self) -> None:
         then, self._then, self.rows = self._then, None, iter(())
@@ -191,8 +199,8 @@ class Prefetcher:
         if not found:
             for job, _ in wanted:
                 job.end()
-        for (job, _), one in zip(wanted, found, strict=False):
-            job.add(one)
+        for (job, row), one in zip(wanted, found, strict=False):
+            job.add(row, one)
             job.loading_rows -= 1
             if not job.loading_rows:
                 job.pool.pacer.run(self._next_round(job))
@@ -202,10 +210,11 @@ def _uncached(job: _Job, rows: Iterator[Row], most: int) -> Steps[list[Row]]:
     """Take rows until `most` of them are not in the cache, and return these."""
     missing: list[Row] = []
     while job.may_continue and len(missing) < most and (row := next(rows, None)):
+        job.expect(row)
         stored = job.engine.get_cached(*row.key)
         if stored is DECLINED:
             missing.append(row)
         else:
-            job.add(_Found.of(row, stored))
+            job.add(row, _Found.of(row, stored))
         yield
     return missing
