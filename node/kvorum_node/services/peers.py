@@ -137,7 +137,8 @@ class RaftService:
     async def _install_snapshot(
         self, messages: AsyncIterator[Sized[raft_pb2.SnapshotMessage]], context: Context
     ) -> raft_pb2.InstallSnapshotResponse:
-        first, _ = await anext(aiter(messages), (raft_pb2.SnapshotMessage(), 0))
+        # With a tuple as its default, `anext` raises SystemError in Python 3.11.
+        first, _ = await anext(aiter(messages), None) or (raft_pb2.SnapshotMessage(), 0)
         await self._require_accepted(first.header.hello, context)
         try:
             header = wire.decode_header(first.header)

@@ -179,18 +179,27 @@ class Peer:
         message = wire.encode_header(header, self._hello(hello))
         return await self._call(SNAPSHOT_METHOD, raft_pb2.InstallSnapshotResponse, message)
 
-    async def _call(self, method: str, response: Any, message: Any) -> KvorumError | None:
+    async def sends_nothing(self) -> KvorumError | None:
+        return await self._call(SNAPSHOT_METHOD, raft_pb2.InstallSnapshotResponse)
+
+    async def _call(self, method: str, response: Any, *messages: Any) -> KvorumError | None:
         async with connect(self._address) as channel:
             call = channel.stream_unary(
                 method,
-                request_serializer=type(message).SerializeToString,
+                request_serializer=lambda message: message.SerializeToString(),
                 response_deserializer=response.FromString,
             )
             try:
-                await call(iter([message]), timeout=10, wait_for_ready=True)
+                await call(iter(messages), timeout=10, wait_for_ready=True)
             except grpc.aio.AioRpcError as error:
                 return from_rpc_error(error)
             return None
+
+
+async def test_a_snapshot_that_ends_before_its_header_is_refused() -> None:
+    async with NodeGroup(1) as group:
+        await group.leader()
+        assert "belongs to the cluster 'test'" in str(await Peer(group[1]).sends_nothing())
 
 
 async def test_a_peer_with_another_directory_than_before_is_refused() -> None:
