@@ -29,6 +29,7 @@ namespace that evicts has no `Quota`: see group/eviction.py.
 
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from shutil import disk_usage
 from typing import Final
@@ -66,7 +67,7 @@ IDLE_PERIODS: Final = 5
 """The states of a node with namespaces are measured in only one of this many periods while its log
 does not change."""
 RECLAIM_SECONDS: Final = 10.0
-"""The minimum pause before files are rewritten again during an alarm."""
+"""The minimum pause before files are rewritten again during the same alarm."""
 RECLAIM_PAUSES: Final = 4.0
 """The pause is also at least this many times as long as the last rewrite took, which then needs at
 most a fifth of the time."""
@@ -185,6 +186,9 @@ class SpaceMonitor:
         self._log_bytes = self._state_bytes = self._idle_periods = 0
         self._least_bytes: int | None = None
         """The smallest size of the states since they were rewritten."""
+        self._pause_ends = asyncio.Event()
+        """A pause only prevents useless rewrites of a store that stays full. It must not delay the
+        next rewrite once writes have resumed, because they would fill the disk again."""
 
     async def run(self) -> None:
         """Measure the space regularly. Raises StorageError if the disk has failed."""
@@ -198,7 +202,10 @@ class SpaceMonitor:
                     rewriting.result()
                     rewriting = None
                 full = self._engines() if self.alarms else self._over_quota()
-                if self._has_used_half_of_room() and rewriting is None and not self.alarms:
+                is_due = self._has_used_half_of_room() and not self.alarms
+                if is_due or not full:
+                    self._pause_ends.set()
+                if is_due and rewriting is None:
                     rewriting = asyncio.create_task(self._reclaim_early())
                 elif full and rewriting is None:
                     rewriting = asyncio.create_task(self._reclaim_and_pause(full))
@@ -276,9 +283,13 @@ class SpaceMonitor:
     async def _reclaim_and_pause(self, engines: Sequence[Engine]) -> None:
         loop = asyncio.get_running_loop()
         began = loop.time()
+        self._pause_ends.clear()
         for engine in engines:
             await self.reclaim(engine)
-        await asyncio.sleep(max(RECLAIM_SECONDS, RECLAIM_PAUSES * (loop.time() - began)))
+        pause_seconds = max(RECLAIM_SECONDS, RECLAIM_PAUSES * (loop.time() - began))
+        with suppress(TimeoutError):
+            async with asyncio.timeout(pause_seconds):
+                await self._pause_ends.wait()
 
 
 class Quota:
