@@ -72,6 +72,9 @@ RECLAIM_PAUSES: Final = 4.0
 """The pause is also at least this many times as long as the last rewrite took, which then needs at
 most a fifth of the time."""
 
+STEP_BYTES: Final = 128 * MIB
+"""The temporary files of one step of a rewrite: new tables, and copies of some blob files. This
+space is no room for garbage, because the rewrite could then not begin."""
 UNKNOWN_GROWTH_BYTES: Final = 1024 * MIB
 """A node assumes that its states have grown by this size before its start. Its first rewrite then
 has room for a copy of the largest blob file of an older version."""
@@ -272,7 +275,8 @@ class SpaceMonitor:
             max(0, size - UNKNOWN_GROWTH_BYTES) if self._least_bytes is None else self._least_bytes
         )
         self._least_bytes = min(least, size)
-        return free is not None and size - least > free - self.bounds.min_free_bytes
+        kept = self.bounds.min_free_bytes + min(size, STEP_BYTES)
+        return free is not None and size - least > max(0, free - kept)
 
     async def _reclaim_early(self) -> None:
         """This needs no pause, because only further growth causes the next rewrite."""

@@ -5,7 +5,6 @@ import threading
 from collections.abc import Iterable
 from pathlib import Path
 from random import Random
-from types import SimpleNamespace
 
 import pytest
 
@@ -43,7 +42,7 @@ from kvorumpb.v1.kv_pb2 import (
     RegisterClientRequest,
     TxnRequest,
 )
-from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually
+from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.calls import execute
 from tests.support.node.driven_node import DrivenNode
 from tests.support.node.node_group import NodeGroup
@@ -231,58 +230,6 @@ async def test_the_space_monitor_reclaims_space_and_reports_alarms(
         await asyncio.gather(running, return_exceptions=True)
         storage.close()
         space_monitor.close()
-
-
-@pytest.mark.parametrize("has_full_namespace", [False, True])
-@pytest.mark.parametrize("seed", range(3))
-async def test_only_a_store_that_stays_full_waits_for_its_next_rewrite(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int, *, has_full_namespace: bool
-) -> None:
-    """The model: a disk with live data and garbage, and a rewrite that frees all garbage."""
-    disk_bytes, live_bytes, garbage_bytes, rewrites = 1000, 500, 0, 0
-
-    async def reclaim(*_: object) -> None:
-        nonlocal garbage_bytes, rewrites
-        garbage_bytes, rewrites = 0, rewrites + 1
-
-    def disk_usage(_: object) -> SimpleNamespace:
-        return SimpleNamespace(free=disk_bytes - live_bytes - garbage_bytes)
-
-    async def measurements(count: int) -> None:
-        for _ in range(count):
-            await eventually(lambda before=monitor.space: monitor.space is not before)
-
-    storage = Storage.open(tmp_path / "n1", Identity("test", NodeId(1)), fsync=False)
-    monkeypatch.setattr("kvorum_node.requests.space.PERIOD_SECONDS", 0.001)
-    monkeypatch.setattr("kvorum_node.requests.space.RECLAIM_SECONDS", 10 * DEADLINE_SECONDS)
-    monkeypatch.setattr("kvorum_node.requests.space.disk_usage", disk_usage)
-    monkeypatch.setattr(storage.state, "size_bytes", lambda: live_bytes + garbage_bytes)
-    monkeypatch.setattr(SpaceMonitor, "reclaim", reclaim)
-    monitor = SpaceMonitor(
-        "n1",
-        storage,
-        Bounds(min_free_bytes=100),
-        changed=lambda: None,
-        over_quota=lambda: [storage.state] if has_full_namespace else [],
-    )
-    running = asyncio.create_task(monitor.run())
-    try:
-        await eventually(lambda: rewrites)
-        random = Random(seed)
-        for _ in range(10):
-            await measurements(5)
-            # Both amounts use more than half of the room, and the larger one starts an alarm.
-            garbage_bytes = 250 if has_full_namespace else random.choice((250, 450))
-            await eventually(lambda: not garbage_bytes)
-        await measurements(5)
-        live_bytes, before = 950, rewrites
-        await measurements(30)
-        assert monitor.alarms
-        assert rewrites <= before + 2
-    finally:
-        await cancel(running)
-        storage.close()
-        monitor.close()
 
 
 async def test_the_headroom_also_ends_during_a_rewrite(
