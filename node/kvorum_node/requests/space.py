@@ -75,6 +75,9 @@ most a fifth of the time."""
 STEP_BYTES: Final = 128 * MIB
 """The temporary files of one step of a rewrite: new tables, and copies of some blob files. This
 space is no room for garbage, because the rewrite could then not begin."""
+MIN_GROWTH_SHARE: Final = 0.125
+"""An early rewrite needs a growth by this share of the space above the minimum. Otherwise, each
+small write to a nearly full disk would cause one."""
 UNKNOWN_GROWTH_BYTES: Final = 1024 * MIB
 """A node assumes that its states have grown by this size before its start. Its first rewrite then
 has room for a copy of the largest blob file of an older version."""
@@ -275,8 +278,10 @@ class SpaceMonitor:
             max(0, size - UNKNOWN_GROWTH_BYTES) if self._least_bytes is None else self._least_bytes
         )
         self._least_bytes = min(least, size)
-        kept = self.bounds.min_free_bytes + min(size, STEP_BYTES)
-        return free is not None and size - least > max(0, free - kept)
+        if free is None:
+            return False
+        spare = free - self.bounds.min_free_bytes
+        return size - least > max(spare - min(size, STEP_BYTES), MIN_GROWTH_SHARE * spare)
 
     async def _reclaim_early(self) -> None:
         """This needs no pause, because only further growth causes the next rewrite."""

@@ -101,11 +101,13 @@ async def test_only_a_store_that_stays_full_waits_for_its_next_rewrite(
         assert disk.rewrites == before + 1
 
 
-@pytest.mark.parametrize("room_mib", [1, 100, 1000])
-async def test_a_store_that_does_not_grow_is_not_rewritten_again(
+@pytest.mark.parametrize("room_mib", [50, 100, 130, 1000])
+async def test_a_store_that_hardly_grows_is_not_rewritten_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room_mib: int
 ) -> None:
     disk = Disk(tmp_path, monkeypatch, room_mib)
     async with disk.monitored():
-        await disk.measurements(30)
+        for _ in range(5):
+            disk.live_mib += 1
+            await disk.measurements()
         assert disk.rewrites == 1
