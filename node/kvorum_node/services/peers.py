@@ -138,7 +138,8 @@ class RaftService:
         self, messages: AsyncIterator[Sized[raft_pb2.SnapshotMessage]], context: Context
     ) -> raft_pb2.InstallSnapshotResponse:
         # With a tuple as its default, `anext` raises SystemError in Python 3.11.
-        first, _ = await anext(aiter(messages), None) or (raft_pb2.SnapshotMessage(), 0)
+        sized = await anext(aiter(messages), None)
+        first = raft_pb2.SnapshotMessage() if sized is None else sized[0]
         await self._require_accepted(first.header.hello, context)
         try:
             header = wire.decode_header(first.header)
