@@ -28,7 +28,7 @@ from kvorum._shared.network.cluster_client import (
     translate,
 )
 from kvorum._shared.network.relaying import addressed_to
-from kvorum._shared.network.stream_errors import original_error
+from kvorum._shared.network.stream_errors import WRITE_ERRORS, original_error
 from kvorum._shared.network.survey import Status, Survey
 from kvorum.errors import (
     DeadlineExceeded,
@@ -238,7 +238,7 @@ class ClusterAdmin(ClusterClient):
         try:
             with original_error(call):
                 # If the node has ended the call, `read` gets its error.
-                with suppress(grpc.aio.AioRpcError, asyncio.InvalidStateError):
+                with suppress(*WRITE_ERRORS):
                     await call.write(cluster_pb2.RestoreNamespaceRequest(create=create))
                     await call.read()
                     async with aclosing(parts):

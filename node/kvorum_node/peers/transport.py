@@ -33,7 +33,7 @@ from kvorum._shared.network.channels import (
     is_connected,
     redial_seconds,
 )
-from kvorum._shared.network.stream_errors import original_error
+from kvorum._shared.network.stream_errors import WRITE_ERRORS, original_error
 from kvorum._shared.status import from_rpc_error
 from kvorum.errors import DataDirectoryLost, KvorumError, RemovedFromCluster
 from kvorum_node.background import cancel_tasks
@@ -234,7 +234,7 @@ class Transport:
             try:
                 with original_error(call):
                     # The peer replies early if it does not need the snapshot, or refuses it.
-                    with suppress(asyncio.InvalidStateError, grpc.aio.AioRpcError):
+                    with suppress(*WRITE_ERRORS):
                         await call.write(wire.encode_header(header, self._hello(peer)))
                         async for chunk in chunks:
                             await call.write(wire.encode_chunk(chunk))

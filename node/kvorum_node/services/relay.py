@@ -28,7 +28,7 @@ import grpc.aio
 from kvorum._shared import namespaces
 from kvorum._shared.network.channels import Channels
 from kvorum._shared.network.relaying import ACCEPTS_REDIRECTS, MEMBER
-from kvorum._shared.network.stream_errors import original_error
+from kvorum._shared.network.stream_errors import WRITE_ERRORS, original_error
 from kvorum._shared.status import DETAILS_KEY, describe, to_status
 from kvorum.errors import Overloaded, Unavailable
 from kvorum_node.budget import RETRY_DELAY_MS, SMALL_BYTES
@@ -140,7 +140,7 @@ class Relay:
         self, context: Context, upstream: "grpc.aio.StreamStreamCall[bytes, bytes]"
     ) -> None:
         # If the stream has ended, `_copy_responses` gets the reason.
-        with suppress(grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidStateError):
+        with suppress(*WRITE_ERRORS):
             while isinstance(request := await context.read(), bytes):
                 with self._node.admission.calls.take(len(request)):
                     await upstream.write(request)

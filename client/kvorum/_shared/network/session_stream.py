@@ -15,6 +15,7 @@ from kvorum import limits
 from kvorum._shared.namespaces import DEFAULT_GROUP, METADATA, stream_metadata
 from kvorum._shared.network.cluster_view import Route
 from kvorum._shared.network.relaying import addressed_to
+from kvorum._shared.network.stream_errors import WRITE_ERRORS
 from kvorum._shared.outbox import C, Outbox
 from kvorum.errors import Unavailable
 from kvorumpb.v1.kv_pb2 import Leadership, Reply, SessionRequest, SessionResponse
@@ -236,6 +237,6 @@ class SessionStream(Generic[C]):
                 if timer is not None:
                     timer.cancel()
             await self._stream.done_writing()
-        except (grpc.aio.AioRpcError, asyncio.InvalidStateError):
+        except WRITE_ERRORS:
             # The stream has ended. The reader gets the reason.
             return

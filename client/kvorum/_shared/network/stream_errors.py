@@ -4,12 +4,18 @@ The write then fails, and grpc.aio replaces the status of the call with "Interna
 It can do so before any other task runs, so only a callback reliably sees the status of the node.
 """
 
+import asyncio
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, suppress
+from typing import Final
 
 import grpc.aio
 
 from kvorum._shared.status import is_from_node
+
+WRITE_ERRORS: Final = (grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.InvalidStateError)
+"""What `write` and `done_writing` raise if their stream has ended. The class depends on the moment
+of the end, so a writer ignores them all, and reads the reason from the call."""
 
 
 @contextmanager
