@@ -76,8 +76,8 @@ STEP_BYTES: Final = 128 * MIB
 """The temporary files of one step of a rewrite: new tables, and copies of some blob files. This
 space is no room for garbage, because the rewrite could then not begin."""
 MIN_GROWTH_SHARE: Final = 0.125
-"""An early rewrite needs a growth by this share of the space above the minimum. Otherwise, each
-small write to a nearly full disk would cause one."""
+"""An early rewrite needs a measured growth by this share of the space above the minimum. On a
+nearly full disk, each start and each small write would otherwise cause one."""
 UNKNOWN_GROWTH_BYTES: Final = 1024 * MIB
 """A node assumes that its states have grown by this size before its start. Its first rewrite then
 has room for a copy of the largest blob file of an older version."""
@@ -191,7 +191,8 @@ class SpaceMonitor:
         """A rewrite can take minutes. Without measurements, no headroom would end meanwhile."""
         self._log_bytes = self._state_bytes = self._idle_periods = 0
         self._least_bytes: int | None = None
-        """The smallest size of the states since they were rewritten."""
+        """The smallest size of the states since the start, or since they were rewritten."""
+        self._unknown_growth_bytes = UNKNOWN_GROWTH_BYTES
         self._pause_ends = asyncio.Event()
         """A pause only prevents useless rewrites of a store that stays full. It must not delay the
         next rewrite once writes have resumed, because they would fill the disk again."""
@@ -274,20 +275,20 @@ class SpaceMonitor:
 
     def _has_used_half_of_room(self) -> bool:
         size, free = self._state_bytes, self.space.free_bytes
-        least = (
-            max(0, size - UNKNOWN_GROWTH_BYTES) if self._least_bytes is None else self._least_bytes
-        )
-        self._least_bytes = min(least, size)
+        self._least_bytes = size if self._least_bytes is None else min(self._least_bytes, size)
         if free is None:
             return False
         spare = free - self.bounds.min_free_bytes
-        return size - least > max(spare - min(size, STEP_BYTES), MIN_GROWTH_SHARE * spare)
+        room = spare - min(size, STEP_BYTES)
+        growth = size - self._least_bytes
+        possible_garbage = min(size, growth + self._unknown_growth_bytes)
+        return possible_garbage > room and growth > MIN_GROWTH_SHARE * spare
 
     async def _reclaim_early(self) -> None:
         """This needs no pause, because only further growth causes the next rewrite."""
         for engine in self._engines():
             await self.reclaim(engine)
-        self._least_bytes = self._state_bytes
+        self._least_bytes, self._unknown_growth_bytes = self._state_bytes, 0
 
     async def _reclaim_and_pause(self, engines: Sequence[Engine]) -> None:
         loop = asyncio.get_running_loop()

@@ -102,7 +102,7 @@ async def test_only_a_store_that_stays_full_waits_for_its_next_rewrite(
 
 
 @pytest.mark.parametrize("room_mib", [50, 100, 130, 1000])
-async def test_a_store_that_hardly_grows_is_not_rewritten_again(
+async def test_a_store_that_hardly_grows_is_not_rewritten(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, room_mib: int
 ) -> None:
     disk = Disk(tmp_path, monkeypatch, room_mib)
@@ -110,4 +110,26 @@ async def test_a_store_that_hardly_grows_is_not_rewritten_again(
         for _ in range(5):
             disk.live_mib += 1
             await disk.measurements()
-        assert disk.rewrites == 1
+        assert disk.rewrites == 0
+
+
+@pytest.mark.parametrize("seed", range(3))
+async def test_only_growth_causes_a_rewrite_after_a_restart(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    random = Random(seed)
+    room_mib = random.randint(400, 1000)
+    disk = Disk(tmp_path, monkeypatch, room_mib)
+    for _ in range(6):
+        disk.garbage_mib, before = random.randint(0, room_mib // 2), disk.rewrites
+        async with disk.monitored():
+            disk.live_mib += random.randint(0, 3)
+            await disk.measurements()
+            assert disk.rewrites == before
+            # The node cannot know its older garbage, so it does not wait for half of the room.
+            disk.garbage_mib += (room_mib - disk.garbage_mib) // 8
+            await eventually(lambda: not disk.garbage_mib)
+            await disk.measurements()
+            disk.garbage_mib = room_mib // 4
+            await disk.measurements()
+            assert disk.rewrites == before + 1
