@@ -17,7 +17,8 @@ from pathlib import Path
 import griffe
 import pytest
 
-from tests.support.releases import COMMITS, RELEASES, ROOT, extract
+from tests.support.releases import extract, since
+from tools.releases.history import ROOT
 
 pytestmark = pytest.mark.slow
 
@@ -146,7 +147,7 @@ def current() -> griffe.Module:
     return load(ROOT)
 
 
-@pytest.mark.parametrize("commit", COMMITS)
+@pytest.mark.parametrize("commit", since("0.2.0-dev"))
 def test_no_name_or_parameter_of_a_release_is_lost(
     commit: str, current: griffe.Module, tmp_path: Path
 ) -> None:
@@ -179,7 +180,7 @@ class SyncKV:
     }
 
 
-@pytest.mark.parametrize("commit", RELEASES)
+@pytest.mark.parametrize("commit", since("0.2.0"))
 def test_the_programs_of_a_release_find_their_imports(commit: str, tmp_path: Path) -> None:
     """Up to 0.9.0, they imported private modules, and users may have copied them."""
     sources = extract(commit, tmp_path, *PROGRAMS)

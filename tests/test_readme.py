@@ -245,7 +245,7 @@ def find(name: str) -> list[str]:
 @cache
 def all_paths() -> list[str]:
     """Each path begins with a slash, and those of folders also end with one."""
-    trees = ("client", "deploy", "docs", "examples", "node", "proto", "tests", "tools")
+    trees = ("client", "deploy", "docs", "examples", "node", "proto", "releases", "tests", "tools")
     paths = [*ROOT.iterdir(), *(path for tree in trees for path in (ROOT / tree).rglob("*"))]
     # After a move, git leaves the old folder behind if it contains compiled files.
     files = [path.relative_to(ROOT) for path in paths if path.is_file() and path.suffix != ".pyc"]

@@ -18,14 +18,13 @@ import pytest
 
 import kvorum
 from tests.container.application import Application
-from tests.container.podman import run
 from tests.container.release import CHART, WAIT, Release
 from tests.kubernetes.control_plane import ControlPlane
 from tests.support.deploy.manifests import documented, program
 from tests.support.deploy.sandbox import ROOT
 from tests.support.page_commands import commands_below
 from tests.support.polling import WAIT_SECONDS, wait_for
-from tests.support.releases import BEFORE_BATCHED_FORWARDING, PREVIOUS, has_commit
+from tests.support.releases import PREVIOUS, extract
 
 pytestmark = pytest.mark.timeout(3600)
 
@@ -340,17 +339,12 @@ def test_a_subchart_is_installed_and_restored_after_the_loss_of_all_volumes(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", [BEFORE_BATCHED_FORWARDING, PREVIOUS])
-def test_an_installation_of_an_earlier_chart_is_upgraded(plane: ControlPlane, commit: str) -> None:
-    if not has_commit(commit):
-        pytest.skip(f"git does not have the commit {commit}")
-    run("git", "-C", ROOT, "archive", f"--output={plane.directory}/{commit}.tar", commit, CHART)
-    release = Release(plane, f"kvorum-{commit}")
+@pytest.mark.parametrize("version", ["0.4.0", PREVIOUS])
+def test_an_installation_of_an_earlier_chart_is_upgraded(plane: ControlPlane, version: str) -> None:
+    extract(version, plane.directory, str(CHART))
+    release = Release(plane, f"kvorum-{version.replace('.', '-')}")
     values = f"--values values.yaml --set image.tag={kvorum.__version__}"
-    plane.must(f"""
-        tar --extract --file {commit}.tar --one-top-level
-        helm install {release.name} {commit}/{CHART} {values} {WAIT}
-    """)
+    plane.must(f"helm install {release.name} {version}/{CHART} {values} {WAIT}")
     release.execute("kvorum put greeting 1 --namespace shop")
 
     def state() -> tuple[object, ...]:

@@ -24,7 +24,7 @@ from tests.support import command_line
 from tests.support.cluster.workload import until
 from tests.support.node.nameless import Nameless
 from tests.support.node.secured import Certificates
-from tests.support.releases import BEFORE_BOOTSTRAP_NODES, python_of
+from tests.support.releases import python_of
 from tools.support.port_forwards import Link
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
@@ -245,7 +245,7 @@ async def test_an_answer_from_another_node_does_not_count(make: Make) -> None:
 
 async def test_a_node_of_an_older_release_never_counts_as_empty(make: Make, tmp_path: Path) -> None:
     first, old = make(2)
-    old.python = python_of(BEFORE_BOOTSTRAP_NODES, tmp_path)
+    old.python = python_of("0.3.0", tmp_path)
     del old.settings["bootstrap_nodes"]
     old.start()
     await old.says("no node answers")

@@ -26,27 +26,19 @@ from tests.support.cluster.fleet import running_fleet
 from tests.support.cluster.workload import Workload, assert_found, let_lead
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.state_files import databases_in
-from tests.support.releases import (
-    BEFORE_BATCHED_FORWARDING,
-    BEFORE_BOOTSTRAP_NODES,
-    BEFORE_EVICTION,
-    BEFORE_FEATURE_LEVELS,
-    RELEASES,
-    python_of,
-)
+from tests.support.releases import python_of, since
 from tools.chaos.nodes import until
 from tools.support.wire_client import WireClient
 
 NAMES = ("n1", "n2", "n3")
-RECENT = RELEASES[RELEASES.index(BEFORE_BATCHED_FORWARDING) :]
 OLD_CLIENT = Path(__file__).with_name("old_client_program.py")
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.asyncio(loop_scope="session")]
 
 
-async def start_old(cluster: LocalCluster, commit: str, directory: Path, *flags: str) -> str:
-    """Start all nodes with the version of this commit, and return its interpreter."""
-    python = python_of(commit, directory)
+async def start_old(cluster: LocalCluster, version: str, directory: Path, *flags: str) -> str:
+    """Start all nodes with this release, and return its interpreter."""
+    python = python_of(version, directory)
     with mock.patch.object(sys, "executable", python):
         await cluster.up(base_port=0, flags=flags)
     return python
@@ -99,7 +91,7 @@ async def test_snapshots_work_at_every_step_of_an_upgrade(
     empty_cluster: LocalCluster, tmp_path: Path
 ) -> None:
     cluster = empty_cluster
-    old_python = await start_old(cluster, BEFORE_FEATURE_LEVELS, tmp_path, "--log-max-bytes=65536")
+    old_python = await start_old(cluster, "0.2.0-dev", tmp_path, "--log-max-bytes=65536")
     async with ClusterAdmin([node.address for node in cluster.nodes]) as admin:
         versions = Versions(cluster, admin, old_python)
 
@@ -165,7 +157,7 @@ async def test_no_call_fails_during_an_upgrade_and_the_first_moves(
     empty_cluster: LocalCluster, tmp_path: Path
 ) -> None:
     cluster = empty_cluster
-    old_python = await start_old(cluster, BEFORE_FEATURE_LEVELS, tmp_path)
+    old_python = await start_old(cluster, "0.2.0-dev", tmp_path)
     async with (
         kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv,
         under_load(kv, cluster, old_python),
@@ -200,7 +192,7 @@ async def test_no_call_fails_during_an_upgrade_with_namespaces(
     empty_cluster: LocalCluster, tmp_path: Path
 ) -> None:
     cluster = empty_cluster
-    old_python = await start_old(cluster, BEFORE_EVICTION, tmp_path)
+    old_python = await start_old(cluster, "0.2.0", tmp_path)
     async with kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv:
         await kv.namespaces.create("shop")
         await kv.namespaces.create("parts", partitions=3)
@@ -222,12 +214,12 @@ async def test_no_call_fails_during_an_upgrade_with_namespaces(
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("commit", [BEFORE_BOOTSTRAP_NODES, *RECENT])
+@pytest.mark.parametrize("version", since("0.3.0"))
 async def test_calls_and_rate_limits_outlast_an_upgrade(
-    empty_cluster: LocalCluster, tmp_path: Path, commit: str
+    empty_cluster: LocalCluster, tmp_path: Path, version: str
 ) -> None:
     cluster = empty_cluster
-    old_python = await start_old(cluster, commit, tmp_path)
+    old_python = await start_old(cluster, version, tmp_path)
     async with kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv:
         await kv.namespaces.create("cache", quota=1 << 30, evict=True)
         daily = RateLimiter(kv, "api", limit=3, window=86400)
@@ -251,12 +243,12 @@ async def test_calls_and_rate_limits_outlast_an_upgrade(
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("commit", RECENT)
+@pytest.mark.parametrize("version", since("0.4.0"))
 async def test_old_and_new_nodes_forward_to_each_other(
-    empty_cluster: LocalCluster, tmp_path: Path, commit: str
+    empty_cluster: LocalCluster, tmp_path: Path, version: str
 ) -> None:
     cluster = empty_cluster
-    old_python = await start_old(cluster, commit, tmp_path)
+    old_python = await start_old(cluster, version, tmp_path)
     async with (
         kvorum.open(cluster.target, timeout=DEADLINE_SECONDS) as kv,
         under_load(kv, cluster, old_python),
@@ -288,7 +280,7 @@ with kvorum.open_sync(sys.argv[1]) as kv:
     if kv.get("runs").value == 1:
         os._exit(0)
 """
-    old_python = python_of(BEFORE_BATCHED_FORWARDING, tmp_path)
+    old_python = python_of("0.4.0", tmp_path)
     for runs, python in enumerate((old_python, sys.executable, old_python), start=1):
         process = await asyncio.create_subprocess_exec(
             python, "-c", program, tmp_path / "store", stdout=PIPE

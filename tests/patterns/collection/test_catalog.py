@@ -493,7 +493,7 @@ for line in sys.stdin:
 
 @pytest.mark.slow
 async def test_programs_of_version_050_run_beside_new_ones(tmp_path: Path) -> None:
-    python, pipe = releases.python_of(releases.BEFORE_CATALOGS, tmp_path), asyncio.subprocess.PIPE
+    python, pipe = releases.python_of("0.5.0", tmp_path), asyncio.subprocess.PIPE
     async with serving(config := config_at(tmp_path / "n1", *free_ports(1))):
         worker = await asyncio.create_subprocess_exec(
             python, "-c", OLD_WORKER, target := f"kvorum://{config.listen}", stdin=pipe, stdout=pipe

@@ -27,7 +27,7 @@ from tests.support.client.collection_programs import Program, Workers, document,
 from tests.support.node.served import config_at, serving
 from tests.support.seeds import seeds
 
-V060, V070 = "bf17885", "84ee90b"
+V060, V070 = "0.6.0", "0.7.0"
 VALUES: dict[str, list[Any]] = {
     "v": [None, 1, 9, 20, 31, 100, 205],
     "mail": [*"pqrstuvw"],

@@ -22,9 +22,6 @@ from tests.support.serialized_models import FORMATS, PLACES, app_with
 
 pytestmark = [pytest.mark.slow, pytest.mark.disk]
 
-BEFORE_DECLARATIONS = "bf17885"
-"""The release 0.6.0."""
-
 PROGRAM = """
 import json, sys, kvorum, pydantic
 from datetime import UTC, datetime
@@ -97,9 +94,11 @@ for line in sys.stdin:
 
 
 @asynccontextmanager
-async def beside(commit: str, at: Path) -> AsyncIterator[tuple[KV, Callable[..., Awaitable[None]]]]:
+async def beside(
+    version: str, at: Path
+) -> AsyncIterator[tuple[KV, Callable[..., Awaitable[None]]]]:
     """Yield a store, and a function that runs a line in the release and checks its outcome."""
-    python, pipe = releases.python_of(commit, at), asyncio.subprocess.PIPE
+    python, pipe = releases.python_of(version, at), asyncio.subprocess.PIPE
     async with serving(config := config_at(at / "n1", *free_ports(1))):
         target = f"kvorum://{config.listen}"
         worker = await asyncio.create_subprocess_exec(
@@ -118,9 +117,9 @@ async def beside(commit: str, at: Path) -> AsyncIterator[tuple[KV, Callable[...,
             await worker.wait()
 
 
-@pytest.mark.parametrize("commit", [releases.BEFORE_CATALOGS, BEFORE_DECLARATIONS])
-async def test_each_released_catalog_works_without_reindex(tmp_path: Path, commit: str) -> None:
-    async with beside(commit, tmp_path) as (kv, old):
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
+async def test_each_released_catalog_works_without_reindex(tmp_path: Path, version: str) -> None:
+    async with beside(version, tmp_path) as (kv, old):
         program: dict[str, Any] = {"kv": kv, "Collection": Collection}
         exec(PROGRAM, program)
         await old("app('searched').find('i')")
@@ -146,7 +145,7 @@ async def test_each_released_catalog_works_without_reindex(tmp_path: Path, commi
 
         await old("app('nested', 'dotted').put('1', {'a': {'b': 1}})")
         assert (await program["app"]("nested", "dotted").reindex()).changed == 1
-        if commit == BEFORE_DECLARATIONS:
+        if version == "0.6.0":
             await old("app('nested', 'dotted').put('2', {'a': {'b': 1}})", "IndexRequired")
 
         await old("for n in range(3): kv.put(f'building:{n}', {'v': n})")
@@ -167,7 +166,7 @@ async def test_version_060_is_refused_by_new_declarations_and_keeps_them(tmp_pat
         "function": Unique(lambda one: one["v"], ignore_case=True),
     }
     value = {"v": "1E2", "a": {"b": "1E2"}}
-    async with beside(BEFORE_DECLARATIONS, tmp_path) as (kv, old):
+    async with beside("0.6.0", tmp_path) as (kv, old):
         for name, index in indexes.items():
             app = Collection[Any](kv, name, indexes={"i": index})
             await app.create("1", value)
@@ -181,12 +180,12 @@ async def test_version_060_is_refused_by_new_declarations_and_keeps_them(tmp_pat
             assert await app.count("i", "1E2") == 1
 
 
-@pytest.mark.parametrize("commit", [BEFORE_DECLARATIONS, "84ee90b"])
+@pytest.mark.parametrize("version", ["0.6.0", "0.7.0"])
 async def test_a_release_reindexes_a_unique_index_that_it_reads_differently(
-    tmp_path: Path, commit: str
+    tmp_path: Path, version: str
 ) -> None:
-    nested = () if commit == BEFORE_DECLARATIONS else ("boxed", "nested", "outer")
-    async with beside(commit, tmp_path) as (kv, old):
+    nested = () if version == "0.6.0" else ("boxed", "nested", "outer")
+    async with beside(version, tmp_path) as (kv, old):
         program: dict[str, Any] = {"kv": kv, "Collection": Collection}
         exec(PROGRAM + OVERLOOKED, program)
         await old(f"exec({OVERLOOKED!r})")
@@ -215,7 +214,7 @@ async def test_a_release_reindexes_a_unique_index_that_it_reads_differently(
 
 async def test_version_070_sees_the_type_of_a_union_after_its_first_time(tmp_path: Path) -> None:
     model, time = create_model("User", v=int | datetime), datetime(2030, 1, 7, tzinfo=UTC)
-    async with beside("84ee90b", tmp_path) as (kv, old):
+    async with beside("0.7.0", tmp_path) as (kv, old):
         await (app := Collection(kv, "dict", indexes={"i": Unique("v")})).put("1", model(v=1))
         await old("app('dict').put('2', {'v': 2}); assert app('dict').get_by('i', 1)")
         await app.put("3", model(v=time))
@@ -224,7 +223,7 @@ async def test_version_070_sees_the_type_of_a_union_after_its_first_time(tmp_pat
 
 
 async def test_a_script_of_070_writes_the_format_of_a_serializer(tmp_path: Path) -> None:
-    async with beside("84ee90b", tmp_path) as (kv, old):
+    async with beside("0.7.0", tmp_path) as (kv, old):
         for place, (annotation, text, _) in product(PLACES, FORMATS):
             app, record = app_with(kv, annotation, place)
             await app.reindex()

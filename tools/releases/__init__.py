@@ -1,0 +1,4 @@
+"""Records what each release has promised, in the folder releases/, and makes a release.
+
+history.py      the releases, their commits and their sources
+"""
