@@ -11,36 +11,33 @@ which would otherwise all expire.
 Some work must write before it can delete. Each limit therefore has a *headroom* beyond it, which
 only transactions with `use_headroom` may fill. The client decides which ones these are, because the
 node cannot tell them from those that add work. The field does not reach the log. The headroom of a
-node's quota ends while the disk still has room for a second copy of the store, because a rewrite of
-the files and a snapshot need this room.
+node's quota ends while the disk still has room for a second copy of the store, because the node
+keeps its old state while it receives a snapshot.
 
 An alarm ends automatically when the value is clearly better than the limit, so that it does not
 change with every write. Deleted data still needs space until the history is compacted and the
-engine has rewritten its files, which `SpaceMonitor` requests.
-
-Garbage alone must not cause an alarm. RocksDB does not know that a large value is garbage until a
-compaction brings the value and its tombstone together. A node therefore also rewrites its files
-when its states have grown by as much as the disk still has room for. This happens after half of the
-room is used, so the other half remains for the rewrite and for the writes in the meantime.
+engine has rewritten its files. `SpaceMonitor` requests this as storage/rewrites.py decides.
 
 The `Quota` of a namespace works in the same way, but refuses only the writes of its own group. A
 namespace that evicts has no `Quota`: see group/eviction.py.
 """
 
 import asyncio
+import math
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from shutil import disk_usage
-from typing import Final
+from typing import Final, assert_never
 
 from kvorum._platform.os_threads import WorkerThread
 from kvorum._shared.operations import KINDS
 from kvorum.errors import QuotaExceeded, StorageError
 from kvorum.limits import MIB
+from kvorum_node.storage import rewrites
 from kvorum_node.storage.data_directory import Storage
 from kvorum_node.storage.engine import Engine
 from kvorum_node.storage.file_budget import FileBudget
+from kvorum_node.storage.rewrites import Action, Plan, Situation
 from kvorum_node.storage.state_database import StateDatabase
 from kvorumpb.v1.cluster_pb2 import Alarm
 from kvorumpb.v1.command_pb2 import Operation
@@ -66,21 +63,6 @@ PERIOD_SECONDS: Final = 1.0
 IDLE_PERIODS: Final = 5
 """The states of a node with namespaces are measured in only one of this many periods while its log
 does not change."""
-RECLAIM_SECONDS: Final = 10.0
-"""The minimum pause before files are rewritten again during the same alarm."""
-RECLAIM_PAUSES: Final = 4.0
-"""The pause is also at least this many times as long as the last rewrite took, which then needs at
-most a fifth of the time."""
-
-STEP_BYTES: Final = 128 * MIB
-"""The temporary files of one step of a rewrite: new tables, and copies of some blob files. This
-space is no room for garbage, because the rewrite could then not begin."""
-MIN_GROWTH_SHARE: Final = 0.125
-"""An early rewrite needs a measured growth by this share of the space above the minimum. On a
-nearly full disk, each start and each small write would otherwise cause one."""
-UNKNOWN_GROWTH_BYTES: Final = 1024 * MIB
-"""A node assumes that its states have grown by this size before its start. Its first rewrite then
-has room for a copy of the largest blob file of an older version."""
 
 _FREEING_OPERATIONS: Final = frozenset(name for name in KINDS if not KINDS[name].takes_space)
 
@@ -192,10 +174,9 @@ class SpaceMonitor:
         self._log_bytes = self._state_bytes = self._idle_periods = 0
         self._least_bytes: int | None = None
         """The smallest size of the states since the start, or since they were rewritten."""
-        self._unknown_growth_bytes = UNKNOWN_GROWTH_BYTES
-        self._pause_ends = asyncio.Event()
-        """A pause only prevents useless rewrites of a store that stays full. It must not delay the
-        next rewrite once writes have resumed, because they would fill the disk again."""
+        self._has_rewritten = False
+        self._pause_end = -math.inf
+        """On the clock of the event loop. It is infinite while the rewrite before it runs."""
 
     async def run(self) -> None:
         """Measure the space regularly. Raises StorageError if the disk has failed."""
@@ -208,14 +189,11 @@ class SpaceMonitor:
                 if rewriting is not None and rewriting.done():
                     rewriting.result()
                     rewriting = None
-                full = self._engines() if self.alarms else self._over_quota()
-                is_due = self._has_used_half_of_room() and not self.alarms
-                if is_due or not full:
-                    self._pause_ends.set()
-                if is_due and rewriting is None:
-                    rewriting = asyncio.create_task(self._reclaim_early())
-                elif full and rewriting is None:
-                    rewriting = asyncio.create_task(self._reclaim_and_pause(full))
+                action = self._plan().action
+                if action in (Action.NOTHING, Action.EARLY):
+                    self._pause_end = -math.inf
+                if rewriting is None:
+                    rewriting = self._begin(action)
                 await asyncio.sleep(PERIOD_SECONDS)
         finally:
             if rewriting is not None:
@@ -223,9 +201,7 @@ class SpaceMonitor:
 
     async def reclaim(self, engine: Engine) -> None:
         """Rewrite the files of one state, as far as the disk has room. Raises StorageError."""
-        kept = self.bounds.min_free_bytes
-        if self.alarms:  # A rewrite must not start an alarm, but it may use the reserve to end one.
-            kept = min(kept, self.space.free_bytes or 0) // NODE_HEADROOM_FACTOR
+        kept = self._plan().kept_bytes
         await asyncio.get_running_loop().run_in_executor(self._reclaiming, engine.reclaim, kept)
 
     def report(self) -> RoomReport:
@@ -269,37 +245,49 @@ class SpaceMonitor:
     def _update(self, space: Space) -> None:
         before = {alarm.kind for alarm in self.alarms}
         self.space = space
+        if self._least_bytes is None or self._state_bytes < self._least_bytes:
+            self._least_bytes = self._state_bytes
         self.alarms = self.bounds.alarms(self._node, space, self.alarms)
         if before != {alarm.kind for alarm in self.alarms}:
             self._changed()
 
-    def _has_used_half_of_room(self) -> bool:
-        size, free = self._state_bytes, self.space.free_bytes
-        self._least_bytes = size if self._least_bytes is None else min(self._least_bytes, size)
-        if free is None:
-            return False
-        spare = free - self.bounds.min_free_bytes
-        room = spare - min(size, STEP_BYTES)
-        growth = size - self._least_bytes
-        possible_garbage = min(size, growth + self._unknown_growth_bytes)
-        return possible_garbage > room and growth > MIN_GROWTH_SHARE * spare
+    def _plan(self) -> Plan:
+        situation = Situation(
+            free_bytes=self.space.free_bytes,
+            min_free_bytes=self.bounds.min_free_bytes,
+            state_bytes=self._state_bytes,
+            growth_bytes=self._state_bytes - (self._least_bytes or 0),
+            has_rewritten=self._has_rewritten,
+            has_alarm=bool(self.alarms),
+            exceeds_quota=not self.alarms and bool(self._over_quota()),
+            is_pausing=asyncio.get_running_loop().time() < self._pause_end,
+        )
+        return rewrites.plan(situation)
+
+    def _begin(self, action: Action) -> asyncio.Task[None] | None:
+        match action:
+            case Action.NOTHING | Action.PAUSE:
+                return None
+            case Action.EARLY:
+                return asyncio.create_task(self._reclaim_early())
+            case Action.FOR_ALARM:
+                return asyncio.create_task(self._reclaim_and_pause(self._engines()))
+            case Action.FOR_QUOTA:
+                return asyncio.create_task(self._reclaim_and_pause(self._over_quota()))
+            case _:
+                assert_never(action)
 
     async def _reclaim_early(self) -> None:
-        """This needs no pause, because only further growth causes the next rewrite."""
         for engine in self._engines():
             await self.reclaim(engine)
-        self._least_bytes, self._unknown_growth_bytes = self._state_bytes, 0
+        self._least_bytes, self._has_rewritten = self._state_bytes, True
 
     async def _reclaim_and_pause(self, engines: Sequence[Engine]) -> None:
-        loop = asyncio.get_running_loop()
-        began = loop.time()
-        self._pause_ends.clear()
+        now = asyncio.get_running_loop().time
+        began, self._pause_end = now(), math.inf
         for engine in engines:
             await self.reclaim(engine)
-        pause_seconds = max(RECLAIM_SECONDS, RECLAIM_PAUSES * (loop.time() - began))
-        with suppress(TimeoutError):
-            async with asyncio.timeout(pause_seconds):
-                await self._pause_ends.wait()
+        self._pause_end = min(self._pause_end, now() + rewrites.pause_seconds(now() - began))
 
 
 class Quota:

@@ -16,6 +16,7 @@ The modules, in the order to read them:
     memory.py          an engine in memory, which is also the model of the interface
     rocks/             the engine on RocksDB
     checkpoint.py      the files of an engine as a stream, for snapshots and backups
+    rewrites.py        when the files of the states are rewritten to free disk space
     forked_rocksdb.py  protects forked processes from the RocksDB of their parent
     sync_mark.py       detects that RocksDB has lost synced writes
     memory_budget.py   how much memory RocksDB may use

@@ -61,7 +61,7 @@ async def test_a_quota_refuses_only_the_writes_of_its_namespace(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("kvorum_node.requests.space.PERIOD_SECONDS", 0.02)
-    monkeypatch.setattr("kvorum_node.requests.space.RECLAIM_SECONDS", 0.02)
+    monkeypatch.setattr("kvorum_node.storage.rewrites.RECLAIM_SECONDS", 0.02)
     async with NodeGroup(1, tmp_path, report=NEWEST) as nodes:
         shop = await nodes.create("shop", quota_bytes=10 * len(VALUE))
         await nodes.create("cache", partitions=2, quota_bytes=10 * len(VALUE))

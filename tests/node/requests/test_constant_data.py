@@ -20,6 +20,7 @@ from kvorum.limits import KIB, MIB
 from kvorum_node.raft.types import NodeId
 from kvorum_node.requests import space
 from kvorum_node.requests.space import Bounds, SpaceMonitor
+from kvorum_node.storage import rewrites
 from kvorum_node.storage.data_directory import Identity, Storage
 from kvorum_node.storage.engine import Batch, Engine, Family
 from kvorum_node.storage.memory_budget import EngineBudget, MemoryBudget
@@ -37,7 +38,7 @@ SCALED = {
     options: "DEFAULT_WRITE_BUFFER_BYTES MIN_BLOB_BYTES COMPACTION_BYTES BLOB_FILE_BYTES",
     garbage: "MIN_FLUSH_BYTES MAX_FLUSH_BYTES CHEAP_BLOB_BYTES",
     engine: "COMPACTION_BYTES _FREE_STEP_BYTES _LARGE_BLOB_BYTES",
-    space: "STEP_BYTES UNKNOWN_GROWTH_BYTES",
+    rewrites: "STEP_BYTES UNKNOWN_GROWTH_BYTES",
 }
 
 
@@ -63,7 +64,7 @@ class Site:
         for module in (engine, space):
             monkeypatch.setattr(module, "disk_usage", lambda _: SimpleNamespace(free=self.free()))
         monkeypatch.setattr(space, "PERIOD_SECONDS", 0.02)
-        monkeypatch.setattr(space, "RECLAIM_SECONDS", 0.0)
+        monkeypatch.setattr(rewrites, "RECLAIM_SECONDS", 0.0)
 
     def free(self) -> int:
         free = self.disk_bytes

@@ -12,6 +12,7 @@ from kvorum.limits import MIB
 from kvorum_node.raft.types import NodeId
 from kvorum_node.requests import space
 from kvorum_node.requests.space import Bounds, SpaceMonitor
+from kvorum_node.storage import rewrites
 from kvorum_node.storage.data_directory import Identity, Storage
 from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually
 
@@ -29,7 +30,7 @@ class Disk:
         self.garbage_mib = self.rewrites = 0
         self._path, self._monkeypatch = path, monkeypatch
         monkeypatch.setattr(space, "PERIOD_SECONDS", 0.001)
-        monkeypatch.setattr(space, "RECLAIM_SECONDS", 10 * DEADLINE_SECONDS)
+        monkeypatch.setattr(rewrites, "RECLAIM_SECONDS", 10 * DEADLINE_SECONDS)
         monkeypatch.setattr(space, "disk_usage", lambda _: self)
 
     @property

@@ -200,7 +200,7 @@ async def test_only_writes_that_need_space_are_refused() -> None:
 async def test_the_space_monitor_reclaims_space_and_reports_alarms(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("kvorum_node.requests.space.RECLAIM_SECONDS", 0.0)
+    monkeypatch.setattr("kvorum_node.storage.rewrites.RECLAIM_SECONDS", 0.0)
     storage = Storage.open(tmp_path / "n1", Identity("test", NodeId(1)), fsync=False)
     changes: list[list[str]] = []
     bounds = Bounds(quota_bytes=8 * MIB)

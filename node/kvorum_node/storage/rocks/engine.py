@@ -69,7 +69,7 @@ from kvorum._platform import system
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum.errors import DataDirectoryInUse, StorageError
 from kvorum.limits import MIB
-from kvorum_node.storage import forked_rocksdb
+from kvorum_node.storage import forked_rocksdb, rewrites
 from kvorum_node.storage.directory_lock import Reach
 from kvorum_node.storage.engine import REPLACE_NODE, Batch, Family, RowKey, WeakScans
 from kvorum_node.storage.file_budget import MIN_DATABASE_FILES, FileBudget
@@ -508,9 +508,10 @@ class RocksEngine:
             self._set_blob_cutoff(0.0)  # until the next review
 
     def _room_bytes(self, min_free_bytes: int | None) -> int:
-        """The free space beyond the minimum, and beyond the new tables of one compaction."""
+        """The room beside the new tables of one compaction. Copies of blob files must fit in it."""
         tables = self._property("rocksdb.live-sst-files-size") + self._unflushed_bytes()
-        return disk_usage(self._files).free - (min_free_bytes or 0) - min(tables, COMPACTION_BYTES)
+        free = disk_usage(self._files).free
+        return rewrites.room_bytes(free, min_free_bytes or 0, min(tables, COMPACTION_BYTES))
 
     def size_bytes(self) -> int:
         try:

@@ -1,0 +1,118 @@
+"""Decides when a node rewrites the files of its states. `SpaceMonitor` carries this out.
+
+RocksDB does not know that a large value is garbage until a compaction brings the value and its
+tombstone together. Only a *rewrite* of a whole state finds all garbage. After each measurement of
+the disk, the first matching row decides:
+
+    situation                                       action
+    ----------------------------------------------  -----------------------------------------
+    no alarm, and growth has used half of the room  EARLY: rewrite all states
+    no alarm, and no state exceeds its quota        NOTHING
+    the pause after the last rewrite lasts          PAUSE
+    the node has an alarm                           FOR_ALARM: rewrite all states, then pause
+    otherwise                                       FOR_QUOTA: rewrite these states, then pause
+
+Garbage alone must not cause an alarm. The early rewrite therefore begins when the states have grown
+by as much as the disk still has room for. The other half of the room remains for the rewrite, and
+for the writes in the meantime. It needs no pause, because only further growth causes the next one.
+
+A pause only prevents useless rewrites of a store that stays full. EARLY and NOTHING end it, because
+writes have resumed, and would fill the disk again.
+
+This module reads no disk and no clock.
+"""
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from kvorum.limits import MIB
+
+STEP_BYTES: Final = 128 * MIB
+"""The temporary files of one step of a rewrite: new tables, and copies of some blob files. This
+space is no room for garbage, because the rewrite could then not begin."""
+MIN_GROWTH_SHARE: Final = 0.125
+"""An early rewrite needs a measured growth by this share of the space above the minimum. On a
+nearly full disk, each start and each small write would otherwise cause one."""
+UNKNOWN_GROWTH_BYTES: Final = 1024 * MIB
+"""A node assumes that its states have grown by this size before its start. Its first rewrite then
+has room for a copy of the largest blob file of an older version."""
+RECLAIM_SECONDS: Final = 10.0
+"""The minimum pause before files are rewritten again during the same alarm."""
+RECLAIM_PAUSES: Final = 4.0
+"""The pause is also at least this many times as long as the last rewrite took, which then needs at
+most a fifth of the time."""
+
+
+class Action(Enum):
+    NOTHING = auto()
+    PAUSE = auto()
+    EARLY = auto()
+    FOR_ALARM = auto()
+    FOR_QUOTA = auto()
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Situation:
+    """All that the schedule depends on."""
+
+    free_bytes: int | None
+    """None for a store in memory, and before the first measurement."""
+    min_free_bytes: int
+    state_bytes: int
+    """The size of all states."""
+    growth_bytes: int = 0
+    """How much they exceed their smallest size since the start, or since the last early rewrite."""
+    has_rewritten: bool = False
+    """Whether there was an early rewrite since the start."""
+    has_alarm: bool = False
+    exceeds_quota: bool = False
+    """Whether a state exceeds the quota of its namespace."""
+    is_pausing: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    action: Action
+    """What begins now, unless a rewrite is running."""
+    kept_bytes: int
+    """The free space that a rewrite must leave."""
+
+
+def plan(now: Situation) -> Plan:
+    """Apply the table of this module."""
+    kept = now.min_free_bytes
+    if now.has_alarm:  # A rewrite must not start an alarm, but it may use the reserve to end one.
+        kept = min(kept, now.free_bytes or 0) // 2
+    if not now.has_alarm and _has_used_half_of_room(now):
+        action = Action.EARLY
+    elif not now.has_alarm and not now.exceeds_quota:
+        action = Action.NOTHING
+    elif now.is_pausing:
+        action = Action.PAUSE
+    else:
+        action = Action.FOR_ALARM if now.has_alarm else Action.FOR_QUOTA
+    return Plan(action, kept)
+
+
+def room_bytes(free_bytes: int, kept_bytes: int, step_bytes: int) -> int:
+    """The *room*: the free space that is neither kept, nor needed for the files of one step.
+
+    It is negative if the step does not fit.
+    """
+    return free_bytes - kept_bytes - step_bytes
+
+
+def pause_seconds(rewrite_seconds: float) -> float:
+    """The pause after FOR_ALARM and FOR_QUOTA."""
+    return max(RECLAIM_SECONDS, RECLAIM_PAUSES * rewrite_seconds)
+
+
+def _has_used_half_of_room(now: Situation) -> bool:
+    if now.free_bytes is None:
+        return False
+    room = room_bytes(now.free_bytes, now.min_free_bytes, min(now.state_bytes, STEP_BYTES))
+    unknown_growth = 0 if now.has_rewritten else UNKNOWN_GROWTH_BYTES
+    possible_garbage = min(now.state_bytes, now.growth_bytes + unknown_growth)
+    least_growth = MIN_GROWTH_SHARE * (now.free_bytes - now.min_free_bytes)
+    return possible_garbage > room and now.growth_bytes > least_growth
