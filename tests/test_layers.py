@@ -92,6 +92,7 @@ CLIENT_LAYERS = (
     "leases",
     "sync",
     "toolkit",
+    "_toolkit",
     "opening",
     "__init__",
     "admin",
@@ -254,11 +255,21 @@ def imports_outside_the_api(path: Path) -> set[str]:
     }
 
 
-def test_patterns_use_only_the_public_api() -> None:
-    """If a pattern needs a private function, the public API is incomplete."""
+def test_the_toolkit_is_frozen() -> None:
+    """Each of its names is promised forever. Put a new helper into kvorum._toolkit."""
+    assert len(import_module("kvorum.toolkit").__all__) == 62
+
+
+def test_patterns_use_only_the_public_api_and_the_private_toolkit() -> None:
+    """One package then shows everything that patterns get from the inner packages."""
     paths = sources(CLIENT / "patterns")
-    private = {path: names for path in paths if (names := imports_outside_the_api(path))}
-    assert private == {}
+    private = {
+        f"{path.relative_to(ROOT)} imports {name}"
+        for path in paths
+        for name in imports_outside_the_api(path)
+        if not is_under(name, "kvorum._toolkit")
+    }
+    assert private == set()
     wrong = [
         f"{path.relative_to(ROOT)}: {node.value.id}.{node.attr}"
         for path in paths
@@ -278,14 +289,10 @@ def test_integrations_use_the_public_api_where_it_exists() -> None:
         "opentelemetry.py": ("kvorum._transport.namespace", "kvorumpb"),
         # The option `circuit_breaker` of a store has the same implementation.
         "circuit_breaker.py": ("kvorum._transport.circuit_breaker",),
-        # Two spellings of a target share one store.
-        "shared_store.py": ("kvorum._calls.target",),
-        # A wrong target is refused when the storage is created.
-        "limits.py": ("kvorum._calls.target",),
     }
     annotations = {"kvorum.security.connection", "kvorum.security.connection.TokenSource"}
     for path in sources(CLIENT / "integrations"):
-        allowed = ("kvorum.integrations", *exceptions.get(path.name, ()))
+        allowed = ("kvorum.integrations", "kvorum._toolkit", *exceptions.get(path.name, ()))
         private = {
             name
             for name in imports_outside_the_api(path) - annotations

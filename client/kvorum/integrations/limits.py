@@ -36,7 +36,7 @@ from hashlib import sha256
 from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 from kvorum import keys
-from kvorum._calls.target import parse_target, split_namespace
+from kvorum._toolkit import parse_target, split_namespace
 from kvorum.codecs import encode_key
 from kvorum.entry import Page
 from kvorum.errors import Conflict, InvalidArgument, KvorumError, OutOfBounds, QuotaExceeded

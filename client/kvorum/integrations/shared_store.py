@@ -16,7 +16,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any, Final
 
 import kvorum
-from kvorum._calls.target import Cluster, Directory, Memory, parse_target, split_namespace
+from kvorum._toolkit import Cluster, Directory, Memory, parse_target, split_namespace
 from kvorum.durations import Duration
 from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 from kvorum.sync import SyncKV

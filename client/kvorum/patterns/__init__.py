@@ -27,6 +27,8 @@ Rules of this package:
 
 - A pattern uses only the public API: the store, `kvorum.keys`, `kvorum.codecs`, `kvorum.durations`
   and `kvorum.toolkit`. Neither the store nor `KV` depends on a pattern.
+- `kvorum.toolkit` is frozen. A new helper from the inner packages belongs to `kvorum._toolkit`,
+  which is private. Reads and writes still use the public calls of the store.
 - The docstring of a module lists the keys that it writes.
 - Names that the program chooses are checked (`keys.check_name`). Text from outside is escaped
   (`keys.escape`).

@@ -13,8 +13,8 @@
 `GuardedProcess` runs a program that leaves no processes behind. `Deadline` gives all round trips of
 a call one timeout, and pauses after conflicts.
 
-The names in `__all__` are public. The modules are not. `kvorum.patterns` gets nothing else from the
-inner packages of the client, so a program can write every one of these patterns itself.
+The names in `__all__` are public. The modules are not. This package is frozen: its names stay, and
+it gets no new ones.
 """
 
 from kvorum._calls.arguments import (

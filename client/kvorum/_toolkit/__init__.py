@@ -1,0 +1,11 @@
+"""What patterns and integrations need from the inner packages, and programs are not promised.
+
+`kvorum.toolkit` is public, so each of its names must stay forever. It is frozen, and new helpers
+belong here: import a name below, or write a module in this package. Any release may change them.
+
+A helper that needs only the public API belongs to patterns/shared/ instead.
+"""
+
+from kvorum._calls.target import Cluster, Directory, Memory, parse_target, split_namespace
+
+__all__ = ["Cluster", "Directory", "Memory", "parse_target", "split_namespace"]
