@@ -9,7 +9,6 @@ survey.py           the status of several nodes
 relaying.py         reaches a member through another node
 channels.py         gRPC channels
 session_stream.py   one stream of calls to one node
-blocking_stream.py  a stream that needs no other thread
 stream_errors.py    keeps the error of a node if a write to its stream fails
 port_claim.py       keeps other processes away from a port that several servers share
 """

@@ -31,13 +31,13 @@ from kvorum._platform.primitives import caller_may_block
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum._shared.framing import ReplyAssembly, element_header
 from kvorum._shared.namespaces import DEFAULT_GROUP
-from kvorum._shared.network.blocking_stream import BlockingStream, Unsupported
 from kvorum._shared.network.cluster_identity import are_replaced
 from kvorum._shared.network.session_stream import METHOD
 from kvorum._shared.outbox import timeout_ms
 from kvorum._shared.status import from_status
 from kvorum._transport.cluster import transitions
 from kvorum._transport.cluster.advice import Advice
+from kvorum._transport.cluster.blocking_channels import BlockingStream, Unsupported
 from kvorum._transport.cluster.connections import Connections
 from kvorum._transport.cluster.follower_calls import FollowerCalls
 from kvorum._transport.cluster.known_node import PACE_SECONDS, PATIENCE_SECONDS, Session
