@@ -20,6 +20,8 @@ ROOT = Path(__file__).parents[2]
 EVENTS = 3000
 SEEDS = range(68)
 BATCH = 4
+WITH_WRITERS = 45
+"""A seed in which the writes of programs overlap."""
 NAMESPACES = [seed for seed in range(165) if Plan(seed, EVENTS).has_namespaces]
 
 outcomes: dict[int, Outcome] = {}
@@ -33,12 +35,27 @@ def outcome_of(seed: int) -> Outcome:
 
 
 @pytest.mark.parametrize(
-    "first",
-    [SEEDS[0], *(pytest.param(seed, marks=pytest.mark.slow) for seed in SEEDS[BATCH::BATCH])],
+    "seeds",
+    [
+        SEEDS[: BATCH - 1],
+        *(
+            pytest.param(SEEDS[first : first + BATCH], marks=pytest.mark.slow)
+            for first in SEEDS[BATCH - 1 :: BATCH]
+        ),
+    ],
+    ids=lambda seeds: str(seeds[0]),
 )
-def test_what_must_hold_holds_under_faults_and_a_healed_cluster_makes_progress(first: int) -> None:
-    for seed in range(first, first + BATCH):
+def test_what_must_hold_holds_under_faults_and_a_healed_cluster_makes_progress(
+    seeds: range,
+) -> None:
+    for seed in seeds:
         assert outcome_of(seed).counts["committed"] > 0
+
+
+def test_overlapping_writes_keep_their_order() -> None:
+    counts = outcome_of(WITH_WRITERS).counts
+    assert counts["program writes answered"] > 0
+    assert counts["program writes in doubt"] > 0
 
 
 @pytest.mark.slow
@@ -190,9 +207,9 @@ def trace_in_a_process(seed: int, hash_seed: str) -> bytes:
     return ran.stdout
 
 
-# In seed 4, programs use patterns. In seed 45, their writes overlap.
+# In seed 4, programs use patterns.
 @pytest.mark.slow
-@pytest.mark.parametrize("seed", [2, 4, 45, NAMESPACES[0]])
+@pytest.mark.parametrize("seed", [2, 4, WITH_WRITERS, NAMESPACES[0]])
 def test_the_same_seed_gives_the_same_run_byte_for_byte_in_any_process(seed: int) -> None:
     Simulation(Plan(seed, EVENTS)).run()  # an earlier run must have no effect
     simulation = Simulation(Plan(seed, EVENTS), keep_trace=True)
