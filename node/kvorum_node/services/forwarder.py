@@ -6,16 +6,17 @@ session. Large calls, calls about namespaces and calls to older versions have th
 
 Rules:
 
-- This module makes one attempt, and its error says whether a write may have been applied. No call
-  is sent before the other node has answered on the session.
+- An error says whether a write may have been applied. No call is sent before the other node has
+  answered on the session.
 - A call names its group by ID. The next node may already know a later namespace with the same name.
-- A call does not wait long for a node that is no longer the leader. That node may be frozen.
+- A former leader may be frozen. As soon as the new leader is known, it gets the unanswered calls
+  that are safe to repeat (repeats.py). The others wait only briefly. Nothing else is repeated here.
 - If only a third node has a connection to the leader, that node relays the stream (relay.py).
 """
 
 import asyncio
 import math
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Iterable, Sequence
 from functools import cache, partial
 from typing import Any, Final
 
@@ -28,7 +29,7 @@ from kvorum._shared.network.cluster_view import Route
 from kvorum._shared.network.relaying import addressed_to
 from kvorum._shared.network.session_stream import SessionStream
 from kvorum._shared.operations import is_forwardable_write
-from kvorum._shared.outbox import OutgoingCall
+from kvorum._shared.outbox import OutgoingCall, timeout_ms
 from kvorum._shared.status import describe, from_rpc_error, to_status
 from kvorum.errors import (
     DeadlineExceeded,
@@ -41,8 +42,11 @@ from kvorum.errors import (
 )
 from kvorum_node.access.authorizer import SEVERAL_SOURCES, Caller, Credentials
 from kvorum_node.node import Node
+from kvorum_node.pacing import Pacer
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, node_name
 from kvorum_node.requests.message import Emit, timeout_seconds
+from kvorum_node.requests.replies import deliver_replies
+from kvorum_node.services import repeats
 from kvorum_node.services.authentication import forwarded_credentials, forwarding_metadata
 from kvorumpb.v1.kv_pb2 import Call, Leadership, Reply
 
@@ -58,11 +62,24 @@ _SERVICE: Final = "/kvorumpb.v1.KV/"
 class Forwarded(OutgoingCall):
     """One attempt to execute a call on another node. An error is passed on in the reply."""
 
-    __slots__ = ("abandon_at", "credentials", "group", "route")
+    __slots__ = (
+        "abandon_at",
+        "caller",
+        "credentials",
+        "group",
+        "is_superseded",
+        "request",
+        "route",
+    )
 
     group: GroupId
     route: Route
+    caller: Caller | None
     credentials: Credentials
+    request: bytes
+    """The request of a unary RPC. `call` then has an empty one, which frees a large value."""
+    is_superseded: bool
+    """Whether a new leader was noticed. The call was then repeated, if that is safe."""
     abandon_at: float
     """When to give up the call. It is finite only while another node is known to lead the group."""
 
@@ -76,6 +93,12 @@ class Forwarded(OutgoingCall):
     def abandon(self, why: str) -> None:
         """Give up, with an error that says whether the call may have been applied."""
         self.fail(OutcomeUnknown(why) if self.is_write and self.sent else Unavailable(why))
+
+    def copy_of_call(self) -> Call:
+        call = Call()
+        call.CopyFrom(self.call)
+        getattr(call, call.WhichOneof("request") or "").MergeFromString(self.request)
+        return call
 
 
 _Session = SessionStream[Forwarded]
@@ -92,8 +115,12 @@ class Forwarder:
         self._tasks: dict[_Session | Forwarded, asyncio.Task[None]] = {}
         self._pending: dict[asyncio.Future[Reply], Forwarded] = {}
         self._timer: asyncio.TimerHandle | None = None
+        self._replies = Pacer()
+        self._is_repeat_due = False
+        self._forget_routes = node.routes.add(self._repeat_soon)
 
     async def close(self) -> None:
+        self._forget_routes()
         if self._timer is not None:
             self._timer.cancel()
         for task in self._tasks.values():
@@ -136,6 +163,20 @@ class Forwarder:
             return Route(others[attempts // 2 % len(others)])
         return Route(address) if (address := error.metadata.get("address")) else None
 
+    def execute_here(
+        self, call: Call, *, known: bool, caller: Caller | None
+    ) -> asyncio.Future[Reply]:
+        """Like `forward`, but this node executes the call."""
+        reply: asyncio.Future[Reply] = self._loop.create_future()
+
+        def resolve(replies: Sequence[Reply]) -> None:
+            if replies and not reply.done():  # The caller may be gone.
+                reply.set_result(replies[0])
+
+        emit = partial(deliver_replies, self._replies, resolve)
+        self._node.router.dispatch(DEFAULT_GROUP, [call], emit, known=known, caller=caller)
+        return reply
+
     def forward(
         self,
         call: Call,
@@ -153,9 +194,9 @@ class Forwarder:
         deadline = self._loop.time() + timeout_seconds(call.timeout_ms)
         reply: asyncio.Future[Reply] = self._loop.create_future()
         forwarded = Forwarded(call, deadline, reply, is_write=writes)
-        forwarded.group, forwarded.route = group, route
+        forwarded.group, forwarded.route, forwarded.caller = group, route, caller
         forwarded.credentials = forwarded_credentials(self._node, caller)
-        forwarded.abandon_at = math.inf
+        forwarded.abandon_at, forwarded.request, forwarded.is_superseded = math.inf, b"", False
         request = call.WhichOneof("request") or ""
         if group != DEFAULT_GROUP:
             getattr(call, request).namespace = namespaces.group_reference(group)
@@ -171,8 +212,7 @@ class Forwarder:
                 session.submit(forwarded)
         except KvorumError as error:  # The files for TLS are unreadable.
             forwarded.abandon(str(error))
-        self._pending[reply] = forwarded
-        reply.add_done_callback(self._on_ended)
+        self._follow(forwarded)
         return reply
 
     def forward_writes(
@@ -200,6 +240,10 @@ class Forwarder:
     def on_reply(self, session: _Session, pending: Forwarded, reply: Reply) -> None:
         del session
         pending.answer(reply)
+
+    def _follow(self, forwarded: Forwarded) -> None:
+        self._pending[forwarded.future] = forwarded
+        forwarded.future.add_done_callback(self._on_ended)
 
     def _on_ended(self, reply: asyncio.Future[Reply]) -> None:
         forwarded = self._pending.pop(reply)
@@ -256,14 +300,16 @@ class Forwarder:
         rpc: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]
         rpc = channel.unary_unary(_SERVICE + field.title().replace("_", ""))
         credentials, source = forwarded.credentials, forwarded.call.source
+        forwarded.request = getattr(forwarded.call, field).SerializeToString()
         answering = rpc(
-            getattr(forwarded.call, field).SerializeToString(),
+            forwarded.request,
             timeout=forwarded.deadline - self._loop.time(),
             metadata=forwarding_metadata(self._node, address, credentials, source)
             + addressed_to(member),
         )
         forwarded.mark_sent(self._loop.time())
-        forwarded.call = Call()  # This frees a large value.
+        forwarded.call = Call()
+        getattr(forwarded.call, field).SetInParent()
         try:
             data, reply = await answering, Reply()
         except grpc.aio.AioRpcError as error:
@@ -275,13 +321,14 @@ class Forwarder:
 
     def _check(self) -> None:
         """End the calls that wait in vain, and close unused streams."""
+        self._repeat_at_new_leaders()  # A route also changes when a peer falls silent.
         now, is_replaced = self._loop.time(), cache(self._is_replaced)
         for forwarded in self._pending.values():
             if now >= forwarded.deadline:
                 forwarded.fail(DeadlineExceeded("the leader has not answered in time"))
             elif not is_replaced(forwarded.group, forwarded.route):
                 forwarded.abandon_at = math.inf
-            elif now >= forwarded.abandon_at or not forwarded.sent:
+            elif now >= forwarded.abandon_at:
                 forwarded.abandon(f"the former leader has not answered {self._node}")
             else:
                 forwarded.abandon_at = min(forwarded.abandon_at, now + REPLACED_SECONDS)
@@ -290,6 +337,42 @@ class Forwarder:
                 self._tasks[self._sessions.pop(key)].cancel()
         has_work = self._tasks or self._pending
         self._timer = self._loop.call_later(_CHECK_SECONDS, self._check) if has_work else None
+
+    def _repeat_soon(self) -> None:
+        if self._pending and not self._is_repeat_due:
+            self._is_repeat_due = True
+            self._loop.call_soon(self._repeat_at_new_leaders)
+
+    def _repeat_at_new_leaders(self) -> None:
+        """Repeat the calls that wait for a former leader, in their order."""
+        self._is_repeat_due, is_replaced = False, cache(self._is_replaced)
+        for first in tuple(self._pending.values()):
+            if not (first.is_superseded or first.future.done()) and is_replaced(
+                first.group, first.route
+            ):
+                self._repeat(first)
+
+    def _repeat(self, first: Forwarded) -> None:
+        first.is_superseded, call = True, first.copy_of_call()
+        if first.is_write and first.sent and not repeats.is_numbered(call):
+            return
+        # The caller keeps its future, and the first attempt gets a new one.
+        outcome, first.future = first.future, self._loop.create_future()
+        outcome.remove_done_callback(self._on_ended)
+        del self._pending[outcome]
+        self._follow(first)
+        if not first.sent:
+            first.abandon(f"the former leader has not answered {self._node}")
+        call.timeout_ms, call.source = timeout_ms(first.deadline - self._loop.time()), ""
+        writes, group, caller = first.is_write, first.group, first.caller
+        if route := self._route_to_leader(group):
+            size = call.ByteSize()
+            repeat = self.forward(
+                call, size, writes=writes, group=group, route=route, caller=caller
+            )
+        else:
+            repeat = self.execute_here(call, known=False, caller=caller)
+        repeats.combine(outcome, first.future, repeat, is_write=writes)
 
     def _is_replaced(self, group: GroupId, route: Route) -> bool:
         if self._node.router.leader_of(group)[1] == self._node.id:

@@ -11,7 +11,6 @@ Rules:
 import asyncio
 import math
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from functools import partial
 from typing import Final, NamedTuple, cast
 
 from google.protobuf.message import DecodeError, Message
@@ -28,9 +27,7 @@ from kvorum._shared.status import from_status, to_status
 from kvorum.errors import InvalidArgument, KvorumError, OutcomeUnknown, Overloaded, ShuttingDown
 from kvorum_node.budget import RETRY_DELAY_MS, SMALL_BYTES, Reservation
 from kvorum_node.node import Node
-from kvorum_node.pacing import Pacer
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
-from kvorum_node.requests.replies import deliver_replies
 from kvorum_node.requests.translation import only_reads
 from kvorum_node.services.authentication import FORWARDED, current_caller
 from kvorum_node.services.errors import Context, abort
@@ -140,7 +137,6 @@ class UnaryCalls:
         self._node = node
         self._forwarder = forwarder
         self._running = running
-        self._replies = Pacer()
 
     def handler(self, method: Method) -> Callable[[bytes, Context], Awaitable[bytes]]:
         async def serve(data: bytes, context: Context) -> bytes:
@@ -262,16 +258,7 @@ class UnaryCalls:
             return self._forwarder.forward(
                 call, size, writes=request.writes, group=group, route=route, caller=caller
             )
-        reply: asyncio.Future[Reply] = asyncio.get_running_loop().create_future()
-
-        def resolve(replies: Sequence[Reply]) -> None:
-            if replies and not reply.done():  # The caller may be gone.
-                reply.set_result(replies[0])
-
-        emit = partial(deliver_replies, self._replies, resolve)
-        router = self._node.router
-        router.dispatch(DEFAULT_GROUP, [call], emit, known=request.is_known, caller=caller)
-        return reply
+        return self._forwarder.execute_here(call, known=request.is_known, caller=caller)
 
     def _reserve_for_request(self, method: Method, data: bytes, context: Context) -> Reservation:
         """Reserve memory for a call. Raises Overloaded, but not for the renewal of a lease."""

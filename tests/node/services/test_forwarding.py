@@ -18,7 +18,7 @@ from kvorum import limits
 from kvorum._shared.batching import FEW_CALLS
 from kvorum._shared.network.relaying import WANTS_FORWARDING, addressed_to
 from kvorum._shared.status import to_status
-from kvorum.errors import KvorumError, LimitExceeded, NotLeader
+from kvorum.errors import KvorumError, LimitExceeded, NotLeader, ResultForgotten
 from kvorum.local_cluster.processes import free_ports
 from kvorum_node.config import NodeConfig
 from kvorum_node.process.server import serve
@@ -50,6 +50,8 @@ class ScriptedLeader:
         self.can_forward = True
         self.batches: list[int] = []
         self.metadata: dict[str, str | bytes] = {}
+        self.successor: ScriptedLeader
+        """n3, which is not started."""
         self._server: grpc.aio.Server | None = None
 
     async def start(self) -> None:
@@ -150,6 +152,7 @@ async def a_follower(tmp_path: Path) -> AsyncIterator[tuple[WireClient, Scripted
         election_timeout_ms=600_000,
     )
     leader = ScriptedLeader(ports[1])
+    leader.successor = ScriptedLeader(ports[2])
     await leader.start()
     task = asyncio.create_task(serve(config), name="follower")
     async with WireClient(config.listen) as client:
@@ -158,6 +161,7 @@ async def a_follower(tmp_path: Path) -> AsyncIterator[tuple[WireClient, Scripted
         yield client, leader
         stream.cancel()
     await leader.stop()
+    await leader.successor.stop()
     task.cancel()
     await asyncio.wait([task])
 
@@ -271,10 +275,96 @@ async def test_a_write_does_not_wait_for_a_replaced_leader(
 ) -> None:
     client, leader = follower
     monkeypatch.setattr(forwarder, "REPLACED_SECONDS", 0)
+    await leader.successor.start()
     asking = asyncio.create_task(client.kv(kv_pb2.PutRequest(key=b"k")))
     await leader.asked.wait()
     stream = await be_followed(client, leader=3)
     assert details(await failure(asking))[0].reason == "OUTCOME_UNKNOWN"
+    assert leader.successor.calls == 0, "a write without a number is never sent twice"
+    stream.cancel()
+
+
+ORIGIN = kv_pb2.Origin(client_id=7, sequence=2, acknowledged=1)
+
+
+@pytest.mark.parametrize(
+    "asked",
+    [
+        kv_pb2.GetRequest(key=b"k"),
+        kv_pb2.TxnRequest(transaction={"operations": [{"get": {"key": b"k"}}]}),
+        kv_pb2.PutRequest(key=b"k", value=b"v", origin=ORIGIN),
+        kv_pb2.PutRequest(key=b"k", value=bytes(2 * limits.MIB), origin=ORIGIN),
+    ],
+    ids=["get", "reading transaction", "put", "large put"],
+)
+async def test_reads_and_numbered_writes_are_repeated_at_the_new_leader(
+    follower: Follower, monkeypatch: pytest.MonkeyPatch, asked: Message
+) -> None:
+    client, leader = follower
+    monkeypatch.setattr(forwarder, "REPLACED_SECONDS", DEADLINE_SECONDS)
+    monkeypatch.setattr(forwarder, "_CHECK_SECONDS", DEADLINE_SECONDS)
+    repeated = []
+
+    async def script(request: Any, context: Any) -> Message:
+        repeated.append(request)
+        return getattr(kv_pb2, type(request).__name__.replace("Request", "Response"))()
+
+    leader.successor.script = script
+    await leader.successor.start()
+    asking = asyncio.create_task(client.kv(asked))
+    await leader.asked.wait()
+    stream = await be_followed(client, leader=3)
+    await asking
+    assert repeated == [asked]
+    stream.cancel()
+
+
+@in_batches
+async def test_the_writes_of_a_session_are_repeated_in_their_order(follower: Follower) -> None:
+    client, leader = follower
+    numbers = []
+
+    async def script(request: Any, context: Any) -> Message:
+        numbers.append(request.origin.sequence)
+        return kv_pb2.PutResponse(revision=request.origin.sequence)
+
+    leader.successor.script = script
+    await leader.successor.start()
+    session = client.channel.stream_stream(
+        "/kvorumpb.v1.KV/Session",
+        kv_pb2.SessionRequest.SerializeToString,
+        kv_pb2.SessionResponse.FromString,
+    )(metadata=[WANTS_FORWARDING])
+    ids = list(range(1, 4 * FEW_CALLS))
+    puts = [{"id": n, "put": {"key": b"k", "origin": {"client_id": 7, "sequence": n}}} for n in ids]
+    await session.write(kv_pb2.SessionRequest(calls=puts))
+    await leader.asked.wait()
+    stream = await be_followed(client, leader=3)
+    replies = []
+    while len(replies) < len(ids):
+        replies += (await session.read()).replies
+    assert sorted((reply.id, reply.put.revision) for reply in replies) == [(n, n) for n in ids]
+    assert numbers == ids
+    session.cancel()
+    stream.cancel()
+
+
+async def test_a_former_leader_can_answer_a_write_whose_result_is_not_stored(
+    follower: Follower, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    client, leader = follower
+    monkeypatch.setattr(forwarder, "REPLACED_SECONDS", DEADLINE_SECONDS)
+
+    async def script(request: Any, context: Any) -> Message:
+        await leader.successor.asked.wait()
+        return kv_pb2.PutResponse(revision=5)
+
+    leader.script, leader.successor.script = script, fails_with(ResultForgotten("too large"))
+    await leader.successor.start()
+    asking = asyncio.create_task(client.kv(kv_pb2.PutRequest(key=b"k", origin=ORIGIN)))
+    await leader.asked.wait()
+    stream = await be_followed(client, leader=3)
+    assert (await asking).revision == 5
     stream.cancel()
 
 
