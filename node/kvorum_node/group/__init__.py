@@ -15,6 +15,7 @@ housekeeping.py          deletes expired records and old history
 eviction.py              deletes records and history near the quota of a namespace that evicts
 verifier.py              compares the state of all members
 snapshots/               copies the state to followers that lag too far behind, and to backups
+catch_up.py              follows a follower from its snapshot until it has caught up
 stalled_followers.py     finds followers that do not catch up
 group_logger.py          adds role and log position to log lines
 """

@@ -28,6 +28,7 @@ from kvorum.errors import (
     ShuttingDown,
     TooStale,
 )
+from kvorum_node.group.catch_up import CatchUps
 from kvorum_node.group.group_logger import GroupLogger
 from kvorum_node.group.handover import Handover
 from kvorum_node.group.log_clock import LogClock, last_logged_ms
@@ -150,7 +151,8 @@ class Group:
         self.entry_prefetch = EntryPrefetch(prefetcher, machine, state, wake)
         nodes = None if default is None else default.members
         self.members: Members = Members(raft, log, machine, not_leader=self.not_leader, nodes=nodes)
-        self.stalled = StalledFollowers(raft)
+        self.catch_ups = CatchUps(raft, log)
+        self.stalled = StalledFollowers(raft, self.catch_ups)
         self.handover = Handover(
             raft, wake=wake, fetch_applied=listener.fetch_applied, tick_seconds=tick_seconds
         )

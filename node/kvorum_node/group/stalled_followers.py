@@ -7,6 +7,7 @@ may refuse the entries or the snapshot that the leader sends.
 from collections import Counter
 from typing import Final
 
+from kvorum_node.group.catch_up import CatchUps, Cause, Obstacle
 from kvorum_node.raft.core import Raft
 from kvorum_node.raft.progress import Progress, ProgressState
 from kvorum_node.raft.types import Index, NodeId
@@ -18,15 +19,22 @@ SNAPSHOT_SECONDS: Final = 600.0
 FAILED_SNAPSHOTS: Final = 2
 """A learner is stuck after this many snapshots in a row have failed."""
 
+_STALLED: Final = Obstacle(
+    Cause.STALLED,
+    f"it answers, but has made no progress for {STALLED_SECONDS:g} s",
+    "Check its log output and its disk",
+)
+
 
 class StalledFollowers:
     """The stalled followers of one group. Empty on a node that is not the leader."""
 
-    def __init__(self, raft: Raft) -> None:
+    def __init__(self, raft: Raft, catch_ups: CatchUps) -> None:
         self.members: frozenset[NodeId] = frozenset()
         self.failed_snapshots = Counter[NodeId]()
         """For each follower, since its last successful snapshot."""
         self._raft = raft
+        self._catch_ups = catch_ups
         self._since: dict[NodeId, tuple[Index, float]] = {}
 
     def observe(self, now: float) -> bool:
@@ -46,6 +54,13 @@ class StalledFollowers:
             self._since, self.members = {}, frozenset()
             self.failed_snapshots.clear()
         return self.members != before
+
+    def obstacle(self, node: NodeId) -> Obstacle | None:
+        """Why the follower cannot catch up. None if nothing is known to prevent it."""
+        catch_up = self._catch_ups.followers.get(node)
+        if catch_up is not None and catch_up.obstacle is not None:
+            return catch_up.obstacle
+        return _STALLED if node in self.members else None
 
     def stuck_learners(self) -> list[NodeId]:
         """The learners that are stalled, do not answer, or whose snapshots fail."""

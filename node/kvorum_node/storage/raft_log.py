@@ -137,6 +137,11 @@ class RaftLogStore:
         """The data size of all entries."""
         return self._ends[-1] - self._ends[0]
 
+    def bytes_after(self, index: Index) -> int:
+        """The data size of the entries after this index, as far as the log has them."""
+        position = min(max(index, self._start.index), self._last) - self._start.index
+        return self._ends[-1] - self._ends[position]
+
     def entry_count(self) -> int:
         return self._last - self._start.index
 

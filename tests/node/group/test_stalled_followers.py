@@ -2,6 +2,7 @@
 
 import pytest
 
+from kvorum_node.group.catch_up import CatchUps
 from kvorum_node.group.stalled_followers import (
     SNAPSHOT_SECONDS,
     STALLED_SECONDS,
@@ -32,7 +33,7 @@ def observe(followers: StalledFollowers, host: Host, now: float) -> set[int]:
 
 
 def test_a_follower_is_stalled_until_it_stores_entries_again(leader: Host) -> None:
-    followers = StalledFollowers(leader.raft)
+    followers = StalledFollowers(leader.raft, CatchUps(leader.raft, leader.raft.log))
     assert observe(followers, leader, 0) == set()
     assert observe(followers, leader, SOON) == set()
     assert observe(followers, leader, STALLED_SECONDS) == {3}
@@ -43,13 +44,13 @@ def test_a_follower_is_stalled_until_it_stores_entries_again(leader: Host) -> No
 
 def test_an_idle_cluster_has_no_stalled_followers(leader: Host) -> None:
     leader.step(accepted(leader.raft.term, 2, sender=3))
-    followers = StalledFollowers(leader.raft)
+    followers = StalledFollowers(leader.raft, CatchUps(leader.raft, leader.raft.log))
     for now in range(0, 200, 10):
         assert observe(followers, leader, now) == set()
 
 
 def test_an_unreachable_member_is_not_stalled(leader: Host) -> None:
-    followers = StalledFollowers(leader.raft)
+    followers = StalledFollowers(leader.raft, CatchUps(leader.raft, leader.raft.log))
     followers.observe(0)
     followers.observe(2 * STALLED_SECONDS)
     assert followers.members == set()
@@ -58,14 +59,14 @@ def test_an_unreachable_member_is_not_stalled(leader: Host) -> None:
 def test_a_follower_may_take_long_to_receive_a_snapshot(leader: Host) -> None:
     leader.disk.cut(2)
     leader.ask(rejected(leader.raft.term, 1, "0@0", sender=3))
-    followers = StalledFollowers(leader.raft)
+    followers = StalledFollowers(leader.raft, CatchUps(leader.raft, leader.raft.log))
     assert observe(followers, leader, 0) == set()
     assert observe(followers, leader, SNAPSHOT_SECONDS - 1) == set()
     assert observe(followers, leader, SNAPSHOT_SECONDS) == {3}
 
 
 def test_a_former_leader_has_no_stalled_followers(leader: Host) -> None:
-    followers = StalledFollowers(leader.raft)
+    followers = StalledFollowers(leader.raft, CatchUps(leader.raft, leader.raft.log))
     observe(followers, leader, 0)
     assert observe(followers, leader, STALLED_SECONDS) == {3}
     leader.follow(2, term=leader.raft.term + 1)
