@@ -14,7 +14,7 @@ from subprocess import PIPE
 import pytest
 
 from tests.support.deploy.manifests import program
-from tools.bench import cpu_limits
+from tools.bench import cgroups
 from tools.bench.scenarios import datacenter
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -46,6 +46,13 @@ BENCHMARKS = {
     "steady-expiry --minutes 0.01 --interval 0.3 --ttl 0.1": {"expiry_lag_seconds", "disk_mib"},
     "mass-expiry --records 200 --ttl 0.5": {"phase", "seconds", "call", "p99_ms"},
     "cold-reads --megabytes 4 --seconds 0.05": {"reads_per_get", "per_second", "load"},
+    "large-store --gigabytes 0.01 --memory-mib 0 --seconds 0.1": {
+        "start_seconds",
+        "cold_gets_per_second",
+        "backup_seconds",
+        "new_member_seconds",
+        "peak_memory_mib",
+    },
     "stalls --scale 0.005": {"case", "longest_ms", "total_ms", "errors"},
     "soak --minutes 0.02 --megabytes 1 --clients 2 --rate 10": {"open_files", "visits"},
 }
@@ -104,7 +111,7 @@ async def test_both_stores_get_the_delays_of_a_data_center() -> None:
 
 
 async def test_a_fleet_calls_nodes_that_have_a_cpu_limit() -> None:
-    if reason := cpu_limits.missing():
+    if reason := cgroups.missing("cpu"):
         pytest.skip(reason)
     rows = await results_of(
         *("fleet", "--rounds=1", "--seconds=0.2", "--workers=4"),
@@ -116,7 +123,7 @@ async def test_a_fleet_calls_nodes_that_have_a_cpu_limit() -> None:
 
 @pytest.mark.timeout(300)
 async def test_the_layouts_of_namespaces_are_compared() -> None:
-    if reason := cpu_limits.missing():
+    if reason := cgroups.missing("cpu"):
         pytest.skip(reason)
     clusters = ["1:patterns", "1:2"]
     rows = await results_of(
@@ -128,7 +135,7 @@ async def test_the_layouts_of_namespaces_are_compared() -> None:
 
 
 async def test_spikes_are_offered_by_both_kinds_of_stores() -> None:
-    if reason := cpu_limits.missing():
+    if reason := cgroups.missing("cpu"):
         pytest.skip(reason)
     rows = await results_of(
         *("overload", "--factor=3", "--workers=2", "--threads=4", "--cpu=0.5"),

@@ -25,7 +25,7 @@ from kvorum.local_cluster.cluster import LocalCluster, LocalNode
 from kvorum.local_cluster.local_tls import create_certificates, tls_of
 from kvorum.local_cluster.processes import free_ports
 from kvorum.security.connection import Security
-from tools.bench import cpu_limits
+from tools.bench import cgroups
 from tools.support.plain_http import ask, until
 
 PATIENCE_SECONDS: Final = 120
@@ -56,7 +56,7 @@ class Nodes:
     def limited(self, cores: float) -> Iterator[None]:
         with ExitStack() as stack:
             for process in self.processes:
-                stack.enter_context(cpu_limits.limited(process.pid, cores))
+                stack.enter_context(cgroups.limited_cpu(process.pid, cores))
             yield
 
     @contextmanager

@@ -28,7 +28,7 @@ import typer
 
 import kvorum
 from kvorum.local_cluster.local_tls import tls_of
-from tools.bench import cpu_limits, options, stores
+from tools.bench import cgroups, options, stores
 from tools.bench.figures import Figure, Results, Row, compare
 from tools.bench.load import GO_NEEDS, go_load
 from tools.bench.stores import Nodes
@@ -108,7 +108,7 @@ def scenario(
     wanted = client or ([Client.LIBRARY] if namespace else list(Client))
     if namespace and wanted != [Client.LIBRARY]:
         sys.exit("only the library is measured with --partitions and --secured")
-    if reason := cpu_limits.missing():
+    if reason := cgroups.missing("cpu"):
         sys.exit(reason)
     names = stores.available(wanted, GO_NEEDS, go=go, etcd=etcd)
     return compare(one_round, names, rounds, peers=["etcd"])

@@ -44,7 +44,7 @@ import typer
 
 import kvorum
 from kvorum.limits import MIB
-from tools.bench import cpu_limits, options, stores
+from tools.bench import cgroups, options, stores
 from tools.bench.figures import Figure, Row, measure, percentile
 from tools.bench.load import GO_NEEDS, go_load
 from tools.bench.open_loop import Call, OpenLoop, Phase
@@ -86,7 +86,7 @@ class Setup:
     recovery: Annotated[float, typer.Option(help="Seconds until calls must succeed.", min=0)] = 5.0
 
     async def __aiter__(self) -> AsyncIterator[Row]:
-        if reason := cpu_limits.missing():
+        if reason := cgroups.missing("cpu"):
             sys.exit(reason)
         if self.spike <= self.timeout:
             sys.exit("--spike must be longer than --timeout")

@@ -24,7 +24,7 @@ from typing import Annotated, Final
 import typer
 
 import kvorum
-from tools.bench import cpu_limits, options, stores
+from tools.bench import cgroups, options, stores
 from tools.bench.figures import Results, Row, medians
 from tools.bench.stores import Nodes
 from tools.bench.web_workers import Fleet, Worker
@@ -70,7 +70,7 @@ async def scenario(
     names = cluster or CLUSTERS
     if not all(re.fullmatch(r"[1-9]:(default|patterns|\d+)", name) for name in names):
         sys.exit(f"a cluster is NODES:LAYOUT with up to nine nodes, as in {', '.join(CLUSTERS)}")
-    if reason := cpu_limits.missing():
+    if reason := cgroups.missing("cpu"):
         sys.exit(reason)
     for name, values in (await medians(one_round, names, rounds))["request"].items():
         yield {"cluster": name, **values}
