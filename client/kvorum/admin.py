@@ -81,13 +81,18 @@ class ClusterAdmin(ClusterClient):
         self, address: str, *, timeout: float = CONTENT_HASH_TIMEOUT_SECONDS, namespace: str = ""
     ) -> cluster_pb2.GetContentHashResponse:
         """Return a hash of the data of a node. Nodes with equal data and `applied_index` agree."""
-        return await self._call(
-            address,
-            "GetContentHash",
-            cluster_pb2.GetContentHashRequest(namespace=namespace),
-            cluster_pb2.GetContentHashResponse,
-            timeout=timeout,
-        )
+        try:
+            return await self._call(
+                address,
+                "GetContentHash",
+                cluster_pb2.GetContentHashRequest(namespace=namespace),
+                cluster_pb2.GetContentHashResponse,
+                timeout=timeout,
+            )
+        except DeadlineExceeded as error:
+            raise DeadlineExceeded(
+                f"{error.message}: a hash can take a minute for each GB, so pass a longer `timeout`"
+            ) from error
 
     async def sample_calls(self, address: str, seconds: float) -> cluster_pb2.SampleCallsResponse:
         """Return the busiest keys, prefixes and clients of a node in the next 60 `seconds` or less.

@@ -70,6 +70,18 @@ def test_the_options_of_a_restore_reach_the_nodes() -> None:
     assert {"name": "KVORUM_BOOTSTRAP_RESET_CLOCK", "value": "true"} in variables
 
 
+@pytest.mark.parametrize(("given", "seconds"), [(2_000_000, 2_000_000), (None, 7200)])
+def test_the_deadlines_of_backup_and_restore_are_values(given: int | None, seconds: int) -> None:
+    """None removes a value, as `--reuse-values` of an older release does."""
+    objects = render_chart(
+        {"backup": {"activeDeadlineSeconds": given}, "restore": {"progressDeadlineSeconds": given}}
+    )
+    job = find(objects, "CronJob", "kvorum-backup")["spec"]["jobTemplate"]
+    assert job["spec"]["activeDeadlineSeconds"] == seconds
+    assert "backup.activeDeadlineSeconds" in str(job["metadata"]["annotations"])
+    assert find(objects, "Deployment", "kvorum-apply")["spec"]["progressDeadlineSeconds"] == seconds
+
+
 def test_the_chart_agrees_with_the_overlay_prod() -> None:
     like_prod = {"oneNodePerMachine": True, "resources": {"cpu": 1, "memory": "4Gi"}}
     chart = render_chart(like_prod | CERT_MANAGER | {"monitoring": {"enabled": True}})

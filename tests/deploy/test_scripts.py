@@ -90,7 +90,11 @@ def test_a_backup_deletes_unfinished_ones_and_old_ones_of_its_cluster(
 @pytest.mark.cluster
 @pytest.mark.parametrize(
     ("failure", "told"),
-    [("echo no answer; exit 1", "no answer"), ('truncate -s -1 "$3"', "is incomplete")],
+    [
+        ("echo no answer; exit 1", "no answer"),
+        ("exit 1", "backup.storage.size"),
+        ('truncate -s -1 "$3"', "is incomplete"),
+    ],
 )
 def test_a_backup_that_fails_deletes_nothing(
     three_nodes: LocalCluster, tmp_path: Path, failure: str, told: str

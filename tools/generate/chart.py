@@ -108,13 +108,17 @@ SPECIAL: Final[dict[str, Schema]] = {
 }
 """The values whose schema does not follow from their default."""
 
+OPTIONAL: Final = {"activeDeadlineSeconds", "progressDeadlineSeconds"}
+"""The templates repeat these defaults. `helm upgrade --reuse-values` of an older release lacks
+the values."""
+
 
 def schema_of(default: object, *path: str) -> Schema:
     if special := SPECIAL.get(".".join(path)):
         return special
     if isinstance(default, dict) and default:
         # Helm removes a value that is null, and the templates need these.
-        required = [name for name, value in default.items() if value]
+        required = [name for name, value in default.items() if value and name not in OPTIONAL]
         inner = {name: schema_of(value, *path, name) for name, value in default.items()}
         return fields(*required, **inner)
     by_type = {str: TEXT, bool: SWITCH, int: COUNT, dict: table(TEXT), list: array(OBJECT)}

@@ -100,8 +100,12 @@ class LocalCluster:
     UnknownNode if there is no node with the given name.
     """
 
-    def __init__(self, directory: Path = DEFAULT_DIRECTORY) -> None:
+    def __init__(
+        self, directory: Path = DEFAULT_DIRECTORY, *, start_seconds: float = START_SECONDS
+    ) -> None:
+        """Nodes that are not usable `start_seconds` after their start are killed."""
         system.require_unix("a local cluster")
+        self._start_seconds = start_seconds
         self.directory = directory
         self._lock_path = directory / "lock"
         self._partition = Partition(directory)
@@ -425,7 +429,7 @@ class LocalCluster:
         `started` maps the name of each node to the size of its log file before the start.
         """
         loop = asyncio.get_running_loop()
-        deadline = loop.time() + START_SECONDS
+        deadline = loop.time() + self._start_seconds
         async with self._admin() as admin:
             while True:
                 self._raise_if_ended(started)
@@ -437,7 +441,7 @@ class LocalCluster:
                 ):
                     return
                 if loop.time() >= deadline:
-                    raise NodeFailed(explain_refused_writes(reports, seconds=START_SECONDS))
+                    raise NodeFailed(explain_refused_writes(reports, seconds=self._start_seconds))
                 await asyncio.sleep(processes.STATUS_POLL_SECONDS)
 
     async def _write_succeeds(self) -> bool:

@@ -128,7 +128,10 @@ def explain_refused_writes(reports: Sequence[NodeReport], *, seconds: float) -> 
         + (f", {report.problem}" if report.problem else "")
         for report in reports
     )
-    return f"the cluster does not accept writes after {seconds:.0f} s: {views}"
+    return (
+        f"the cluster does not accept writes after {seconds:g} s: {views}. If the nodes have much"
+        " data, use a longer --start-timeout"
+    )
 
 
 def refuse_lost(names: Sequence[str]) -> None:

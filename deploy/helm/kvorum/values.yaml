@@ -105,6 +105,9 @@ backup:
   # The number of backups on the volume. `helm uninstall` keeps the volume. Backups of an earlier
   # cluster stay in addition, until you delete them.
   keep: 7
+  # A backup fails after this time, which includes its verification and its copy to S3. Allow 120 s
+  # for each GB of data on disks with 50 MB/s.
+  activeDeadlineSeconds: 7200
   storage:
     # The volume for the backups.
     size: 100Gi
@@ -125,6 +128,9 @@ restore:
   firstRevision: 0
   # Move a wrong log time to the real time: see docs/operations/clocks.md.
   resetClock: false
+  # After this time, Helm 4 and Argo CD report a restore as failed, although it continues. Allow
+  # 240 s for each GB of data on disks with 50 MB/s.
+  progressDeadlineSeconds: 7200
 
 s3:
   # A Secret with AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and other secret variables of rclone.

@@ -107,7 +107,7 @@ spec:
               containerPort: 7101
             - name: admin
               containerPort: 7180
-          # A node may need up to ten minutes to read a large log.
+          # /livez answers while the node opens or restores its data, so this does not limit a start.
           startupProbe:
             httpGet:
               path: /livez

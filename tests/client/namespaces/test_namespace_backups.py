@@ -25,6 +25,7 @@ async def save(
     breaking: str = "",
     refused: Mapping[str, KvorumError] = {},
     can_rewind: bool = True,
+    attempts: int = 2,
 ) -> tuple[bytes, snapshot_download.SavedSnapshot]:
     """The content of each state is its reference. The transfer of `breaking` breaks once."""
     sink, broken = io.BytesIO(), set[str]()
@@ -47,7 +48,9 @@ async def save(
             raise refused[reference]
         return parts(reference)
 
-    saved = await snapshot_download.write(export, sink, lambda *_: None, can_rewind=can_rewind)
+    saved = await snapshot_download.write(
+        export, sink, lambda *_: None, can_rewind=can_rewind, attempts=attempts
+    )
     assert saved.file_bytes == len(sink.getvalue())
     return sink.getvalue(), saved
 
@@ -88,6 +91,8 @@ async def test_a_group_that_moves_is_saved_again() -> None:
     assert read(data) == ALL
     with pytest.raises(Unavailable, match="cannot save cache/0: its replica was moved"):
         await save(breaking="@2", can_rewind=False)
+    with pytest.raises(Unavailable, match="This was attempt 1: --attempts allows more"):
+        await save(breaking="@2", attempts=1)
 
 
 async def test_a_namespace_that_is_dropped_is_left_out_as_a_whole() -> None:

@@ -11,6 +11,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
@@ -372,6 +373,15 @@ async def test_an_interrupted_add_says_what_is_left_and_how_to_go_on(
         assert b"n4 continues, and becomes a voter when it has caught up" in said
     await running.remove("n4")  # It stops n4 if n4 has not heard from the leader yet.
     assert [node.name for node in running.nodes] == ["n1", "n2", "n3"]
+
+
+def test_a_start_that_takes_too_long_names_the_option(cluster: LocalCluster) -> None:
+    where = ("--dir", str(cluster.directory), "--base-port", "0", "--nodes", "1")
+    with mock.patch.object(LocalCluster, "_write_succeeds", return_value=False):
+        ran = command("cluster", "up", *where, "--start-timeout", "500ms")
+    assert ran.status == 1
+    assert "after 0.5 s" in ran.err
+    assert "a longer --start-timeout" in ran.err
 
 
 def test_errors_of_the_commands_are_one_line_and_status_1(tmp_path: Path) -> None:

@@ -9,6 +9,7 @@ import typer
 from rich.markup import escape
 
 from kvorum._cli_base import console, membership, namespace_view, paths
+from kvorum._cli_base.durations import METAVAR, seconds
 from kvorum._cli_base.options import FAILED, INTERRUPTED, JsonOption
 from kvorum._platform import system
 from kvorum.cli.cluster import output
@@ -42,6 +43,11 @@ DirectoryOption = Annotated[
         help="The directory of the cluster.",
     ),
 ]
+StartTimeoutOption = Annotated[
+    float,
+    typer.Option(parser=seconds(0.1), metavar=METAVAR, help="How long a node may take to start."),
+]
+START_SECONDS: Final = 30.0
 NodeArgument = Annotated[str, typer.Argument(help="The node: n1, n2, ..., or `leader`.")]
 
 
@@ -67,6 +73,7 @@ def up(
     tls: Annotated[
         bool, typer.Option("--tls", help="Create certificates and require TLS.")
     ] = False,
+    start_timeout: StartTimeoutOption = START_SECONDS,
     as_json: JsonOption = False,
 ) -> None:
     """Start a new cluster, or the stopped nodes of an existing cluster.
@@ -74,7 +81,7 @@ def up(
     The command ends after the first successful write. Running nodes are not restarted, and data is
     kept.
     """
-    cluster = _cluster(directory)
+    cluster = _cluster(directory, start_timeout)
 
     async def start() -> "tuple[list[str], list[NodeReport]]":
         flags = _prepare_tls(directory) if tls or variables_of(directory) else ()
@@ -119,9 +126,14 @@ def status(*, directory: DirectoryOption = DEFAULT_DIRECTORY, as_json: JsonOptio
 
 
 @app.command()
-def add(*, directory: DirectoryOption = DEFAULT_DIRECTORY, as_json: JsonOption = False) -> None:
+def add(
+    *,
+    directory: DirectoryOption = DEFAULT_DIRECTORY,
+    start_timeout: StartTimeoutOption = START_SECONDS,
+    as_json: JsonOption = False,
+) -> None:
     """Add a node, start it, and wait until it is a voter."""
-    cluster = _cluster(directory)
+    cluster = _cluster(directory, start_timeout)
     before = {node.name for node in cluster.nodes}
 
     def report(member: "cluster_pb2.Member", lag: int) -> None:
@@ -202,22 +214,31 @@ def resume(node: NodeArgument, *, directory: DirectoryOption = DEFAULT_DIRECTORY
 
 
 @app.command()
-def restart(node: NodeArgument, *, directory: DirectoryOption = DEFAULT_DIRECTORY) -> None:
+def restart(
+    node: NodeArgument,
+    *,
+    directory: DirectoryOption = DEFAULT_DIRECTORY,
+    start_timeout: StartTimeoutOption = START_SECONDS,
+) -> None:
     """Restart a node, or start a dead node, and wait until it answers."""
-    cluster = _cluster(directory)
+    cluster = _cluster(directory, start_timeout)
     name = _resolve(cluster, node)
     _run_with_spinner(f"restarting {name}", lambda: cluster.restart(name))
     console.out().print(f"restarted {name}")
 
 
 @app.command("rolling-restart")
-def rolling_restart(*, directory: DirectoryOption = DEFAULT_DIRECTORY) -> None:
+def rolling_restart(
+    *,
+    directory: DirectoryOption = DEFAULT_DIRECTORY,
+    start_timeout: StartTimeoutOption = START_SECONDS,
+) -> None:
     """Restart all nodes, one after the other, while the cluster stays available.
 
     Each restart waits until all nodes are running and have caught up in all namespaces. The leader
     is restarted last.
     """
-    cluster = _cluster(directory)
+    cluster = _cluster(directory, start_timeout)
     from kvorum.local_cluster import rolling_restart as rolling  # noqa: PLC0415 - psutil and grpc
 
     def report(name: str, is_ready: bool) -> None:
@@ -304,7 +325,7 @@ def logs(
     print_logs(cluster, chosen, lines, follow=follow, label=node is None)
 
 
-def _cluster(directory: Path) -> "LocalCluster":
+def _cluster(directory: Path, start_seconds: float = START_SECONDS) -> "LocalCluster":
     system.require_unix("a local cluster")  # before any advice to install packages
     try:
         from kvorum.local_cluster.cluster import LocalCluster  # noqa: PLC0415 - psutil and grpc
@@ -312,7 +333,7 @@ def _cluster(directory: Path) -> "LocalCluster":
         raise LocalClusterError(
             f"a local cluster needs {error.name}: {how_to_install('node')}"
         ) from None
-    return LocalCluster(directory)
+    return LocalCluster(directory, start_seconds=start_seconds)
 
 
 def _resolve(cluster: "LocalCluster", name: str) -> str:

@@ -70,6 +70,12 @@ def save(
             parser=seconds(0.1), metavar=METAVAR, help="The timeout to find a suitable node."
         ),
     ] = 30.0,
+    attempts: Annotated[
+        int,
+        typer.Option(
+            min=1, metavar="N", help="How often to begin a namespace whose transfer breaks."
+        ),
+    ] = 5,
 ) -> None:
     """Save a snapshot of all namespaces to a file. The store stays available.
 
@@ -89,7 +95,7 @@ def save(
 
     KVORUM_NAMESPACE does not apply, and --node applies only to the namespaces that this node has. A
     namespace that is created during the backup is left out, and so is one that is dropped before it
-    was saved. If a namespace moves or its node fails, it is saved again, in up to five attempts. On
+    was saved. If a namespace other than `default` moves or its node fails, it is saved again. On
     stdout, a drop or a move in the middle of a namespace fails the command.
     """
     target = choose_target(target)
@@ -116,6 +122,7 @@ def save(
                     stale=stale,
                     max_format=max_format,
                     timeout=timeout,
+                    attempts=attempts,
                 )
             case Directory(path) if not (node or stale):
                 work = _save_directory(path, sink, report, only, max_format, can_rewind=can_rewind)
@@ -157,6 +164,7 @@ async def _save_cluster(
     stale: bool,
     max_format: int,
     timeout: float,
+    attempts: int,
 ) -> "SavedSnapshot":
     from kvorum.admin import ClusterAdmin  # noqa: PLC0415 - imports grpc
     from kvorum.cli.nodes import snapshot_download  # noqa: PLC0415 - the same
@@ -173,6 +181,7 @@ async def _save_cluster(
                 stale=stale,
                 max_format=max_format,
                 timeout=timeout,
+                attempts=attempts,
             )
         except PermissionDenied as error:
             # The search for a node is denied first, and its advice would not be sufficient.

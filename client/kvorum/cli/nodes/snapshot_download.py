@@ -54,7 +54,8 @@ TIMEOUT_SECONDS: Final = 30.0
 SPARE_LEADER_SECONDS: Final = 1.0
 """How long to wait for another node. The leader always has all data."""
 
-_ATTEMPTS: Final = 5
+ATTEMPTS: Final = 5
+"""How often the transfer of a group other than `default` may begin."""
 _RETRY_SECONDS: Final = 0.2
 
 Report = Callable[[int, int], None]
@@ -95,11 +96,12 @@ async def save(
     stale: bool = False,
     max_format: int = NEWEST_FORMAT,
     timeout: float = TIMEOUT_SECONDS,
+    attempts: int = ATTEMPTS,
 ) -> SavedSnapshot:
     """Write a snapshot of the cluster.
 
     Args:
-        namespace, can_rewind: see `write`.
+        namespace, can_rewind, attempts: see `write`.
         node: the name of the node to use ("n2") for all groups that it has. Empty: any node that
             has all data.
         stale: save the present state of the node, or of the node with the most recent data, even if
@@ -123,24 +125,34 @@ async def save(
         return _fresh(admin.snapshot(address, max_format=max_format, namespace=reference), index)
 
     if namespace in ("", namespaces.DEFAULT):
-        return await write(export, sink, report, namespace=namespace, can_rewind=can_rewind)
+        return await write(
+            export, sink, report, namespace=namespace, can_rewind=can_rewind, attempts=attempts
+        )
     [found] = (await admin.namespaces(namespace, timeout=timeout)).namespaces
-    return await _Backup(export, SnapshotWriter(sink), report, can_rewind).save_alone(found)
+    backup = _Backup(export, SnapshotWriter(sink), report, can_rewind, attempts)
+    return await backup.save_alone(found)
 
 
 async def write(
-    export: Export, sink: BinaryIO, report: Report, *, namespace: str = "", can_rewind: bool = False
+    export: Export,
+    sink: BinaryIO,
+    report: Report,
+    *,
+    namespace: str = "",
+    can_rewind: bool = False,
+    attempts: int = ATTEMPTS,
 ) -> SavedSnapshot:
     """Write what the nodes send.
 
     Args:
         namespace: save only this one.
         can_rewind: the sink is an empty file that may be truncated.
+        attempts: how often the transfer of a group may begin.
     """
     async with aclosing(await export(namespaces.DEFAULT)) as parts:
         header = await _header_of(parts)
         writer = SnapshotWriter(sink, None if header.namespaces else header)
-        backup = _Backup(export, writer, report, can_rewind)
+        backup = _Backup(export, writer, report, can_rewind, attempts)
         if namespace in ("", namespaces.DEFAULT):
             if header.namespaces:
                 writer.namespace(default_namespace())
@@ -159,12 +171,18 @@ class _Backup:
     """A file that is being written."""
 
     def __init__(
-        self, export: Export, writer: SnapshotWriter, report: Report, can_rewind: bool
+        self,
+        export: Export,
+        writer: SnapshotWriter,
+        report: Report,
+        can_rewind: bool,
+        attempts: int,
     ) -> None:
         self._export = export
         self._writer = writer
         self._report = report
         self._can_rewind = can_rewind
+        self._attempts = attempts
         self._saved = SavedSnapshot(writer.format)
 
     def result(self) -> SavedSnapshot:
@@ -230,7 +248,7 @@ class _Backup:
     async def _save_group(self, namespace: NamespaceInfo, partition: int) -> None:
         reference = namespaces.group_reference(namespace.groups[partition].id)
         mark = self._writer.mark()
-        for attempt in range(1, _ATTEMPTS + 1):
+        for attempt in range(1, self._attempts + 1):
             async with aclosing(await self._export(reference)) as parts:
                 try:
                     header = await _header_of(parts)
@@ -238,9 +256,13 @@ class _Backup:
                         self._writer.namespace(namespace)
                     self._writer.begin(header)
                     await self.copy(Section(namespace, partition, header, BackupTrailer()), parts)
-                except Unavailable:
-                    if attempt == _ATTEMPTS or not self._rewind(mark):
+                except Unavailable as error:
+                    if not self._rewind(mark):
                         raise
+                    if attempt == self._attempts:
+                        raise Unavailable(
+                            f"{error.message}. This was attempt {attempt}: --attempts allows more"
+                        ) from error
                 else:
                     return
             await asyncio.sleep(attempt * _RETRY_SECONDS)
@@ -331,5 +353,5 @@ def _none_found(
     best = max(found.values(), key=lambda status: status.applied_index)
     return TooStale(
         f"{best.name} has applied the log up to {best.applied_index}, but acknowledged writes go up"
-        f" to {index}. --stale saves the snapshot anyway"
+        f" to {index}. --stale saves the snapshot anyway, and a longer --timeout waits for the node"
     )

@@ -225,4 +225,4 @@ spec:
         kvorum_cluster: <name>
       annotations:
         summary: There is no new backup.
-        description: The last good backup in {{ $labels.namespace }} is {{ $value }} seconds old.
+        description: The last good backup in {{ $labels.namespace }} is {{ $value }} seconds old. If its Job has failed with DeadlineExceeded, raise activeDeadlineSeconds.

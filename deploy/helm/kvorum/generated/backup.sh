@@ -10,7 +10,11 @@ name=kvorum-$(date -u +%Y%m%dT%H%M%SZ).snapshot
 # A file gets its final name only when it is complete and verified. Delete unfinished files of
 # earlier runs.
 rm -f -- *.unverified *.unverified.part
-kvorum snapshot save "$name.unverified"
+kvorum snapshot save "$name.unverified" || {
+    echo "If the volume is full, enlarge it or keep fewer backups. It needs room for $((KEEP + 1))." \
+        "The values of the chart are backup.storage.size and backup.keep." >&2
+    exit 1
+}
 facts=$(kvorum snapshot verify "$name.unverified" --json)
 mv -- "$name.unverified" "$name"
 

@@ -10,7 +10,7 @@ spec:
   strategy: {type: Recreate}
   revisionHistoryLimit: 0
   # The pod also waits for a restore.
-  progressDeadlineSeconds: 7200
+  progressDeadlineSeconds: {{ .Values.restore.progressDeadlineSeconds | default 7200 | int64 }}
   selector:
     matchLabels:
       {{- include "kvorum.selector" (list . "apply") | nindent 6 }}

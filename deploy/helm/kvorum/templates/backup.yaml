@@ -11,9 +11,13 @@ spec:
   successfulJobsHistoryLimit: 3
   failedJobsHistoryLimit: 3
   jobTemplate:
+    metadata:
+      annotations:
+        # Kubernetes deletes the pod and its log at the deadline, so only the Job can give advice.
+        kvorum/if-deadline-exceeded: Raise activeDeadlineSeconds of the CronJob, or the value backup.activeDeadlineSeconds of the chart. Allow 120 s for each GB.
     spec:
       backoffLimit: 3
-      activeDeadlineSeconds: 7200
+      activeDeadlineSeconds: {{ .Values.backup.activeDeadlineSeconds | default 7200 | int64 }}
       {{- if .Values.backup.s3Path }}
       # Each retry would save another backup, and delete an older one. The next run copies what is missing.
       podFailurePolicy:

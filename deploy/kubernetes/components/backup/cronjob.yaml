@@ -15,6 +15,10 @@ spec:
   successfulJobsHistoryLimit: 3
   failedJobsHistoryLimit: 3
   jobTemplate:
+    metadata:
+      annotations:
+        # Kubernetes deletes the pod and its log at the deadline, so only the Job can give advice.
+        kvorum/if-deadline-exceeded: Raise activeDeadlineSeconds of the CronJob, or the value backup.activeDeadlineSeconds of the chart. Allow 120 s for each GB.
     spec:
       backoffLimit: 3
       activeDeadlineSeconds: 7200

@@ -264,4 +264,4 @@ spec:
             severity: warning
           annotations:
             summary: There is no new backup.
-            description: The last good backup in {{ $labels.namespace }} is {{ $value }} seconds old.
+            description: The last good backup in {{ $labels.namespace }} is {{ $value }} seconds old. If its Job has failed with DeadlineExceeded, raise activeDeadlineSeconds.
