@@ -7,8 +7,13 @@
 # After an interruption, a script can be run again. It continues from the current state of the
 # cluster.
 
-# The timeout for a new node to become a voter. It has to copy all data first.
+# The timeout of each wait. The default does not end while the cluster copies data, nor within
+# GRACE_SECONDS after that. A timeout that the caller has set is a fixed limit.
+fixed_timeout=${TIMEOUT_SECONDS:-}
 : "${TIMEOUT_SECONDS:=1800}"
+GRACE_SECONDS=300
+# How often a wait asks for the transfers. Each question starts a process in a pod.
+LOOK_SECONDS=10
 
 # The options for kubectl: all arguments that are not for the script itself.
 kubectl_options=
@@ -40,6 +45,15 @@ in_pod() {
 # Run a command in `chosen_pod`, or in any pod. The command finds the cluster by its Service.
 in_cluster() {
     in_pod "${chosen_pod:-statefulset/$stateful_set}" "$@"
+}
+
+# Like `in_cluster`, but pass the terminal on, if there is one, so that the command shows progress.
+on_terminal() {
+    if [ -t 0 ] && [ -t 1 ] && [ -t 2 ]; then
+        k exec --stdin --tty "${chosen_pod:-statefulset/$stateful_set}" --container kvorum -- "$@"
+    else
+        in_cluster "$@"
+    fi
 }
 
 address_of() {
@@ -91,9 +105,62 @@ silent() {
     printf '%s\n' "$found" | awk '$2 == "voter" && NF == 3 { print $1 }'
 }
 
+# transfers [MEMBER]: print a line with a progress bar for each transfer that advances, and a line
+# that begins with `!` for each obstacle. Nodes up to version 0.10.0 report neither.
+transfers() {
+    in_cluster kvorum status --json 2>/dev/null | awk -F'"' -v wanted="${1:-}" '
+        function number(text) { gsub(/[^0-9]/, "", text); return text + 0 }
+        function words(text) { sub(/^[^:]*: "/, "", text); sub(/",?$/, "", text); return text }
+        /^  "/ { inside = ($2 == "transfers") }
+        !inside { next }
+        $2 == "namespace" { group = $4 }
+        $2 == "member" { member = $4 }
+        wanted != "" && member != wanted { next }
+        $2 == "phase" { phase = $4 }
+        $2 == "done_bytes" { done = number($3) }
+        $2 == "total_bytes" { total = number($3) }
+        $2 == "remaining_seconds" { left = ($3 ~ /null/) ? "" : ", " number($3) " s left" }
+        $2 == "advancing" && $3 ~ /true/ {
+            bar = substr("####################", 1, total ? int(20 * done / total) : 0)
+            of = total ? sprintf(" of %.0f", total / 1048576) : ""
+            printf "[%-20s] %s to %s: %s, %.0f%s MiB%s\n", bar, group, member, phase, done / 1048576, of, left
+        }
+        $2 == "reason" { reason = words($0) }
+        $2 == "remedy" { print "!" member " cannot catch up in " group ": " reason ". " words($0) }'
+}
+
+begin_wait() {
+    looked_at=$(date +%s)
+    deadline=$((looked_at + TIMEOUT_SECONDS))
+    explained=
+}
+
+note_progress() {
+    extended=$(($(date +%s) + GRACE_SECONDS))
+    if [ -z "$fixed_timeout" ] && [ "$extended" -gt "$deadline" ]; then deadline=$extended; fi
+}
+
+# may_wait [MEMBER]: succeed until the deadline, which transfers to the member, or to any member,
+# postpone. Shows the transfers on a terminal, and prints the first obstacle.
+may_wait() {
+    if [ "$(date +%s)" -ge $((looked_at + LOOK_SECONDS)) ]; then
+        looked_at=$(date +%s)
+        lines=$(transfers "${1:-}")
+        if bars=$(printf '%s\n' "$lines" | grep '^\['); then
+            note_progress
+            if [ -t 2 ]; then printf '%s\n' "$bars" >&2; fi
+        fi
+        if [ -z "$explained" ]; then
+            explained=$(printf '%s\n' "$lines" | sed -n 's/^!//p' | head -n 1)
+            [ -z "$explained" ] || say "$explained"
+        fi
+    fi
+    [ "$(date +%s)" -lt "$deadline" ]
+}
+
 # wait_for_voter ORDINAL: the cluster is not asked if its last listing already has this voter.
 wait_for_voter() {
-    deadline=$(($(date +%s) + TIMEOUT_SECONDS))
+    begin_wait
     said=
     while :; do
         state=$(member_at "$(address_of "$1")")
@@ -111,9 +178,9 @@ wait_for_voter() {
         *) say "kvorum-$1: $state" ;;
         esac
         said=$state
-        [ "$(date +%s)" -lt "$deadline" ] || {
+        may_wait "${state%% *}" || {
             members >/dev/null || :
-            fail "kvorum-$1 is not a voter after $TIMEOUT_SECONDS s ($state): see kubectl logs kvorum-$1"
+            fail "kvorum-$1 is not a voter after $TIMEOUT_SECONDS s ($state): see kubectl logs kvorum-$1, or set TIMEOUT_SECONDS"
         }
         sleep 1
     done
@@ -127,7 +194,7 @@ look_at_volume() {
     # shellcheck disable=SC2016 # expanded in the pod
     until in_pod "kvorum-$1" sh -c 'if [ -e "$KVORUM_DATA_DIR/kvorum.json" ]; then echo used; else echo new; fi' 2>/dev/null; do
         [ "$(date +%s)" -lt "$deadline" ] ||
-            fail "kvorum-$1 does not run. All pods must run, so that this script can find an existing cluster"
+            fail "kvorum-$1 does not run. All pods must run, so that this script can find an existing cluster. TIMEOUT_SECONDS sets how long it waits"
         [ "$said" ] || say "kvorum-$1 does not run yet"
         said=yes
         sleep 1

@@ -41,7 +41,7 @@ while [ "$current" -gt "$target" ]; do
     if [ -n "$name" ]; then
         others_answer "$(address_of "$ordinal")" ||
             fail "$name ($stateful_set-$ordinal) was not removed: without it, no majority would answer"
-        in_cluster kvorum member remove "$name" ||
+        on_terminal kvorum member remove "$name" ||
             fail "$name ($stateful_set-$ordinal) was not removed, and its pod stays"
     fi
     if [ -z "$release" ]; then

@@ -14,7 +14,7 @@ kubectl_options=$*
 # Wait until all pods are available, which is some seconds after they are ready. Sets `broken` to the last pod if it is not ready.
 wait_for_available_pods() {
     last=kvorum-$((current - 1))
-    deadline=$(($(date +%s) + TIMEOUT_SECONDS))
+    begin_wait
     said=
     while :; do
         ready=$(k get pod "$last" --ignore-not-found --output 'jsonpath={.status.conditions[?(@.type=="Ready")].status}')
@@ -23,10 +23,31 @@ wait_for_available_pods() {
         [ "${available:-0}" -lt "$needed" ] || return 0
         [ "$said" ] || say "waiting until all pods are available: ${available:-0} of $current are"
         said=yes
-        [ "$(date +%s)" -lt "$deadline" ] ||
-            fail "nothing is changed: after $TIMEOUT_SECONDS s, ${available:-0} of $current pods are available"
+        may_wait ||
+            fail "nothing is changed: after $TIMEOUT_SECONDS s, ${available:-0} of $current pods are available. TIMEOUT_SECONDS sets this time"
         sleep 1
     done
+}
+
+# Wait until Kubernetes has replaced all pods. A node that needs a snapshot is not ready for a long time.
+wait_for_rollout() {
+    begin_wait
+    said='' updated=0
+    until state=$(k rollout status statefulset kvorum --timeout="${LOOK_SECONDS}s" 2>&1); do
+        # The last line of kubectl is its timeout, and the line before it is the newest state.
+        state=$(printf '%s\n' "$state" | tail -n 2 | head -n 1)
+        [ "$state" = "$said" ] || printf '%s\n' "$state"
+        # A pod that keeps crashing changes the state too, but not the number of updated pods.
+        now_updated=$(k get statefulset kvorum --output 'jsonpath={.status.updatedReplicas}') || :
+        if [ "${now_updated:-0}" -gt "$updated" ]; then
+            updated=$now_updated
+            note_progress
+        fi
+        said=$state
+        may_wait || fail "the update has not ended after $TIMEOUT_SECONDS s: see kubectl get pods, or set TIMEOUT_SECONDS"
+        sleep 1
+    done
+    printf '%s\n' "$state"
 }
 
 # Fail if the nodes cannot be restarted one at a time with the TLS mode `new`.
@@ -58,5 +79,5 @@ wait_for_available_pods
 k apply --kustomize "$overlay"
 # Kubernetes 1.35.0 to 1.35.3 does not replace an unavailable pod itself.
 [ -z "$broken" ] || k delete pod "$broken" --ignore-not-found --wait=false
-k rollout status statefulset kvorum --timeout="${TIMEOUT_SECONDS}s"
+wait_for_rollout
 wait_for_all

@@ -11,6 +11,7 @@ from kvorum.console import monitor as monitor_module
 from kvorum.console.monitor import Monitor
 from kvorum.console.pages.cluster import chart
 from kvorumpb.v1.cluster_pb2 import FOLLOWER, LEADER, Activity, Alarm, Member
+from tests.support.transfers import refused, sending
 from tests.support.web.consoles import HTML, web_client
 
 DEAD = NoNodeReachable("connection refused", nodes=["h:1"])
@@ -89,3 +90,16 @@ def test_a_chart_has_a_round_scale_and_a_gap_for_an_outage() -> None:
     drawn = chart(history, lambda reading, kind: reading.nodes[0].rate(f"{kind}s"))
     assert (drawn.top, drawn.lines[0].latest) == (200, 50)
     assert drawn.lines[0].path == "M20.0 50.0h0L40.0 25.0M100.0 75.0h0"
+
+
+async def test_the_page_shows_transfers_and_their_obstacles(memory: KV) -> None:
+    leader = status("n1", LEADER, transfers=[sending("default")])
+    other = status("n2", transfers=[refused(reason=HTML)])
+    async with web_client(memory, monitor=monitor_of([leader, other])) as web:
+        page = (await web.get("/")).text
+    text = " ".join(re.sub(r"<[^>]*>", " ", page).split())
+    assert "default n4 sending snapshot 2.5 GiB of 10 GiB 2m30s" in text
+    assert f'<progress max="{10 << 30}" value="{2560 << 20}"' in page
+    assert re.search(r"n4 cannot catch up in shop: .+\. Enlarge the disk\.", text)
+    assert "State Degraded" in text
+    assert HTML not in page

@@ -248,3 +248,57 @@ def test_only_a_lasting_problem_is_reported(
     run_promtool(
         tmp_path, [{"interval": "1m", "input_series": series, "promql_expr_test": [firing]}]
     )
+
+
+SLOW_CATCH_UP: Final = {
+    'kvorum_raft_commit_index{namespace="a", pod="0"}': "90000x90",
+    'kvorum_raft_applied_index{namespace="a", pod="1"}': "5x90",
+    'kvorum_server_member{namespace="a", pod="1", member="n4"}': "1x90",
+    'kvorum_server_problems{namespace="a", pod="1", member="n4", kind="lagging"}': "1x90",
+    'kvorum_server_problems{namespace="a", pod="1", member="n4", kind="slow_disk"}': "1x90",
+    'kvorum_namespace_replicas_moving{namespace="a", kvorum_namespace="shop"}': "1x90",
+    'kvorum_namespace_replicas_active{namespace="a", kvorum_namespace="shop"}': "2x90",
+    'kvorum_namespace_replicas_wanted{namespace="a", kvorum_namespace="shop"}': "3x90",
+}
+WITHOUT_PROGRESS: Final = {"NodeBehind": 1, "MoveStuck": 1, "NamespaceTooFewReplicas": 1}
+
+
+@needs_promtool
+@pytest.mark.parametrize(
+    ("transfer", "alerts"),
+    [
+        ({"advancing": "1x90"}, {"NodeProblem": 1}),
+        ({}, WITHOUT_PROGRESS | {"NodeProblem": 2}),
+        (
+            {"advancing": "0x90", "obstacle": "1x90"},
+            WITHOUT_PROGRESS | {"NodeProblem": 2, "CannotCatchUp": 1},
+        ),
+        (
+            {"advancing": "1x78 0x11", "obstacle": "_x79 1x11"},
+            {"NodeProblem": 2, "CannotCatchUp": 1},
+        ),
+    ],
+    ids=["advances", "old nodes", "never advances", "stops"],
+)
+def test_a_long_transfer_is_reported_only_without_progress(
+    tmp_path: Path, transfer: dict[str, str], alerts: dict[str, int]
+) -> None:
+    (tmp_path / "rules.json").write_text(json.dumps({"groups": [{"name": "a", "rules": rules()}]}))
+    labels = 'namespace="a", pod="0", member="n4", kvorum_namespace'
+    series = SLOW_CATCH_UP | {
+        f'kvorum_namespace_transfer_{metric}{{{labels}="{name}"}}': values
+        for metric, values in transfer.items()
+        for name in ("default", "shop")
+    }
+    firing = {
+        "expr": 'count by (alertname) (ALERTS{alertstate="firing"})',
+        "eval_time": "85m",
+        "exp_samples": [
+            {"labels": f'{{alertname="Kvorum{name}"}}', "value": count}
+            for name, count in alerts.items()
+        ],
+    }
+    inputs = [{"series": name, "values": values} for name, values in series.items()]
+    run_promtool(
+        tmp_path, [{"interval": "1m", "input_series": inputs, "promql_expr_test": [firing]}]
+    )

@@ -16,6 +16,7 @@
     infer_value.py       converts text without a type to a value
     mistakes.py          recognizes wildcards and placeholders in prefixes and tokens
     node_view.py         formats the status of nodes for tables and JSON
+    transfer_view.py     shows replicas that are catching up, also while a command waits
     membership.py        options and messages about membership changes
     part_file.py         writes output files, which are either complete or absent
     partitions.py        the option --foreign

@@ -9,6 +9,7 @@ import typer
 from rich.markup import escape
 
 from kvorum._cli_base import console, namespace_view
+from kvorum._cli_base.transfer_view import Waiting, waiting
 from kvorum.errors import KvorumError, MembershipChangeRefused
 
 if TYPE_CHECKING:
@@ -49,20 +50,20 @@ def waiting_text(member: "cluster_pb2.Member", lag: int) -> str:
 
 
 @contextmanager
-def showing_removal(name: str) -> Generator[Callable[[int], None]]:
-    """Show a spinner, and yield the `report` function for the removal of a member."""
+def showing_removal(name: str) -> Generator[tuple[Waiting, Callable[[int], None]]]:
+    """Yield a display, and the `report` function for the removal of a member."""
     is_draining = False
 
     def report(replicas_left: int) -> None:
         nonlocal is_draining
         if not is_draining:
             is_draining = True
-            console.err().print(f"moving the replicas of {escape(name)} to other nodes")
-        spinner.update(f"removing {escape(name)}: {replicas_left:,} left")
+            display.spinner.console.print(f"moving the replicas of {escape(name)} to other nodes")
+        display.update(f"removing {escape(name)}: {replicas_left:,} left")
 
     try:
-        with console.err().status(f"removing {escape(name)}") as spinner:
-            yield report
+        with waiting(f"removing {escape(name)}") as display:
+            yield display, report
     except (KeyboardInterrupt, KvorumError):
         if is_draining:
             console.err().print(
@@ -90,11 +91,11 @@ async def explain_waiting_moves(admin: "ClusterAdmin", name: str) -> None:
                 for group in namespace.groups
                 if any(replica.node == name for replica in group.replicas)
             }
-            waiting = own & {group for moves in overview.waiting_moves for group in moves.groups}
-            for moves in overview.waiting_moves if waiting - explained else ():
+            blocked = own & {group for moves in overview.waiting_moves for group in moves.groups}
+            for moves in overview.waiting_moves if blocked - explained else ():
                 if groups := [group for group in moves.groups if group in own]:
                     console.err().print(namespace_view.waiting_line(groups, moves.reason))
-            explained = waiting
+            explained = blocked
 
 
 def explain_continued_join(name: str) -> None:

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Final
 from rich.markup import escape
 
 from kvorum._cli_base import console
-from kvorum.monitoring import node_status
+from kvorum.monitoring import node_status, transfers
 from kvorum.units import format_size
 
 if TYPE_CHECKING:
@@ -73,9 +73,7 @@ def print_problems(statuses: "Collection[cluster_pb2.GetStatusResponse | None]")
             " docs/operations/monitoring.md#problems",
             soft_wrap=True,
         )
-    for name in sorted(
-        {name for status in statuses if status for name in node_status.stalled(status)}
-    ):
+    for name in transfers.unexplained_stalls(statuses):
         console.out().print(
             f"[bold red]{escape(name)} is stalled[/]: it answers, but stores no entries. Check its"
             " log output and its disk. If you replace it, keep its data directory until it has been"

@@ -40,6 +40,8 @@ class CatchUp:
     def __init__(self, cluster: LocalCluster) -> None:
         self._cluster = cluster
         self._goals: dict[int, int] = {}
+        self.applied: dict[str, int] = {}
+        """The last known index of each replica that was found to be behind."""
 
     async def problems(self, reports: Sequence[NodeReport]) -> list[str]:
         """Describe each group besides `default` in which a voter is missing or behind."""
@@ -76,6 +78,7 @@ class CatchUp:
             if status.leader != led.name:
                 return f"{status.name} does not follow the leader of {group.name}"
             if status.applied_index < goal:
+                self.applied[f"{status.name} in {group.name}"] = status.applied_index
                 applied = f"{status.applied_index} of {goal} entries"
                 return f"{status.name} has applied {applied} of {group.name}"
         return ""

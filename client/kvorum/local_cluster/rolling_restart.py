@@ -13,9 +13,12 @@ from kvorum.local_cluster.cluster_file import LocalClusterError
 from kvorum.local_cluster.local_node import survey_of
 from kvorum.local_cluster.processes import STATUS_POLL_SECONDS, ProcessState
 from kvorum.local_cluster.replicas import CatchUp
+from kvorum.monitoring import transfers
 
 READY_SECONDS: Final = 120.0
-"""The timeout for nodes to catch up, including the transfer of a snapshot."""
+"""The timeout for nodes to catch up. It does not end while they make progress."""
+_PAUSE_SHARE: Final = 0.25
+"""After the timeout, the progress may pause for this share of it, as between two transfers."""
 
 
 class NotReady(LocalClusterError):
@@ -53,13 +56,14 @@ async def wait_until_ready(cluster: LocalCluster) -> str:
     were committed at the beginning of this call.
 
     Raises:
-        NotReady: a node is down or behind a network partition, or did not catch up in time.
+        NotReady: a node is down or behind a network partition, or has stopped catching up.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + READY_SECONDS
     goal: int | None = None
     lagging: list[NodeReport] = []
     groups = CatchUp(cluster)
+    applied: dict[str, int] = {}
     if cluster.cut_off:
         raise NotReady(f"{', '.join(cluster.cut_off)} is cut off: run `kvorum cluster heal` first")
     while True:
@@ -74,8 +78,17 @@ async def wait_until_ready(cluster: LocalCluster) -> str:
             lagging = [report for report in reports if not _is_ready(report, leader, goal)]
             if not lagging and not (problems := await groups.problems(reports)):
                 return leader
+        before, applied = applied, _applied_by(lagging) | groups.applied
+        found = transfers.collect(report.status for report in reports)
+        if any(one.advancing for one in found) or any(
+            index > before.get(replica, index) for replica, index in applied.items()
+        ):
+            deadline = max(deadline, loop.time() + _PAUSE_SHARE * READY_SECONDS)
         if loop.time() >= deadline:
-            raise NotReady(_describe(leader, goal, lagging, problems))
+            obstacles = [
+                f"{one.subject}: {one.reason}. {one.remedy}" for one in transfers.obstacles(found)
+            ]
+            raise NotReady(_describe(leader, goal, lagging, obstacles or problems))
         await asyncio.sleep(STATUS_POLL_SECONDS)
 
 
@@ -88,6 +101,10 @@ def _refuse_down(reports: Sequence[NodeReport]) -> None:
                 f"{name} is {report.state.value}, so the cluster could lose its majority: run"
                 f" `kvorum cluster {verb} {name}` first"
             )
+
+
+def _applied_by(reports: Sequence[NodeReport]) -> dict[str, int]:
+    return {one.node.name: one.status.applied_index for one in reports if one.status is not None}
 
 
 def _is_ready(report: NodeReport, leader: str, goal: int) -> bool:

@@ -7,6 +7,7 @@ clocks.py             whether the log time differs from the system clock
 slow_log.py           logs slow calls, and stalls of the event loop
 metrics.py            Prometheus metrics of the node
 namespace_metrics.py  those of each group
+transfers.py          the followers that are catching up, for the status and the metrics
 admin_port.py         the HTTP port that serves probes and metrics
 descriptors.py        the limit on open files and connections
 security_status.py    security warnings, and the expiry of the certificate

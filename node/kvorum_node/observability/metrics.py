@@ -79,6 +79,9 @@ class _NodeCollector(Collector):
         )
         version.add_metric([installed_version()], 1)
         yield version
+        name = _gauge("server_member", "1 for the name of this node.", labels=["member"])
+        name.add_metric([str(self._node)], 1)
+        yield name
         yield _gauge("server_has_leader", "1 if this node knows a leader.", raft.leader is not None)
         leads = isinstance(raft.role, Leader)
         yield _gauge("server_is_leader", "1 if this node leads.", leads)

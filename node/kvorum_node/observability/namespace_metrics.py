@@ -15,6 +15,7 @@ from prometheus_client.registry import Collector
 
 from kvorum._shared import namespaces
 from kvorum_node.node import Node
+from kvorum_node.observability.transfers import transfers_of
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_of
 
 _LABELS: Final = ("kvorum_namespace", "partition")
@@ -38,6 +39,7 @@ class NamespaceCollector(Collector):
         yield from self._verification()
         yield from self._calls()
         yield from self._placement()
+        yield from self._transfers()
         yield GaugeMetricFamily(
             "kvorum_cluster_moves_paused",
             "1 while an operator has paused the moves of replicas and leaders.",
@@ -148,9 +150,44 @@ class NamespaceCollector(Collector):
             moving.add_metric(labels, len(entry.joining) + len(entry.leaving))
         yield from (wanted, active, moving)
 
+    def _transfers(self) -> Iterator[Metric]:
+        advancing = _gauge(
+            "transfer_advancing",
+            "1 if a member that is catching up has no obstacle, and has made progress in the last"
+            " 30 s. Only at the leader.",
+            "member",
+        )
+        blocked = _gauge(
+            "transfer_obstacle",
+            "1 for the cause that keeps a member from catching up. Only at the leader.",
+            "member",
+            "cause",
+        )
+        done, total, remaining = (
+            _gauge(f"transfer_{name}", f"{text} Only at the leader.", "member", "phase")
+            for name, text in (
+                ("done_bytes", "The progress of a member in the current phase of its transfer."),
+                ("size_bytes", "The total of the current phase of a transfer, if it is known."),
+                ("remaining_seconds", "The estimated rest of the current phase of a transfer."),
+            )
+        )
+        for group, replica in self._replicas.items():
+            for one in transfers_of(replica.group, self._view.name_of(group)):
+                labels = [*self._labels(group), one.member]
+                advancing.add_metric(labels, one.advancing)
+                if one.cause:
+                    blocked.add_metric([*labels, one.cause], 1)
+                if one.phase:
+                    done.add_metric([*labels, one.phase], one.done_bytes)
+                if one.total_bytes:
+                    total.add_metric([*labels, one.phase], one.total_bytes)
+                if one.HasField("remaining_seconds"):
+                    remaining.add_metric([*labels, one.phase], one.remaining_seconds)
+        yield from (advancing, blocked, done, total, remaining)
 
-def _gauge(name: str, text: str) -> GaugeMetricFamily:
-    return GaugeMetricFamily(f"kvorum_namespace_{name}", text, labels=_LABELS)
+
+def _gauge(name: str, text: str, *labels: str) -> GaugeMetricFamily:
+    return GaugeMetricFamily(f"kvorum_namespace_{name}", text, labels=(*_LABELS, *labels))
 
 
 def _counter(name: str, text: str, *labels: str) -> CounterMetricFamily:

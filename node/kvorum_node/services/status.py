@@ -7,6 +7,7 @@ from kvorum_node.access.authorizer import Caller
 from kvorum_node.node import Node
 from kvorum_node.observability import descriptors
 from kvorum_node.observability.security_status import SecurityStatus
+from kvorum_node.observability.transfers import transfers_of
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_name, node_of
@@ -39,9 +40,17 @@ def status_of(
         status = _from_namespace_map(node, group)
     status.MergeFrom(_of_node(node, security))
     is_user = caller is not None and not caller.allowed.is_administrator
-    if is_user and node.namespace_map.current.has_had_groups:
+    view = node.namespace_map.current
+    is_restricted = is_user and view.has_had_groups
+    for led, one in node.replicas.items():
+        if led == group or not is_restricted:
+            status.transfers.extend(transfers_of(one.group, view.name_of(led)))
+    if is_restricted:
         for field in _OF_ALL_NAMESPACES:
             status.ClearField(field)
+        for transfer in status.transfers:
+            if transfer.cause:  # the reason can contain the free space of a disk
+                transfer.reason = "only administrators see the reason"
     return status
 
 

@@ -186,6 +186,9 @@ async def test_content_hash(node: FakeCluster) -> None:
     node.answer = cluster_pb2.GetContentHashResponse(revision=3, hash=b"x", record_count=2)
     async with ClusterAdmin() as admin:
         assert await admin.content_hash(node.address) == node.answer
+        node.answer = None
+        with pytest.raises(DeadlineExceeded, match="pass a longer `timeout`"):
+            await admin.content_hash(node.address, timeout=0.05)
 
 
 VERDICTS = cluster_pb2.VerifyResponse.MemberHash

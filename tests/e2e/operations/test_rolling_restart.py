@@ -1,8 +1,11 @@
 """Tests rolling restarts: each node is restarted once, the leader last, and no write fails."""
 
 from dataclasses import dataclass, field, replace
+from itertools import count
 from pathlib import Path
+from types import SimpleNamespace
 from typing import cast
+from unittest import mock
 
 import pytest
 
@@ -15,6 +18,7 @@ from kvorum.local_cluster.rolling_restart import NotReady, rolling_restart
 from kvorumpb.v1 import cluster_pb2
 from tests.support.cluster.clusters import LASTING_LEADER
 from tests.support.cluster.workload import Workload, assert_nothing_lost, running
+from tests.support.transfers import refused, sending
 
 pytestmark = pytest.mark.slow
 
@@ -170,3 +174,32 @@ async def test_a_cluster_without_a_leader_is_waited_for(monkeypatch: pytest.Monk
     with pytest.raises(NotReady, match="there is no leader"):
         await roll(cluster)
     assert cluster.restarted == []
+
+
+@pytest.mark.parametrize("progress", ["transfer", "log", "none"])
+async def test_a_node_is_waited_for_while_it_makes_progress(
+    progress: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each look at the clock takes a second, and n2 needs 1,000 rounds."""
+    clock = SimpleNamespace(time=count().__next__)
+    fake = SimpleNamespace(get_running_loop=lambda: clock, sleep=mock.AsyncMock())
+    monkeypatch.setattr(module, "asyncio", fake)
+    cluster, rounds = FakeCluster([]), count()
+
+    async def status() -> list[NodeReport]:
+        reports, done = reports_of(2, "n1"), next(rounds)
+        leader, behind = (cast("cluster_pb2.GetStatusResponse", one.status) for one in reports)
+        leader.commit_index = leader.applied_index = 1000
+        behind.applied_index = done if progress == "log" or done >= 1000 else 0
+        if progress != "log":
+            leader.transfers.append(sending() if progress == "transfer" else refused(member="n2"))
+        return reports
+
+    monkeypatch.setattr(cluster, "status", status)
+    waiting = module.wait_until_ready(cast("LocalCluster", cluster))
+    if progress == "none":
+        with pytest.raises(NotReady, match=r"after 120 s: n2 cannot catch up .* Enlarge the disk"):
+            await waiting
+        assert next(rounds) == 120
+    else:
+        assert await waiting == "n1"

@@ -11,6 +11,7 @@ from rich.markup import escape
 from kvorum._cli_base import console, membership, namespace_view, paths
 from kvorum._cli_base.durations import METAVAR, seconds
 from kvorum._cli_base.options import FAILED, INTERRUPTED, JsonOption
+from kvorum._cli_base.transfer_view import Look, waiting
 from kvorum._platform import system
 from kvorum.cli.cluster import output
 from kvorum.cli.cluster.logs import print_logs
@@ -22,6 +23,7 @@ from kvorum.local_cluster.cluster_file import (
     LocalClusterError,
 )
 from kvorum.local_cluster.local_tls import create_certificates, variables_of
+from kvorum.monitoring import transfers
 
 if TYPE_CHECKING:
     from kvorum.local_cluster.cluster import LocalCluster, NodeReport
@@ -118,7 +120,9 @@ def status(*, directory: DirectoryOption = DEFAULT_DIRECTORY, as_json: JsonOptio
     reports = asyncio.run(cluster.status())
     look = asyncio.run(look_at(cluster, reports))
     if as_json:
-        output.print_json(cluster, reports, **namespace_view.describe_summary(look))
+        found = transfers.collect(report.status for report in reports)
+        facts = {"transfers": [*map(transfers.describe, found)]}
+        output.print_json(cluster, reports, **facts, **namespace_view.describe_summary(look))
     else:
         output.print_status(cluster, reports)
         for part in namespace_view.summary(look):
@@ -137,13 +141,13 @@ def add(
     before = {node.name for node in cluster.nodes}
 
     def report(member: "cluster_pb2.Member", lag: int) -> None:
-        spinner.update(membership.waiting_text(member, lag))
+        display.update(membership.waiting_text(member, lag))
 
-    with console.err().status("adding a node") as spinner:
+    with waiting("adding a node") as display:
         try:
-            name = asyncio.run(cluster.add(report))
+            name = asyncio.run(display.during(cluster.add(report), _look_at(cluster)))
         except KeyboardInterrupt:
-            spinner.stop()
+            display.spinner.stop()
             output.explain_interrupted_add(cluster, before)
             raise typer.Exit(INTERRUPTED) from None
     if as_json:
@@ -173,9 +177,9 @@ def remove(
     name = _resolve(cluster, node) if node == "leader" else node
     is_here = any(local.name == name for local in cluster.nodes)
     try:
-        with membership.showing_removal(name) as report:
+        with membership.showing_removal(name) as (display, report):
             removal = cluster.remove(name, force=force, keep_data=keep_data, report=report)
-            obeyed = asyncio.run(removal)
+            obeyed = asyncio.run(display.during(removal, _look_at(cluster)))
     except MembershipChangeRefused as error:
         membership.explain_refusal(error)
         raise typer.Exit(FAILED) from None
@@ -243,14 +247,14 @@ def rolling_restart(
 
     def report(name: str, is_ready: bool) -> None:
         if is_ready:
-            spinner.stop()  # the next line goes to stdout, but the spinner uses stderr
+            display.spinner.stop()  # the next line goes to stdout, but the spinner uses stderr
             console.out().print(f"restarted {name}, and it has caught up")
         else:
-            spinner.update(f"restarting {name}")
-            spinner.start()
+            display.update(f"restarting {name}")
+            display.spinner.start()
 
-    with console.err().status("waiting until every node has caught up") as spinner:
-        asyncio.run(rolling.rolling_restart(cluster, report))
+    with waiting("waiting until every node has caught up") as display:
+        asyncio.run(display.during(rolling.rolling_restart(cluster, report), _look_at(cluster)))
 
 
 @app.command()
@@ -334,6 +338,13 @@ def _cluster(directory: Path, start_seconds: float = START_SECONDS) -> "LocalClu
             f"a local cluster needs {error.name}: {how_to_install('node')}"
         ) from None
     return LocalCluster(directory, start_seconds=start_seconds)
+
+
+def _look_at(cluster: "LocalCluster") -> Look:
+    async def look() -> "list[cluster_pb2.GetStatusResponse | None]":
+        return [report.status for report in await cluster.status()]
+
+    return look
 
 
 def _resolve(cluster: "LocalCluster", name: str) -> str:

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from rich.markup import escape
 
-from kvorum._cli_base import console, membership, node_view
+from kvorum._cli_base import console, membership, node_view, transfer_view
 from kvorum.local_cluster.cluster_file import (
     default_directory,
 )
@@ -68,6 +68,7 @@ def print_status(cluster: "LocalCluster", reports: "Sequence[NodeReport]") -> No
     node_view.print_alarms(report.status for report in reports)
     node_view.print_security_warnings(report.status for report in reports)
     node_view.print_problems([report.status for report in reports])
+    transfer_view.print_transfers([report.status for report in reports])
     for report in reports:
         if report.problem:
             console.err().print(f"{report.node.name}: {escape(report.problem)}", soft_wrap=True)

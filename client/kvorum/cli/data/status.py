@@ -7,7 +7,7 @@ import typer
 from rich.markup import escape
 
 from kvorum._calls.target import Directory, parse_target
-from kvorum._cli_base import console, namespace_view, node_view
+from kvorum._cli_base import console, namespace_view, node_view, transfer_view
 from kvorum._cli_base.durations import METAVAR, seconds
 from kvorum._cli_base.namespace_option import NamespaceOption
 from kvorum._cli_base.options import (
@@ -17,7 +17,7 @@ from kvorum._cli_base.options import (
 )
 from kvorum._cli_base.store import choose_namespace, choose_target, with_admin
 from kvorum.errors import KvorumError, PermissionDenied
-from kvorum.monitoring import node_status, placement
+from kvorum.monitoring import node_status, placement, transfers
 
 if TYPE_CHECKING:
     from kvorum.admin import ClusterAdmin, Status, Survey
@@ -41,7 +41,8 @@ def status(
 
     Roles and log positions are those of the namespace `default`, or of the group that --namespace
     names. For a partitioned namespace, that is its first partition. If there are other namespaces,
-    a summary of them follows.
+    a summary of them follows. The last table shows the replicas that receive a snapshot, in all
+    namespaces, and says why a replica cannot catch up.
 
     The exit status is 1 if no node answers.
     """
@@ -60,7 +61,11 @@ def status(
     survey = look.survey
     if as_json:
         rows = [_status_row(address, outcome) for address, outcome in survey.outcomes.items()]
-        facts = {"nodes": rows, "loads": node_status.loads(survey.answers.values())}
+        facts = {
+            "nodes": rows,
+            "loads": node_status.loads(survey.answers.values()),
+            "transfers": [*map(transfers.describe, transfers.collect(survey.answers.values()))],
+        }
         print(json.dumps({**facts, **namespace_view.describe_summary(look)}, indent=2))
     else:
         if look.group:
@@ -68,6 +73,7 @@ def status(
         _print_survey(survey)
         for part in namespace_view.summary(look):
             console.out().print(part)
+        transfer_view.print_transfers(survey.answers.values())
     for address in broken_paths:
         console.err().print(
             f"{escape(survey.answers[address].name)} runs, but does not answer this client at"

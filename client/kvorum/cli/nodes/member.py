@@ -29,6 +29,7 @@ from kvorum._cli_base.membership import (
 from kvorum._cli_base.namespace_option import NamespaceOption
 from kvorum._cli_base.options import FAILED, INTERRUPTED, ClusterOption, JsonOption
 from kvorum._cli_base.store import choose_namespace, choose_target, with_admin
+from kvorum._cli_base.transfer_view import look_with, waiting
 from kvorum.cli.nodes import node_commands
 from kvorum.errors import KvorumError, MembershipChangeRefused
 from kvorum.monitoring import node_status
@@ -197,11 +198,12 @@ def remove(
     async def remove_and_explain(admin: "ClusterAdmin") -> None:
         explaining = asyncio.create_task(explain_waiting_moves(admin, name))
         try:
-            await admin.remove_member(name, force=force, timeout=timeout, report=report)
+            removal = admin.remove_member(name, force=force, timeout=timeout, report=report)
+            await display.during(removal, look_with(admin))
         finally:
             explaining.cancel()
 
-    with _explaining_errors(), showing_removal(name) as report:
+    with _explaining_errors(), showing_removal(name) as (display, report):
         with_admin(target, remove_and_explain)
     advice = (
         "keep its data directory until all namespaces have a leader and you have checked their data"
@@ -273,13 +275,16 @@ def _wait_until_voter(target: str | None, name: str) -> None:
     def report(member: "cluster_pb2.Member", lag: int) -> None:
         nonlocal started
         started = not has_not_started(member)
-        spinner.update(waiting_text(member, lag))
+        display.update(waiting_text(member, lag))
 
-    with console.err().status(f"waiting for {name}") as spinner:
+    async def wait(admin: "ClusterAdmin") -> None:
+        await display.during(admin.wait_until_voter(name, report), look_with(admin), member=name)
+
+    with waiting(f"waiting for {name}") as display:
         try:
-            with_admin(target, lambda admin: admin.wait_until_voter(name, report))
+            with_admin(target, wait)
         except KeyboardInterrupt:
-            spinner.stop()
+            display.spinner.stop()
             if started:
                 explain_continued_join(name)
             else:

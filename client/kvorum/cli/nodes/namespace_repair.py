@@ -10,6 +10,7 @@ from kvorum._cli_base import console, snapshot_view
 from kvorum._cli_base.options import STDIN, ClusterOption, JsonOption
 from kvorum._cli_base.paths import open_source, size_of
 from kvorum._cli_base.store import with_admin
+from kvorum._cli_base.transfer_view import look_with, waiting
 from kvorum._shared import namespaces
 from kvorum.errors import InvalidArgument
 
@@ -135,12 +136,13 @@ def recover(
 async def _wait_for_replicas(admin: "ClusterAdmin", name: str) -> bool:
     from kvorum.cli.nodes.namespace_upload import wait_for_replicas  # noqa: PLC0415 - grpc
 
-    with console.err().status(f"{name} is usable") as spinner:
-        obstacle = await wait_for_replicas(
+    with waiting(f"{name} is usable") as display:
+        replication = wait_for_replicas(
             admin,
             name,
-            lambda done, total: spinner.update(f"{name} is usable: {done} of {total} replicas"),
+            lambda done, total: display.update(f"{name} is usable: {done} of {total} replicas"),
         )
+        obstacle = await display.during(replication, look_with(admin), namespace=name)
     text = f"gets further replicas later: {obstacle}" if obstacle else "has all its replicas"
     console.err().print(f"{name} {escape(text)}", soft_wrap=True)
     return not obstacle

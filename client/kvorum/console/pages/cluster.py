@@ -10,7 +10,7 @@ from starlette.responses import Response
 from starlette.routing import Route
 
 from kvorum.console.context import console_of, render
-from kvorum.monitoring import node_status
+from kvorum.monitoring import node_status, transfers
 from kvorum.monitoring.readings import Reading
 
 KINDS: Final = ("read", "write")
@@ -49,6 +49,7 @@ async def show(request: Request) -> Response:
         user=monitor.caller,
         members={member.name: member for member in view.members} if view else {},
         node_status=node_status,
+        transfers=transfers,
         calls=chart(monitor.history, _calls_per_second),
         latencies=chart(monitor.history, _latency_ms),
     )

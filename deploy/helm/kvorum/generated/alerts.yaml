@@ -65,8 +65,17 @@ spec:
       annotations:
         summary: A member answers, but stores no entries.
         description: '{{ $labels.peer }} in {{ $labels.namespace }} does not catch up: check its log output and its disk.'
+    - alert: KvorumCannotCatchUp
+      expr: count by (namespace, member, cause) (kvorum_namespace_transfer_obstacle{namespace="<namespace>",job="<name>-peers"} == 1)
+      for: 5m
+      labels:
+        severity: warning
+        kvorum_cluster: <name>
+      annotations:
+        summary: A replica cannot catch up.
+        description: '{{ $labels.member }} in {{ $labels.namespace }} has the obstacle {{ $labels.cause }} in {{ $value }} groups. `kvorum status` says what to do.'
     - alert: KvorumNodeProblem
-      expr: max by (namespace, pod, kind, member) (kvorum_server_problems{namespace="<namespace>",job="<name>-peers"}) == 1
+      expr: max by (namespace, pod, kind, member) (kvorum_server_problems{namespace="<namespace>",job="<name>-peers"}) == 1 unless on (namespace, pod, kind, member) ( kvorum_server_problems{namespace="<namespace>",job="<name>-peers",kind="lagging"} and on (namespace, member) kvorum_namespace_transfer_advancing{namespace="<namespace>",job="<name>-peers"} == 1 )
       for: 1m
       labels:
         severity: warning
@@ -93,7 +102,7 @@ spec:
         summary: The leader changes often.
         description: '{{ $value }} leaders within 15 minutes in {{ $labels.namespace }}.'
     - alert: KvorumNodeBehind
-      expr: max by (namespace) (kvorum_raft_commit_index{namespace="<namespace>",job="<name>-peers"}) - on (namespace) group_right () kvorum_raft_applied_index{namespace="<namespace>",job="<name>-peers"} > 10000
+      expr: max by (namespace) (kvorum_raft_commit_index{namespace="<namespace>",job="<name>-peers"}) - on (namespace) group_right () kvorum_raft_applied_index{namespace="<namespace>",job="<name>-peers"} > 10000 unless on (namespace, pod) ( kvorum_server_member{namespace="<namespace>",job="<name>-peers"} and on (namespace, member) kvorum_namespace_transfer_advancing{namespace="<namespace>",job="<name>-peers",kvorum_namespace="default"} == 1 )
       for: 10m
       labels:
         severity: warning
@@ -122,7 +131,7 @@ spec:
         summary: A namespace has no leader.
         description: '{{ $value }} groups of {{ $labels.kvorum_namespace }} in {{ $labels.namespace }} have no leader, and serve no calls.'
     - alert: KvorumNamespaceTooFewReplicas
-      expr: count by (namespace, kvorum_namespace) ( max by (namespace, kvorum_namespace, partition) (kvorum_namespace_replicas_active{namespace="<namespace>",job="<name>-peers"} - kvorum_namespace_replicas_wanted{namespace="<namespace>",job="<name>-peers"}) < 0 )
+      expr: count by (namespace, kvorum_namespace) ( max by (namespace, kvorum_namespace, partition) (kvorum_namespace_replicas_active{namespace="<namespace>",job="<name>-peers"} - kvorum_namespace_replicas_wanted{namespace="<namespace>",job="<name>-peers"}) < 0 ) unless on (namespace, kvorum_namespace) kvorum_namespace_transfer_advancing{namespace="<namespace>",job="<name>-peers"} == 1
       for: 30m
       labels:
         severity: warning
@@ -158,14 +167,14 @@ spec:
         summary: Expired records or old history are deleted late.
         description: The cleanup of {{ $labels.kvorum_namespace }} in {{ $labels.namespace }} is {{ $value | humanizeDuration }} behind.
     - alert: KvorumMoveStuck
-      expr: max by (namespace, kvorum_namespace, partition) (kvorum_namespace_replicas_moving{namespace="<namespace>",job="<name>-peers"}) > 0
+      expr: max by (namespace, kvorum_namespace, partition) (kvorum_namespace_replicas_moving{namespace="<namespace>",job="<name>-peers"}) > 0 unless on (namespace, kvorum_namespace, partition) kvorum_namespace_transfer_advancing{namespace="<namespace>",job="<name>-peers"} == 1
       for: 1h
       labels:
         severity: warning
         kvorum_cluster: <name>
       annotations:
         summary: The move of a replica does not end.
-        description: A replica of {{ $labels.kvorum_namespace }}{{ with $labels.partition }}/{{ . }}{{ end }} in {{ $labels.namespace }} has been moving for an hour.
+        description: A replica of {{ $labels.kvorum_namespace }}{{ with $labels.partition }}/{{ . }}{{ end }} in {{ $labels.namespace }} has been moving for an hour without progress.
   - name: kvorum-disk
     rules:
     - alert: KvorumSlowDisk

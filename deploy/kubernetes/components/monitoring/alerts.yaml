@@ -83,9 +83,22 @@ spec:
           annotations:
             summary: A member answers, but stores no entries.
             description: "{{ $labels.peer }} in {{ $labels.namespace }} does not catch up: check its log output and its disk."
+        - alert: KvorumCannotCatchUp
+          expr: |
+            count by (namespace, member, cause) (kvorum_namespace_transfer_obstacle == 1)
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: A replica cannot catch up.
+            description: "{{ $labels.member }} in {{ $labels.namespace }} has the obstacle {{ $labels.cause }} in {{ $value }} groups. `kvorum status` says what to do."
         - alert: KvorumNodeProblem
+          # It is normal that a node lags while it receives a snapshot.
           expr: |
             max by (namespace, pod, kind, member) (kvorum_server_problems) == 1
+            unless on (namespace, pod, kind, member) (
+              kvorum_server_problems{kind="lagging"} and on (namespace, member) kvorum_namespace_transfer_advancing == 1
+            )
           for: 1m
           labels:
             severity: warning
@@ -115,6 +128,9 @@ spec:
         - alert: KvorumNodeBehind
           expr: |
             max by (namespace) (kvorum_raft_commit_index) - on (namespace) group_right () kvorum_raft_applied_index > 10000
+            unless on (namespace, pod) (
+              kvorum_server_member and on (namespace, member) kvorum_namespace_transfer_advancing{kvorum_namespace="default"} == 1
+            )
           for: 10m
           labels:
             severity: warning
@@ -149,6 +165,7 @@ spec:
             count by (namespace, kvorum_namespace) (
               max by (namespace, kvorum_namespace, partition) (kvorum_namespace_replicas_active - kvorum_namespace_replicas_wanted) < 0
             )
+            unless on (namespace, kvorum_namespace) kvorum_namespace_transfer_advancing == 1
           for: 30m
           labels:
             severity: warning
@@ -191,12 +208,13 @@ spec:
         - alert: KvorumMoveStuck
           expr: |
             max by (namespace, kvorum_namespace, partition) (kvorum_namespace_replicas_moving) > 0
+            unless on (namespace, kvorum_namespace, partition) kvorum_namespace_transfer_advancing == 1
           for: 1h
           labels:
             severity: warning
           annotations:
             summary: The move of a replica does not end.
-            description: "A replica of {{ $labels.kvorum_namespace }}{{ with $labels.partition }}/{{ . }}{{ end }} in {{ $labels.namespace }} has been moving for an hour."
+            description: "A replica of {{ $labels.kvorum_namespace }}{{ with $labels.partition }}/{{ . }}{{ end }} in {{ $labels.namespace }} has been moving for an hour without progress."
     - name: kvorum-disk
       rules:
         - alert: KvorumSlowDisk

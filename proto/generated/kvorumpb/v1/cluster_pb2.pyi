@@ -179,6 +179,7 @@ class GetStatusResponse(_message.Message):
     FEATURE_LEVEL_OBSTACLES_FIELD_NUMBER: _builtins.int
     LAST_TERM_FIELD_NUMBER: _builtins.int
     PROBLEMS_FIELD_NUMBER: _builtins.int
+    TRANSFERS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     cluster_id: _builtins.str
     version: _builtins.str
@@ -250,6 +251,12 @@ class GetStatusResponse(_message.Message):
     def problems(self) -> _containers.RepeatedCompositeFieldContainer[Global___Problem]:
         """The problems that this node has found, on itself or on its peers, in all namespaces."""
 
+    @_builtins.property
+    def transfers(self) -> _containers.RepeatedCompositeFieldContainer[Global___TransferStatus]:
+        """The followers that are catching up, in all groups that this node leads. Ask all nodes to get
+        all of them. A user who does not get `activity` gets only those of the requested group.
+        """
+
     def __init__(
         self,
         *,
@@ -285,16 +292,78 @@ class GetStatusResponse(_message.Message):
         feature_level_obstacles: _abc.Iterable[_builtins.str] | None = ...,
         last_term: _builtins.int = ...,
         problems: _abc.Iterable[Global___Problem] | None = ...,
+        transfers: _abc.Iterable[Global___TransferStatus] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "activity", b"activity", "free_bytes", b"free_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "activity", b"activity", "alarms", b"alarms", "applied_index", b"applied_index", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "feature_level", b"feature_level", "feature_level_obstacles", b"feature_level_obstacles", "first_index", b"first_index", "free_bytes", b"free_bytes", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "max_connections", b"max_connections", "max_open_files", b"max_open_files", "members", b"members", "members_changing", b"members_changing", "min_free_bytes", b"min_free_bytes", "name", b"name", "oldest_revision", b"oldest_revision", "open_files", b"open_files", "problems", b"problems", "quota_bytes", b"quota_bytes", "revision", b"revision", "role", b"role", "security_warnings", b"security_warnings", "store_bytes", b"store_bytes", "supported_feature_level", b"supported_feature_level", "term", b"term", "version", b"version", "watches", b"watches"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "activity", b"activity", "alarms", b"alarms", "applied_index", b"applied_index", "cluster_id", b"cluster_id", "commit_index", b"commit_index", "feature_level", b"feature_level", "feature_level_obstacles", b"feature_level_obstacles", "first_index", b"first_index", "free_bytes", b"free_bytes", "last_index", b"last_index", "last_term", b"last_term", "leader", b"leader", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "max_connections", b"max_connections", "max_open_files", b"max_open_files", "members", b"members", "members_changing", b"members_changing", "min_free_bytes", b"min_free_bytes", "name", b"name", "oldest_revision", b"oldest_revision", "open_files", b"open_files", "problems", b"problems", "quota_bytes", b"quota_bytes", "revision", b"revision", "role", b"role", "security_warnings", b"security_warnings", "store_bytes", b"store_bytes", "supported_feature_level", b"supported_feature_level", "term", b"term", "transfers", b"transfers", "version", b"version", "watches", b"watches"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__free_bytes: _TypeAlias = _typing.Literal["free_bytes"]  # noqa: Y015
     _WhichOneofArgType__free_bytes: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__free_bytes) -> _WhichOneofReturnType__free_bytes | None: ...
 
 Global___GetStatusResponse: _TypeAlias = GetStatusResponse  # noqa: Y015
+
+@_typing.final
+class TransferStatus(_message.Message):
+    """A follower from its first snapshot until it has caught up, or a follower that is stalled."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    MEMBER_FIELD_NUMBER: _builtins.int
+    PHASE_FIELD_NUMBER: _builtins.int
+    DONE_BYTES_FIELD_NUMBER: _builtins.int
+    TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    REMAINING_SECONDS_FIELD_NUMBER: _builtins.int
+    ADVANCING_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    REMEDY_FIELD_NUMBER: _builtins.int
+    namespace: _builtins.str
+    """The group, such as "default", "shop" or "cache/3", and the name of the follower's node."""
+    member: _builtins.str
+    phase: _builtins.str
+    """"preparing", "sending" and "reading" a snapshot, and then "replaying" the log. "waiting"
+    between two attempts. Empty for a stalled follower that needs no snapshot.
+    """
+    done_bytes: _builtins.int
+    """The work of this phase. The total is 0 if it is unknown. It grows with the log in "replaying"."""
+    total_bytes: _builtins.int
+    remaining_seconds: _builtins.float
+    """For this phase, at its average rate. Absent if it is unknown."""
+    advancing: _builtins.bool
+    """It has no obstacle, and has made progress in the last 30 s."""
+    cause: _builtins.str
+    """The obstacle that keeps the follower from catching up, if there is one: "cannot_store",
+    "log_given_up", "failed" or "stalled". Further attempts can run meanwhile.
+    """
+    reason: _builtins.str
+    """Texts for people, without a final period: what has happened, and what an operator can do."""
+    remedy: _builtins.str
+    def __init__(
+        self,
+        *,
+        namespace: _builtins.str = ...,
+        member: _builtins.str = ...,
+        phase: _builtins.str = ...,
+        done_bytes: _builtins.int = ...,
+        total_bytes: _builtins.int = ...,
+        remaining_seconds: _builtins.float | None = ...,
+        advancing: _builtins.bool = ...,
+        cause: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        remedy: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_remaining_seconds", b"_remaining_seconds", "remaining_seconds", b"remaining_seconds"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_remaining_seconds", b"_remaining_seconds", "advancing", b"advancing", "cause", b"cause", "done_bytes", b"done_bytes", "member", b"member", "namespace", b"namespace", "phase", b"phase", "reason", b"reason", "remaining_seconds", b"remaining_seconds", "remedy", b"remedy", "total_bytes", b"total_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__remaining_seconds: _TypeAlias = _typing.Literal["remaining_seconds"]  # noqa: Y015
+    _WhichOneofArgType__remaining_seconds: _TypeAlias = _typing.Literal["_remaining_seconds", b"_remaining_seconds"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__remaining_seconds) -> _WhichOneofReturnType__remaining_seconds | None: ...
+
+Global___TransferStatus: _TypeAlias = TransferStatus  # noqa: Y015
 
 @_typing.final
 class Problem(_message.Message):
