@@ -344,7 +344,7 @@ def test_what_commands_of_the_node_use_from_the_command_line_needs_only_the_base
     """Otherwise the node would depend on the rest of the client through these modules."""
     only_for_clients = (
         *("completion", "infer_value", "membership", "namespace_option"),
-        *("namespace_view", "node_view", "part_file", "partitions", "store"),
+        *("namespace_view", "node_view", "part_file", "partitions", "store", "transfer_view"),
     )
     paths = [path for path in sources(CLIENT / "_cli_base") if path.stem not in only_for_clients]
     assert offenders(paths, *(f"kvorum._cli_base.{name}" for name in only_for_clients)) == []
