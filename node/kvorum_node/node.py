@@ -240,6 +240,9 @@ class Node:
     def _over_quota(self) -> list[Engine]:
         return [one.group.state.engine for one in self.replicas.values() if one.quota.refusal()]
 
+    def _bytes_until_alarm(self) -> int | None:
+        return self.space_monitor.bounds.bytes_until_alarm(self.space_monitor.space)
+
     def _complete_groups(self) -> list[GroupId]:
         """Return the groups whose replicas on this node have received all their data.
 
@@ -337,6 +340,7 @@ class Node:
             log_max_entries=log_max_entries,
             throttle=self._throttle,
             min_free_bytes=bounds.min_free_bytes,
+            spare_bytes=self._bytes_until_alarm,
             stats=self.stats,
         )
 

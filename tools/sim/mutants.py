@@ -27,6 +27,7 @@ from kvorum_node.group.driver import Driver
 from kvorum_node.group.feature_level import FeatureLevel
 from kvorum_node.group.group import Group
 from kvorum_node.group.log_clock import LogClock
+from kvorum_node.group.log_limits import Cut
 from kvorum_node.group.read_queue import ReadQueue
 from kvorum_node.group.snapshots.stream import Header
 from kvorum_node.group.snapshots.transfer import Snapshots
@@ -38,7 +39,7 @@ from kvorum_node.machine.transactions.execution import Execution
 from kvorum_node.raft import candidate, follower, leader, membership
 from kvorum_node.raft.core import HANDLERS
 from kvorum_node.raft.log import RaftLog
-from kvorum_node.raft.types import HardState, Index
+from kvorum_node.raft.types import HardState
 from kvorum_node.requests.reads import Reads
 from kvorum_node.storage.engine import Batch
 from kvorum_node.storage.raft_log import RaftLogStore
@@ -115,9 +116,9 @@ def _forget_the_vote(store: RaftLogStore, batch: Batch, hard_state: HardState) -
 _save_hard_state = RaftLogStore.save_hard_state
 
 
-async def _cut_before_the_flush(driver: Driver, group: Group, through: Index) -> None:
+async def _cut_before_the_flush(driver: Driver, cut: Cut) -> None:
     batch = Batch()
-    group.log.cut(batch, through)
+    cut.group.log.cut(batch, cut.through)
     driver._storage.log.write(batch)
     await asyncio.sleep(0)
 

@@ -15,9 +15,11 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Final
 
+from kvorum.limits import MIB
 from kvorum_node.raft.core import Raft
 from kvorum_node.raft.leader import Leader
-from kvorum_node.raft.progress import ProgressState
+from kvorum_node.raft.progress import Progress, ProgressState
+from kvorum_node.raft.quorum import is_quorum
 from kvorum_node.raft.types import Index, NodeId, Term
 from kvorum_node.storage.raft_log import RaftLogStore
 
@@ -28,6 +30,12 @@ which it is reported as stalled, because hours of work may be lost."""
 _PROBATION_SECONDS: Final = 10.0
 """After a failure, the next snapshot counts as progress only after this time. The network accepts
 the first chunks even if the follower hangs, or is about to refuse them."""
+
+MAX_UNAPPLIED_BYTES: Final = 32 * MIB
+"""A follower stores entries much faster than it applies them, and cannot delete them before. The
+leader pauses a replay above this size, so that its long log does not fill the follower's disk."""
+
+CHECK_FOLLOWER: Final = "Check its log output and its disk"
 
 
 class Phase(Enum):
@@ -126,6 +134,8 @@ class CatchUps:
 
     def __init__(self, raft: Raft, log: RaftLogStore) -> None:
         self.followers: dict[NodeId, CatchUp] = {}
+        self.state_bytes = 0
+        """The size of a new snapshot at the last `observe`. It is too slow to ask in each turn."""
         self._raft = raft
         self._log = log
         self._term = Term(0)
@@ -139,22 +149,71 @@ class CatchUps:
         catch_up.needed_after = None
         return catch_up
 
-    def observe(self, now: float) -> None:
+    def needs(self) -> list[tuple[NodeId, CatchUp, Index]]:
+        """The followers that have a use for the log, each with the index after which it begins."""
+        progress = self._raft.followers
+        return [
+            (node, catch_up, max(catch_up.needed_after, progress[node].match))
+            for node, catch_up in self.followers.items()
+            if catch_up.needed_after is not None and node in progress
+        ]
+
+    def without_log(self) -> list[tuple[NodeId, CatchUp]]:
+        """The followers whose snapshot is useless, because the log cannot continue it."""
+        progress, start = self._raft.followers, self._log.first_index() - 1
+        return [
+            (node, catch_up)
+            for node, catch_up, after in self.needs()
+            if max(after, _last_sent(progress[node])) < start
+        ]
+
+    def observe(self, now: float, state_bytes: int) -> None:
         """Follow the replays, and forget the followers that have caught up or were removed."""
-        role, log = self._raft.role, self._log
+        self.state_bytes = state_bytes
+        role = self._raft.role
         if not isinstance(role, Leader) or self._term != self._raft.term:
             self.followers = {}
             return
         recent = self._raft.log.last_index if role.log_end is None else role.log_end
         for node, catch_up in tuple(self.followers.items()):
-            progress, after = role.progress.get(node), catch_up.needed_after
+            progress = role.progress.get(node)
             if progress is None or (
                 progress.state is ProgressState.REPLICATE and progress.match >= recent
             ):
                 del self.followers[node]
-            elif catch_up.phase is Phase.REPLAYING and after is not None:
-                if progress.match > after:
-                    stored_bytes = log.bytes_after(after) - log.bytes_after(progress.match)
-                    catch_up.advance(catch_up.done_bytes + stored_bytes, now)
-                    after = catch_up.needed_after = progress.match
-                catch_up.total_bytes = catch_up.done_bytes + log.bytes_after(after)
+                self._raft.hold_back(node, is_held=False)
+            else:
+                self._observe_replay(catch_up, progress, now)
+                is_held = self._is_far_ahead(progress) and self._others_commit()
+                self._raft.hold_back(node, is_held=is_held)
+
+    def _observe_replay(self, catch_up: CatchUp, progress: Progress, now: float) -> None:
+        log, match = self._log, progress.match
+        is_served = progress.state is ProgressState.REPLICATE and match + 1 >= log.first_index()
+        if catch_up.phase is Phase.WAITING and is_served:  # only the answer to a snapshot was lost
+            catch_up.begin(Phase.REPLAYING, 0, now)
+            catch_up.needed_after = match
+        if catch_up.phase is Phase.REPLAYING and (after := catch_up.needed_after) is not None:
+            if match > after:
+                stored_bytes = log.bytes_after(after) - log.bytes_after(match)
+                catch_up.advance(catch_up.done_bytes + stored_bytes, now)
+                after = catch_up.needed_after = match
+            catch_up.total_bytes = catch_up.done_bytes + log.bytes_after(after)
+
+    def _is_far_ahead(self, progress: Progress) -> bool:
+        """Whether the follower has stored much more than it has applied."""
+        if progress.applied is None or progress.state is not ProgressState.REPLICATE:
+            return False
+        after = self._log.bytes_after
+        return after(progress.applied) - after(progress.match) > MAX_UNAPPLIED_BYTES
+
+    def _others_commit(self) -> bool:
+        """Whether writes do not wait for the followers that are catching up."""
+        raft = self._raft
+        alive = {node for node, progress in raft.followers.items() if progress.is_alive}
+        return is_quorum(raft.configuration, alive - self.followers.keys() | {raft.node})
+
+
+def _last_sent(progress: Progress) -> Index:
+    is_replicating = progress.state is ProgressState.REPLICATE
+    return Index(progress.next - 1) if is_replicating else progress.match

@@ -42,7 +42,7 @@ from functools import partial
 from kvorum._platform.os_threads import WorkerThread
 from kvorum.errors import OutcomeUnknown, StorageError
 from kvorum_node.group.group import Group
-from kvorum_node.group.log_limits import LogSize, next_cut
+from kvorum_node.group.log_limits import Cut, LogSize, next_cut
 from kvorum_node.group.members import log_diverged, removed_from_cluster
 from kvorum_node.group.snapshots.received_files import ReceivedFiles
 from kvorum_node.group.snapshots.stream import Stream
@@ -58,7 +58,7 @@ from kvorum_node.raft.messages import (
     ReadIndexReply,
     ReadIndexRequest,
 )
-from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, Index, LogDiverged, NodeId
+from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, LogDiverged, NodeId
 from kvorum_node.stats import Stats
 from kvorum_node.storage import layout
 from kvorum_node.storage.checkpoint import Throttle
@@ -100,6 +100,7 @@ class Driver:
         log_max_entries: int = LOG_MAX_ENTRIES,
         throttle: Throttle | None = None,
         min_free_bytes: int = 0,
+        spare_bytes: Callable[[], int | None] = lambda: None,
         stats: Stats | None = None,
         flush: Callable[[], None] = lambda: None,
         on_tick: Callable[[int], None] = lambda _: None,
@@ -115,6 +116,7 @@ class Driver:
             log_max_bytes, log_max_entries: the limits for all logs together: see log_limits.py.
             throttle: limits the rate at which the files of snapshots are sent.
             min_free_bytes: the disk space that the files of a snapshot must leave free.
+            spare_bytes: how much the store may grow until writes are refused; None: no limit.
         """
         self.groups: dict[GroupId, Group] = {}
         self._stats = stats or Stats()
@@ -126,6 +128,7 @@ class Driver:
         self._tick_seconds, self._on_tick = tick_seconds, on_tick
         self._on_sync = on_sync
         self._log_limit = LogSize(log_max_bytes, log_max_entries)
+        self._spare_bytes = spare_bytes
         self._awake: dict[Group, None] = {}
         """The groups with input or effects for the next turn. A dict keeps their order."""
         self._are_all_awake = False
@@ -553,17 +556,20 @@ class Driver:
                 return
             self._cutting.result()
             self._cutting = None
-        cut = next_cut(self.groups.values(), self._log_limit, self.snapshots.needed_after)
+        cut = next_cut(self.groups.values(), self._log_limit, self._spare_bytes, self._loop.time)
         if cut is not None:
-            self._cutting = asyncio.create_task(self._cut_log(*cut))
+            self._cutting = asyncio.create_task(self._cut_log(cut))
 
-    async def _cut_log(self, group: Group, through: Index) -> None:
+    async def _cut_log(self, cut: Cut) -> None:
         """Delete the older part of a log, once the state with its effects is durable."""
+        group, through, obstacle = cut
         await self.flush_state(group)
         if through < group.log.first_index():
             return  # a snapshot has replaced the log in the meantime
         batch = Batch()
         group.log.cut(batch, through)
+        if obstacle is not None:
+            self.snapshots.end_useless(group, obstacle)
         # The log engine frees disk space after a sync, and an idle log has no other sync.
         await self.write_outside_turns(batch)
         group.logger.info("has cut the log through %d", through)

@@ -469,6 +469,8 @@ class Group:
         self.raft.tick()
         self.now_ms()
         self._expire(now)
+        if self.catch_ups.followers:
+            self.catch_ups.observe(now, self.state.engine.data_bytes())
         self._observe_stalled(now)
         self._ticks_since_lead = 0 if self.leads else self._ticks_since_lead + 1
         if self._proposals and self._ticks_since_lead > self.raft.settings.election_ticks:
@@ -482,9 +484,9 @@ class Group:
             return
         for node in sorted(self.stalled.members - before):
             self.logger.warning(
-                "%s answers, but has not stored new entries for some time. Check its log output and"
-                " its disk",
+                "%s answers, but has not stored new entries for some time. %s",
                 node_name(node),
+                self.stalled.advice(node),
             )
         for node in sorted(before - self.stalled.members):
             self.logger.info("%s makes progress again, or has become unreachable", node_name(node))

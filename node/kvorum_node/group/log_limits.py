@@ -3,16 +3,34 @@
 The limits apply to the logs of all groups together. A group may always use an equal share of them,
 and also the room that the other groups do not use. One busy group among many quiet ones can
 therefore have a long log.
+
+A compaction keeps the newer half of a log, although the state contains its effects: a follower that
+needs a deleted entry must receive the whole state instead. For the same reason, a log may exceed
+its limits while a follower needs its beginning:
+
+    any active follower                          up to _OVERRUN_FACTOR times the limits
+    a follower that advances with a snapshot,    until the entries that it needs are larger than the
+    or with the log after it (catch_up.py)       state, because a new snapshot is then cheaper
+
+Rules:
+- The excess of all logs takes at most half of the disk space that the node has left for writes. The
+  other half is for the writes and the temporary files until the next measurement and compaction.
+- The number of entries stays bounded, because each one needs memory.
+- The entries that are kept for a snapshot do not reduce the room of the other groups.
 """
 
 from collections.abc import Callable, Collection
 from typing import Final, NamedTuple
 
+from kvorum_node.group.catch_up import CHECK_FOLLOWER, PATIENCE_SECONDS, Cause, Obstacle
 from kvorum_node.group.group import Group
 from kvorum_node.raft.types import Index
 
 _OVERRUN_FACTOR: Final = 4
 """A log may exceed its limits by this factor while a follower still needs its beginning."""
+
+_ENTRIES_FACTOR: Final = 16
+"""For snapshots, all logs together may have this multiple of the limit for entries."""
 
 
 class LogSize(NamedTuple):
@@ -20,13 +38,33 @@ class LogSize(NamedTuple):
     entries: int
 
 
+class Cut(NamedTuple):
+    group: Group
+    through: Index
+    """The last entry to delete."""
+    obstacle: Obstacle | None
+    """Why the entries are deleted even if a follower needs them. None if no follower does."""
+
+
+class _Totals(NamedTuple):
+    """The logs of all groups."""
+
+    limit: LogSize
+    size: LogSize
+    spare_bytes: int | None
+
+
 def next_cut(
-    groups: Collection[Group], limit: LogSize, needed_after: Callable[[Group], Index]
-) -> tuple[Group, Index] | None:
-    """Return a group and the last entry to delete from its log, or None if no compaction is due.
+    groups: Collection[Group],
+    limit: LogSize,
+    spare_bytes: Callable[[], int | None],
+    now: Callable[[], float],
+) -> Cut | None:
+    """Return the compaction that is due, or None.
 
     Args:
-        needed_after: the log after this index is needed by followers that receive a snapshot.
+        spare_bytes: how much the store may grow until the node refuses writes. None: no limit.
+        now: the clock of the event loop.
     """
     total_bytes = total_entries = 0
     for group in groups:
@@ -34,37 +72,93 @@ def next_cut(
         total_entries += group.log.entry_count()
     if total_bytes <= limit.size_bytes and total_entries <= limit.entries:
         return None
-    for group in groups:
-        size = LogSize(group.log.log_bytes(), group.log.entry_count())
+    totals = _Totals(limit, LogSize(total_bytes, total_entries), spare_bytes())
+    share = LogSize(limit.size_bytes // len(groups), limit.entries // len(groups))
+    counted = {group: _counted_size(group, share) for group in groups}
+    unused_bytes = limit.size_bytes - sum(size.size_bytes for size in counted.values())
+    unused_entries = limit.entries - sum(size.entries for size in counted.values())
+    for group, size in counted.items():
         room = LogSize(
-            max(limit.size_bytes - total_bytes + size.size_bytes, limit.size_bytes // len(groups)),
-            max(limit.entries - total_entries + size.entries, limit.entries // len(groups)),
+            max(unused_bytes + size.size_bytes, share.size_bytes),
+            max(unused_entries + size.entries, share.entries),
         )
-        if group.log.exceeds(*room):
-            through = _cut_through(group, size, room, needed_after)
-            if through is not None:
-                return group, through
+        if group.log.exceeds(*room) and (cut := _cut(group, room, totals, now())) is not None:
+            return cut
     return None
 
 
-def _cut_through(
-    group: Group, size: LogSize, room: LogSize, needed_after: Callable[[Group], Index]
-) -> Index | None:
-    """The last entry to delete from a log that exceeds its room; None to delete nothing.
+def _counted_size(group: Group, share: LogSize) -> LogSize:
+    """The size by which a log reduces the room of the other groups."""
+    size = LogSize(group.log.log_bytes(), group.log.entry_count())
+    if not group.catch_ups.followers:
+        return size
+    return LogSize(min(size.size_bytes, share.size_bytes), min(size.entries, share.entries))
 
-    The newer half remains, although the state contains its effects: a follower that needs a deleted
-    entry must receive the whole state instead. For the same reason, entries remain while a follower
-    is catching up. Otherwise, a follower that has just received a snapshot would immediately need
-    another one. But a slow follower must not fill the disk, so there is a second, higher limit.
-    """
+
+def _cut(group: Group, room: LogSize, totals: _Totals, now: float) -> Cut | None:
+    """The compaction of a log that exceeds its room; None to delete nothing."""
     log, wanted = group.log, Index(0)
-    if size.size_bytes > room.size_bytes:
-        wanted = log.index_at_bytes(size.size_bytes - room.size_bytes // 2)
-    if size.entries > room.entries:
+    if log.log_bytes() > room.size_bytes:
+        wanted = log.index_at_bytes(log.log_bytes() - room.size_bytes // 2)
+    if log.entry_count() > room.entries:
         wanted = max(wanted, Index(log.last_index() - room.entries // 2))
     through = min(wanted, group.machine.applied)
-    if not log.exceeds(*(_OVERRUN_FACTOR * bound for bound in room)):
-        through = min(through, needed_after(group), group.needed_after())
+    obstacle = _lack_of_space(totals)
+    if obstacle is None:
+        kept_after, obstacle = _kept_after(group, room, totals, now)
+        through = min(through, kept_after)
     # Each compaction costs a flush of the state, so it must delete at least half of the surplus.
     worthwhile = (through + 1 - log.first_index()) * 2 >= wanted + 1 - log.first_index()
-    return through if worthwhile else None
+    return Cut(group, through, obstacle) if worthwhile else None
+
+
+def _kept_after(
+    group: Group, room: LogSize, totals: _Totals, now: float
+) -> tuple[Index, Obstacle | None]:
+    """The index after which followers need the log, and why one of them is not considered."""
+    may_overrun = not group.log.exceeds(*(_OVERRUN_FACTOR * bound for bound in room))
+    kept_after, obstacle = group.needed_after() if may_overrun else group.machine.applied, None
+    for _, catch_up, after in group.catch_ups.needs():
+        if catch_up.idle_seconds(now) >= PATIENCE_SECONDS:
+            why = f"it has made no progress for {PATIENCE_SECONDS:g} s"
+            obstacle = _given_up(why, CHECK_FOLLOWER)
+        elif not may_overrun and (found := _end_of_keeping(group, after, totals)) is not None:
+            obstacle = found
+        else:
+            kept_after = min(kept_after, after)
+    return kept_after, obstacle
+
+
+def _lack_of_space(totals: _Totals) -> Obstacle | None:
+    excess_bytes = totals.size.size_bytes - totals.limit.size_bytes
+    if totals.spare_bytes is None or excess_bytes <= max(totals.spare_bytes, 0):
+        return None
+    return _given_up(
+        f"the log exceeds log_max_bytes by {excess_bytes:,} bytes, and the leader has only"
+        f" {max(totals.spare_bytes, 0):,} bytes left for writes",
+        "Give the leader more disk space or a higher quota_bytes, raise snapshot_rate_bytes, or"
+        " write less",
+    )
+
+
+def _end_of_keeping(group: Group, after: Index, totals: _Totals) -> Obstacle | None:
+    """Why the log after this index is not kept for a follower that advances. None if it is."""
+    needed_bytes, state_bytes = group.log.bytes_after(after), group.catch_ups.state_bytes
+    if needed_bytes > state_bytes:
+        return _given_up(
+            f"it needs {needed_bytes:,} bytes of the log, and a new snapshot has {state_bytes:,}",
+            "Clients write faster than it receives. Raise snapshot_rate_bytes, check its network"
+            " and its disk, or write less",
+        )
+    if totals.size.entries > _ENTRIES_FACTOR * totals.limit.entries:
+        return _given_up(
+            f"the log has {totals.size.entries:,} entries, which is more than {_ENTRIES_FACTOR}"
+            " times log_max_entries",
+            "Raise log_max_entries or snapshot_rate_bytes, or write less",
+        )
+    return None
+
+
+def _given_up(why: str, remedy: str) -> Obstacle:
+    reason = f"the leader has deleted the log that follows its snapshot, because {why}"
+    return Obstacle(Cause.LOG_GIVEN_UP, reason, remedy)

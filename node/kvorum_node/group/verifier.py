@@ -315,7 +315,8 @@ class Verifier:
                     for node, progress in group.raft.followers.items()
                     if progress.recently_active and now <= heard.get(node, began) + SILENT_SECONDS
                 }
-                alive -= group.stalled.members  # they will not reach the index
+                # A follower that cannot catch up will not reach the index.
+                alive = {node for node in alive if group.stalled.obstacle(node) is None}
                 waiting = (alive | {group.raft.node}) & members - answers.keys()
                 if not waiting or now >= deadline:
                     return answers, waiting & heard.keys()

@@ -9,7 +9,7 @@ from typing import TypedDict, assert_never
 
 from google.protobuf.message import DecodeError
 
-from kvorum_node.group.snapshots.stream import Chunk, Header, Incomplete
+from kvorum_node.group.snapshots.stream import Chunk, Header, Incomplete, Reading
 from kvorum_node.raft import messages as raft
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.types import Entry, EntryKind, GroupId, Index, NodeId, Position, Term
@@ -200,6 +200,7 @@ def encode_header(header: Header, hello: pb.PeerHello) -> pb.SnapshotMessage:
             recipient=header.recipient,
             transfer=header.transfer,
             continues=header.continues,
+            polls=header.polls,
         )
     )
 
@@ -217,6 +218,7 @@ def decode_header(wire: pb.SnapshotHeader) -> Header:
         files_bytes=wire.files_bytes,
         transfer=wire.transfer,
         continues=wire.continues,
+        polls=wire.polls,
     )
 
 
@@ -232,10 +234,16 @@ def decode_chunk(wire: pb.SnapshotChunk) -> Chunk:
 
 
 def encode_answer(answer: Index | Incomplete) -> pb.InstallSnapshotResponse:
-    if isinstance(answer, Incomplete):
-        return pb.InstallSnapshotResponse(offset=answer.offset)
-    return pb.InstallSnapshotResponse(index=answer)
+    if not isinstance(answer, Incomplete):
+        return pb.InstallSnapshotResponse(index=answer)
+    reading = answer.reading and pb.SnapshotReading(
+        steps=answer.reading.steps, share=answer.reading.share
+    )
+    return pb.InstallSnapshotResponse(offset=answer.offset, reading=reading)
 
 
 def decode_answer(wire: pb.InstallSnapshotResponse) -> Index | Incomplete:
-    return Incomplete(wire.offset) if wire.HasField("offset") else Index(wire.index)
+    if not wire.HasField("offset"):
+        return Index(wire.index)
+    reading = Reading(wire.reading.steps, wire.reading.share) if wire.HasField("reading") else None
+    return Incomplete(wire.offset, reading)

@@ -333,6 +333,11 @@ class Raft:
         if isinstance(self.role, Leader):
             leader.report_snapshot(self, self.role, node, index)
 
+    def hold_back(self, node: NodeId, *, is_held: bool) -> None:
+        """Close or open the window of a follower. While it is closed, appends have no entries."""
+        if (progress := self.followers.get(node)) is not None:
+            progress.inflight.max_bytes = 0 if is_held else self.settings.max_inflight_bytes
+
     # Effects.
 
     @property

@@ -125,6 +125,13 @@ class Bounds:
             spare.append(space.free_bytes - self._clear_free_bytes)
         return min(spare, default=None)
 
+    def bytes_until_alarm(self, space: Space) -> int | None:
+        """How much the store may grow before an alarm begins. None: without a limit."""
+        left = [self.quota_bytes - space.store_bytes] if self.quota_bytes else []
+        if space.free_bytes is not None:
+            left.append(space.free_bytes - self.min_free_bytes)
+        return min(left, default=None)
+
     def _quota_has_headroom(self, space: Space) -> bool:
         store, free = space.store_bytes, space.free_bytes
         if free is None or free >= store * COPY_FACTOR + self.min_free_bytes:

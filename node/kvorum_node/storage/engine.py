@@ -152,8 +152,11 @@ class Engine(Protocol):
     def has_scans(self) -> bool:
         """Whether a caller still refers to a scan, which `close` would end."""
 
-    def check_files(self) -> Iterator[None]:
-        """Read all rows, in short steps. Raises StorageError if a checksum does not match."""
+    def check_files(self) -> Iterator[float]:
+        """Read all rows, in short steps. Yields about which share of them it has read.
+
+        Raises StorageError if a checksum does not match.
+        """
 
     def write(self, batch: Batch) -> None:
         """Apply the batch: first its range deletes, then its deletes, then its puts."""

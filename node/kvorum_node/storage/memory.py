@@ -47,7 +47,7 @@ class MemoryEngine:
     def has_scans(self) -> bool:
         return bool(self._scans)
 
-    def check_files(self) -> Iterator[None]:
+    def check_files(self) -> Iterator[float]:
         return iter(())
 
     def write(self, batch: Batch) -> None:

@@ -132,7 +132,7 @@ async def test_a_broken_stream_leaves_the_old_state_and_the_next_one_succeeds(
 
 def has_given_up(leader: Member) -> bool:
     return leader.leads and all(
-        one.needed_after is None for one in leader.node.driver.snapshots._sending.values()
+        one.catch_up.needed_after is None for one in leader.node.driver.snapshots._sending.values()
     )
 
 

@@ -65,7 +65,7 @@ class ScriptedDisk:
     def has_scans(self) -> bool:
         return self.engine.has_scans()
 
-    def check_files(self) -> Iterator[None]:
+    def check_files(self) -> Iterator[float]:
         return self.engine.check_files()
 
     def write(self, batch: Batch) -> None:

@@ -137,8 +137,8 @@ class DiskEngine:
         self._scanned.scans -= 1
         return self._scanned.scans >= 0
 
-    def check_files(self) -> Iterator[None]:
-        yield
+    def check_files(self) -> Iterator[float]:
+        yield 1.0
         if self.disk.is_damaged:
             raise StorageError("simulated: a checksum does not match")
 

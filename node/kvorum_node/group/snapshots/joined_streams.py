@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from typing import Self
 
 from kvorum_node.background import cancel_tasks
@@ -11,13 +12,19 @@ from kvorum_node.group.snapshots.stream import Chunk, SnapshotFailed
 class JoinedStreams:
     """The chunks of consecutive streams. Their checksums show whether they fit together."""
 
-    def __init__(self, wait_seconds: float) -> None:
-        """The reader gets SnapshotFailed if no chunk arrives for `wait_seconds`."""
+    def __init__(self, wait_seconds: float, stalled_seconds: float | None = None) -> None:
+        """The reader gets SnapshotFailed if no chunk arrives for `wait_seconds`.
+
+        A stream ends if the reader takes no chunk for `stalled_seconds`.
+        """
         self.offset = 0
         """The size of all data that the reader has taken, or that is in the queue."""
+        self.is_complete = False
+        """Whether this includes the last chunk."""
+        self._stalled_seconds = stalled_seconds
         self._wait_seconds = wait_seconds
         self._queue = asyncio.Queue[Chunk](maxsize=1)
-        self._copying: asyncio.Task[None] | None = None
+        self._copying: asyncio.Task[bool] | None = None
 
     def __aiter__(self) -> Self:
         return self
@@ -29,22 +36,27 @@ class JoinedStreams:
         except TimeoutError:
             raise SnapshotFailed(f"nothing has arrived for {self._wait_seconds:g} s") from None
 
-    async def append(self, chunks: AsyncIterator[Chunk], reader: asyncio.Task[None]) -> None:
-        """Pass on chunks until the reader ends, the stream ends early, or another one begins."""
+    async def append(self, chunks: AsyncIterator[Chunk], reader: asyncio.Task[None]) -> bool:
+        """Pass on chunks until the reader or the stream ends, or another stream begins.
+
+        Returns whether this stream had the last chunk.
+        """
         if self._copying is not None:
             self._copying.cancel()  # the sender can notice a broken connection before this node
-        copying = self._copying = asyncio.create_task(self._copy(chunks, reader))
+        copying = self._copying = asyncio.create_task(self._copy(chunks))
         try:
             await asyncio.wait((copying, reader), return_when=asyncio.FIRST_COMPLETED)
         finally:
             await cancel_tasks(copying)
-        if not copying.cancelled():
-            copying.result()
+        return not copying.cancelled() and copying.result()
 
-    async def _copy(self, chunks: AsyncIterator[Chunk], reader: asyncio.Task[None]) -> None:
-        async for chunk in chunks:
-            await self._queue.put(chunk)
-            self.offset += len(chunk.data)
-            if chunk.last:
-                await asyncio.wait([reader])
-                return
+    async def _copy(self, chunks: AsyncIterator[Chunk]) -> bool:
+        with suppress(TimeoutError):
+            async for chunk in chunks:
+                async with asyncio.timeout(self._stalled_seconds):
+                    await self._queue.put(chunk)
+                self.offset += len(chunk.data)
+                if chunk.last:
+                    self.is_complete = True
+                    return True
+        return False

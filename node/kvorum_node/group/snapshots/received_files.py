@@ -14,13 +14,13 @@ Rules:
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Final, TypeVar, TypeVarTuple
 
 from kvorum._platform.os_threads import WorkerThread
 from kvorum.errors import StorageError
 from kvorum_node.group.group import Group
-from kvorum_node.group.snapshots.stream import CannotStore, FilesRefused, Header
+from kvorum_node.group.snapshots.stream import CannotStore, FilesRefused, Header, Reading
 from kvorum_node.machine import Machine
 from kvorum_node.pacing import run_in_slices
 from kvorum_node.raft.types import GroupId
@@ -39,6 +39,8 @@ class ReceivedFiles:
 
     def __init__(self, databases: Databases, *, min_free_bytes: int) -> None:
         """Files are refused unless `min_free_bytes` remain free on the disk."""
+        self.reading: dict[GroupId, Reading] = {}
+        """How far each group has read the files that it is receiving, or has last received."""
         self._databases = databases
         self._min_free_bytes = min_free_bytes
         self._thread = WorkerThread("kvorum-snapshot-files")
@@ -54,6 +56,7 @@ class ReceivedFiles:
             CannotStore, FilesRefused: see stream.py. Errors of `data` are passed on.
         """
         database = DatabaseId(group.id, header.last.index)
+        self.reading[group.id] = Reading()
         try:
             await self._write(database, header.files_bytes, data)
             await self._prepare(group, database)
@@ -76,6 +79,7 @@ class ReceivedFiles:
 
     async def delete_group(self, group: GroupId) -> None:
         """Delete all databases of a group, after the earlier work on them. Raises StorageError."""
+        self.reading.pop(group, None)
         await self.in_thread(self._databases.delete_group, group)
 
     async def _write(self, database: DatabaseId, size: int, data: AsyncIterator[bytes]) -> None:
@@ -94,10 +98,15 @@ class ReceivedFiles:
         try:
             engine = self._databases.open(database)
             _adopt(Machine(engine, group.id), group, database.number)
-            await run_in_slices(engine.check_files())
+            await run_in_slices(self._read(group, engine))
             await self.in_thread(engine.sync)
         except StorageError as error:
             raise FilesRefused(str(error)) from error
+
+    def _read(self, group: Group, engine: Engine) -> Iterator[None]:
+        for steps, share in enumerate(engine.check_files(), 1):
+            self.reading[group.id] = Reading(steps, share)
+            yield
 
     def _delete(self, database: DatabaseId) -> None:
         self.in_thread(self._databases.delete, database)

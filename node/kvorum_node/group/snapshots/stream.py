@@ -35,6 +35,9 @@ class Header:
     continues: bool = False
     """Whether the chunks follow those that the recipient has from earlier streams."""
 
+    polls: bool = False
+    """Whether the recipient should answer with its progress while it reads the files."""
+
 
 @dataclass(frozen=True, slots=True)
 class Chunk:
@@ -46,11 +49,25 @@ class Chunk:
 
 
 @dataclass(frozen=True, slots=True)
+class Reading:
+    """How far the recipient has read the files."""
+
+    steps: int = 0
+    """Grows as long as the recipient makes progress."""
+
+    share: float = 0.0
+    """An estimate from 0 to 1."""
+
+
+@dataclass(frozen=True, slots=True)
 class Incomplete:
-    """The answer to a stream that ends before the last chunk, if the transfer can continue."""
+    """The answer to a stream that ends before the transfer, if the transfer can continue."""
 
     offset: int
     """The size of the data that the recipient has."""
+
+    reading: Reading | None = None
+    """Present if the recipient has all chunks, and the header has `polls`."""
 
 
 class SnapshotFailed(Exception):

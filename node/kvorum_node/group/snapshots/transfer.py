@@ -17,6 +17,9 @@ Rules:
   checkpoint, and the follower waits for further chunks. The leader sends a stream without chunks,
   which the follower answers with its offset, and then a stream with the remaining chunks. The
   checksums continue across all streams.
+- No limit of time applies to a whole transfer. It fails only if it does not advance. While the
+  follower reads the files, the leader asks for its progress with streams without chunks.
+- The leader ends a transfer when it has deleted the log that follows the snapshot (log_limits.py).
 - After any other failure, both sides discard the snapshot, and the next one starts from the
   beginning. This includes a broken stream of rows, which cannot be read from an offset.
 - The host provides the transport (`Stream`): peers/transport.py uses gRPC.
@@ -34,6 +37,14 @@ from zlib import crc32
 from kvorum.errors import StorageError
 from kvorum.limits import MIB
 from kvorum_node.background import cancel_tasks
+from kvorum_node.group.catch_up import (
+    CHECK_FOLLOWER,
+    PATIENCE_SECONDS,
+    CatchUp,
+    Cause,
+    Obstacle,
+    Phase,
+)
 from kvorum_node.group.group import Group
 from kvorum_node.group.snapshots.joined_streams import JoinedStreams
 from kvorum_node.group.snapshots.received_files import ReceivedFiles
@@ -44,6 +55,7 @@ from kvorum_node.group.snapshots.stream import (
     Header,
     Incomplete,
     Interrupted,
+    Reading,
     SnapshotFailed,
     Stream,
     checked,
@@ -79,8 +91,16 @@ CANNOT_STORE_RETRY_SECONDS: Final = 10.0
 """Replaces RETRY_SECONDS if the disk of the follower has no room. Each attempt costs the leader a
 flush and a checkpoint."""
 
+POLL_SECONDS: Final = 2.0
+"""How long a follower that reads the files waits for their end, before it reports its progress."""
+
 _MIN_CHECKED_BYTES_PER_SECOND: Final = 4 * MIB
-"""After the last chunk, the follower reads all files. The leader waits as long as this may take."""
+"""Versions up to 0.10.0 do not report their reading. The leader waits as long as it may take."""
+
+_MAKE_ROOM: Final = (
+    "A snapshot needs room next to the old data. Enlarge its disk, or give it an empty one with"
+    " `kvorum member replace`"
+)
 
 
 @dataclass(slots=True, eq=False)
@@ -91,9 +111,7 @@ class _Sending:
     stream_lock: asyncio.Lock
     """Held while a stream to the follower is open, including one of an earlier term."""
 
-    needed_after: Index | None = None
-    """The follower will need the log after this index once it has the snapshot."""
-
+    catch_up: CatchUp
     task: asyncio.Task[Index | None] = field(init=False)
 
 
@@ -124,6 +142,8 @@ class Snapshots:
         self._transfer_numbers = count(1)
         self._sending: dict[tuple[GroupId, NodeId], _Sending] = {}
         self._receiving: dict[GroupId, _Receiving] = {}
+        self._refused: dict[GroupId, tuple[Header, SnapshotFailed]] = {}
+        """The last transfer that has failed after its last chunk, maybe between two streams."""
         self._installing: dict[GroupId, asyncio.Future[bool]] = {}
         self._deleting: dict[asyncio.Task[None], GroupId] = {}
 
@@ -139,6 +159,7 @@ class Snapshots:
         sending = [self._sending.pop(key).task for key in tuple(self._sending) if key[0] == group]
         receiving = [self._receiving.pop(group).task] if group in self._receiving else []
         await cancel_tasks(*sending, *receiving)
+        self._refused.pop(group, None)
         if group in self._installing:
             await asyncio.wait([self._installing[group]])
         # A late deletion could hit a database of the next replica, which has the same numbers.
@@ -154,7 +175,8 @@ class Snapshots:
             # both requests.
             return
         stream_lock = before.stream_lock if before is not None else asyncio.Lock()
-        sending = _Sending(group, node, group.raft.term, stream_lock)
+        catch_up = group.catch_ups.begin(node, _now())
+        sending = _Sending(group, node, group.raft.term, stream_lock, catch_up)
         sending.task = asyncio.create_task(self._send(sending))
         self._sending[group.id, node] = sending
 
@@ -176,16 +198,20 @@ class Snapshots:
             if sending.group is group and not wanted and not sending.task.cancelling():
                 sending.task.cancel()
 
-    def needed_after(self, group: Group) -> Index:
-        """The log after this index must be kept for followers that are receiving a snapshot."""
-        return min(
-            (
-                sending.needed_after
-                for sending in self._sending.values()
-                if sending.group is group and sending.needed_after is not None
-            ),
-            default=group.machine.applied,
-        )
+    def end_useless(self, group: Group, obstacle: Obstacle) -> None:
+        """End the transfers after which the log cannot continue, because it was just cut."""
+        for node, catch_up in group.catch_ups.without_log():
+            if not catch_up.has_warned:
+                catch_up.has_warned = True
+                group.logger.warning(
+                    "%s cannot catch up: %s. %s", node_name(node), obstacle.reason, obstacle.remedy
+                )
+            sending = self._sending.get((group.id, node))
+            if sending is not None and catch_up.phase is not Phase.REPLAYING:
+                self._stats.snapshots_send_failures += 1
+                group.logger.info("stops the snapshot for %s, and begins again", node_name(node))
+                sending.task.cancel()
+            catch_up.fail(obstacle, _now())
 
     async def _send(self, sending: _Sending) -> Index | None:
         """Send the snapshot. Returns the index to report; None after a failure."""
@@ -208,13 +234,13 @@ class Snapshots:
         if group.feature_level >= levels.FILES:
             try:
                 async with group.state.checkpoint() as files:
-                    send = partial(self._send_files, group, files)
+                    send = partial(self._send_files, sending, files)
                     return await self._transfer(sending, send, files.size_bytes)
             except (CheckpointUnavailable, FilesRefused) as error:
                 name = node_name(sending.node)
                 group.logger.warning("sends %s rows instead of files: %s", name, error)
         with closing(group.machine.read_snapshot()) as reader:
-            return await self._transfer(sending, partial(self._send_rows, reader))
+            return await self._transfer(sending, partial(self._send_rows, sending, reader))
 
     async def _transfer(
         self, sending: _Sending, send: Callable[[Header], Awaitable[None]], files_bytes: int = 0
@@ -223,50 +249,65 @@ class Snapshots:
         group, name = sending.group, node_name(sending.node)
         if not _leads_in(group, sending.term):
             raise SnapshotFailed("leadership was lost before the stream began")
-        header = _header(sending, files_bytes)
-        sending.needed_after = header.last.index
+        header, catch_up = _header(sending, files_bytes), sending.catch_up
+        catch_up.begin(Phase.SENDING, files_bytes, _now())
+        catch_up.needed_after = header.last.index
         size = f" ({files_bytes:,} bytes of files)" if files_bytes else ""
         group.logger.info("sends %s a snapshot at %s%s", name, header.last, size)
         try:
             await send(header)
         except SnapshotFailed as error:
-            sending.needed_after = None
+            catch_up.fail(_obstacle(error), _now())
             self._stats.snapshots_send_failures += 1
-            group.stalled.failed_snapshots[sending.node] += 1
             group.logger.warning(
                 "could not send %s the snapshot at %s: %s", name, header.last, error
             )
             raise
         self._stats.snapshots_sent += 1
-        del group.stalled.failed_snapshots[sending.node]
+        catch_up.begin(Phase.REPLAYING, 0, _now())
         group.logger.info("has sent %s the snapshot at %s", name, header.last)
         return header.last.index
 
-    async def _send_rows(self, reader: SnapshotReader, header: Header) -> None:
-        await self._stream_unless_stalled(header, row_chunks(reader), 0, {0: 0})
+    async def _send_rows(self, sending: _Sending, reader: SnapshotReader, header: Header) -> None:
+        await self._stream_unless_stalled(sending, header, row_chunks(reader), 0, {0: 0})
 
-    async def _send_files(self, group: Group, files: Files, header: Header) -> None:
+    async def _send_files(self, sending: _Sending, files: Files, header: Header) -> None:
         """Send streams until the follower has the snapshot. Raises SnapshotFailed."""
-        header = replace(header, transfer=next(self._transfer_numbers))
+        header = replace(header, transfer=next(self._transfer_numbers), polls=True)
+        logger, further = sending.group.logger, replace(header, continues=True)
         subject = f"the snapshot at {header.last} for {node_name(header.recipient)}"
         offset, checksums, without_progress = 0, {0: 0}, 0
         while True:
             try:
                 data = files.chunks(self._throttle, offset)
-                return await self._stream_unless_stalled(header, data, offset, checksums)
+                answer = await self._stream_unless_stalled(sending, header, data, offset, checksums)
             except Interrupted as error:
-                group.logger.warning("%s was interrupted: %s", subject, error)
-            header = replace(header, continues=True)
-            answer = await self._ask_for_offset(header)
+                logger.warning("%s was interrupted: %s", subject, error)
+                answer = await self._ask_for_offset(further)
             if not isinstance(answer, Incomplete):
-                return None  # only the answer to the last stream was lost
+                return None
+            if answer.reading is not None:
+                return await self._await_reading(sending.catch_up, further, answer.reading)
             without_progress = 0 if answer.offset > offset else without_progress + 1
-            offset = answer.offset
+            header, offset = further, answer.offset
             if without_progress == MAX_STREAMS_WITHOUT_PROGRESS or offset not in checksums:
                 raise SnapshotFailed(f"it accepts nothing after {offset:,} bytes")
-            if group.log.first_index() > header.last.index + 1:
-                raise SnapshotFailed("the log no longer has the entries that follow it")
-            group.logger.info("continues %s after %s bytes", subject, f"{offset:,}")
+            logger.info("continues %s after %s bytes", subject, f"{offset:,}")
+
+    async def _await_reading(self, catch_up: CatchUp, header: Header, reading: Reading) -> None:
+        """Wait until the follower has read and installed the files. Raises SnapshotFailed."""
+        catch_up.begin(Phase.READING, header.files_bytes, _now())
+        steps = -1
+        while True:
+            if reading.steps > steps:
+                steps = reading.steps
+                catch_up.advance(round(reading.share * header.files_bytes), _now())
+            elif catch_up.idle_seconds(_now()) >= PATIENCE_SECONDS:
+                raise SnapshotFailed(f"it has read nothing of the files for {PATIENCE_SECONDS:g} s")
+            answer = await self._ask_for_offset(header)
+            if not isinstance(answer, Incomplete):
+                return
+            reading = answer.reading or reading
 
     async def _ask_for_offset(self, header: Header) -> Index | Incomplete:
         """Raises SnapshotFailed if the follower is unreachable, or has discarded the data."""
@@ -281,22 +322,29 @@ class Snapshots:
 
     async def _stream_unless_stalled(
         self,
+        sending: _Sending,
         header: Header,
         data: AsyncGenerator[bytes, None],
         offset: int,
         checksums: dict[int, int],
-    ) -> None:
+    ) -> Index | Incomplete:
+        """Send one stream. Raises Interrupted unless the follower has all chunks afterwards."""
+        catch_up, size = sending.catch_up, header.files_bytes
         try:
             async with (
                 asyncio.timeout(STALLED_SECONDS) as timeout,
                 aclosing(data),
-                aclosing(_chunks(header, data, timeout, offset, checksums)) as chunks,
+                aclosing(
+                    _chunks(catch_up, size, data, timeout, offset=offset, checksums=checksums)
+                ) as chunks,
             ):
                 answer = await self._stream(header.recipient, header, chunks)
         except TimeoutError:
             raise Interrupted(f"it has accepted nothing for {STALLED_SECONDS:g} s") from None
-        if isinstance(answer, Incomplete):
+        if isinstance(answer, Incomplete) and answer.reading is None:
+            catch_up.is_reading_until = 0.0  # it has not stored all chunks
             raise Interrupted("the stream ended before the snapshot was complete")
+        return answer
 
     # Receiving.
 
@@ -322,10 +370,15 @@ class Snapshots:
         if header.last.index <= group.raft.log.committed:
             return header.last.index
         receiving = self._find(header) if header.continues else self._begin(group, header, chunks)
-        if receiving.streams is not None:
-            await receiving.streams.append(chunks, receiving.task)
+        if (streams := receiving.streams) is not None:
+            had_last_chunk = await streams.append(chunks, receiving.task)
+            reports = header.polls and streams.is_complete
+            if had_last_chunk or reports:
+                await asyncio.wait([receiving.task], timeout=POLL_SECONDS if reports else None)
             if not receiving.task.done():
-                return Incomplete(receiving.streams.offset)
+                return Incomplete(
+                    streams.offset, self._files.reading[group.id] if reports else None
+                )
         try:
             await receiving.task
         except asyncio.CancelledError:
@@ -340,20 +393,29 @@ class Snapshots:
         def forget(task: asyncio.Task[None]) -> None:
             if receiving is self._receiving.get(group.id):
                 del self._receiving[group.id]
-            with suppress(SnapshotFailed, asyncio.CancelledError):
-                task.result()  # there may be no stream that takes the error
+            try:
+                with suppress(asyncio.CancelledError):
+                    task.result()
+            except SnapshotFailed as error:  # there may be no stream that takes the error
+                if streams is not None and streams.is_complete:
+                    self._refused[group.id] = header, type(error)(str(error))
 
-        streams = JoinedStreams(STALLED_SECONDS + RECONNECT_SECONDS) if header.transfer else None
+        streams = None
+        if header.transfer:
+            stalled_seconds = STALLED_SECONDS if header.polls else None
+            streams = JoinedStreams(STALLED_SECONDS + RECONNECT_SECONDS, stalled_seconds)
         task = asyncio.create_task(self._receive(group, header, streams or chunks))
         task.add_done_callback(forget)
         receiving = self._receiving[group.id] = _Receiving(header, task, streams)
         return receiving
 
     def _find(self, header: Header) -> _Receiving:
-        receiving = self._receiving.get(header.group)
-        if receiving is None or receiving.header != replace(header, continues=False):
-            raise SnapshotFailed(f"{node_name(header.recipient)} does not have its beginning")
-        return receiving
+        receiving, first = self._receiving.get(header.group), replace(header, continues=False)
+        if receiving is not None and receiving.header == first:
+            return receiving
+        if header.group in self._refused and self._refused[header.group][0] == first:
+            raise self._refused.pop(header.group)[1]
+        raise SnapshotFailed(f"{node_name(header.recipient)} does not have its beginning")
 
     async def _wait_for_turn(self, header: Header) -> None:
         """Wait until the group can receive the stream. A new transfer cancels an older one."""
@@ -459,6 +521,16 @@ class Snapshots:
             await self._files.delete_after_scans(database, engine)
 
 
+def _now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def _obstacle(error: SnapshotFailed) -> Obstacle:
+    if isinstance(error, CannotStore):
+        return Obstacle(Cause.CANNOT_STORE, f"it cannot store the snapshot: {error}", _MAKE_ROOM)
+    return Obstacle(Cause.FAILED, f"its snapshot has failed: {error}", CHECK_FOLLOWER)
+
+
 def _leads_in(group: Group, term: Term) -> bool:
     return group.leads and group.raft.term == term
 
@@ -482,9 +554,11 @@ async def _no_chunks() -> AsyncIterator[Chunk]:
 
 
 async def _chunks(
-    header: Header,
+    catch_up: CatchUp,
+    files_bytes: int,
     data: AsyncIterator[bytes],
     timeout: asyncio.Timeout,
+    *,
     offset: int,
     checksums: dict[int, int],
 ) -> AsyncGenerator[Chunk, None]:
@@ -492,13 +566,17 @@ async def _chunks(
 
     `data` begins at `offset`. `checksums` collects the checksum at the end offset of each chunk.
     """
-    now = asyncio.get_running_loop().time
     checksum = checksums[offset]
     async for part in data:
         offset += len(part)
         checksum = checksums[offset] = crc32(part, checksum)
-        timeout.reschedule(now() + STALLED_SECONDS)
+        timeout.reschedule(_now() + STALLED_SECONDS)
         yield Chunk(part, checksum)
-    checking_seconds = header.files_bytes / _MIN_CHECKED_BYTES_PER_SECOND
-    timeout.reschedule(now() + STALLED_SECONDS + checking_seconds)
+        if catch_up.phase is Phase.SENDING and offset > catch_up.done_bytes:  # not a repetition
+            catch_up.advance(offset, _now())
+    checking_seconds = files_bytes / _MIN_CHECKED_BYTES_PER_SECOND
+    if files_bytes and catch_up.phase is Phase.SENDING:
+        catch_up.begin(Phase.READING, 0, _now())
+        catch_up.is_reading_until = _now() + checking_seconds
+    timeout.reschedule(_now() + STALLED_SECONDS + checking_seconds)
     yield Chunk(b"", checksum, last=True)

@@ -327,10 +327,12 @@ class RocksEngine:
     def has_scans(self) -> bool:
         return bool(self._scans)
 
-    def check_files(self) -> Iterator[None]:
+    def check_files(self) -> Iterator[float]:
+        read, estimate = 0, self.estimate_rows()
         for family in Family:
-            for _ in self.count_rows(family, b"", None):
-                yield
+            for rows in self.count_rows(family, b"", None):
+                read += rows
+                yield read / max(read, estimate)
 
     def count_rows(self, family: Family, start: bytes, end: bytes | None) -> Iterator[int]:
         """Read a range in short steps, and yield the number of rows in each step.

@@ -663,6 +663,7 @@ class SnapshotHeader(_message.Message):
     RECIPIENT_FIELD_NUMBER: _builtins.int
     TRANSFER_FIELD_NUMBER: _builtins.int
     CONTINUES_FIELD_NUMBER: _builtins.int
+    POLLS_FIELD_NUMBER: _builtins.int
     group: _builtins.int
     term: _builtins.int
     """The term of the leader that sends the snapshot."""
@@ -682,6 +683,8 @@ class SnapshotHeader(_message.Message):
     """Distinguishes the transfers of one term. 0 if the sender cannot continue this transfer."""
     continues: _builtins.bool
     """The chunks follow those that the recipient has from earlier streams of this transfer."""
+    polls: _builtins.bool
+    """The sender understands `InstallSnapshotResponse.reading`."""
     @_builtins.property
     def hello(self) -> Global___PeerHello: ...
     def __init__(
@@ -698,10 +701,11 @@ class SnapshotHeader(_message.Message):
         recipient: _builtins.int = ...,
         transfer: _builtins.int = ...,
         continues: _builtins.bool = ...,
+        polls: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hello", b"hello"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "continues", b"continues", "files_bytes", b"files_bytes", "group", b"group", "hello", b"hello", "last_index", b"last_index", "last_term", b"last_term", "recipient", b"recipient", "sender", b"sender", "term", b"term", "transfer", b"transfer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["configuration", b"configuration", "continues", b"continues", "files_bytes", b"files_bytes", "group", b"group", "hello", b"hello", "last_index", b"last_index", "last_term", b"last_term", "polls", b"polls", "recipient", b"recipient", "sender", b"sender", "term", b"term", "transfer", b"transfer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -740,24 +744,56 @@ class InstallSnapshotResponse(_message.Message):
 
     INDEX_FIELD_NUMBER: _builtins.int
     OFFSET_FIELD_NUMBER: _builtins.int
+    READING_FIELD_NUMBER: _builtins.int
     index: _builtins.int
     """The log and the state of the recipient now reach at least to this index."""
     offset: _builtins.int
     """Replaces `index` if a stream with a `transfer` number has ended before the last chunk: the size
     of the data that the recipient has.
     """
+    @_builtins.property
+    def reading(self) -> Global___SnapshotReading:
+        """Together with `offset`: the recipient has all chunks, and is not finished with them."""
+
     def __init__(
         self,
         *,
         index: _builtins.int = ...,
         offset: _builtins.int | None = ...,
+        reading: Global___SnapshotReading | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_offset", b"_offset", "offset", b"offset"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_offset", b"_offset", "offset", b"offset", "reading", b"reading"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_offset", b"_offset", "index", b"index", "offset", b"offset"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_offset", b"_offset", "index", b"index", "offset", b"offset", "reading", b"reading"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__offset: _TypeAlias = _typing.Literal["offset"]  # noqa: Y015
     _WhichOneofArgType__offset: _TypeAlias = _typing.Literal["_offset", b"_offset"]  # noqa: Y015
     def WhichOneof(self, oneof_group: _WhichOneofArgType__offset) -> _WhichOneofReturnType__offset | None: ...
 
 Global___InstallSnapshotResponse: _TypeAlias = InstallSnapshotResponse  # noqa: Y015
+
+@_typing.final
+class SnapshotReading(_message.Message):
+    """How far the recipient of a snapshot has read its files."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STEPS_FIELD_NUMBER: _builtins.int
+    SHARE_FIELD_NUMBER: _builtins.int
+    steps: _builtins.int
+    """Grows as long as the recipient makes progress."""
+    share: _builtins.float
+    """An estimate from 0 to 1."""
+    def __init__(
+        self,
+        *,
+        steps: _builtins.int = ...,
+        share: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["share", b"share", "steps", b"steps"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SnapshotReading: _TypeAlias = SnapshotReading  # noqa: Y015
