@@ -102,58 +102,57 @@ def _cut(group: Group, room: LogSize, totals: _Totals, now: float) -> Cut | None
         wanted = log.index_at_bytes(log.log_bytes() - room.size_bytes // 2)
     if log.entry_count() > room.entries:
         wanted = max(wanted, Index(log.last_index() - room.entries // 2))
-    through = min(wanted, group.machine.applied)
-    obstacle = _lack_of_space(totals)
-    if obstacle is None:
-        kept_after, obstacle = _kept_after(group, room, totals, now)
-        through = min(through, kept_after)
+    kept_after, obstacle = _kept_after(group, room, now)
+    through = Index(min(wanted, group.machine.applied, kept_after))
+    if _lack_of_room(group, room, totals, Index(0)) is not None:
+        # The entries that a follower has already received are deleted first.
+        if (lack := _lack_of_room(group, room, totals, through)) is None:
+            return Cut(group, through, obstacle)
+        through, obstacle = min(wanted, group.machine.applied), lack
     # Each compaction costs a flush of the state, so it must delete at least half of the surplus.
     worthwhile = (through + 1 - log.first_index()) * 2 >= wanted + 1 - log.first_index()
     return Cut(group, through, obstacle) if worthwhile else None
 
 
-def _kept_after(
-    group: Group, room: LogSize, totals: _Totals, now: float
-) -> tuple[Index, Obstacle | None]:
+def _kept_after(group: Group, room: LogSize, now: float) -> tuple[Index, Obstacle | None]:
     """The index after which followers need the log, and why one of them is not considered."""
-    may_overrun = not group.log.exceeds(*(_OVERRUN_FACTOR * bound for bound in room))
+    may_overrun, state_bytes = _may_overrun(group, room), group.catch_ups.state_bytes
     kept_after, obstacle = group.needed_after() if may_overrun else group.machine.applied, None
     for _, catch_up, after in group.catch_ups.needs():
         if catch_up.idle_seconds(now) >= PATIENCE_SECONDS:
             why = f"it has made no progress for {PATIENCE_SECONDS:g} s"
             obstacle = _given_up(why, CHECK_FOLLOWER)
-        elif not may_overrun and (found := _end_of_keeping(group, after, totals)) is not None:
-            obstacle = found
+        elif not may_overrun and (needed_bytes := group.log.bytes_after(after)) > state_bytes:
+            obstacle = _given_up(
+                f"this log has {needed_bytes:,} bytes, and a new snapshot only {state_bytes:,}",
+                "Clients write faster than it receives. Raise snapshot_rate_bytes, check its"
+                " network and its disk, or write less",
+            )
         else:
             kept_after = min(kept_after, after)
     return kept_after, obstacle
 
 
-def _lack_of_space(totals: _Totals) -> Obstacle | None:
-    excess_bytes = totals.size.size_bytes - totals.limit.size_bytes
-    if totals.spare_bytes is None or excess_bytes <= max(totals.spare_bytes, 0):
-        return None
-    return _given_up(
-        f"the log exceeds log_max_bytes by {excess_bytes:,} bytes, and the leader has only"
-        f" {max(totals.spare_bytes, 0):,} bytes left for writes",
-        "Give the leader more disk space or a higher quota_bytes, raise snapshot_rate_bytes, or"
-        " write less",
-    )
+def _may_overrun(group: Group, room: LogSize) -> bool:
+    return not group.log.exceeds(*(_OVERRUN_FACTOR * bound for bound in room))
 
 
-def _end_of_keeping(group: Group, after: Index, totals: _Totals) -> Obstacle | None:
-    """Why the log after this index is not kept for a follower that advances. None if it is."""
-    needed_bytes, state_bytes = group.log.bytes_after(after), group.catch_ups.state_bytes
-    if needed_bytes > state_bytes:
+def _lack_of_room(group: Group, room: LogSize, totals: _Totals, through: Index) -> Obstacle | None:
+    """Why the logs are too large for the node, even if this one is cut through the index."""
+    log, (limit, size, spare_bytes) = group.log, totals
+    freed_bytes = log.log_bytes() - log.bytes_after(through)
+    excess_bytes = size.size_bytes - freed_bytes - limit.size_bytes
+    if spare_bytes is not None and excess_bytes > max(spare_bytes, 0):
         return _given_up(
-            f"it needs {needed_bytes:,} bytes of the log, and a new snapshot has {state_bytes:,}",
-            "Clients write faster than it receives. Raise snapshot_rate_bytes, check its network"
-            " and its disk, or write less",
+            f"the log exceeds log_max_bytes by {excess_bytes:,} bytes, and the leader has only"
+            f" {max(spare_bytes, 0):,} bytes left for writes",
+            "Give the leader more disk space or a higher quota_bytes, raise snapshot_rate_bytes,"
+            " or write less",
         )
-    if totals.size.entries > _ENTRIES_FACTOR * totals.limit.entries:
+    entries = size.entries - max(0, through + 1 - log.first_index())
+    if entries > _ENTRIES_FACTOR * limit.entries and not _may_overrun(group, room):
         return _given_up(
-            f"the log has {totals.size.entries:,} entries, which is more than {_ENTRIES_FACTOR}"
-            " times log_max_entries",
+            f"the log has {entries:,} entries, more than {_ENTRIES_FACTOR} times log_max_entries",
             "Raise log_max_entries or snapshot_rate_bytes, or write less",
         )
     return None
