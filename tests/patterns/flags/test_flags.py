@@ -181,6 +181,44 @@ async def test_variants_alone_cause_a_warning(memory: KV, caplog: pytest.LogCapt
     assert "'button' is off for all users" in warning
 
 
+BY_ID = {"user_id": [7]}
+WRITES = [
+    ({"enabled": False}, lambda flags: flags.update("a", enabled=True), "off for all"),
+    ({}, lambda flags: flags.update("a", enabled=True), "off for all"),
+    ({}, lambda flags: flags.update("a", variants={"b": 1}), "off for all"),
+    (
+        {"enabled": False},
+        lambda flags: flags.edit("a", lambda old: old.replace(enabled=True)),
+        "off for all",
+    ),
+    ({}, lambda flags: flags.set("a", where=BY_ID), "cannot match"),
+    ({}, lambda flags: flags.update("a", where=BY_ID), "cannot match"),
+    ({}, lambda flags: flags.edit("a", lambda old: old.replace(where=BY_ID)), "cannot match"),
+    ({"percentage": 100}, lambda flags: flags.remove_users("a", [7]), "stays on"),
+    ({"percentage": 100, "users": [7]}, lambda flags: flags.remove_users("a", [7]), "stays on"),
+    ({"percentage": 100, "enabled": False}, lambda flags: flags.remove_users("a", [7]), None),
+    ({"percentage": 100}, lambda flags: flags.add_users("a", [7]), None),
+    ({"users": [7]}, lambda flags: flags.remove_users("a", [7]), None),
+    ({"percentage": 5, "enabled": False}, lambda flags: flags.update("a", enabled=True), None),
+    ({"percentage": 5}, lambda flags: flags.update("a", enabled=True, percentage=0), None),
+    ({}, lambda flags: flags.update("a", description="later"), None),
+    ({"enabled": False}, lambda flags: flags.turn_on("a"), None),
+    ({}, lambda flags: flags.turn_off("a"), None),
+]
+
+
+@pytest.mark.parametrize(("before", "write", "warning"), WRITES)
+async def test_a_write_says_if_it_has_no_effect(
+    memory: KV, caplog: pytest.LogCaptureFixture, before: Any, write: Any, warning: str | None
+) -> None:
+    warn_once.cache_clear()
+    flags = FeatureFlags(memory)
+    await flags.set("a", **before)
+    await write(flags)
+    assert len(caplog.messages) == (warning is not None)
+    assert (warning or "") in caplog.text
+
+
 async def test_rules_match_the_elements_of_lists_and_the_text_of_uuids(memory: KV) -> None:
     flags, team, other = FeatureFlags(memory), UUID(int=10), UUID(int=11)
     await flags.set("search", where={"team": [team]})

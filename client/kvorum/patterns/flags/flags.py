@@ -45,6 +45,11 @@ DEFAULT_STALE_SECONDS: Final = 15.0
 BRIEF_WAIT_SECONDS: Final = 2.0
 """How long blocking checks with a default wait for the flags, from the beginning of the loading."""
 
+_OFF_FOR_ALL: Final = (
+    "the feature flag %r is off for all users, because it has no percentage, users or where: "
+    "call turn_on(%r), or pass percentage=0 if this is intended"
+)
+
 Asking = Context | Mapping[str, Any] | None
 """The user for whom a flag is evaluated: a `Context`, or attributes with an optional `user_id`."""
 
@@ -154,7 +159,7 @@ class FeatureFlags:
 
         Return the `default` if the flag is unknown, if it has variants and is off, or if its value
         has another type than the `default`, which logs one warning. `explain` tells the reason. A
-        flag without variants is True or False.
+        flag without variants is True or False. Each caller gets its own copy of a list or a dict.
         """
         return cast("T", self.explain(name, context, default).value)
 
@@ -296,20 +301,9 @@ class FeatureFlags:
             salt=salt,
             description=description,
         )
-        lacks_rules = percentage is None and not flag.users and not flag.where
-        if lacks_rules and enabled:
-            warnings.warn(
-                f"the feature flag {name!r} is off for all users, because it has no percentage, "
-                f"users or where: call turn_on({name!r}), or pass percentage=0 if this is intended",
-                stacklevel=2,
-            )
-        elif lacks_rules and flag.enabled and flag.variants:
-            warn_once(
-                log,
-                "the feature flag %r is off for all users, so nobody gets its variants: pass "
-                "percentage=100, or percentage=0 if this is intended",
-                name,
-            )
+        if percentage is None and enabled and not (flag.users or flag.where):
+            warnings.warn(_OFF_FOR_ALL % (name, name), stacklevel=2)
+        _warn_of_no_effect(flag, enables=percentage is None and not enabled and bool(flag.variants))
         return await self._put(flag, revision, Deadline.of(self._kv, timeout))
 
     async def turn_on(self, name: str, *, timeout: float | None = None) -> int:
@@ -369,6 +363,7 @@ class FeatureFlags:
         }
         changed = {field: value for field, value in given.items() if value is not None}
         flag = await self.edit(name, lambda old: old.replace(**changed), timeout=timeout)
+        _warn_of_no_effect(flag, enables=percentage is None and bool(enabled or variants))
         return flag.revision
 
     async def add_users(
@@ -383,7 +378,7 @@ class FeatureFlags:
         Concurrent calls are all kept. The cost and the errors are those of `update`.
         """
         added = frozenset(await check_ids("users", users))
-        return await self._change_users(name, lambda old: old | added, timeout)
+        return (await self._change_users(name, lambda old: old | added, timeout)).revision
 
     async def remove_users(
         self,
@@ -397,7 +392,9 @@ class FeatureFlags:
         The flag stays on for a user whom `where` or the `percentage` selects.
         """
         removed = frozenset(await check_ids("users", users))
-        return await self._change_users(name, lambda old: old - removed, timeout)
+        flag = await self._change_users(name, lambda old: old - removed, timeout)
+        _warn_of_no_effect(flag, removes_users=bool(removed))
+        return flag.revision
 
     async def edit(
         self,
@@ -419,7 +416,7 @@ class FeatureFlags:
         """
         key = self._records.key(name)
         check_function("the change", change)
-        new = empty = Flag(name, salt=name)
+        old = new = empty = Flag(name, salt=name)
         deadline = Deadline.of(self._kv, timeout)
         async for attempt in self._kv.transaction(timeout=deadline.left()):
             async with attempt as txn:
@@ -435,6 +432,7 @@ class FeatureFlags:
                 txn.put(key, new.encode(), type="bytes")
                 if not new.enabled:
                     txn.use_headroom()
+        _warn_of_no_effect(new, enables=not old.enabled and new == replace(old, enabled=True))
         revision = await self._on_write(name, new, attempt.revision or 0, deadline)
         return replace(new, users=frozenset(new.users), revision=revision)
 
@@ -468,13 +466,12 @@ class FeatureFlags:
 
     async def _change_users(
         self, name: str, change: Callable[[frozenset[str]], frozenset[str]], timeout: float | None
-    ) -> int:
+    ) -> Flag:
         deadline = Deadline.of(self._kv, timeout)
         async with take_turn(self._kv, self._records.key(name), deadline.left()):
-            flag = await self.edit(
+            return await self.edit(
                 name, lambda old: replace(old, users=change(old.users)), timeout=deadline.left()
             )
-        return flag.revision
 
     async def _switch(self, name: str, timeout: float | None, **fields: Any) -> int:
         deadline = Deadline.of(self._kv, timeout)
@@ -500,6 +497,8 @@ class FeatureFlags:
     ) -> int:
         """Let the next check see the write, and return its revision."""
         local = self._copy
+        if flag is not None and not local.revision:  # The writer can still change its variants.
+            flag = rules.decode(self._records.key(name), name, flag.encode(), revision)
         local.remember(name, flag, revision, self._stale_seconds)
         if local.is_abandoned():
             local.start(self._records, at_once=True)
@@ -537,6 +536,20 @@ def _flag(copy: FlagSet, name: str) -> Flag:
         # The stored error would collect the frames of all callers in its traceback.
         raise copy_of(flag) from flag.__cause__
     return flag
+
+
+def _warn_of_no_effect(flag: Flag, *, enables: bool = False, removes_users: bool = False) -> None:
+    """Log a warning if the written flag does not do what its writer expects."""
+    if not flag.enabled:
+        return
+    if enables and not (flag.percentage or flag.users or flag.where):
+        warn_once(log, _OFF_FOR_ALL, flag.name, flag.name)
+    if "user_id" in flag.where:
+        message = "the feature flag %r cannot match the user_id in where: list the ids in users"
+        warn_once(log, message + ", or use an attribute with another name", flag.name)
+    if removes_users and flag.percentage == 100:
+        message = "the feature flag %r stays on for the removed users, as its percentage is 100"
+        warn_once(log, message, flag.name)
 
 
 def _seconds(timeout: float | None) -> float:

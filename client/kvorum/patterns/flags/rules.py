@@ -26,7 +26,7 @@ from enum import Enum, StrEnum
 from functools import cached_property
 from hashlib import sha256
 from inspect import getfullargspec
-from typing import Any, Final, cast
+from typing import Any, Final
 from uuid import UUID
 
 from kvorum import keys
@@ -315,7 +315,7 @@ def read_context(given: object) -> Context:
 
 def decide(flag: Flag, context: Context) -> Decision:
     """Evaluate the flag for a context that `read_context` has returned."""
-    user = cast("str | None", context.user_id or None)
+    user: Any = context.user_id or None  # It is text here.
     bucket, point = (None, 0.0) if user is None else _bucket_and_point(flag.salt, user)
     is_targeted = bool(flag.users or flag.where)
     if not flag.enabled:
@@ -336,7 +336,7 @@ def decide(flag: Flag, context: Context) -> Decision:
     if len(flag.variants) > 1 and reason is not Reason.TARGETING_MATCH:
         reason = Reason.DEFAULT if bucket is None else Reason.SPLIT
     variant = _variant(flag, point)
-    return Decision(True, variant, flag.variants[variant], reason, bucket)
+    return Decision(True, variant, _copied(flag.variants[variant]), reason, bucket)
 
 
 def misnamed_user_id(flag: Flag, context: Context) -> str | None:
@@ -379,6 +379,13 @@ def _variant(flag: Flag, point: float) -> str:
             return name
         left -= weight
     return max(name for name, weight in zip(names, weights, strict=True) if weight)
+
+
+def _copied(value: Any) -> Any:
+    """Copy a JSON value, because all callers in a process evaluate the same flag."""
+    if type(value) is dict:
+        return dict(zip(value, map(_copied, value.values()), strict=True))
+    return list(map(_copied, value)) if type(value) is list else value
 
 
 def _as_scalar(value: object) -> Any:
