@@ -146,7 +146,7 @@ class Watch(Generic[T]):
 
         The watch continues after a timeout, and loses no change. With 0, this only returns a change
         that has arrived already. The time counts after the watch has begun. None does not mean that
-        nothing has changed: the watch may be reconnecting.
+        nothing has changed: a change may be on its way, or the watch may be reconnecting.
         """
         _check_wait(timeout)
         if not self._has_change():
@@ -228,6 +228,10 @@ class Watch(Generic[T]):
         except TimeoutError:
             if not waiting.expired():
                 raise
+            # The time may have been too short to fetch a change from another thread.
+            for _ in range(await self._feed.count_arrived()):
+                if not self._has_change():
+                    await self._receive()
 
     def _has_change(self) -> bool:
         self._advance()

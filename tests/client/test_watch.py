@@ -4,6 +4,7 @@ import asyncio
 import random
 import time
 from collections.abc import AsyncIterator
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -72,6 +73,22 @@ def test_no_change_is_lost_at_a_timeout(blocking: kvorum.SyncKV, timeouts: list[
                 values.append(change.entry and change.entry.value)
         writing.result()
     assert values == list(range(100))
+
+
+async def test_a_poll_fetches_the_changes_from_other_threads(tmp_path: Path) -> None:
+    """The node has a thread, and so has a store that its first call opens."""
+    kv = kvorum.open(tmp_path)
+    try:
+        async with kv.watch(key="a") as watch:
+            for number in range(5):
+                await kv.put("a", number)
+            values, deadline = [], time.monotonic() + DEADLINE_SECONDS
+            while len(values) < 5 and time.monotonic() < deadline:
+                if change := await watch.next(timeout=0):
+                    values.append(change.entry and change.entry.value)
+            assert values == list(range(5))
+    finally:
+        await kv.close()
 
 
 @pytest.mark.parametrize("timeout", ["1", True, float("nan")])
@@ -252,6 +269,20 @@ async def test_a_slow_caller_does_not_count_as_silence_of_the_node(
         assert (len(feed._heard), here.open_watches, there.begins) == (1, 1, [])
         feed._idle_seconds = 60.0
         assert [one.revision for one in await take(watch, 94)] == [*range(6, 100)]
+
+
+async def test_a_caller_that_polls_gets_all_messages_that_have_arrived(
+    nodes: Nodes, cluster: KV
+) -> None:
+    async with cluster.watch(since=5, type="bytes") as watch:
+        here, _ = await serving(nodes)
+        feed: Any = watch._feed._feed
+        assert await watch.next(timeout=0) is None
+        for number in range(6, 11):
+            here.tell(changes(number, b"a"))
+            await eventually(lambda number=number: len(feed._heard) == number - 5)
+        polled = [await watch.next(timeout=0) for _ in range(6)]
+        assert [change and change.revision for change in polled] == [6, 7, 8, 9, 10, None]
 
 
 async def test_a_watch_leaves_a_node_that_lags(nodes: Nodes, cluster: KV) -> None:

@@ -30,6 +30,10 @@ class Feed(ABC):
         """Wait for the next revision with changes, or for a report that there are none."""
 
     @abstractmethod
+    async def count_arrived(self) -> int:
+        """Return how many calls of `next` will end without waiting for the store."""
+
+    @abstractmethod
     async def request_progress(self, revision: int | None) -> int:
         """Ask for a report at the revision or later, and return the revision. None: the newest.
 

@@ -343,6 +343,9 @@ class _NamespaceFeed(Feed):
             await self._run(self._receive)
         return self._received.popleft()
 
+    async def count_arrived(self) -> int:
+        return await self._run(lambda feed: feed.count_arrived()) + len(self._received)
+
     async def request_progress(self, revision: int | None) -> int:
         return await self._run(lambda feed: feed.request_progress(revision))
 

@@ -10,6 +10,7 @@ messages are small, and a stream with a larger change waits for its turn.
 import asyncio
 from collections import OrderedDict, deque
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -123,6 +124,13 @@ class WatchStream:
             else:
                 self._filled.clear()
                 await self._filled.wait()
+
+    async def poll(self) -> WatchResponse | None:
+        """Like `next`, but return an empty message instead of waiting."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(0):
+                return await self.next()
+        return WatchResponse()
 
     def close(self, error: KvorumError | None = None) -> None:
         """End all watches, with an error if the client must be informed. May be called again."""

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from kvorum import KV, Change, Closed, DecodeError, Entry, FutureRevision
-from tests.conformance.helpers import HOUR, A, B, C, T, present
+from tests.conformance.helpers import HOUR, A, B, C, T, present, until
 from tests.conformance.with_tasks import meanwhile
 
 
@@ -40,6 +40,19 @@ async def test_the_next_change_with_a_timeout(kv: KV) -> None:
         assert await watch.next(timeout=0.001) is None
     with pytest.raises(Closed):
         await watch.next(timeout=HOUR)
+
+
+async def test_polling_returns_all_changes_in_order(kv: KV) -> None:
+    async with kv.watch(T) as watch:
+        assert await watch.next(timeout=0) is None
+        for number in range(5):
+            await kv.put(A, number)
+        for number in range(5):
+            change = await until(lambda: watch.next(timeout=0))
+            assert present(present(change).entry).value == number
+        assert await watch.next(timeout=0) is None
+    with pytest.raises(Closed):
+        await watch.next(timeout=0)
 
 
 async def test_the_changes_of_a_revision_come_together(kv: KV) -> None:

@@ -6,7 +6,8 @@
 
 Rules:
 
-- The client reads one message ahead, and continues when the caller has taken all changes.
+- The client reads one message ahead, and continues when the caller has taken all changes. For a
+  caller that polls, it reads more, because that caller would otherwise fall behind.
 - Watches have their own channels, so that large changes do not delay calls.
 - The client leaves a node that has sent nothing for SILENT_INTERVALS progress intervals: the node
   has lost its leader, or the connection is broken. Time in which the caller takes no changes does
@@ -76,6 +77,7 @@ MIN_PAUSE_SECONDS: Final = 0.02
 MAX_PAUSE_SECONDS: Final = 1.0
 """The maximum pause between two attempts."""
 
+_POLLED_AHEAD_BYTES: Final = 64 * limits.KIB
 _METHOD: Final = "/kvorumpb.v1.Watch/Watch"
 _NOT_WORTH_A_RETRY: Final = frozenset(
     {
@@ -225,6 +227,7 @@ class ClusterFeed(Feed):
         the patience, because the cause may be a large message on a slow link."""
         self._timeouts: WatchTimeouts | None = None
         self._heard: deque[Changes | Progress] = deque()
+        self._max_ahead_bytes = 0
         self._changed = asyncio.Event()
         self._taken = asyncio.Event()
         self._last_failure: KvorumError | None = None
@@ -254,6 +257,10 @@ class ClusterFeed(Feed):
         if not self._heard:
             self._taken.set()
         return heard
+
+    async def count_arrived(self) -> int:
+        self._max_ahead_bytes = _POLLED_AHEAD_BYTES
+        return len(self._heard) or int(self._failure is not None)
 
     async def request_progress(self, revision: int | None) -> int:
         if revision is None:
@@ -393,7 +400,7 @@ class ClusterFeed(Feed):
             request_serializer=WatchRequest.SerializeToString,
             response_deserializer=WatchResponse.FromString,
         )(metadata=metadata)
-        assembly, has_heard = Assembly(), False
+        assembly, has_heard, ahead_bytes = Assembly(), False, 0
         limit_seconds = max(BEGIN_SECONDS, self._watches.patience.seconds(self._timeout_seconds))
         endpoint = self._watches.cluster.endpoints[address]
         endpoint.on_failure.add(self._check_node)
@@ -410,11 +417,11 @@ class ClusterFeed(Feed):
                 if not has_heard:
                     self._check_origin(address, response)
                 timeouts.note_answer()
+                ahead_bytes = response.ByteSize() + (ahead_bytes if self._heard else 0)
                 self._receive(response, assembly, stream.write)
                 del response  # an idle watch must not keep its last message
-                has_heard = True
-                limit_seconds = self._idle_seconds
-                if self._heard:
+                has_heard, limit_seconds = True, self._idle_seconds
+                if self._heard and ahead_bytes >= self._max_ahead_bytes:
                     self._taken.clear()
                     await self._taken.wait()
         except TimeoutError:

@@ -26,6 +26,8 @@ class WatchStream(Protocol):
 
     async def next(self) -> WatchResponse | None: ...
 
+    async def poll(self) -> WatchResponse | None: ...
+
     def close(self) -> None: ...
 
 
@@ -66,6 +68,11 @@ class EmbeddedFeed(Feed):
             await self._read()
         return self._heard.popleft()
 
+    async def count_arrived(self) -> int:
+        if not self._heard:
+            await self._read(wait=False)
+        return len(self._heard)
+
     async def request_progress(self, revision: int | None) -> int:
         if self._failure is not None:
             raise self._failure.with_traceback(None)
@@ -82,10 +89,10 @@ class EmbeddedFeed(Feed):
         self._stream.close()
         self._forget(self)
 
-    async def _read(self) -> None:
+    async def _read(self, *, wait: bool = True) -> None:
         if self._failure is not None:
             raise self._failure.with_traceback(None)
-        response = await self._stream.next()
+        response = await (self._stream.next() if wait else self._stream.poll())
         if self._failure is not None:
             raise self._failure.with_traceback(None)
         if response is None:

@@ -146,6 +146,11 @@ class _ThreadedStream:
         self._next = None
         return waiting.result()
 
+    async def poll(self) -> WatchResponse | None:
+        waiting = self._next = self._next or self._submit(lambda stream: stream.next())
+        await self._submit(lambda _: asyncio.sleep(0))  # A read that need not wait ends first.
+        return await self.next() if waiting.done() else WatchResponse()
+
     def close(self) -> None:
         async def close() -> None:
             self._opened().close()
