@@ -494,3 +494,56 @@ async def test_the_user_field_must_name_a_user(named, store, value):
 def test_a_user_field_that_cannot_work_is_refused(store, options):
     with pytest.raises(kvorum.InvalidArgument, match="user_field"):
         SessionMiddleware(None, store=store, **options)
+
+
+@pytest.mark.parametrize("fields", [{}, {"notice": 1}, {"role": "admin"}])
+@pytest.mark.parametrize("how", ["item", "update"])
+async def test_the_same_user_can_log_in_again_after_destroy_all(named, store, fields, how):
+    def log_in(request):
+        if how == "item":
+            request.session["user"] = "ann"
+        else:
+            request.session.update(user="ann")
+
+    await named.get(sets(user="ann", role="admin", cart=1))
+    stolen = named.copy()
+    await named.get(lambda _: store.destroy_all("ann"), log_in, sets(**fields))
+    assert await named.get(user_is("ann")) == {"user": "ann", **fields}
+    assert await stolen.get() == {}
+    await named.get(lambda _: store.destroy_all("ann"), sets(notice=2))
+    assert await named.get() == {}
+
+
+async def test_setting_the_same_user_in_a_valid_session_writes_nothing(kv, named):
+    await named.get(sets(user="ann"))
+    await named.get()
+    revision = await kv.partition("{a}").revision()
+    assert "set-cookie" not in (await named.send(sets(user="ann"))).headers
+    assert await kv.partition("{a}").revision() == revision
+
+
+@pytest.mark.parametrize(
+    "log_out", [sets(user=""), lambda request: request.state.session.update({"user": ""})]
+)
+async def test_an_empty_user_is_a_log_out_for_all_tokens(named, store, log_out):
+    await named.get(sets(user="ann", cart=1))
+    earlier = named.copy()
+    await named.get(log_out)
+    assert await named.get(user_is(None)) == {"user": "", "cart": 1}
+    assert not (await earlier.get(user_is(None))).get("user")
+    assert not await store.of_user("ann")
+
+
+async def test_an_empty_user_logs_out_also_in_a_full_store(kv, named, store):
+    await named.get(sets(user="ann"))
+    await kv.put("{a}", Random(1).randbytes(1_000_000), type="bytes")
+    assert (await named.send(sets(user=""))).status_code == 503
+    assert await named.get(user_is(None)) == {}
+
+
+async def test_the_other_sessions_end_also_in_a_full_store(kv, store):
+    _, session = await store.create("ann")
+    for _ in range(150):
+        await store.create("ann")
+    await kv.put("{a}", Random(1).randbytes(1_000_000), type="bytes")
+    assert await store.destroy_all("ann", keep=session.id) == 150

@@ -42,6 +42,14 @@ class SessionDict(dict[str, Any]):
     """A copy of the data that finds its changes, also those in nested values."""
 
     accessed = modified = is_cleared = False
+    _assigned: frozenset[str] = frozenset()
+
+    def __setitem__(self, name: str, value: Any) -> None:
+        self.update({name: value})
+
+    def update(self, other: Any = (), /, **more: Any) -> None:
+        super().update(fields := dict(other, **more))
+        self._assigned = self._assigned.union(fields)
 
     def mark_accessed(self) -> None:
         self.accessed = True
@@ -59,7 +67,11 @@ class SessionDict(dict[str, Any]):
         self.clear()
         self.update(deepcopy(dict(data)))
         self._stored = {name: repr(value) for name, value in self.items()}  # 1 would equal True
-        self.is_cleared = False
+        self.is_cleared, self._assigned = False, frozenset()
+
+    def assigned(self) -> dict[str, Any]:
+        """The fields that the request has set, also to the values that they had."""
+        return dict(_with_text_keys({name: self[name] for name in self._assigned & self.keys()}))
 
     def changes(self) -> tuple[dict[str, Any], set[str]]:
         """The fields that were set, and the names of those that were removed."""
@@ -221,17 +233,22 @@ class DictSession(RequestSession):
             is_remembered = self._is_remembered
             await super().logout()
             self._is_remembered = is_remembered
+        name, assigned, is_login = self._logins.user, self.fields.assigned(), False
+        is_repeated = user_in(assigned, name) is not None and name not in changed
+        if is_repeated and self._token is not None and await self._store.get(self._token) is None:
+            changed = assigned | changed  # The session has ended, so the same user logs in again.
         if not (changed or removed):
             return
-        is_login = False
-        if (name := self._logins.user) is not None and changed.get(name) is not None:
-            check_id(f"the field {name!r} of the session", changed[name])
-            is_login = True
+        if name is not None and changed.get(name) is not None:
+            is_login = check_id(f"the field {name!r} of the session", changed[name]) != ""
+            if not is_login:  # This is a log-out, which a full store accepts as a removal.
+                removed.add(name)
         if self._visit is not None and self._token is not None and self._session is not None:
             await self._save_existing(self._token, self._session, changed, removed)
             if not (is_login and self._cookie is _Cookie.LEAVE):
                 return
             self._session = self._visit = None  # It has ended, so the login needs a new one.
+            changed = assigned | changed
         if any(map(self._logins.has, changed)) and self._cookie in (_Cookie.KEEP, _Cookie.RENEW):
             await self.rotate()
         await self.update(changed, remove=removed)

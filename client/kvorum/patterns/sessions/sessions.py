@@ -6,6 +6,7 @@
     NAME:ID:refreshed    expires a tenth of the idle time after each refresh
     NAME:ID:tokens       the earlier tokens of `request.session`: see rotation/
     NAME:retired:HASH    expires RETIRED_SECONDS after the token was replaced
+    NAME:retired:ID      the same, after `destroy_all` has ended the session and kept another one
     index NAME.user      USER:ID, of the life record
 
 ID is the public name of a session. HASH is the SHA-256 hash of its token.
@@ -36,7 +37,7 @@ from kvorum.atomic import Atomic
 from kvorum.codecs import JSON
 from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds
 from kvorum.entry import Entry, IndexEntry, Page
-from kvorum.errors import InvalidArgument, LimitExceeded, QuotaExceeded
+from kvorum.errors import Conflict, InvalidArgument, LimitExceeded, QuotaExceeded
 from kvorum.kv import KV
 from kvorum.patterns.sessions.data import Fields, check_data, check_names, encode_data
 from kvorum.patterns.sessions.hooks import Hook
@@ -136,7 +137,8 @@ class SessionStore:
 
         `ttl` gives this session its own idle time. The `lifetime` of the store still applies.
         """
-        user = None if user is None else check_id("the user", user)
+        if (user := None if user is None else check_id("the user", user)) == "":
+            raise InvalidArgument("the user of a session cannot be empty: pass None for no user")
         idle_ms = self._idle_ms if ttl is None else ttl_to_milliseconds(ttl)
         token = Token.new(secrets.token_bytes(ID_BYTES))
         given = {} if data is None else check_data(data)
@@ -390,7 +392,8 @@ class SessionStore:
     ) -> int:
         """End all sessions of a user. Return their number.
 
-        `keep` is the `id` of a session that stays, for "log out my other devices".
+        `keep` is the `id` of a session that stays, for "log out my other devices". If another such
+        call has ended it in the last minute, this raises `Conflict`, so that one session remains.
 
         This includes all sessions that exist when the call begins, even if their tokens are rotated
         in the meantime. Sessions that are created during the call may stay. `timeout` applies to
@@ -408,12 +411,11 @@ class SessionStore:
                 keys_only=True,
                 timeout=timeout,
             )
-            if lives := [life for life in self._lives_in(page) if id_in(life.key) != keep]:
-                atomic = self._kv.atomic()
-                for life in lives:
-                    atomic.delete_range(self._prefix(id_in(life.key)))
-                removed: tuple[int, ...] = (await atomic.commit(timeout=timeout)).results
-                destroyed += sum(count > 0 for count in removed)
+            if ids := {id_in(life.key) for life in self._lives_in(page)} - {keep or ""}:
+                try:
+                    destroyed += await self._end_all(ids, keep, timeout, retire=keep is not None)
+                except QuotaExceeded:  # The headroom is full too, but a delete needs no space.
+                    destroyed += await self._end_all(ids, keep, timeout, retire=False)
             if page.complete:
                 return destroyed
             cursor = page.cursor
@@ -467,6 +469,22 @@ class SessionStore:
 
     def __repr__(self) -> str:
         return f"<SessionStore {self._name}>"
+
+    async def _end_all(
+        self, ids: set[str], keep: str | None, timeout: float | None, *, retire: bool
+    ) -> int:
+        atomic = self._kv.atomic()
+        if keep is not None:
+            atomic.check(self._retired(keep), exists=False)
+        for name in ids:
+            atomic.delete_range(self._prefix(name))
+        for name in ids if retire else ():
+            self._retire(atomic.use_headroom(), name)
+        result = await atomic.otherwise().commit(timeout=timeout)
+        if not result.succeeded:
+            why = "a concurrent destroy_all has ended the session in keep, and kept its own"
+            raise Conflict(why, check=0, key=self._retired(keep or ""))
+        return sum(count > 0 for count in result.results[: len(ids)])
 
     async def _read(
         self,

@@ -244,9 +244,9 @@ class Visit:
 
     def _withdraw_other_user(self, state: _State, fields: Mapping[str, Any]) -> None:
         """Otherwise an earlier token would keep a login that `destroy_all` does not find."""
-        if (name := self._logins.user) is not None and (user := user_in(fields, name)) is not None:
+        if (name := self._logins.user) is not None and fields.get(name) is not None:
             state.user_field = name
-            if user != state.owner:
+            if user_in(fields, name) != state.owner:
                 self._withdraw(state, [name], ())
 
     def _may_replace(self, state: _State) -> bool:
@@ -357,7 +357,7 @@ class Visit:
 def user_in(data: Mapping[str, Any], field: str | None) -> str | None:
     """The user as text. None if the field is missing, or if its value cannot name a user."""
     try:
-        return check_id("the user", data[field]) if field and field in data else None
+        return (check_id("the user", data[field]) or None) if field and field in data else None
     except InvalidArgument:
         return None
 
