@@ -157,10 +157,10 @@ class SyncKV(BlockingKV):
         arguments of a call and runs the codecs, so a lazy database query must be evaluated before.
 
         A function argument, such as that of `Cache.get_or_compute`, also runs in the calling
-        thread. Only one call with such an argument is sent together with the others. These calls
-        work as usual, but have their own round trips: further calls with a function argument, all
-        calls of a function after its first one, calls that acquire a lock, and calls of a store
-        that was opened separately.
+        thread. These calls work as usual, but have their own round trips: all but one of the calls
+        that need a function argument or read an iterator, all calls of a function after its first
+        one, the loading of Django's session, acquiring a lock, and calls of a store that was opened
+        separately. The functions share `threading.local` values, and an `RLock` excludes none.
         """
         for function in functions:
             given: object = function

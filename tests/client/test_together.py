@@ -15,7 +15,15 @@ import pytest
 
 import kvorum
 from kvorum import KV, Closed, Conflict, InvalidArgument, OutOfBounds, SyncKV
-from kvorum.patterns.sync import Cache, Collection, Counter, Lock, RateLimiter, SessionStore
+from kvorum.patterns.sync import (
+    Cache,
+    Collection,
+    Counter,
+    Lock,
+    RateLimiter,
+    SessionStore,
+    batch_get,
+)
 from tests.support.client.fake_server import Nodes, target_of
 
 
@@ -60,6 +68,27 @@ async def test_the_calls_share_one_message(nodes: Nodes) -> None:
         "txn",
         "get",
     ]
+
+
+def test_hits_and_reads_of_many_keys_join_one_batch(blocking: SyncKV) -> None:
+    """A function begins before the previous one ends only if the call of that one has joined."""
+    pages, books = Cache(blocking, "pages", ttl=60), Collection(blocking, "books", indexes={})
+    reads: list[Callable[[], object]] = [
+        lambda: pages.get_or_compute("home", lambda: "text", tags=["all"]),
+        pages.cached(key="about")(lambda: "text"),
+        lambda: books.get_many([1, 2]),
+        lambda: batch_get(blocking, ("a", "b")),
+    ] * 2
+    expected, events = tuple(read() for read in reads), []
+
+    def traced(read: Callable[[], object]) -> object:
+        events.append("begins")
+        result = read()
+        events.append("ends")
+        return result
+
+    assert blocking.together(*(partial(traced, read) for read in reads)) == expected
+    assert events == ["begins"] * len(reads) + ["ends"] * len(reads)
 
 
 def test_a_call_with_a_function_argument_does_not_delay_the_next_ones(kv: SyncKV) -> None:
@@ -242,6 +271,8 @@ def test_independent_functions_have_the_results_that_they_have_alone(seed: int) 
                 lambda key: Counter(kv, key).add(),
                 lambda key: pages.get_or_compute(key, lambda: int(kv.add(key))),
                 lambda key: kv.together(partial(kv.add, key), partial(kv.add, f"{key}:inner")),
+                lambda key: pages.get_or_compute("shared", lambda: "text"),
+                lambda key: batch_get(kv, [key]).missing,
                 lambda key: kv.transaction().run(lambda txn: txn.add(key)),
                 lambda key: [entry.value for entry in kv.scan(key)],
             ]

@@ -175,3 +175,10 @@ def test_the_engine_shares_its_sessions_with_the_engine_of_django(backend: str) 
         old.save()
         assert SessionStore(old.session_key)["user"] == "bob"
         assert cache.SessionStore(stored_session())["user"] == "ann"
+
+
+@pytest.mark.parametrize("engine", [SessionStore, cache.SessionStore])
+def test_the_functions_of_together_load_a_session_once(engine: type[SessionStore]) -> None:
+    session, store = engine(stored_session()), shared_store("memory:")
+    store.together(lambda: session["user"], lambda: session.setdefault("cart", 1))
+    assert dict(session.items()) == {"user": "ann", "cart": 1}

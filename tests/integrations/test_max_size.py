@@ -129,3 +129,11 @@ def test_a_check_warns_of_sessions_in_an_evicting_cache(engine, alias, expected)
         SESSION_CACHE_ALIAS=alias,
     ):
         assert [found.id for found in checks.run_checks(tags=["caches"])] == expected
+
+
+def test_the_functions_of_together_do_not_prepare_the_namespace_at_once():
+    cache, ended = cache_with(max_size="64MiB"), []
+    shared_store("memory:").together(
+        lambda: ended.append(cache.get("a", 1)), lambda: ended.append(2)
+    )
+    assert ended == [1, 2]

@@ -441,7 +441,11 @@ def pattern_call(function: Function, kv: str, call: str, *, is_here: bool = Fals
     work = f"lambda {'store' if '(store' in call else '_'}: {call}" + ", start_here=True" * is_here
     if "thread." in call or mentions(function, "in_calling_thread"):
         first = f"thread = threads.calling_thread({kv})\n"
-        return first + returning(function, f"thread.run({work})")
+        runner = "thread"
+        if "thread.iterable" in call and not mentions(function, "in_calling_thread"):
+            given = ", ".join(re.findall(r"thread\.\w+\((\w+)\)", call))
+            runner = f"threads.runner({kv}, thread, {given})"
+        return first + returning(function, f"{runner}.run({work})")
     return returning(function, f"{kv}.run({work})")
 
 

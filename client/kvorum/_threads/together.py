@@ -17,7 +17,8 @@ Rules of this file:
 - Only the first call of a function can join a batch. After that call, the function may hold a lock
   that the next function needs.
 - A batch has at most one call that runs callbacks in the calling thread. With two of them, one
-  callback could wait for the result of the other, which needs the same thread.
+  callback could wait for the result of the other, which needs the same thread. Further such calls
+  begin in the calling thread if they can, so that their first read joins the batch.
 """
 
 import asyncio
@@ -49,6 +50,11 @@ def joinable(wait: Wait) -> "Together | None":
     return together if together is not None and together.is_open_for(wait) else None
 
 
+def has_callbacks(wait: Wait) -> bool:
+    """Whether the batch that the caller can join already has its call with callbacks."""
+    return (together := joinable(wait)) is not None and together.batch.box is not None
+
+
 def stay_alone() -> None:
     """Keep the remaining calls of the caller's function out of the batch."""
     if (together := _current.get()) is not None:
@@ -67,7 +73,7 @@ class Together:
         self._errors: dict[int, Exception] = {}
         self._interruption: BaseException | None = None
         """The exception that has ended the wait for a batch, or that is no `Exception`."""
-        self._batch = _Batch()
+        self.batch = _Batch()
         self._is_open = False
         """Whether the function that has begun last is running, and has made no call yet."""
 
@@ -96,16 +102,16 @@ class Together:
     def call(self, coroutine: Coroutine[Any, Any, T], box: Mailbox | None) -> T:
         """Like `LoopThread.call`, but run the next functions before the coroutine begins."""
         self._is_open = False
-        batch = self._batch
+        batch = self.batch
         if box is not None and batch.box is not None:
             batch = _Batch()
         call = batch.add(coroutine, box)
         try:
-            while batch is self._batch and self._not_begun and len(batch.calls) < _BATCH_CALLS:
+            while batch is self.batch and self._not_begun and len(batch.calls) < _BATCH_CALLS:
                 self._run_next()
             if not batch.has_ended:
-                if batch is self._batch:
-                    self._batch = _Batch()
+                if batch is self.batch:
+                    self.batch = _Batch()
                 batch.run(self._wait)
         except KvorumError as error:  # The event loop has refused the batch.
             batch.fail(error)

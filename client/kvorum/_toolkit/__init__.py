@@ -7,5 +7,6 @@ A helper that needs only the public API belongs to patterns/shared/ instead.
 """
 
 from kvorum._calls.target import Cluster, Directory, Memory, parse_target, split_namespace
+from kvorum._threads.together import stay_alone
 
-__all__ = ["Cluster", "Directory", "Memory", "parse_target", "split_namespace"]
+__all__ = ["Cluster", "Directory", "Memory", "parse_target", "split_namespace", "stay_alone"]

@@ -28,6 +28,7 @@ from kvorum._shared.declined import DECLINED
 from kvorum._threads.clean_up import clean_up
 from kvorum._threads.loop_thread import LoopThread
 from kvorum._threads.opening import open_in
+from kvorum._threads.together import joinable
 from kvorum._transport.backend import Backend, RootBackend, Wait
 from kvorum._transport.circuit_breaker import Peers
 from kvorum._transport.pending import check_loop
@@ -126,7 +127,7 @@ class Connection:
         """Make a call of the opened backend or of one of its groups, from any thread."""
         if self._thread is None or self._thread.is_current:
             return await backend.call(call, timeout_seconds=timeout_seconds)
-        if self._may_call_here:
+        if self._may_call_here and joinable(self._thread.call) is None:
             reply = backend.call_here(call, timeout_seconds, self._wait)
             if reply is not DECLINED:
                 return reply

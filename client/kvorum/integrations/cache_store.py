@@ -27,6 +27,7 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar
 from weakref import WeakKeyDictionary
 
 from kvorum import keys, limits
+from kvorum._toolkit import stay_alone
 from kvorum.codecs import encode_key
 from kvorum.durations import Duration, to_seconds
 from kvorum.entry import Entry
@@ -149,6 +150,8 @@ class CacheStore:
         """Return the value, or None. Unlike `get`, this needs no coroutine for a local record."""
         if self._near_options is not None and not is_session:
             return self.get([key], is_session=False).get(key)
+        if is_session:  # Django loads it lazily, so another function must not begin meanwhile.
+            stay_alone()
         consistency = self._consistency_for(is_session)
         entry = self._run_for(
             key,

@@ -9,6 +9,7 @@ import os
 from contextlib import suppress
 from weakref import WeakKeyDictionary
 
+from kvorum._toolkit import stay_alone
 from kvorum.errors import InvalidArgument, NamespaceExists, NamespaceNotFound, PermissionDenied
 from kvorum.integrations.shared_store import identity_of
 from kvorum.sync import SyncKV
@@ -75,6 +76,7 @@ def prepare(store: SyncKV, size: int, timeout: float) -> None:
     """
     if _prepared.get(store, 0) >= size:
         return
+    stay_alone()  # Otherwise each function of `SyncKV.together` would prepare the store.
     name, namespaces = store.namespace_name, store.namespaces
     try:
         try:

@@ -27,6 +27,7 @@ from kvorum._calls.deadline import Deadline
 from kvorum._platform.greenlets import caller_id, mailbox, starter
 from kvorum._platform.primitives import RLock
 from kvorum._threads.caller import run_for, start_in_caller
+from kvorum._threads.together import has_callbacks
 from kvorum.kv import KV
 from kvorum.sync import SyncKV
 from kvorum.toolkit.batches import Batch, in_batches
@@ -198,7 +199,8 @@ class CallingThread:
 
     def run(self, work: Callable[[KV], Awaitable[T]], *, start_here: bool = False) -> T:
         """Like `SyncKV.run`, and run the functions that the work requests in this thread."""
-        if start_here and thread_of(self._kv).may_start_here:
+        thread = thread_of(self._kv)
+        if start_here and (thread.may_start_here or has_callbacks(thread.call)):
             return start_in_caller(work(unwrap(self._kv)), lambda rest: self.run(lambda _: rest))
 
         async def begin(kv: KV) -> T:
@@ -210,7 +212,7 @@ class CallingThread:
 
         try:
             running = run_for(caller_id(), partial(begin, unwrap(self._kv)))
-            return thread_of(self._kv).call(running, self._requested)
+            return thread.call(running, self._requested)
         finally:
             self._leave()
 

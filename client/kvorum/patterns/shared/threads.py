@@ -3,6 +3,7 @@
 Each of their objects has its `SyncKV` in `_kv`, and its asynchronous pattern in `_inner`.
 """
 
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
@@ -18,6 +19,12 @@ def calling_thread(kv: SyncKV) -> CallingThread:
     If a callback uses a pattern, this call is a part of the flight that awaits the callback.
     """
     return CallingThread(kv, current_flight)
+
+
+def runner(kv: SyncKV, thread: CallingThread, *given: object) -> SyncKV | CallingThread:
+    """Return the store if no argument needs a callback, so that the call can join any batch."""
+    is_plain = all(isinstance(one, Collection | None) and not callable(one) for one in given)
+    return kv if is_plain else thread
 
 
 def same(given: Any) -> Any:

@@ -74,7 +74,7 @@ def batch_get(
     In a partitioned namespace, only the keys of the same partition are read at one revision.
     """
     thread = threads.calling_thread(toolkit.check_sync_store(kv))
-    return thread.run(
+    return threads.runner(toolkit.check_sync_store(kv), thread, keys).run(
         lambda store: asynchronous.batch_get(
             store, thread.iterable(keys), type=type, timeout=timeout
         )
@@ -116,7 +116,7 @@ def batch_put(
     write these keys in the meantime.
     """
     thread = threads.calling_thread(toolkit.check_sync_store(kv))
-    return thread.run(
+    return threads.runner(toolkit.check_sync_store(kv), thread, items, on_progress).run(
         lambda store: asynchronous.batch_put(
             store,
             thread.iterable(items),
@@ -146,7 +146,7 @@ def batch_delete(
     Use `KV.delete_range` to delete a prefix or a range. It does not need the keys.
     """
     thread = threads.calling_thread(toolkit.check_sync_store(kv))
-    return thread.run(
+    return threads.runner(toolkit.check_sync_store(kv), thread, keys, on_progress).run(
         lambda store: asynchronous.batch_delete(
             store,
             thread.iterable(keys),

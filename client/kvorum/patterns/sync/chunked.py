@@ -43,7 +43,7 @@ def put(
             chunks of a crashed writer expire after this time.
     """
     thread = threads.calling_thread(toolkit.check_sync_store(kv))
-    return thread.run(
+    return threads.runner(toolkit.check_sync_store(kv), thread, data).run(
         lambda store: asynchronous.put(
             store,
             key,

@@ -184,7 +184,7 @@ class Collection(Generic[T]):
         record. All records before that one are written, and some later ones may be written too.
         """
         thread = threads.calling_thread(self._kv)
-        return thread.run(
+        return threads.runner(self._kv, thread, records).run(
             lambda _: self._inner.put_many(thread.iterable(records), ttl=ttl, timeout=timeout)
         )
 
@@ -262,7 +262,9 @@ class Collection(Generic[T]):
         ids, and `ResultTooLarge` if the records together exceed `limits.MAX_RESULT_BYTES`.
         """
         thread = threads.calling_thread(self._kv)
-        return thread.run(lambda _: self._inner.get_many(thread.iterable(ids), timeout=timeout))
+        return threads.runner(self._kv, thread, ids).run(
+            lambda _: self._inner.get_many(thread.iterable(ids), timeout=timeout)
+        )
 
     def get_by(
         self, index: str, value: IndexValue, *, timeout: float | None = None

@@ -75,7 +75,7 @@ class FeatureFlags:
 
         Return the `default` if the flag is unknown, if it has variants and is off, or if its value
         has another type than the `default`, which logs one warning. `explain` tells the reason. A
-        flag without variants is True or False.
+        flag without variants is True or False. Each caller gets its own copy of a list or a dict.
         """
         threads.load(self._kv, self._inner)
         return self._inner.value(name, context, default)
@@ -220,7 +220,7 @@ class FeatureFlags:
         Concurrent calls are all kept. The cost and the errors are those of `update`.
         """
         thread = threads.calling_thread(self._kv)
-        return thread.run(
+        return threads.runner(self._kv, thread, users).run(
             lambda _: self._inner.add_users(name, thread.iterable(users), timeout=timeout)
         )
 
@@ -232,7 +232,7 @@ class FeatureFlags:
         The flag stays on for a user whom `where` or the `percentage` selects.
         """
         thread = threads.calling_thread(self._kv)
-        return thread.run(
+        return threads.runner(self._kv, thread, users).run(
             lambda _: self._inner.remove_users(name, thread.iterable(users), timeout=timeout)
         )
 
