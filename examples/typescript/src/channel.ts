@@ -1,121 +1,246 @@
-// The connection to one node. It ends the attempts that this node will not answer.
+// The connection to one address, with its attempts and its session.
 //
-// A late answer is no reason to try another node: the cluster may be busy, and a second attempt
-// would add load. If the node answers no call at all, the channel therefore sends a health check.
-// The attempts end if the node does not answer this check either, or if it is not ready while the
-// next node is. In an outage, they wait: only the node can tell that a write was not applied.
-// A node that is not connected yet counts as not ready, because all connections may be slow.
-import { setImmediate, setTimeout as sleep } from "node:timers/promises";
-import { connectivityState, Metadata, status } from "@grpc/grpc-js";
+// A unary RPC works with every node and every proxy, but costs the node several times as much as a
+// call on a session. An attempt therefore uses the session if it can, and never waits for one.
+import { status } from "@grpc/grpc-js";
 import type { Client, MethodDefinition, ServiceError } from "@grpc/grpc-js";
+import { type Dialer, metadataOf } from "./dialer.js";
+import { isFromNode, KvorumError, serviceError } from "./errors.js";
+import type { Leadership, TxnRequest } from "./generated/kvorumpb/v1/kv.js";
+import { pause, whyLeave } from "./health.js";
+import { fieldOf, IDLE_MS, Session, type SessionOwner } from "./session.js";
 
-const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
-/** A HealthCheckResponse with each status. */
-const SERVING = Buffer.from([0x08, 0x01]);
-const NOT_SERVING = Buffer.from([0x08, 0x02]);
+/** The pauses before the next session: after a failure, and if a node or a proxy has refused it. */
+const FAILURE_PAUSE_MS = 1_000;
+const REFUSAL_PAUSE_MS = 30_000;
+/** The pause after a failure at the address of a member, which may never work from here. */
+const UNREACHABLE_PAUSE_MS = 5_000;
+/** After this time without a first message, a new connection may lead to a better node. */
+const OPENING_MS = 3_000;
+const SILENCE_TICK_MS = 100;
 
-const same = (bytes: Buffer) => bytes;
-
-export function serviceError(code: status, details: string): ServiceError {
-  return Object.assign(new Error(details), { code, details, metadata: new Metadata() });
+export interface Outcome<Out> {
+  failure: ServiceError | null;
+  response?: Out;
+  /** "reply": a session has answered. "end": the session or the node was lost before that. */
+  by?: "reply" | "end";
 }
 
-export class Channel {
-  readonly openedAt = performance.now();
+export interface ChannelOwner {
+  readonly dialer: Dialer;
+  readonly namespace: string;
+  /** The token of the newest call. */
+  readonly token: string;
+  /** The silence before a health check, and the time for it. Undefined: no checks. */
+  readonly patienceMs?: number;
+  /** Returns a new connection to the address that would replace the channel. */
+  dialNext(channel: Channel): Client;
+  /** Returns false if the node belongs to another cluster. */
+  accepts(channel: Channel, leadership: Leadership): boolean;
+  onLeadership(): void;
+  /** Is called at each tick of a silence. A blocked event loop has no ticks, unlike a clock. */
+  onSilence(channel: Channel, ticks: number): void;
+}
+
+export class Channel implements SessionOwner {
+  /** What the node has said last on this connection, also if the session has ended since. */
+  leadership?: Leadership;
+  connectedAt = -Infinity;
+  private client?: Client;
+  private session?: Session;
+  /** When the node has last refused a write on the session, which a follower always does. */
+  private refusedAt = -Infinity;
+  private nextSessionAt = 0;
+  private isTesting = false;
+  private usedAt = -Infinity;
   /** For each attempt in progress, the function that ends it. */
-  private readonly attempts = new Set<(failure: ServiceError) => void>();
+  private readonly attempts = new Set<(outcome: Outcome<never>) => void>();
   /** Since when the node owes an answer and has sent none. */
   private silentSince = 0;
   private isWatched = false;
-  private isClosed = false;
+  private isChecking = false;
+  private checkedAt = -Infinity;
 
-  /** `patienceMs` is the silence before a health check, and the time for it. Undefined: none. */
+  /** `isGiven` is false for an address that only the nodes have named. */
   constructor(
-    private readonly address: string,
-    private readonly client: Client,
-    private readonly connectToNext: () => Client,
-    private readonly patienceMs?: number,
+    readonly address: string,
+    readonly isGiven: boolean,
+    private readonly owner: ChannelOwner,
   ) {}
 
-  attempt<In, Out>(method: MethodDefinition<In, Out>, request: In, metadata: Metadata, ms: number) {
+  get hasSession(): boolean {
+    return this.session !== undefined;
+  }
+
+  /** What the node says now about the leader. Undefined without an open session. */
+  get report(): Leadership | undefined {
+    return this.session?.isOpen ? this.leadership : undefined;
+  }
+
+  attempt<In, Out>(method: MethodDefinition<In, Out>, request: In, ms: number, mayStream: boolean) {
     // gRPC would report an integer that is out of range as INTERNAL, which is retried.
     const bytes = method.requestSerialize(request);
-    return new Promise<[ServiceError | null, Out?]>((resolve) => {
-      const call = this.client.makeUnaryRequest(
-        method.path,
-        same,
-        method.responseDeserialize,
-        bytes,
-        metadata,
-        { deadline: Date.now() + ms },
-        (failure, response) => {
-          if (failure?.code !== status.DEADLINE_EXCEEDED) this.silentSince = performance.now();
-          this.attempts.delete(end);
-          resolve([failure, response]);
-        },
-      );
-      const end = (failure: ServiceError) => {
+    const now = performance.now();
+    // For a single call, a session would cost more than it saves. The first one finds the leader.
+    if (now - this.usedAt < IDLE_MS || !this.leadership) this.listen();
+    this.usedAt = now;
+    const isWrite = (request as Partial<TxnRequest>).origin !== undefined;
+    // If an earlier session of this connection has worked, calls need not wait for the next one.
+    const isRefused = isWrite && now - this.refusedAt < FAILURE_PAUSE_MS;
+    const canStream = mayStream && this.leadership && !isRefused;
+    const session = canStream ? this.session : undefined;
+    const field = session && fieldOf(method.path, request, bytes.length);
+
+    return new Promise<Outcome<Out>>((resolve) => {
+      let cancel: () => void;
+      let timer: NodeJS.Timeout | undefined;
+      const settle = (outcome: Outcome<Out>) => {
         this.attempts.delete(end);
-        resolve([failure]);
-        call.cancel();
+        clearTimeout(timer);
+        resolve(outcome);
       };
-      if (!this.attempts.size) this.silentSince = performance.now();
+      const end = (outcome: Outcome<never>) => {
+        settle(outcome);
+        cancel();
+      };
+      const answer = (failure: ServiceError | null, response?: unknown, by?: "reply" | "end") => {
+        if (!this.attempts.has(end)) return;
+        if (failure?.code !== status.DEADLINE_EXCEEDED) this.silentSince = performance.now();
+        settle({ failure, response: response as Out, by });
+      };
+      if (session && field) {
+        cancel = session.send(field, bytes, ms, (failure, response, isEnd) => {
+          if (isWrite && failure?.code === status.UNAVAILABLE) this.refusedAt = performance.now();
+          answer(failure, response, isEnd ? "end" : "reply");
+        });
+        const expire = () => end({ failure: this.silence("has not answered in time") });
+        timer = setTimeout(expire, Math.max(Math.ceil(ms), 1));
+      } else {
+        const call = this.connect().makeUnaryRequest(
+          method.path,
+          (same: Buffer) => same,
+          method.responseDeserialize,
+          bytes,
+          metadataOf(this.owner.token),
+          { deadline: Date.now() + ms },
+          answer,
+        );
+        cancel = () => call.cancel();
+      }
+      if (!this.attempts.size) this.silentSince = now;
       this.attempts.add(end);
-      if (this.patienceMs && !this.isWatched) void this.watch(this.patienceMs);
+      if (!this.isWatched) void this.watch();
     });
   }
 
-  /** Attempts that were already sent still get their answers. */
-  close(): void {
-    this.isClosed = true;
-    this.client.close();
+  /** Opens a session or keeps it open, unless one has failed a short time ago. */
+  listen(): void {
+    const now = performance.now();
+    if (this.session) {
+      if (this.session.isOpen || now - this.session.startedAt < OPENING_MS) this.session.keepOpen();
+    } else if (now >= this.nextSessionAt && !this.isTesting) {
+      if (this.client || this.isGiven) this.openSession();
+      else void this.testAndOpen();
+    }
   }
 
-  private async watch(patienceMs: number): Promise<void> {
+  /** Ends all attempts, because another node has replaced this one as the leader. */
+  abandon(): void {
+    const failure = this.silence("does not answer, and another node is the leader");
+    for (const end of this.attempts) end({ failure, by: "end" });
+  }
+
+  /** The next session gets the present token. Attempts that were sent still get their answers. */
+  endSession(): void {
+    this.session?.retire();
+    [this.session, this.nextSessionAt, this.isTesting] = [undefined, 0, false];
+  }
+
+  /** The next use connects again. Attempts that were sent still get their answers. */
+  disconnect(): void {
+    this.session?.retire();
+    this.client?.close();
+    this.session = this.client = this.leadership = undefined;
+    this.isTesting = false;
+  }
+
+  close(): void {
+    const failure = serviceError(status.CANCELLED, "the client is closed");
+    for (const end of this.attempts) end({ failure });
+    this.disconnect();
+  }
+
+  onLeadership(_: Session, leadership: Leadership): void {
+    if (this.owner.accepts(this, leadership)) {
+      [this.leadership, this.refusedAt] = [leadership, -Infinity];
+    } else {
+      this.disconnect();
+      this.nextSessionAt = performance.now() + REFUSAL_PAUSE_MS;
+    }
+    this.owner.onLeadership();
+  }
+
+  onEnd(session: Session, failure: ServiceError): void {
+    this.session = undefined;
+    if (session.isOpen) return;
+    const { reason, retryMs } = new KvorumError(failure);
+    const failureMs = this.isGiven ? FAILURE_PAUSE_MS : UNREACHABLE_PAUSE_MS;
+    const pauseMs = retryMs === undefined ? REFUSAL_PAUSE_MS : failureMs;
+    // Each partition has its own leader, and the nodes know better which one a call needs.
+    this.nextSessionAt = reason === "CROSS_PARTITION" ? Infinity : performance.now() + pauseMs;
+    this.leadership = undefined;
+    // gRPC would try to connect forever.
+    if (retryMs !== undefined && !isFromNode(failure) && !this.attempts.size) this.disconnect();
+  }
+
+  private connect(): Client {
+    if (!this.client) this.connectedAt = performance.now();
+    return (this.client ??= this.owner.dialer.dial(this.address));
+  }
+
+  private openSession(): void {
+    const metadata = metadataOf(this.owner.token);
+    // A name that is no valid metadata is no valid namespace either, as the first call will learn.
+    metadata.set("kvorum-namespace", this.owner.namespace.replace(/[^!-~]/g, "?"));
+    this.session = new Session(this.connect(), metadata, this);
+  }
+
+  private async testAndOpen(): Promise<void> {
+    this.isTesting = true;
+    const isReachable = await this.owner.dialer.isReachable(this.address);
+    if (!this.isTesting) return;
+    this.isTesting = false;
+    if (isReachable) this.openSession();
+    else this.nextSessionAt = performance.now() + UNREACHABLE_PAUSE_MS;
+  }
+
+  private silence(problem: string): ServiceError {
+    return serviceError(status.DEADLINE_EXCEEDED, `the node at ${this.address} ${problem}`);
+  }
+
+  private async watch(): Promise<void> {
     this.isWatched = true;
-    while (this.attempts.size) {
+    for (let ticks = 0; ; ) {
       const since = this.silentSince;
-      await pause(since + patienceMs - performance.now());
-      if (since !== this.silentSince || !this.attempts.size) continue;
-      if (this.isClosed) return;
-      const problem = await this.whyLeave(patienceMs);
-      if (since !== this.silentSince) continue;
-      this.silentSince = performance.now();
-      if (!problem) continue;
-      const details = `the node at ${this.address} ${problem}`;
-      for (const end of this.attempts) end(serviceError(status.DEADLINE_EXCEEDED, details));
+      await pause(SILENCE_TICK_MS);
+      if (!this.attempts.size) break;
+      ticks = since === this.silentSince ? ticks + 1 : 0;
+      this.owner.onSilence(this, ticks);
+      const { patienceMs = Infinity } = this.owner;
+      const silentMs = performance.now() - Math.max(this.silentSince, this.checkedAt);
+      if (silentMs >= patienceMs && !this.isChecking) void this.check(patienceMs);
     }
     this.isWatched = false;
   }
 
-  private async whyLeave(ms: number): Promise<string | undefined> {
-    const state = this.client.getChannel().getConnectivityState(false);
-    const health =
-      state === connectivityState.READY ? await checkHealth(this.client, ms) : NOT_SERVING;
-    if (!health) return "does not answer";
-    if (!health.equals(NOT_SERVING) || this.isClosed) return undefined;
-    const next = this.connectToNext(); // Behind a Service, only a new connection leads elsewhere.
-    const healthOfNext = await checkHealth(next, ms);
-    next.close();
-    return healthOfNext?.equals(SERVING) ? "is not ready" : undefined;
+  private async check(ms: number): Promise<void> {
+    const { client, silentSince } = this;
+    if (!client || !this.attempts.size) return;
+    this.isChecking = true;
+    const dialNext = () => (client === this.client ? this.owner.dialNext(this) : undefined);
+    const problem = await whyLeave(client, dialNext, ms);
+    [this.isChecking, this.checkedAt] = [false, performance.now()];
+    if (!problem || silentSince !== this.silentSince) return;
+    for (const end of this.attempts) end({ failure: this.silence(problem) });
   }
-}
-
-/** Returns undefined after a silence. An error is an empty answer: a busy node may refuse checks. */
-function checkHealth(client: Client, ms: number): Promise<Buffer | undefined> {
-  return new Promise((resolve) => {
-    const call = client.makeUnaryRequest(HEALTH_CHECK, same, same, Buffer.of(), (_, answer) =>
-      resolve(answer ?? Buffer.of()),
-    );
-    void pause(ms).then(() => {
-      resolve(undefined);
-      call.cancel();
-    });
-  });
-}
-
-/** If the event loop was blocked, timers run first. This also waits until answers were read. */
-async function pause(ms: number): Promise<void> {
-  await sleep(Math.max(ms, 0), undefined, { ref: false });
-  await setImmediate();
 }

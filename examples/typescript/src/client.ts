@@ -73,7 +73,7 @@ export class Kvorum {
       await kv.ready();
       return kv;
     } catch (error) {
-      kv.close();
+      await kv.close();
       throw error;
     }
   }
@@ -88,6 +88,7 @@ export class Kvorum {
 
   /** Connects if necessary. Throws if the namespace does not suit a pattern from before that. */
   async ready(): Promise<void> {
+    this.connection.checkOpen();
     if (!this.kind) {
       const call: Call = (...given) => this.connection.call(...given);
       await (this.lookup ??= this.lookUp(call).finally(() => (this.lookup = undefined)));
@@ -106,8 +107,9 @@ export class Kvorum {
     return this.kind?.evicts ?? false;
   }
 
-  close(): void {
-    this.connection.close();
+  /** Refuses new calls, lets the started ones finish, and then disconnects. It never fails. */
+  close(): Promise<void> {
+    return this.connection.close();
   }
 
   /** Returns the stored text without parsing it. */

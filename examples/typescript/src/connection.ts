@@ -1,21 +1,30 @@
 // Sends a call to one node after the other, until it is answered or its deadline has passed.
+//
+// nodes.ts chooses the node, channel.ts makes an attempt, and transitions.ts decides what follows.
 import { randomInt } from "node:crypto";
-import { readFileSync } from "node:fs";
 import { setImmediate, setTimeout as sleep } from "node:timers/promises";
-import { Client, credentials, Metadata, status } from "@grpc/grpc-js";
-import type { MethodDefinition, ServiceError } from "@grpc/grpc-js";
-import { Channel, serviceError } from "./channel.js";
+import { type MethodDefinition, status } from "@grpc/grpc-js";
+import type { Outcome } from "./channel.js";
 import { CircuitBreaker } from "./circuit-breaker.js";
-import { ErrorInfo, RetryInfo } from "./generated/google/rpc/error_details.js";
-import { Status } from "./generated/google/rpc/status.js";
+import { Dialer } from "./dialer.js";
+import { isFromNode, KvorumError, refusal } from "./errors.js";
+import type { TxnRequest } from "./generated/kvorumpb/v1/kv.js";
+import { Nodes } from "./nodes.js";
 import { Semaphore } from "./semaphore.js";
+import { decide, type Event, eventOf } from "./transitions.js";
+
+export { KvorumError, refusal };
 
 export interface ConnectionOptions {
   /** The `host:port` of each node, or of a service in front of them. */
   addresses: string[];
-  /** The contents of PEM files. Without `ca`, the nodes need certificates of a public CA. */
-  tls?: { ca?: Buffer; cert?: Buffer; key?: Buffer };
-  /** A name in the certificates of all nodes. Set it for TLS with IP addresses. */
+  namespace?: string;
+  /**
+   * The contents of PEM files. Without `ca`, the nodes need certificates of a public CA. `port` is
+   * the peer port of the nodes, which a client with a certificate uses instead of the given ports.
+   */
+  tls?: { ca?: Buffer; cert?: Buffer; key?: Buffer; port?: number };
+  /** A name in the certificates of all nodes. Set it if they do not contain the hosts. */
   serverName?: string;
   token?: string;
   /** The path of a file with the token. Each call reads it, so the token can be rotated. */
@@ -26,19 +35,6 @@ export interface ConnectionOptions {
   circuitBreaker?: boolean;
 }
 
-const CHANNEL_OPTIONS = {
-  // grpc-js has no health checks, so round_robin would keep using a node that is cut off.
-  "grpc.service_config": '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}',
-  // Otherwise, a new channel would share the connection of the channel that it replaces.
-  "grpc.use_local_subchannel_pool": 1,
-  // As in Python: https_proxy is meant for the internet, not for the nodes.
-  "grpc.enable_http_proxy": 0,
-  "grpc.keepalive_time_ms": 10_000,
-  "grpc.keepalive_timeout_ms": 3_000,
-  "grpc.max_reconnect_backoff_ms": 1_000,
-  "grpc.dns_min_time_between_resolutions_ms": 1_000,
-  "grpc.max_receive_message_length": 40 << 20,
-};
 /** A frozen node must not use up the time of the whole call. */
 const ATTEMPT_MS = 6_000;
 /** With a short timeout, a call leaves a frozen node after twice this share of its time. */
@@ -48,40 +44,13 @@ const MIN_PATIENCE_MS = 250;
 const MAX_CONCURRENT_CALLS = 64;
 /** After this share of its time, a waiting call is not sent, because it could hardly finish. */
 const MAX_WAITING_SHARE = 0.8;
-/** This limits the rate of new connections during an outage. */
-const MIN_CHANNEL_AGE_MS = 1_000;
-const { ABORTED, CANCELLED, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, UNKNOWN } = status;
-const UNANSWERED = [ABORTED, CANCELLED, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, UNKNOWN];
+/** While the nodes elect a leader, a retry waits up to this time, and looks this often. */
+const ELECTION_WAIT_MS = 2_000;
+const ELECTION_LOOK_MS = 50;
 
-export class KvorumError extends Error {
-  /** A reason from kv.proto, such as "UNIQUE_VIOLATION", or else the name of the status code. */
-  readonly reason: string;
-  readonly metadata: Record<string, string>;
-  /** False if it is certain that no attempt of the write was applied. */
-  readonly mayBeApplied: boolean;
-  /** The pause before the next attempt. Undefined if the client does not retry this error. */
-  readonly retryMs?: number;
-
-  constructor(cause: ServiceError, earlier?: KvorumError) {
-    super(cause.message, { cause });
-    const [packed] = cause.metadata.get("grpc-status-details-bin");
-    const details = packed ? Status.decode(packed as Buffer).details : [];
-    const detail = (type: string) =>
-      details.find(({ typeUrl }) => typeUrl.endsWith(type))?.value ?? Buffer.alloc(0);
-    const { reason, metadata } = ErrorInfo.decode(detail("google.rpc.ErrorInfo"));
-    const { retryDelay } = RetryInfo.decode(detail("google.rpc.RetryInfo"));
-    const isUnanswered = !retryDelay && UNANSWERED.includes(cause.code);
-    this.reason = reason || status[cause.code];
-    this.metadata = metadata;
-    this.mayBeApplied = earlier?.mayBeApplied || isUnanswered || reason === "RESULT_FORGOTTEN";
-    if (retryDelay) this.retryMs = Number(retryDelay.seconds) * 1000 + retryDelay.nanos / 1e6;
-    if (isUnanswered) this.retryMs = 100;
-  }
-}
-
-/** Returns an error that the client reports in the place of a node. */
-export function refusal(code: status, details: string): KvorumError {
-  return new KvorumError(serviceError(code, details));
+function closed(): KvorumError {
+  const error = refusal(status.FAILED_PRECONDITION, "the client is closed");
+  return Object.assign(error, { reason: "CLOSED" });
 }
 
 /** The error of a call that was never sent, because too many calls were ahead of it. */
@@ -97,33 +66,21 @@ const isTimeout = (error: unknown): error is KvorumError =>
 export type Call = <In, Out>(method: MethodDefinition<In, Out>, request: () => In) => Promise<Out>;
 
 export class Connection {
-  private readonly channels: Channel[];
-  private readonly open: (index: number) => Channel;
-  private readonly readToken: () => string | undefined;
+  private readonly nodes: Nodes;
+  private readonly dialer: Dialer;
   private readonly calls = new Semaphore(MAX_CONCURRENT_CALLS);
   private readonly timeoutMs: number;
   private breaker?: CircuitBreaker;
-  private current: number;
+  private hasAnswered = false;
+  private closing?: Promise<void>;
   private isClosed = false;
 
-  constructor({ addresses, tls, serverName, token, tokenFile, timeoutMs }: ConnectionOptions) {
-    if ((token || tokenFile) && !tls) {
-      throw new Error("a token needs TLS, because others could read it");
-    }
-    this.readToken = () => token || (tokenFile && readFileSync(tokenFile, "utf8"));
-    const security = tls
-      ? credentials.createSsl(tls.ca, tls.key, tls.cert)
-      : credentials.createInsecure();
-    const name = serverName ? { "grpc.ssl_target_name_override": serverName } : {};
-    const options = { ...CHANNEL_OPTIONS, ...name };
-    this.timeoutMs = timeoutMs ?? 30_000;
+  constructor(options: ConnectionOptions) {
+    this.dialer = new Dialer(options);
+    this.timeoutMs = options.timeoutMs ?? 30_000;
     const patienceMs = Math.max(this.timeoutMs * PATIENCE_SHARE, MIN_PATIENCE_MS);
     const ms = 2 * patienceMs < ATTEMPT_MS ? patienceMs : undefined;
-    const nodes = addresses.map((address) => address.trim());
-    const connect = (index: number) => new Client(nodes[index % nodes.length], security, options);
-    this.open = (index) => new Channel(nodes[index], connect(index), () => connect(index + 1), ms);
-    this.channels = nodes.map((_, index) => this.open(index));
-    this.current = randomInt(addresses.length);
+    this.nodes = new Nodes(options.addresses, this.dialer, options.namespace || "default", ms);
   }
 
   /** Adds a circuit breaker. Its probe is `read`, whose calls are never refused. */
@@ -154,50 +111,106 @@ export class Connection {
     });
   }
 
-  close(): void {
-    this.isClosed = true;
-    for (const channel of this.channels) channel.close();
+  /** Throws after `close`. `call` does not, because a started write may need several calls. */
+  checkOpen(): void {
+    if (this.closing) throw closed();
+  }
+
+  /** Disconnects as soon as the calls in progress have ended. */
+  close(): Promise<void> {
+    return (this.closing ??= (async () => {
+      // The next call of a started write follows its last one in the same turn of the event loop.
+      do await this.calls.idle().then(() => setImmediate());
+      while (!this.calls.isIdle);
+      this.isClosed = true;
+      this.nodes.close();
+    })());
   }
 
   private async admit(): Promise<void> {
     const details = this.breaker?.refuse();
     if (!details) return;
     await setImmediate(); // A caller that retries at once must let the probe run.
-    throw Object.assign(refusal(UNAVAILABLE, details), { mayBeApplied: false });
+    throw Object.assign(refusal(status.UNAVAILABLE, details), { mayBeApplied: false });
   }
 
   private async send<In, Out>(method: MethodDefinition<In, Out>, request: () => In, end: number) {
-    const metadata = new Metadata();
-    const token = this.readToken()?.trim();
-    if (token) metadata.set("authorization", `Bearer ${token}`);
-    for (let error: KvorumError | undefined; ;) {
-      if (this.isClosed) throw error ?? new Error("the client is closed");
-      const channel = this.channels[this.current];
+    this.nodes.useToken(this.dialer.readToken());
+    let error: KvorumError | undefined;
+    let [mayStream, needsHeadroom] = [true, false];
+    for (;;) {
+      if (this.isClosed) throw closed();
+      const channel = this.nodes.choose();
       const ms = Math.min(ATTEMPT_MS, end - performance.now());
-      const [failure, response] = await channel.attempt(method, request(), metadata, ms);
+      const fields = needsHeadroom ? { ...request(), useHeadroom: true } : request();
+      const outcome = await channel.attempt(method, fields, ms, mayStream);
+      const { failure, by } = outcome;
       if (!failure) {
+        this.hasAnswered = true;
         this.breaker?.onAnswer();
-        return response!;
+        return outcome.response!;
       }
+      if (this.isClosed) throw closed();
+      const { origin, useHeadroom = false } = fields as Partial<TxnRequest>;
+      const event = eventOfOutcome(outcome, useHeadroom);
+      // A registration is never in doubt, because each of its attempts has a new ID.
+      const isInDoubt = error?.mayBeApplied && (origin !== undefined || event === "ENDED");
       error = new KvorumError(failure, error);
-      if (error.retryMs === undefined) throw error;
-      this.leave(channel, error);
-      const pause = error.retryMs + randomInt(50);
-      if (performance.now() + pause >= end) throw error;
-      await sleep(pause);
+      const action = decide(event, isInDoubt ? "RESENT" : "SENT");
+      switch (action) {
+        case "FAIL":
+        case "GIVE_UP":
+        case "RENUMBER":
+          throw error;
+        case "RECONNECT":
+          if (!by) throw error;
+          mayStream = false;
+          continue;
+        case "RESEND":
+          mayStream = false;
+          if (performance.now() >= end) throw error;
+          continue;
+        case "FIND_LEADER":
+          if (by) {
+            mayStream = false; // A node forwards only unary calls.
+            continue;
+          }
+          this.nodes.leave(channel);
+          break;
+        case "RETRY":
+          this.nodes.leave(channel, { isOverloaded: event === "OVERLOADED" });
+          break;
+        case "USE_HEADROOM":
+        case "DROP_HEADROOM":
+          needsHeadroom = action === "USE_HEADROOM";
+          break;
+        default:
+          action satisfies never;
+      }
+      if (!this.hasAnswered && !isFromNode(failure)) {
+        error.message += this.dialer.adviceOnTls(channel.address);
+      }
+      if (!(await this.pause(error.retryMs ?? 100, end))) throw error;
+      mayStream = true;
     }
   }
 
-  /**
-   * Moves on to the next address, and replaces the channel that has failed. A node that is cut off
-   * from the others keeps its connections, and a Service sends only new ones to a ready node.
-   */
-  private leave(channel: Channel, { reason }: KvorumError): void {
-    if (this.isClosed || channel !== this.channels[this.current]) return;
-    if (reason !== "OVERLOADED" && performance.now() - channel.openedAt >= MIN_CHANNEL_AGE_MS) {
-      channel.close();
-      this.channels[this.current] = this.open(this.current);
+  /** Waits before a retry. Returns false at once if no time would be left for the retry. */
+  private async pause(retryMs: number, end: number): Promise<boolean> {
+    const [now, ms] = [performance.now(), retryMs + randomInt(50)];
+    if (now + ms >= end) return false;
+    await sleep(ms);
+    // Attempts during an election would only take the time of the next leader.
+    const until = now + Math.min(ELECTION_WAIT_MS, (end - now) / 2);
+    while (!this.isClosed && performance.now() < until && this.nodes.awaitsLeader()) {
+      await sleep(ELECTION_LOOK_MS);
     }
-    this.current = (this.current + 1) % this.channels.length;
+    return true;
   }
+}
+
+function eventOfOutcome({ failure, by }: Outcome<unknown>, usesHeadroom: boolean): Event {
+  if (by !== "end") return eventOf(new KvorumError(failure!), usesHeadroom);
+  // A node ends a stream only when it has answered all calls that it has begun.
+  return isFromNode(failure!) ? "WRONG_NODE" : "ENDED";
 }

@@ -60,5 +60,7 @@ function tlsOf(env: NodeJS.ProcessEnv): ConnectionOptions["tls"] {
   }
   const paths = [env.KVORUM_TLS_CA, env.KVORUM_TLS_CERT, env.KVORUM_TLS_KEY];
   const [ca, cert, key] = paths.map((path) => (path ? readFileSync(path) : undefined));
-  return mode || paths.some(Boolean) ? { ca, cert, key } : undefined;
+  // As in Python, other values are ignored: for a Service "kvorum-peer", Kubernetes sets a URL.
+  const port = cert && /^\d+$/.test(env.KVORUM_PEER_PORT ?? "") ? Number(env.KVORUM_PEER_PORT) : 0;
+  return mode || paths.some(Boolean) ? { ca, cert, key, ...(port ? { port } : {}) } : undefined;
 }

@@ -1,0 +1,118 @@
+// Creates gRPC clients with the TLS settings and the token of a connection, and tests addresses.
+import { readFileSync } from "node:fs";
+import { connect, isIP, type Socket } from "node:net";
+import { checkServerIdentity, connect as connectWithTls } from "node:tls";
+import { Client, credentials, Metadata } from "@grpc/grpc-js";
+import type { ConnectionOptions } from "./connection.js";
+
+const CHANNEL_OPTIONS = {
+  // grpc-js has no health checks, so round_robin would keep using a node that is cut off.
+  "grpc.service_config": '{"loadBalancingConfig": [{"pick_first": {"shuffleAddressList": true}}]}',
+  // Otherwise, a new channel would share the connection of the channel that it replaces.
+  "grpc.use_local_subchannel_pool": 1,
+  // As in Python: https_proxy is meant for the internet, not for the nodes.
+  "grpc.enable_http_proxy": 0,
+  "grpc.keepalive_time_ms": 10_000,
+  "grpc.keepalive_timeout_ms": 3_000,
+  "grpc.max_reconnect_backoff_ms": 1_000,
+  "grpc.dns_min_time_between_resolutions_ms": 1_000,
+  "grpc.max_receive_message_length": 40 << 20,
+};
+const TEST_MS = 1_000;
+const HOST_AND_PORT = /^(?:\[([^\]]+)\]|([^:/]+)):(\d+)$/;
+
+export class Dialer {
+  /** The sockets of the tests that are in progress. */
+  private readonly sockets = new Set<Socket>();
+  private advice = "";
+  private nextTlsTestAt = 0;
+
+  constructor(private readonly options: ConnectionOptions) {
+    if ((options.token || options.tokenFile) && !options.tls) {
+      throw new Error("a token needs TLS, because others could read it");
+    }
+  }
+
+  /** Returns the present token, which is empty if there is none. */
+  readToken(): string {
+    const { token, tokenFile } = this.options;
+    return (token || (tokenFile ? readFileSync(tokenFile, "utf8") : "")).trim();
+  }
+
+  /** The client connects at its first call. */
+  dial(address: string): Client {
+    const { tls, serverName } = this.options;
+    if (!tls) return new Client(address, credentials.createInsecure(), CHANNEL_OPTIONS);
+    const target = this.withPeerPort(address);
+    const host = endpointOf(target)?.host ?? "";
+    // grpc-js sends the host as the name of the server, and Node.js refuses an IP address there.
+    // Any other name will do, because the certificate is still checked for the address.
+    const needsName = !serverName && isIP(host) !== 0;
+    const security = credentials.createSsl(tls.ca, tls.key, tls.cert, {
+      checkServerIdentity: needsName ? (_, cert) => checkServerIdentity(host, cert) : undefined,
+    });
+    const name = needsName ? "kvorum" : serverName;
+    const naming = name ? { "grpc.ssl_target_name_override": name } : {};
+    return new Client(target, security, { ...CHANNEL_OPTIONS, ...naming });
+  }
+
+  /**
+   * Whether the address accepts connections. grpc-js cannot give up connecting, so an address
+   * behind a firewall would keep the program from ending for minutes.
+   */
+  async isReachable(address: string): Promise<boolean> {
+    const endpoint = endpointOf(this.withPeerPort(address));
+    return !!endpoint && this.test(connect(endpoint), "connect");
+  }
+
+  /**
+   * Returns an addition to the error of a failed connection if the nodes speak TLS, and this client
+   * does not. gRPC does not tell this, so a test in the background finds it out for later errors.
+   */
+  adviceOnTls(address: string): string {
+    const [endpoint, now] = [endpointOf(address), performance.now()];
+    if (endpoint && !this.options.tls && !this.advice && now >= this.nextTlsTestAt) {
+      this.nextTlsTestAt = now + TEST_MS;
+      // No data is sent, so the certificate does not matter.
+      const options = { ...endpoint, rejectUnauthorized: false, ALPNProtocols: ["h2"] };
+      const advice = ` (${address} requires TLS: set tls, or the variable KVORUM_TLS_CA)`;
+      void this.test(connectWithTls(options), "secureConnect").then((hasTls) => {
+        if (hasTls) this.advice = advice;
+      });
+    }
+    return this.advice;
+  }
+
+  close(): void {
+    for (const socket of this.sockets) socket.destroy();
+  }
+
+  private withPeerPort(address: string): string {
+    const port = this.options.tls?.port;
+    return port ? address.replace(/(:\d+)?$/, `:${port}`) : address;
+  }
+
+  private async test(socket: Socket, success: string): Promise<boolean> {
+    this.sockets.add(socket);
+    const timer = setTimeout(() => socket.destroy(), TEST_MS);
+    const succeeds = await new Promise<boolean>((resolve) => {
+      socket.on(success, () => resolve(true));
+      for (const failure of ["error", "close"]) socket.on(failure, () => resolve(false));
+    });
+    clearTimeout(timer);
+    this.sockets.delete(socket.destroy());
+    return succeeds;
+  }
+}
+
+export function metadataOf(token: string): Metadata {
+  const metadata = new Metadata();
+  if (token) metadata.set("authorization", `Bearer ${token}`);
+  return metadata;
+}
+
+/** Returns undefined for the other targets of gRPC, such as "unix:/path". */
+function endpointOf(address: string): { host: string; port: number } | undefined {
+  const [, ipv6, host = ipv6, port] = HOST_AND_PORT.exec(address) ?? [];
+  return host && Number(port) < 65_536 ? { host, port: Number(port) } : undefined;
+}

@@ -1,0 +1,55 @@
+// The error of a call that has failed in the cluster, or on its way there.
+import { Metadata, status } from "@grpc/grpc-js";
+import type { ServiceError } from "@grpc/grpc-js";
+import { ErrorInfo, RetryInfo } from "./generated/google/rpc/error_details.js";
+import { Status } from "./generated/google/rpc/status.js";
+
+const DETAILS = "grpc-status-details-bin";
+const { ABORTED, CANCELLED, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, UNKNOWN } = status;
+const UNANSWERED = [ABORTED, CANCELLED, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, UNKNOWN];
+
+export class KvorumError extends Error {
+  /** A reason from kv.proto, such as "UNIQUE_VIOLATION", or else the name of the status code. */
+  readonly reason: string;
+  readonly metadata: Record<string, string>;
+  /** False if it is certain that no attempt of the write was applied. */
+  readonly mayBeApplied: boolean;
+  /** The pause before the next attempt. Undefined if the client does not retry this error. */
+  readonly retryMs?: number;
+
+  constructor(cause: ServiceError, earlier?: KvorumError) {
+    super(cause.message, { cause });
+    const [packed] = cause.metadata.get(DETAILS);
+    const details = packed ? Status.decode(packed as Buffer).details : [];
+    const detail = (type: string) =>
+      details.find(({ typeUrl }) => typeUrl.endsWith(type))?.value ?? Buffer.alloc(0);
+    const { reason, metadata } = ErrorInfo.decode(detail("google.rpc.ErrorInfo"));
+    const { retryDelay } = RetryInfo.decode(detail("google.rpc.RetryInfo"));
+    const isUnanswered = !retryDelay && UNANSWERED.includes(cause.code);
+    this.reason = reason || status[cause.code];
+    this.metadata = metadata;
+    this.mayBeApplied = earlier?.mayBeApplied || isUnanswered || reason === "RESULT_FORGOTTEN";
+    if (retryDelay) this.retryMs = Number(retryDelay.seconds) * 1000 + retryDelay.nanos / 1e6;
+    if (isUnanswered) this.retryMs = 100;
+  }
+}
+
+export function serviceError(code: status, details: string): ServiceError {
+  return Object.assign(new Error(details), { code, details, metadata: new Metadata() });
+}
+
+/** Gives the error in a reply on a stream the form that the error of a unary call has. */
+export function errorOfReply(error: Status): ServiceError {
+  const failure = serviceError(error.code, error.message);
+  failure.message = `${error.code} ${status[error.code]}: ${error.message}`;
+  failure.metadata.set(DETAILS, Buffer.from(Status.encode(error).finish()));
+  return failure;
+}
+
+/** Other errors come from gRPC or from a proxy. */
+export const isFromNode = (failure: ServiceError) => failure.metadata.get(DETAILS).length > 0;
+
+/** Returns an error that the client reports in the place of a node. */
+export function refusal(code: status, details: string): KvorumError {
+  return new KvorumError(serviceError(code, details));
+}
