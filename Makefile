@@ -11,7 +11,7 @@ SOURCES := client node tests tools deploy examples
 TYPED := client node deploy examples tests/typing
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-release test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry drill docs lock clean
+.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-release test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry drill docs surface lock clean
 
 # `make help` prints each line that begins with "##@" as a heading, and each target with "##".
 ##@ Getting started
@@ -51,7 +51,7 @@ shop: $(call with,test)  ## Start the example, a bookshop, with a worker and the
 
 ##@ Checks and tests
 
-check: setup  ## Check format, lint rules, types, architecture, generated code and documentation
+check: setup  ## Check format, lint rules, types, architecture, generated code, compatibility and documentation
 	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/ruff check $(SOURCES)
 	$(BIN)/mypy $(TYPED)
@@ -65,6 +65,7 @@ check: setup  ## Check format, lint rules, types, architecture, generated code a
 	$(BIN)/python tools/generate/cli_reference.py --check
 	$(BIN)/python tools/generate/metrics_reference.py --check
 	$(BIN)/python tools/generate/api_reference.py --check
+	$(BIN)/python -m tools.releases.surface --check
 	$(BIN)/zensical build --strict >/dev/null
 
 format: setup  ## Format the sources
@@ -276,6 +277,9 @@ performance-chart: $(VENV)/.installed-chart  ## Draw the chart of the manual fro
 
 # The newest cryptography has no wheel for Macs with Intel processors, so pip chooses one there.
 NOT_INTEL_MAC := sys_platform != "darwin" or platform_machine != "x86_64"
+
+surface: $(call with,test)  ## List new public names, options, metrics and fields in releases/next/
+	$(BIN)/python -m tools.releases.surface
 
 lock: ## Update constraints.txt to the newest allowed versions; use Python 3.11
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info[:2] != (3, 11) and "the versions must work with Python 3.11: use that one")'

@@ -25,7 +25,11 @@ target = stores.target
 ROOT = Path(__file__).parents[1]
 
 PAGES = ["README.md", *sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("docs/**/*.md"))]
-PAGES_FOR_DEVELOPERS = ["ARCHITECTURE.md", "CONTRIBUTING.md", "tests/README.md", "tools/README.md"]
+PAGES_FOR_DEVELOPERS = [
+    "ARCHITECTURE.md",
+    "CONTRIBUTING.md",
+    *(f"{folder}/README.md" for folder in ("releases", "tests", "tools")),
+]
 EXAMPLES = sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("examples/*/README.md"))
 
 

@@ -41,9 +41,11 @@ def extract(version: str, directory: Path, *paths: str) -> Path:
     return history.extract(history.COMMITS.get(version, version), directory / version, *paths)
 
 
-def python_of(version: str, directory: Path) -> str:
+def python_of(version: str, directory: Path, *further_paths: str) -> str:
     """Extract a release below `directory`, and return an interpreter that imports it."""
-    sources = extract(version, directory, "pyproject.toml", "client", "node", "proto")
+    sources = extract(
+        version, directory, "pyproject.toml", "client", "node", "proto", *further_paths
+    )
     project = tomllib.loads((sources / "pyproject.toml").read_text())
     # kvorum reads its version from the metadata of the installed package.
     (metadata := sources / "client/kvorum.dist-info").mkdir()

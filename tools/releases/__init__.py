@@ -1,4 +1,5 @@
 """Records what each release has promised, in the folder releases/, and makes a release.
 
 history.py      the releases, their commits and their sources
+surface.py      compares the product with the lists; python_names.py and interfaces.py describe it
 """
