@@ -100,6 +100,7 @@ class ContentHasher:
         # All scans start together, without a write in between, so that they see the same state.
         scans = [(family, engine.scan(family, *space.range)) for family in layout.STATE_FAMILIES]
         self._rows = ((family, key, stored) for family, scan in scans for key, stored in scan)
+        self._hold = engine.hold_files()
         self._hasher = RowHasher()
 
     def step(self) -> ContentHash | None:
@@ -119,6 +120,7 @@ class ContentHasher:
     def close(self) -> None:
         """Release the pinned state in the engine."""
         self._rows.close()
+        self._hold.close()
 
 
 def _record(key: bytes, stored: bytes) -> list[bytes]:

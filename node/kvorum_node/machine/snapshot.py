@@ -70,6 +70,7 @@ class SnapshotReader:
         self._scans = [
             (family, engine.scan(family, *space.range)) for family in layout.STATE_FAMILIES
         ]
+        self._hold = engine.hold_files()
         self._pieces: Iterator[bytes] | None = self._stream()
         self._piece = memoryview(b"")
 
@@ -96,6 +97,7 @@ class SnapshotReader:
     def close(self) -> None:
         """Release the old data in the engine. May be called twice."""
         self._scans.clear()
+        self._hold.close()
         self._pieces = None
         self._piece = memoryview(b"")
 

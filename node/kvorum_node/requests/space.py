@@ -182,6 +182,8 @@ class SpaceMonitor:
         self._least_bytes: int | None = None
         """The smallest size of the states since the start, or since they were rewritten."""
         self._has_rewritten = False
+        self._waiting: list[Engine] = []
+        """The states whose rewrites wait for the end of a hold."""
         self._pause_end = -math.inf
         """On the clock of the event loop. It is infinite while the rewrite before it runs."""
 
@@ -206,10 +208,17 @@ class SpaceMonitor:
             if rewriting is not None:
                 rewriting.cancel()
 
-    async def reclaim(self, engine: Engine) -> None:
-        """Rewrite the files of one state, as far as the disk has room. Raises StorageError."""
-        kept = self._plan().kept_bytes
-        await asyncio.get_running_loop().run_in_executor(self._reclaiming, engine.reclaim, kept)
+    async def reclaim(self, engine: Engine, *, is_early: bool = False) -> None:
+        """Rewrite the files of one state, as far as the disk has room. Raises StorageError.
+
+        If the rewrite must wait for the end of a hold, this returns, and `run` continues it later.
+        """
+        plan, loop = self._plan(), asyncio.get_running_loop()
+        limits = plan.kept_bytes, plan.max_held_bytes(is_early=is_early)
+        has_ended = await loop.run_in_executor(self._reclaiming, engine.reclaim, *limits)
+        self._waiting = [other for other in self._waiting if other is not engine]
+        if not has_ended:
+            self._waiting.append(engine)
 
     def report(self) -> RoomReport:
         """Report the room for further replicas, which is none before the disk was measured."""
@@ -274,7 +283,7 @@ class SpaceMonitor:
     def _begin(self, action: Action) -> asyncio.Task[None] | None:
         match action:
             case Action.NOTHING | Action.PAUSE:
-                return None
+                return asyncio.create_task(self._continue()) if self._waiting else None
             case Action.EARLY:
                 return asyncio.create_task(self._reclaim_early())
             case Action.FOR_ALARM:
@@ -284,9 +293,14 @@ class SpaceMonitor:
             case _:
                 assert_never(action)
 
+    async def _continue(self) -> None:
+        """The cause of a rewrite may have passed, so it has only the rights of an early one."""
+        for engine in tuple(self._waiting):
+            await self.reclaim(engine, is_early=True)
+
     async def _reclaim_early(self) -> None:
         for engine in self._engines():
-            await self.reclaim(engine)
+            await self.reclaim(engine, is_early=True)
         self._least_bytes, self._has_rewritten = self._state_bytes, True
 
     async def _reclaim_and_pause(self, engines: Sequence[Engine]) -> None:

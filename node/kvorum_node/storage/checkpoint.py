@@ -10,7 +10,7 @@ it from a stream of rows (machine/snapshot.py), so both use the same transports.
 Rules:
 
 - A checkpoint consists of hard links. It needs disk space only for the files that the engine
-  replaces while the checkpoint exists.
+  replaces while the checkpoint exists. It therefore holds the files (rewrites.py).
 - Sender and receiver keep one chunk in memory.
 - A stream is input. It may only contain tables, blob files and one MANIFEST, under the plain names
   that RocksDB gives them. These files refer to each other by number, never by path. The files that
@@ -26,7 +26,7 @@ import shutil
 import struct
 import tempfile
 from collections.abc import AsyncGenerator, AsyncIterator, Generator, Iterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final, Protocol, runtime_checkable
@@ -37,7 +37,7 @@ from kvorum._platform.system import sync_data, sync_directory
 from kvorum._shared.atomic_file import write_durably
 from kvorum.errors import StorageError
 from kvorum_node.storage.directory_lock import Reach, reporting
-from kvorum_node.storage.engine import Engine
+from kvorum_node.storage.engine import Engine, FileHold
 from kvorum_node.storage.memory_budget import DEFAULT_WRITE_BUFFER_BYTES, MAX_WRITE_BUFFERS
 
 FORMAT: Final = 2
@@ -127,19 +127,23 @@ class Checkpoint:
         _require_space(folder.parent)
         await _flush(engine)
         own: Path | None = None
+        hold = FileHold()
         try:
             try:
                 own = folder / _make_folder(reach(folder)).name  # no other directory has this name
                 _require_hard_links(own)
                 engine.checkpoint(own / "files")
+                hold = engine.hold_files()
                 checkpoint = cls(own / "files")
             except (OSError, StorageError) as error:
                 raise CheckpointUnavailable(str(error)) from error
             yield checkpoint
         finally:
-            if own is not None:
-                # Deleting the last link of a large file takes long.
-                await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, delete, own))
+            with closing(hold):
+                if own is not None:
+                    # Deleting the last link of a large file takes long.
+                    loop = asyncio.get_running_loop()
+                    await asyncio.shield(loop.run_in_executor(None, delete, own))
 
     async def chunks(self, throttle: Throttle, offset: int = 0) -> AsyncGenerator[bytes, None]:
         """The stream. No chunk is empty. Raises StorageError if a file cannot be read.

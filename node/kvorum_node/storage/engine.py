@@ -14,7 +14,7 @@ may also call `get` and `scan`, if they discard what they have read during a wri
 threads may call `load` at any time.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from enum import Enum
 from itertools import islice
 from typing import Final, Generic, Protocol, TypeAlias, TypeVar
@@ -122,6 +122,20 @@ class WeakScans(Generic[S]):
         return iter([scan for weak in self._references.copy() if (scan := weak()) is not None])
 
 
+class FileHold:
+    """Tells an engine that a long reader keeps its present files, even if they are replaced.
+
+    Like a scan, it also ends when no caller refers to it.
+    """
+
+    def __init__(self, files: Iterable[int] = ()) -> None:
+        self.files = frozenset(files)
+        """The numbers of the files."""
+
+    def close(self) -> None:
+        self.files = frozenset()
+
+
 def count_in_parts(rows: Iterator[object]) -> Iterator[int]:
     """The number of rows, as `Engine.count` returns it."""
     while part := len(list(islice(rows, COUNTED_ROWS))):
@@ -152,6 +166,9 @@ class Engine(Protocol):
     def has_scans(self) -> bool:
         """Whether a caller still refers to a scan, which `close` would end."""
 
+    def hold_files(self) -> FileHold:
+        """Call this beside a checkpoint or a scan of the whole state: see rewrites.py."""
+
     def check_files(self) -> Iterator[float]:
         """Read all rows, in short steps. Yields about which share of them it has read.
 
@@ -172,12 +189,15 @@ class Engine(Protocol):
         compute the writes since the last call.
         """
 
-    def reclaim(self, min_free_bytes: int | None = None) -> None:
+    def reclaim(self, min_free_bytes: int | None = None, max_held_bytes: int | None = None) -> bool:
         """Free the disk space of deleted and replaced data. Reads and rewrites the whole store.
 
         The new files leave `min_free_bytes` free. The call works in steps, and ends early if the
         next step does not fit on the disk. With None, the tables are always rewritten, for callers
         that must erase deleted rows.
+
+        Returns False if it stops before a step, because held files have more data than
+        `max_held_bytes`. The next call with such a limit continues at this step.
         """
 
     def size_bytes(self) -> int:

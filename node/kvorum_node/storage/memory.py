@@ -14,7 +14,7 @@ from sortedcontainers import SortedDict
 
 from kvorum._shared.declined import Declined
 from kvorum.errors import StorageError
-from kvorum_node.storage.engine import Batch, Family, RowKey, WeakScans, count_in_parts
+from kvorum_node.storage.engine import Batch, Family, FileHold, RowKey, WeakScans, count_in_parts
 
 
 class MemoryEngine:
@@ -47,6 +47,9 @@ class MemoryEngine:
     def has_scans(self) -> bool:
         return bool(self._scans)
 
+    def hold_files(self) -> FileHold:
+        return FileHold()
+
     def check_files(self) -> Iterator[float]:
         return iter(())
 
@@ -71,8 +74,8 @@ class MemoryEngine:
     def review_garbage(self, quota_bytes: int = 0, work_seconds: float = 0.0) -> bool:
         return False
 
-    def reclaim(self, min_free_bytes: int | None = None) -> None:
-        pass
+    def reclaim(self, min_free_bytes: int | None = None, max_held_bytes: int | None = None) -> bool:
+        return True
 
     def data_bytes(self) -> int:
         return self._bytes

@@ -19,6 +19,15 @@ for the writes in the meantime. It needs no pause, because only further growth c
 A pause only prevents useless rewrites of a store that stays full. EARLY and NOTHING end it, because
 writes have resumed, and would fill the disk again.
 
+A backup, a snapshot for a follower and a verification *hold* the files that a state has at their
+start (`Engine.hold_files`). The copy of a held file frees nothing, and needs space until the hold
+ends. The rewrite of a state therefore waits, also between two steps, while too much of it is held:
+
+    action                   the held data that it may copy
+    -----------------------  ----------------------------------------------------------------
+    EARLY                    none: the growth may be live data, and writes may need the space
+    FOR_ALARM and FOR_QUOTA  all, if that fits into the room: quotas do not count held files
+
 This module reads no disk and no clock.
 """
 
@@ -77,6 +86,13 @@ class Plan:
     """What begins now, unless a rewrite is running."""
     kept_bytes: int
     """The free space that a rewrite must leave."""
+    copy_bytes: int
+    """The room for copies of held files. It never includes the reserve: the copies can stay for
+    hours, and would prolong an alarm, or use up the headroom."""
+
+    def max_held_bytes(self, *, is_early: bool) -> int:
+        """The rewrite of a state waits while more of its data is held."""
+        return 0 if is_early else self.copy_bytes
 
 
 def plan(now: Situation) -> Plan:
@@ -92,7 +108,7 @@ def plan(now: Situation) -> Plan:
         action = Action.PAUSE
     else:
         action = Action.FOR_ALARM if now.has_alarm else Action.FOR_QUOTA
-    return Plan(action, kept)
+    return Plan(action, kept, max(_room(now), 0))
 
 
 def room_bytes(free_bytes: int, kept_bytes: int, step_bytes: int) -> int:
@@ -108,11 +124,14 @@ def pause_seconds(rewrite_seconds: float) -> float:
     return max(RECLAIM_SECONDS, RECLAIM_PAUSES * rewrite_seconds)
 
 
+def _room(now: Situation) -> int:
+    return room_bytes(now.free_bytes or 0, now.min_free_bytes, min(now.state_bytes, STEP_BYTES))
+
+
 def _has_used_half_of_room(now: Situation) -> bool:
     if now.free_bytes is None:
         return False
-    room = room_bytes(now.free_bytes, now.min_free_bytes, min(now.state_bytes, STEP_BYTES))
     unknown_growth = 0 if now.has_rewritten else UNKNOWN_GROWTH_BYTES
     possible_garbage = min(now.state_bytes, now.growth_bytes + unknown_growth)
     least_growth = MIN_GROWTH_SHARE * (now.free_bytes - now.min_free_bytes)
-    return possible_garbage > room and now.growth_bytes > least_growth
+    return possible_garbage > _room(now) and now.growth_bytes > least_growth

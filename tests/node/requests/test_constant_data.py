@@ -21,6 +21,7 @@ from kvorum_node.raft.types import NodeId
 from kvorum_node.requests import space
 from kvorum_node.requests.space import Bounds, SpaceMonitor
 from kvorum_node.storage import rewrites
+from kvorum_node.storage.checkpoint import Checkpoint
 from kvorum_node.storage.data_directory import Identity, Storage
 from kvorum_node.storage.engine import Batch, Engine, Family
 from kvorum_node.storage.memory_budget import EngineBudget, MemoryBudget
@@ -67,11 +68,13 @@ class Site:
         monkeypatch.setattr(rewrites, "RECLAIM_SECONDS", 0.0)
 
     def free(self) -> int:
-        free = self.disk_bytes
-        for file in os.scandir(self._path / "state"):
-            with suppress(FileNotFoundError):
-                free -= file.stat().st_size if file.name.endswith((".sst", ".blob")) else 0
-        return free
+        sizes: dict[int, int] = {}
+        for folder in (self._path / "state", *self._path.glob("checkpoints/*/files")):
+            for file in os.scandir(folder):
+                with suppress(FileNotFoundError):
+                    if file.name.endswith((".sst", ".blob")):
+                        sizes[file.inode()] = file.stat().st_size
+        return self.disk_bytes - sum(sizes.values())
 
     def fill(self, *, tables: float, blobs: float, is_old: bool) -> None:
         """Fill these shares of the disk. An old store has the blob files of version 0.9.0."""
@@ -155,6 +158,23 @@ async def test_overwrites_of_constant_data_cause_no_alarm(
                 site.write(state, random.sample(hot, BATCH_BYTES // size))
                 await site.settle(state, monitor)
                 assert not monitor.alarms
+
+
+@pytest.mark.parametrize("tables", [0.02, 0.2])
+@pytest.mark.parametrize(("data", "written"), [(0.55, 0.15), (0.3, 1.0)])
+async def test_overwrites_during_a_backup_cause_no_alarm(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, tables: float, data: float, written: float
+) -> None:
+    """Either the writes fit on the disk, or a copy of the data does. All sizes are its shares."""
+    site = Site(tmp_path, monkeypatch, 0)
+    site.fill(tables=tables, blobs=data - tables, is_old=False)
+    site.disk_bytes = DISK_BYTES
+    size = sum(size for _, size in site.rows) // len(site.rows)
+    async with site.running() as (state, monitor), Checkpoint.take(state, tmp_path / "checkpoints"):
+        for _ in range(int(written * DISK_BYTES / BATCH_BYTES)):
+            site.write(state, site.random.sample(range(len(site.rows)), BATCH_BYTES // size))
+            await site.settle(state, monitor)
+            assert not monitor.alarms
 
 
 @pytest.mark.parametrize("is_old", [False, True])

@@ -37,7 +37,7 @@ class Disk:
     def free(self) -> int:
         return (DISK_MIB - self.live_mib - self.garbage_mib) * MIB
 
-    async def _reclaim(self, _: object) -> None:
+    async def _reclaim(self, _: object, **__: bool) -> None:
         self.rewrites += 1
         if self.monitor.alarms or self.free >= (MIN_FREE_MIB + STEP_MIB) * MIB:
             self.garbage_mib = 0

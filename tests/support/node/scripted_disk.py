@@ -4,7 +4,7 @@ import threading
 from collections.abc import Iterator, Sequence
 
 from kvorum.errors import StorageError
-from kvorum_node.storage.engine import Batch, Engine, Family, RowKey
+from kvorum_node.storage.engine import Batch, Engine, Family, FileHold, RowKey
 from kvorum_node.storage.memory import MemoryEngine
 
 HELD_SECONDS = 30.0
@@ -65,6 +65,9 @@ class ScriptedDisk:
     def has_scans(self) -> bool:
         return self.engine.has_scans()
 
+    def hold_files(self) -> FileHold:
+        return self.engine.hold_files()
+
     def check_files(self) -> Iterator[float]:
         return self.engine.check_files()
 
@@ -88,8 +91,8 @@ class ScriptedDisk:
     def review_garbage(self, quota_bytes: int = 0, work_seconds: float = 0.0) -> bool:
         return self.engine.review_garbage(quota_bytes, work_seconds)
 
-    def reclaim(self, min_free_bytes: int | None = None) -> None:
-        self.engine.reclaim(min_free_bytes)
+    def reclaim(self, min_free_bytes: int | None = None, max_held_bytes: int | None = None) -> bool:
+        return self.engine.reclaim(min_free_bytes, max_held_bytes)
 
     def estimate_rows(self) -> int:
         return self.engine.estimate_rows()

@@ -15,7 +15,7 @@ from random import Random
 from typing import TypeAlias
 
 from kvorum.errors import StorageError
-from kvorum_node.storage.engine import Batch, Family, RowKey
+from kvorum_node.storage.engine import Batch, Family, FileHold, RowKey
 
 Change: TypeAlias = tuple[bytes, bytes | None]
 """A key, which begins with the tag of its family, and its new value. None deletes the key."""
@@ -137,6 +137,9 @@ class DiskEngine:
         self._scanned.scans -= 1
         return self._scanned.scans >= 0
 
+    def hold_files(self) -> FileHold:
+        return FileHold()
+
     def check_files(self) -> Iterator[float]:
         yield 1.0
         if self.disk.is_damaged:
@@ -172,8 +175,8 @@ class DiskEngine:
     def review_garbage(self, quota_bytes: int = 0, work_seconds: float = 0.0) -> bool:
         return False
 
-    def reclaim(self, min_free_bytes: int | None = None) -> None:
-        pass
+    def reclaim(self, min_free_bytes: int | None = None, max_held_bytes: int | None = None) -> bool:
+        return True
 
     def estimate_rows(self) -> int:
         return len(self.disk.content)

@@ -11,7 +11,8 @@ therefore handles the tables in *parts*, and measures the free space before each
 
 import re
 from collections.abc import Sequence
-from typing import Final
+from pathlib import PurePath
+from typing import Final, NamedTuple
 
 from rocksdict import Rdict
 
@@ -27,10 +28,28 @@ _BLOB_FILE: Final = re.compile(
 )
 
 
+class BlobFile(NamedTuple):
+    live_bytes: int
+    garbage_bytes: int
+    """The garbage that compactions have found so far."""
+
+
+def blob_files(database: Rdict) -> dict[int, BlobFile]:
+    """The blob files by their numbers, the oldest first."""
+    found = _BLOB_FILE.findall(database.property_value("rocksdb.sstables") or "")
+    files = sorted((int(number), int(size), int(garbage)) for number, size, garbage in found)
+    return {number: BlobFile(size - garbage, garbage) for number, size, garbage in files}
+
+
 def live_blob_bytes(database: Rdict) -> dict[int, int]:
     """The size of each blob file without its known garbage, by its number, the oldest first."""
-    found = _BLOB_FILE.findall(database.property_value("rocksdb.sstables") or "")
-    return dict(sorted((int(number), int(size) - int(garbage)) for number, size, garbage in found))
+    return {number: file.live_bytes for number, file in blob_files(database).items()}
+
+
+def live_bytes(database: Rdict) -> dict[int, int]:
+    """The size that a copy of each table and each blob file would have, by its number."""
+    tables = {int(PurePath(table["name"]).stem): table["size"] for table in database.live_files()}
+    return tables | live_blob_bytes(database)
 
 
 def fitting_cutoff(sizes: Sequence[int], cutoff: float, room_bytes: int, share: float) -> float:

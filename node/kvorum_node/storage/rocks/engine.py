@@ -41,10 +41,12 @@ one call, because it is atomic. Keep batches below 1 MiB if possible: a value of
 threads for 30 ms (STATE) or 80 ms (LOG).
 """
 
+import math
 import os
 import threading
 from collections.abc import Generator, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
 from enum import Enum
 from itertools import islice
 from pathlib import Path
@@ -71,7 +73,7 @@ from kvorum.errors import DataDirectoryInUse, StorageError
 from kvorum.limits import MIB
 from kvorum_node.storage import forked_rocksdb, rewrites
 from kvorum_node.storage.directory_lock import Reach
-from kvorum_node.storage.engine import REPLACE_NODE, Batch, Family, RowKey, WeakScans
+from kvorum_node.storage.engine import REPLACE_NODE, Batch, Family, FileHold, RowKey, WeakScans
 from kvorum_node.storage.file_budget import MIN_DATABASE_FILES, FileBudget
 from kvorum_node.storage.memory_budget import MAX_WRITE_BUFFERS, EngineBudget
 from kvorum_node.storage.pinned_folder import PinnedFolder
@@ -121,6 +123,18 @@ class Role(Enum):
 
     LOG = "log"
     STATE = "state"
+
+
+@dataclass(slots=True)
+class _Rewrite:
+    """The progress of `reclaim`. It first compacts all tables, and then copies blob files in
+    further passes over the tables."""
+
+    next_key: bytes = b""
+    """Where the current pass continues."""
+    newest_blob_file: int | None = None
+    """The last file to copy. None during the first pass."""
+    is_waiting: bool = False
 
 
 class SharedMemory:
@@ -192,6 +206,8 @@ class RocksEngine:
         """Set while `reclaim` copies blob files. Further garbage is the originals of the copies."""
         self._write_number = 0
         self._scans: WeakScans[Scan] = WeakScans()
+        self._holds: WeakScans[FileHold] = WeakScans()
+        self._rewrite = _Rewrite()
         self._syncing = threading.Lock()
         self._reclaiming = threading.Lock()
         self._loads = 0
@@ -327,6 +343,18 @@ class RocksEngine:
     def has_scans(self) -> bool:
         return bool(self._scans)
 
+    def hold_files(self) -> FileHold:
+        try:
+            hold = FileHold(copies.live_bytes(self._database))
+        except Exception as error:  # rocksdict raises nothing more precise
+            raise storage_error(f"cannot read {self._path}", error, self._folder) from error
+        self._holds.add(hold)
+        return hold
+
+    def _held_files(self) -> set[int]:
+        """The numbers of the held files, including those that are already replaced."""
+        return {number for hold in self._holds for number in hold.files}
+
     def check_files(self) -> Iterator[float]:
         read, estimate = 0, self.estimate_rows()
         for family in Family:
@@ -461,50 +489,79 @@ class RocksEngine:
                 f"cannot create a checkpoint of {self._path}", error, self._folder
             ) from error
 
-    def reclaim(self, min_free_bytes: int | None = None) -> None:
+    def reclaim(self, min_free_bytes: int | None = None, max_held_bytes: int | None = None) -> bool:
         with self._reclaiming:
             if self._closed:
-                return
+                return True
+            if not self._rewrite.is_waiting or max_held_bytes is None:
+                self._rewrite = _Rewrite()
             try:
-                written = self._written_bytes
-                if self._rewrite_tables(min_free_bytes, self._blob_cutoff, CompactOptions()):
-                    self._flushed_bytes = written
-                    self._rewrite_blob_files(min_free_bytes)
+                if not self._must_wait(max_held_bytes):
+                    self._continue_rewrite(min_free_bytes, max_held_bytes)
             except Exception as error:  # rocksdict raises nothing more precise
                 if not self._closed:  # otherwise `close` has cancelled it
                     raise self._fail("compact", error) from error
+            return not self._rewrite.is_waiting
+
+    def _must_wait(self, max_held_bytes: int | None) -> bool:
+        self._rewrite.is_waiting = False
+        if max_held_bytes is not None and (held := self._held_files()):
+            sizes = copies.live_bytes(self._database)
+            self._rewrite.is_waiting = sum(sizes.get(file, 0) for file in held) > max_held_bytes
+        return self._rewrite.is_waiting
+
+    def _continue_rewrite(self, min_free_bytes: int | None, max_held_bytes: int | None) -> None:
+        if self._rewrite.newest_blob_file is None:
+            written, flushes_all = self._written_bytes, not self._rewrite.next_key
+            cutoff = self._blob_cutoff
+            if not self._rewrite_tables(min_free_bytes, max_held_bytes, cutoff, CompactOptions()):
+                return
+            if flushes_all:
+                self._flushed_bytes = written
+        self._rewrite_blob_files(min_free_bytes, max_held_bytes)
 
     def _rewrite_tables(
-        self, min_free_bytes: int | None, cutoff: float, options: CompactOptions
+        self,
+        min_free_bytes: int | None,
+        max_held_bytes: int | None,
+        cutoff: float,
+        options: CompactOptions,
     ) -> bool:
-        """Compact all keys, in parts. Returns False if the disk has no room for the next part."""
-        self._set_blob_cutoff(cutoff, self._room_bytes(min_free_bytes), copies.REWRITE_SHARE)
-        start = b""
-        while (room := self._room_bytes(min_free_bytes)) >= 0 or min_free_bytes is None:
-            size = max(COMPACTION_BYTES, (1 - copies.REWRITE_SHARE) * room)
-            end = copies.end_of_part(self._database, start, size)
-            self._database.compact_range(start or None, end, options)
+        """Complete a pass over all keys, in parts. Returns False if it stops before a part."""
+        rewrite, room = self._rewrite, self._room_bytes(min_free_bytes)
+        # RocksDB cannot interrupt a step. A hold that begins meanwhile keeps all its old files.
+        step = math.inf if max_held_bytes is None else max(max_held_bytes, rewrites.STEP_BYTES)
+        # Each pass rewrites all tables, so smaller copies would multiply the disk writes.
+        copied = max(step, self._property("rocksdb.live-sst-files-size"))
+        self._set_blob_cutoff(cutoff, room, min(copies.REWRITE_SHARE, copied / max(room, 1)))
+        while not self._must_wait(max_held_bytes):
+            if (room := self._room_bytes(min_free_bytes)) < 0 and min_free_bytes is not None:
+                break
+            size = max(COMPACTION_BYTES, min((1 - copies.REWRITE_SHARE) * room, step))
+            end = copies.end_of_part(self._database, rewrite.next_key, size)
+            self._database.compact_range(rewrite.next_key or None, end, options)
+            rewrite.next_key = b"" if end is None else end + b"\0"
             if end is None:
                 return True
-            start = end + b"\0"
         return False
 
-    def _rewrite_blob_files(self, min_free_bytes: int | None) -> None:
+    def _rewrite_blob_files(self, min_free_bytes: int | None, max_held_bytes: int | None) -> None:
         """Copy the oldest files that fit. This makes room for the next ones."""
         options = CompactOptions()
         options.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
         files = copies.live_blob_bytes(self._database)
-        newest = max(files, default=0)
-        while files and (oldest := min(files)) <= newest:
+        if self._rewrite.newest_blob_file is None:
+            self._rewrite.newest_blob_file = max(files, default=0)
+        while files and (oldest := min(files)) <= self._rewrite.newest_blob_file:
             garbage, blobs = self._blob_bytes()
             room = copies.REWRITE_SHARE * self._room_bytes(min_free_bytes)
             is_done = garbage <= _KEPT_GARBAGE * blobs and max(files.values()) <= _LARGE_BLOB_BYTES
             if is_done or files[oldest] > room:
                 break
             self._garbage_before_copying = garbage
-            self._rewrite_tables(min_free_bytes, 1.0, options)
+            is_complete = self._rewrite_tables(min_free_bytes, max_held_bytes, 1.0, options)
             self._garbage_before_copying = None
-            if oldest in (files := copies.live_blob_bytes(self._database)):
+            if not is_complete or oldest in (files := copies.live_blob_bytes(self._database)):
                 break
         if files:
             self._set_blob_cutoff(0.0)  # until the next review
@@ -555,11 +612,22 @@ class RocksEngine:
         """Listing the files blocks the event loop for milliseconds, so it needs a change."""
         garbage, blobs = self._blob_bytes()
         free = disk_usage(self._files).free if blobs else 0
-        values = (garbage, blobs, free // _FREE_STEP_BYTES, self._blob_cutoff)
+        holds = sum(bool(hold.files) for hold in self._holds)
+        values = (garbage, blobs, free // _FREE_STEP_BYTES, self._blob_cutoff, holds)
         if values != self._reviewed:
             self._reviewed = values
-            cutoff = BLOB_AGE_CUTOFF if is_worth_copying(garbage, blobs, free) else 0.0
+            cutoff = BLOB_AGE_CUTOFF if self._should_copy_blobs(garbage, blobs, free) else 0.0
             self._set_blob_cutoff(cutoff, free, copies.BACKGROUND_SHARE)
+
+    def _should_copy_blobs(self, garbage: int, blobs: int, free: int) -> bool:
+        """Compactions copy the oldest files first, so they free nothing before all held ones."""
+        numbers = self._held_files()
+        files = copies.blob_files(self._database) if numbers and blobs else {}
+        held = [files[number] for number in numbers & files.keys()]
+        room = rewrites.room_bytes(free, 0, rewrites.STEP_BYTES)
+        if held and sum(file.live_bytes for file in held) > room:
+            return False
+        return is_worth_copying(garbage - sum(file.garbage_bytes for file in held), blobs, free)
 
     def _blob_bytes(self) -> tuple[int, int]:
         """The garbage in the blob files, and their whole size."""
