@@ -75,18 +75,18 @@ def test_no_change_is_lost_at_a_timeout(blocking: kvorum.SyncKV, timeouts: list[
     assert values == list(range(100))
 
 
-async def test_a_poll_fetches_the_changes_from_other_threads(tmp_path: Path) -> None:
-    """The node has a thread, and so has a store that its first call opens."""
-    kv = kvorum.open(tmp_path)
+@pytest.mark.parametrize("is_awaited", [True, False])
+async def test_a_poll_fetches_the_changes_from_another_thread(
+    tmp_path: Path, is_awaited: bool
+) -> None:
+    """The node has a thread, or else the store, if its first call opens it."""
+    kv = await kvorum.open(tmp_path) if is_awaited else kvorum.open(tmp_path)
     try:
         async with kv.watch(key="a") as watch:
-            for number in range(5):
-                await kv.put("a", number)
-            values, deadline = [], time.monotonic() + DEADLINE_SECONDS
-            while len(values) < 5 and time.monotonic() < deadline:
-                if change := await watch.next(timeout=0):
-                    values.append(change.entry and change.entry.value)
-            assert values == list(range(5))
+            revisions = [await kv.put("a", number) for number in range(5)]
+            await asyncio.sleep(0.05)  # longer than a node pauses between two messages
+            polled = [await watch.next(timeout=0) for _ in range(6)]
+            assert [change and change.revision for change in polled] == [*revisions, None]
     finally:
         await kv.close()
 

@@ -13,10 +13,12 @@ from django.contrib.sessions.backends.base import CreateError, UpdateError
 from django.test import Client, override_settings
 
 from kvorum import KV, PermissionDenied, SyncKV, Unavailable
+from kvorum._transport.namespace import NamespaceBackend
 from kvorum.integrations import cache_store, django_sessions
 from kvorum.integrations.django_sessions import SessionStore
 from kvorum.integrations.outage import Outage
 from kvorum.integrations.shared_store import close_shared_stores, shared_store
+from kvorum.toolkit import DECLINED
 from tests.integrations import django_site
 
 django_site.configure()
@@ -180,5 +182,7 @@ def test_the_engine_shares_its_sessions_with_the_engine_of_django(backend: str) 
 @pytest.mark.parametrize("engine", [SessionStore, cache.SessionStore])
 def test_the_functions_of_together_load_a_session_once(engine: type[SessionStore]) -> None:
     session, store = engine(stored_session()), shared_store("memory:")
-    store.together(lambda: session["user"], lambda: session.setdefault("cart", 1))
+    # As in a cluster, the read has to wait for the event loop.
+    with patch.object(NamespaceBackend, "record_here", return_value=DECLINED):
+        store.together(lambda: session["user"], lambda: session.setdefault("cart", 1))
     assert dict(session.items()) == {"user": "ann", "cart": 1}
