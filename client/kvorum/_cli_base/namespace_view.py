@@ -14,7 +14,7 @@ from rich.text import Text
 
 from kvorum import limits
 from kvorum._cli_base import console
-from kvorum.monitoring import placement
+from kvorum.monitoring import placement, transfers
 from kvorum.monitoring.placement import ClusterState, Health, NodeLoad
 from kvorum.units import format_duration, format_size
 
@@ -93,7 +93,8 @@ def summary(look: ClusterState, *, is_brief: bool = False) -> Iterator[Renderabl
     found = placement.groups_by_health(overview)
     groups = sum(len(one.groups) for one in overview.namespaces)
     counts = f"{_counted(len(overview.namespaces), 'namespace')} in {_counted(groups, 'group')}"
-    yield Text(counts if found else f"{counts}, all healthy")
+    is_catching_up = bool(transfers.collect(look.survey.answers.values()))
+    yield Text(counts if found or is_catching_up else f"{counts}, all healthy")
     for health, names in found.items():
         yield console.line(f"{health}: {_some(names)}", _STYLES[health])
     for moves in overview.waiting_moves:

@@ -118,12 +118,13 @@ class Readiness:
         return self._possibly_led(self._awaited, now)
 
     def _rebuilding(self, node: Node) -> list[GroupId]:
-        """The groups in which a removed node may still be a voter, and that may have a leader."""
+        """The groups that have lost a replica with a removed node, and that may have a leader."""
         now = asyncio.get_running_loop().time()
         self._damaged = {
             group: now if node.reports.leader_of(group) else self._damaged.get(group, now)
             for group, placed in node.namespace_map.current.groups.items()
             if any(node.has_removed(node_of(member)) for member in placed.members)
+            or _awaits_replica_on(node, group)
         }
         return self._possibly_led(self._damaged, now)
 
@@ -157,6 +158,22 @@ def _awaits_second_voter(node: Node) -> bool:
     configuration = node.replica.group.raft.committed_configuration
     is_growing = bool(configuration.joining) or configuration.last_id == 1
     return len(configuration.voters) == 1 and is_growing
+
+
+def _awaits_replica_on(node: Node, group: GroupId) -> bool:
+    """Whether the group lacks a replica after a removal, and can get it on this node.
+
+    A group of three nodes forgets the removed one if no other node can take the replica yet.
+    """
+    view, configuration = node.namespace_map.current, node.replica.group.raft.configuration
+    namespace, _, entry = view.groups[group]
+    return (
+        configuration.last_id > len(configuration.members)
+        and len(entry.active) < namespace.settings.replicas
+        and all(node_of(NodeId(member)) != node.id for member in entry.active)
+        and not view.message.moves_paused
+        and all(group not in moves.groups for moves in node.reports.waiting_moves())
+    )
 
 
 def _with_one_copy(node: Node) -> list[GroupId]:

@@ -34,6 +34,7 @@ from tests.support.node.calls import error_of
 from tests.support.node.secured import Certificates, create_certificates, create_users
 from tests.support.node.served import config_at, serving
 from tests.support.node.wire_calls import Session, Watches, in_namespace, isolate, refusal, unary
+from tests.support.transfers import refused
 from tools.support.wire_client import WireClient
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module")]
@@ -169,6 +170,23 @@ async def test_every_node_denies_every_method_in_the_same_way(cluster: Cluster) 
     assert cluster.audited(user="web", namespace="secret", operation="Cluster/GetStatus")
     [line, *_] = cluster.audited(user="writer", namespace="shop", operation="KV/put")
     assert (line["result"], line["keys"]) == ("PERMISSION_DENIED", ["'a:1'"])
+
+
+async def test_a_user_sees_only_the_transfers_of_its_namespace(
+    cluster: Cluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(
+        "kvorum_node.services.status.transfers_of",
+        lambda _, name: [refused(name, reason="5 B free")],
+    )
+    holder, request = cluster.holder(cluster.group("shop")), GetStatusRequest(namespace="shop")
+
+    async def seen_by(user: str) -> dict[str, str]:
+        status = await (await cluster.client(user, holder)).cluster(request)
+        return {one.namespace: one.reason for one in status.transfers}
+
+    assert await seen_by("web") == {"shop": "only administrators see the reason"}
+    assert (await seen_by("administrator"))["default"] == "5 B free"
 
 
 async def test_a_user_finds_and_uses_its_own_namespace(cluster: Cluster) -> None:

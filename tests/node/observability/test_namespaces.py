@@ -6,14 +6,17 @@ from unittest import mock
 import pytest
 
 from kvorum_node.group.timing import Timing
+from kvorum_node.namespaces.placement import Plan, nodes_of
 from kvorum_node.observability.metrics import render
 from kvorum_node.observability.readiness import Readiness, why_not_stoppable
 from kvorum_node.process.logs import _render_text
 from kvorum_node.raft.freshness import Freshness
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
 from kvorumpb.v1.kv_pb2 import Call
+from kvorumpb.v1.namespace_pb2 import WaitingMoves
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.metrics import Reading
+from tests.support.node.moves import holders
 from tests.support.node.node_group import NEWEST, NodeGroup, until_accepted
 
 # grpc.aio has one poller per process, which does not work with a second event loop.
@@ -157,3 +160,26 @@ async def test_a_node_that_replaces_a_lost_disk_is_ready_when_the_replicas_are_r
         await group.call(pause)
         await eventually(lambda: not readiness.why_not(new.node))
         await eventually(lambda: not why_not_stoppable(leader.node))
+
+
+async def test_a_late_replacement_is_ready_when_it_has_its_replicas() -> None:
+    """The group has already forgotten the removed node when the new one joins."""
+    async with NodeGroup(3, report=NEWEST) as group:
+        shop = GroupId((await group.create("shop")).id)
+        await eventually(lambda: holders(group, shop))
+        changes = (await group.leader()).node.replica.member_changes
+        lost = (await group.followers())[0]
+        await lost.stop()
+        await until_accepted(lambda: changes.remove(lost.id, force=True))
+        await eventually(lambda: len(holders(group, shop)) == 2)
+        new, readiness = await group.make(4), Readiness(2 * DEADLINE_SECONDS)
+        await until_accepted(lambda: changes.add(new.address, None, learner=False))
+        with mock.patch("kvorum_node.namespaces.balancer.next_moves", return_value=Plan([], {})):
+            await new.start(None)
+            waiting = ["the replicas of a removed node are not rebuilt in shop"]
+            await eventually(lambda: readiness.why_not(new.node) == waiting)
+            full = [WaitingMoves(groups=[shop], reason="n4 has no room")]
+            with mock.patch.object(new.node.reports, "waiting_moves", return_value=full):
+                assert not Readiness(DEADLINE_SECONDS)._rebuilding(new.node)
+        await eventually(lambda: not readiness.why_not(new.node))
+        assert 4 in nodes_of(new.node.namespace_map.current.groups[shop].entry.active)

@@ -98,8 +98,8 @@ _MIN_CHECKED_BYTES_PER_SECOND: Final = 4 * MIB
 """Versions up to 0.10.0 do not report their reading. The leader waits as long as it may take."""
 
 _MAKE_ROOM: Final = (
-    "A snapshot needs room next to the old data. Enlarge its disk, or give it an empty one with"
-    " `kvorum member replace`"
+    "A snapshot needs room next to the old data. Enlarge its disk, or replace the member with an"
+    " empty data directory: see docs/operations/members.md#the-disk-has-no-room-for-the-snapshot"
 )
 
 
