@@ -193,13 +193,15 @@ class NodeConfig(BaseModel):
     """The size of the Raft log at which log compaction begins.
 
     Log compaction deletes the older half of the log. A follower that needs deleted entries gets a
-    snapshot of the whole state instead. While a follower is catching up, the log may have four
-    times the size. Larger values need more disk space, but avoid snapshots after longer outages."""
+    snapshot of the whole state instead. While a follower is catching up, the log may be larger
+    (docs/operations/disk-space.md). Larger values need more disk space, but avoid snapshots after
+    longer outages."""
 
     log_max_entries: Annotated[int, Metavar("n")] = Field(default=1_000_000, ge=1 << 10)
     """The number of entries at which log compaction begins.
 
-    Each entry needs about 8 bytes of memory."""
+    Each entry needs about 8 bytes of memory. While a follower receives a snapshot, the log may have
+    16 times as many entries."""
 
     snapshot_rate_bytes: Bytes = Field(default=100 << 20, ge=1 << 20)
     """How many bytes per second the node sends to new members and backups.

@@ -74,25 +74,22 @@ def next_cut(
         return None
     totals = _Totals(limit, LogSize(total_bytes, total_entries), spare_bytes())
     share = LogSize(limit.size_bytes // len(groups), limit.entries // len(groups))
-    counted = {group: _counted_size(group, share) for group in groups}
-    unused_bytes = limit.size_bytes - sum(size.size_bytes for size in counted.values())
-    unused_entries = limit.entries - sum(size.entries for size in counted.values())
-    for group, size in counted.items():
+    kept_bytes = kept_entries = 0
+    for group in groups:
+        if group.catch_ups.followers:
+            kept_bytes += max(0, group.log.log_bytes() - share.size_bytes)
+            kept_entries += max(0, group.log.entry_count() - share.entries)
+    for group in groups:
+        unused_bytes, unused_entries = limit.size_bytes - total_bytes, limit.entries - total_entries
+        if not group.catch_ups.followers:
+            unused_bytes, unused_entries = unused_bytes + kept_bytes, unused_entries + kept_entries
         room = LogSize(
-            max(unused_bytes + size.size_bytes, share.size_bytes),
-            max(unused_entries + size.entries, share.entries),
+            max(unused_bytes + group.log.log_bytes(), share.size_bytes),
+            max(unused_entries + group.log.entry_count(), share.entries),
         )
         if group.log.exceeds(*room) and (cut := _cut(group, room, totals, now())) is not None:
             return cut
     return None
-
-
-def _counted_size(group: Group, share: LogSize) -> LogSize:
-    """The size by which a log reduces the room of the other groups."""
-    size = LogSize(group.log.log_bytes(), group.log.entry_count())
-    if not group.catch_ups.followers:
-        return size
-    return LogSize(min(size.size_bytes, share.size_bytes), min(size.entries, share.entries))
 
 
 def _cut(group: Group, room: LogSize, totals: _Totals, now: float) -> Cut | None:

@@ -42,10 +42,9 @@ from kvorum_node.storage.engine import Batch, Family
 from kvorumpb.v1.cluster_pb2 import GetVerificationResponse, VerifyResponse
 from kvorumpb.v1.command_pb2 import Command, CommandBatch, Verdict, Verification
 
-MAX_VERIFY_SECONDS: Final = 86_400.0
-"""The longest verification. It only ends the wait for a member that is extremely slow."""
 SILENT_SECONDS: Final = 60.0
-"""How long the leader waits for a member that follows the log, but answers no request."""
+"""How long the leader waits for a member that follows the log, but answers no request. It
+waits equally long for a member that is catching up with a snapshot, which can take hours."""
 ASK_SECONDS: Final = 2.0
 """The timeout of one request for a member's hash."""
 FIRST_PAUSE_SECONDS: Final = 0.02
@@ -240,7 +239,7 @@ class Verifier:
                 continue
             if self._group.leads and len(self._group.raft.configuration.members) > 1:
                 try:
-                    await self.verify(deadline=loop.time() + MAX_VERIFY_SECONDS)
+                    await self.verify(deadline=math.inf)
                 except KvorumError as error:
                     self._group.logger.warning("could not verify the members: %s", error)
             await asyncio.sleep(min(interval_seconds, RETRY_SECONDS))
@@ -315,8 +314,9 @@ class Verifier:
                     for node, progress in group.raft.followers.items()
                     if progress.recently_active and now <= heard.get(node, began) + SILENT_SECONDS
                 }
-                # A follower that cannot catch up will not reach the index.
-                alive = {node for node in alive if group.stalled.obstacle(node) is None}
+                alive -= group.stalled.members  # they will not reach the index
+                if now > began + SILENT_SECONDS:
+                    alive -= group.catch_ups.followers.keys()
                 waiting = (alive | {group.raft.node}) & members - answers.keys()
                 if not waiting or now >= deadline:
                     return answers, waiting & heard.keys()

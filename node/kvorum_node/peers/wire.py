@@ -236,10 +236,10 @@ def decode_chunk(wire: pb.SnapshotChunk) -> Chunk:
 def encode_answer(answer: Index | Incomplete) -> pb.InstallSnapshotResponse:
     if not isinstance(answer, Incomplete):
         return pb.InstallSnapshotResponse(index=answer)
-    reading = answer.reading and pb.SnapshotReading(
-        steps=answer.reading.steps, share=answer.reading.share
-    )
-    return pb.InstallSnapshotResponse(offset=answer.offset, reading=reading)
+    wire = pb.InstallSnapshotResponse(offset=answer.offset)
+    if (reading := answer.reading) is not None:
+        wire.reading.CopyFrom(pb.SnapshotReading(steps=reading.steps, share=reading.share))
+    return wire
 
 
 def decode_answer(wire: pb.InstallSnapshotResponse) -> Index | Incomplete:

@@ -1,6 +1,7 @@
 """The Cluster service: status, membership changes, compaction, verification and snapshots."""
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing, closing
 from typing import TypeVar, cast
@@ -13,7 +14,6 @@ from kvorum._shared.status import to_status
 from kvorum.errors import DeadlineExceeded, InvalidArgument, KvorumError, MembershipChangeRefused
 from kvorum_node.config import check_member_address, parse_name
 from kvorum_node.group.snapshots.export import STALLED_SECONDS, refuse_incomplete
-from kvorum_node.group.verifier import MAX_VERIFY_SECONDS
 from kvorum_node.node import Node
 from kvorum_node.observability.security_status import NO_WARNINGS, SecurityStatus
 from kvorum_node.raft.types import DEFAULT_GROUP, Index, NodeId, node_name
@@ -113,7 +113,7 @@ class ClusterService:
         self, request: cluster_pb2.VerifyRequest, context: Context
     ) -> cluster_pb2.VerifyResponse:
         replica = await self._replica_of(request.namespace, context)
-        seconds = _seconds_to_wait(context, MAX_VERIFY_SECONDS)
+        seconds = _seconds_to_wait(context, math.inf)
         deadline = asyncio.get_running_loop().time() + seconds
         return await _await_or_abort(replica.verifier.verify(deadline=deadline), context)
 

@@ -2,16 +2,21 @@
 
 import asyncio
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from zlib import crc32
 
 import pytest
 
 from kvorum.errors import StorageError
+from kvorum_node.group import log_limits
+from kvorum_node.group.catch_up import Cause, Phase
+from kvorum_node.group.log_limits import LogSize
 from kvorum_node.group.snapshots import transfer
 from kvorum_node.group.snapshots.stream import Chunk, Header, SnapshotFailed
 from kvorum_node.machine import SnapshotReader
 from kvorum_node.raft.configuration import Configuration, Remove
 from kvorum_node.raft.leader import Leader
+from kvorum_node.raft.messages import AppendEntries
 from kvorum_node.raft.types import Index, NodeId, Position, Term
 from tests.support.eventually import eventually
 from tests.support.node.driven_node import DrivenNode
@@ -93,6 +98,13 @@ async def write(n1: DrivenNode, count: int) -> None:
         await n1.accept()
         await written
         await n1.finish_truncation()
+
+
+async def write_with_ticks(n1: DrivenNode, count: int) -> None:
+    """The leader observes its followers, and the size of its state, at each tick."""
+    for _ in range(count // 5):
+        await write(n1, 5)
+        await n1.tick()
 
 
 async def fall_behind(n1: DrivenNode, follower: Follower) -> None:
@@ -317,14 +329,96 @@ async def test_the_log_is_not_truncated_during_a_transfer() -> None:
         assert len(n3.headers) == 1
 
 
-async def test_the_log_is_truncated_if_a_transfer_takes_too_long() -> None:
+async def test_the_log_is_kept_far_beyond_its_limit_until_the_follower_has_caught_up() -> None:
     n3 = Follower()
     n3.takes.clear()
     async with leading_node(n3) as n1:
         await fall_behind(n1, n3)
         sent = n3.headers[0].last.index
-        await write(n1, 5 * 10)
-        await eventually(lambda: n1.group.log.first_index() > sent + 1)
+        await write_with_ticks(n1, 6 * 10)
+        n3.takes.set()
+        await eventually(lambda: n3.reports)
+        n1.hear(accepted(1, sent + 1, sender=3))
+        await write_with_ticks(n1, 6 * 10)
+        catch_up = n1.group.catch_ups.followers[N3]
+        assert n1.group.log.first_index() <= sent + 2
+        assert catch_up.phase is Phase.REPLAYING
+        assert catch_up.total_bytes - catch_up.done_bytes == n1.group.log.bytes_after(sent + 1)
+
+        n1.hear(accepted(1, n1.raft.log.last_index, sender=3))
+        await n1.tick(2)
+        await eventually(lambda: n1.group.log.entry_count() <= 10)
+        assert (len(n3.headers), n1.group.catch_ups.followers) == (1, {})
+
+
+@pytest.mark.parametrize(
+    ("cause", "text", "remedy"),
+    [
+        ("small state", "and a new snapshot only 1,000", "snapshot_rate_bytes"),
+        ("no space", "has only 0 bytes left for writes", "quota_bytes"),
+        ("many entries", "more than 16 times log_max_entries", "Raise log_max_entries"),
+        ("no progress", "has made no progress", "its disk"),
+    ],
+)
+async def test_a_transfer_whose_log_is_given_up_is_stopped_with_one_warning(
+    cause: str,
+    text: str,
+    remedy: str,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    n3 = Follower()
+    n3.takes.clear()
+    async with leading_node(n3) as n1:
+        await fall_behind(n1, n3)
+        if cause == "small state":
+            monkeypatch.setattr(n1.group.state.engine, "data_bytes", lambda: 1000)
+        elif cause == "no space":
+            n1.driver._log_limit = LogSize(1000, 10)
+            n1.driver._spare_bytes = lambda: 0
+        elif cause == "no progress":
+            monkeypatch.setattr(log_limits, "PATIENCE_SECONDS", 0.0)
+        for attempt in (1, 2):
+            await eventually(lambda: n3.under_way)
+            while len(n3.reports) < attempt:
+                assert n1.group.log.entry_count() <= 17 * 10
+                await write_with_ticks(n1, 5)
+            assert (n3.reports[-1], n3.under_way) == ((N3, None), 0)
+            sign_of_life(n1)
+        obstacle = n1.group.stalled.obstacle(N3)
+    assert obstacle is not None
+    assert obstacle.cause is Cause.LOG_GIVEN_UP
+    [warning] = [one.getMessage() for one in caplog.records if one.levelname == "WARNING"]
+    assert "n3 cannot catch up" in warning
+    assert text in warning
+    assert remedy in warning
+
+
+async def test_a_replay_waits_until_the_follower_has_applied_what_it_has_stored(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """Otherwise, the whole log that the leader has kept would pile up on the follower's disk."""
+
+    async def is_sent_a_new_entry(*, applied: int) -> bool:
+        n1.hear(replace(heartbeat_reply(1, sender=3), applied=Index(applied)))
+        await n1.tick(2)
+        n1.sent.clear()
+        await write(n1, 1)
+        await n1.tick()
+        return n1.has_said(AppendEntries, lambda one: one.recipient == N3 and bool(one.entries))
+
+    monkeypatch.setattr("kvorum_node.group.catch_up.MAX_UNAPPLIED_BYTES", 1000)
+    n3 = Follower()
+    async with leading_node(n3) as n1:
+        await fall_behind(n1, n3)
+        sent = n3.headers[0].last.index
+        await eventually(lambda: n3.reports)
+        n1.driver._log_limit = LogSize(1 << 30, 1000)
+        await write(n1, 25)
+        n1.hear(accepted(1, sent + 20, sender=3))
+        assert await is_sent_a_new_entry(applied=sent + 19)
+        assert not await is_sent_a_new_entry(applied=sent)
+        assert await is_sent_a_new_entry(applied=sent + 20)
 
 
 async def test_the_log_is_not_truncated_while_a_follower_catches_up() -> None:
