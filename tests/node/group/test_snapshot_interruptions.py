@@ -2,19 +2,26 @@
 
 import asyncio
 import os
-from collections.abc import AsyncIterator, Callable
+import threading
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest import mock
 
 import pytest
 
 from kvorum import limits
+from kvorum.errors import StorageError
+from kvorum_node.group import log_limits
+from kvorum_node.group.catch_up import Phase
 from kvorum_node.group.feature_level import Report
 from kvorum_node.group.snapshots import transfer
 from kvorum_node.group.snapshots.stream import Chunk, Header, Incomplete, Interrupted
 from kvorum_node.machine import levels
 from kvorum_node.raft.types import Index, NodeId
-from tests.support.eventually import eventually
+from kvorum_node.storage.checkpoint import CheckpointWriter
+from kvorum_node.storage.rocks import RocksEngine
+from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.node_group import Member, NodeGroup
 from tests.support.node.state_files import databases_in
 
@@ -138,7 +145,8 @@ async def test_a_transfer_begins_again_after_a_restart_of_the_follower(tmp_path:
 
 async def test_a_snapshot_that_is_older_than_the_log_is_not_continued(tmp_path: Path) -> None:
     async with interrupted(tmp_path) as sending:
-        await write_until_the_log_is_cut(sending.leader)
+        with mock.patch.object(log_limits, "PATIENCE_SECONDS", 0.0):
+            await write_until_the_log_is_cut(sending.leader)
         assert await sending.finish() == 1
 
 
@@ -163,3 +171,76 @@ async def test_both_sides_delete_their_files_after_a_long_interruption(
     async with interrupted(tmp_path) as sending:
         await eventually(lambda: sending.leader.node.stats.snapshots_send_failures)
         await eventually(lambda: sending.follower.node.stats.snapshots_receive_failures)
+
+
+# Reading the files.
+
+
+class SlowReading:
+    """Makes a follower read its files until `may_end` is set."""
+
+    def __init__(self, monkeypatch: pytest.MonkeyPatch) -> None:
+        self.may_end = self.is_damaged = False
+        monkeypatch.setattr(transfer, "POLL_SECONDS", 0.02)
+        monkeypatch.setattr(RocksEngine, "check_files", self._steps)
+
+    def _steps(self) -> Iterator[float]:
+        while not self.may_end:
+            yield 0.5
+        if self.is_damaged:
+            raise StorageError("a checksum does not match")
+
+    async def begin(self, sending: Transfer) -> None:
+        """Return when the leader knows that the follower has read half of the files."""
+        sending.pauses = False
+        sending.follower.link.heal()
+        catch_up = sending.leader.node.replica.group.catch_ups.followers[sending.follower.id]
+        await eventually(lambda: catch_up.phase is Phase.READING and catch_up.done_bytes)
+        assert catch_up.done_bytes == round(catch_up.total_bytes / 2)
+        advanced_at = catch_up.advanced_at
+        await eventually(lambda: catch_up.advanced_at > advanced_at)
+
+
+async def test_the_reading_is_progress_and_outlasts_a_broken_connection(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    reading = SlowReading(monkeypatch)
+    async with interrupted(tmp_path) as sending:
+        await reading.begin(sending)
+        await sending.follower.link.cut()
+        await reading.begin(sending)
+        reading.may_end = True
+        assert await sending.finish() == 0
+
+
+async def test_the_leader_learns_of_damage_that_is_found_between_two_streams(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    reading = SlowReading(monkeypatch)
+    async with interrupted(tmp_path) as sending:
+        await reading.begin(sending)
+        await sending.follower.link.cut()
+        reading.may_end = reading.is_damaged = True
+        await eventually(lambda: sending.follower.node.stats.snapshots_receive_failures)
+        assert await sending.finish() == 1
+    assert "rows instead of files: a checksum does not match" in caplog.text
+
+
+async def test_a_follower_whose_disk_hangs_after_the_last_chunk_is_found(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    def hang(writer: CheckpointWriter) -> None:
+        released.wait(DEADLINE_SECONDS)
+        finish(writer)
+
+    released, finish = threading.Event(), CheckpointWriter.finish
+    monkeypatch.setattr(CheckpointWriter, "finish", hang)
+    monkeypatch.setattr(transfer, "POLL_SECONDS", 0.02)
+    monkeypatch.setattr(transfer, "PATIENCE_SECONDS", 0.2)
+    async with interrupted(tmp_path) as sending:
+        sending.pauses = False
+        sending.follower.link.heal()
+        await eventually(lambda: "it has read nothing of the files" in caplog.text)
+        monkeypatch.setattr(transfer, "PATIENCE_SECONDS", DEADLINE_SECONDS)
+        released.set()
+        await sending.group.same()
