@@ -47,6 +47,39 @@ def is_json_type(annotation: Any) -> bool:
     return all(map(_is_plain, parts_of(annotation)))
 
 
+def types_at(annotation: Any, place: Any = None) -> list[Any]:
+    """Return the types that an annotation allows at an `equality.Place`, without unions."""
+    origin = get_origin(annotation := resolved(annotation))
+    if place is not None:
+        inner = [_type_of_part(one, *place[1:]) for one in types_at(annotation, place[0])]
+    elif origin in (Union, UnionType, Annotated, Literal):
+        inner = _inner_types(annotation)
+    else:
+        return [annotation]
+    return [one for part in inner if part not in (None, Union, UnionType) for one in types_at(part)]
+
+
+def _type_of_part(container: Any, kind: type, name: Any) -> Any:
+    """Return None if the container is another member of a union than the class `kind`."""
+    origin, arguments = get_origin(container) or container, get_args(container) or (Any,)
+    if not isinstance(origin, type) or origin is Any:
+        return Any
+    if not issubclass(kind, dict if _is_typed_dict(origin) else origin):
+        return None
+    declared = getattr(origin, "__pydantic_fields__", {})
+    fields = {key: field.annotation for key, field in declared.items()}
+    with suppress(NameError):  # a name that only type checkers import
+        fields = fields or get_type_hints(origin)
+    if not fields:
+        index = name if origin is tuple and arguments[1:] not in ((), (...,)) else 0
+        return arguments[-1 if issubclass(kind, dict) and name is not ... else index]
+    part = [*fields.values()][name] if issubclass(kind, tuple) else fields.get(name, Any)
+    given = dict(zip(getattr(origin, "__parameters__", ()), arguments, strict=False))
+    if variables := get_origin(part) and getattr(part, "__parameters__", ()):
+        return part[tuple(given.get(one, Any) for one in variables)]
+    return given.get(part, Any) if isinstance(part, TypeVar) else part
+
+
 def _is_plain(part: Any) -> bool:
     origin, arguments = get_origin(part), get_args(part)
     if origin in (dict, abc.Mapping, abc.MutableMapping) and arguments:

@@ -11,13 +11,13 @@ Each model is therefore decoded again before it is stored, and refused if the re
 import json
 import re
 from collections.abc import Callable
-from dataclasses import dataclass, fields, is_dataclass
+from dataclasses import dataclass, is_dataclass
 from functools import lru_cache, partial
 from inspect import signature
 from typing import Any, Final
 
 from kvorum.codecs.annotations import parts_of
-from kvorum.codecs.equality import is_same, model_fields
+from kvorum.codecs.equality import field_names, is_same
 from kvorum.codecs.shapes import Shape
 from kvorum.entry import Entry, Page
 
@@ -235,17 +235,18 @@ def _lost_fields(instance: Any, plain: Any, from_json: Callable[[bytes], Any]) -
     except InvalidValue as error:
         return str(error)
     # The `==` of a dataclass can ignore fields.
-    names = _dataclass_fields(type(instance))
+    kind: type = type(instance)
+    names = _dataclass_fields(kind)
     if not names and is_same(instance, read):
         return None
     changed = [
         name
-        for name in names or model_fields(instance)
+        for name in field_names(kind)
         if not is_same(getattr(instance, name), getattr(read, name, None))
     ]
-    return ", ".join(changed) or (None if names and type(read) is type(instance) else "its type")
+    return ", ".join(changed) or (None if names and type(read) is kind else "its type")
 
 
 def _dataclass_fields(kind: Any) -> tuple[str, ...]:
     is_standard = _is_dataclass(kind) and not has_library(kind)
-    return tuple(field.name for field in fields(kind)) if is_standard else ()
+    return field_names(kind) if is_standard else ()

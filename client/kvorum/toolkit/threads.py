@@ -18,7 +18,7 @@ from collections.abc import (
     Iterator,
 )
 from contextlib import aclosing, suppress
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from functools import partial
 from itertools import chain
 from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
@@ -156,7 +156,8 @@ class CallingThread:
         thread.run(lambda _: cache.get_or_compute(key, thread.function(compute)))
 
     Such a function can block, and can use the store. A function that the pattern awaits after `run`
-    has returned, for example to refresh a cache in the background, runs in a thread of its own.
+    has returned, for example to refresh a cache in the background, runs in a thread of its own,
+    with a copy of the caller's context variables.
 
     Args:
         variables: context variables that have the same value in such a function as in the
@@ -167,7 +168,7 @@ class CallingThread:
         self._kv = kv
         self._variables = variables
         self._requested = mailbox()
-        self._start = starter("kvorum pattern")
+        self._start_work, self._context = starter("kvorum pattern"), copy_context()
         self._lock = RLock()
         self._has_left = False
 
@@ -230,6 +231,9 @@ class CallingThread:
         finally:
             answer.cancel()
 
+    def _start(self, function: Callable[[], None]) -> None:
+        self._start_work(partial(self._context.copy().run, function))
+
     def _leave(self) -> None:
         with self._lock:
             self._has_left = True
@@ -242,7 +246,7 @@ class CallingThread:
         answer: asyncio.Future[T] = loop.create_future()
         values = {variable: variable.get() for variable in self._variables}
 
-        def report(complete: Callable[[Any], None], outcome: object) -> None:
+        def report(complete: Callable[[Any], object], outcome: object) -> None:
             with suppress(RuntimeError):  # the store was closed
                 loop.call_soon_threadsafe(lambda: None if answer.done() else complete(outcome))
 
@@ -252,6 +256,8 @@ class CallingThread:
                 try:
                     report(answer.set_result, function())
                 except BaseException as error:  # raised where the result is awaited
+                    if not (isinstance(error, Exception) or self._has_left):
+                        report(answer.cancel, None)  # Other callers must not get the interruption.
                     report(answer.set_exception, _awaitable(error))
                     if not isinstance(error, Exception):
                         raise  # such as KeyboardInterrupt, which has to end this thread too

@@ -99,6 +99,35 @@ async def test_many_entries_and_ignored_arguments(kv: KV) -> None:
     assert (pages.statistics.hits, await fields.forget({"b": 1, "a": 1})) == (1, True)
 
 
+async def test_forget_deletes_only_the_entry_of_its_call(kv: KV) -> None:
+    pages, computed = Cache(kv, PAGES, ttl=60), []
+
+    class Shop:
+        @pages.cached(ignore=["self"])
+        async def titles(self, page: int = 1) -> list[int]:
+            computed.append(page)
+            return [page]
+
+    shop, forget = Shop(), vars(Shop)["titles"].forget
+    assert (await shop.titles(), await shop.titles(2)) == ([1], [2])
+    assert (await forget(2), await forget(shop, 2), await forget(page=2)) == (True, False, False)
+    assert (await shop.titles(), await shop.titles(2), computed) == ([1], [2], [1, 2, 2])
+
+
+async def test_forget_reaches_another_function_with_the_same_name(kv: KV) -> None:
+    pages, readers = Cache(kv, PAGES, ttl=60), []
+    for table in ("books", "films"):
+
+        @pages.cached(ignore=["source"])
+        async def read(source: str = table) -> str:
+            return source
+
+        readers.append(read)
+        assert await read() == await read() == table
+    assert (pages.statistics.hits, await readers[0].forget()) == (2, True)
+    assert (await readers[1](), pages.statistics.hits) == ("films", 2)
+
+
 async def test_a_near_cache_keeps_a_copy_until_it_changes(kv: KV) -> None:
     await kv.put("a", {"tags": []}, metadata=b"m", ttl=HOUR)
     async with NearCache(kv, "", max_staleness=HOUR) as near:

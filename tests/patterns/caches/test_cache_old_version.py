@@ -1,4 +1,4 @@
-"""Workers of version 0.9.0 and of this version use the same cached functions."""
+"""Workers of earlier releases and of this version use the same cached functions."""
 
 import json
 import subprocess
@@ -9,6 +9,7 @@ import pytest
 
 import kvorum
 from tests.support.releases import python_of
+from tests.support.sources import ROOT
 
 pytestmark = pytest.mark.slow
 
@@ -98,3 +99,42 @@ def test_both_versions_read_and_forget_the_entries_of_the_other(tmp_path: Path) 
         assert computed_by(old) == ["wrong"]
         computed_by(new, "forget")
         assert computed_by(old) == ALL
+
+
+@pytest.mark.parametrize("release", ["75123a6", "87169531"], ids=["0.9.0", "0.10.0"])
+def test_what_a_release_has_cached_is_cached(tmp_path: Path, release: str) -> None:
+    old_python, target = python_of(release, tmp_path), str(tmp_path / "store")
+
+    def start(python: str) -> subprocess.Popen[str]:
+        command, pipe = (
+            [python, "-m", "tests.patterns.caches.results_program", target],
+            subprocess.PIPE,
+        )
+        return subprocess.Popen(command, cwd=ROOT, stdin=pipe, stdout=pipe, text=True)
+
+    def outcomes(worker: subprocess.Popen[str], cache: str) -> dict[str, str]:
+        assert worker.stdout is not None
+        print(cache, file=worker.stdin, flush=True)
+        return dict(json.loads(worker.stdout.readline()))
+
+    with kvorum.open_sync(target), start(old_python) as old, start(sys.executable) as new:
+        _, old_alone, old_entries = (outcomes(one, "old") for one in (old, old, new))
+        _, new_alone, new_entries = (outcomes(one, "new") for one in (new, new, old))
+    assert "hit" in old_entries.values()
+    assert "hit" in new_entries.values()
+    wrong = []
+    for case, now in new_alone.items():
+        if case.startswith("protected"):
+            is_right = now == "miss"
+        else:
+            is_right = now == "hit" or (case.startswith("nested") and old_alone[case] != "hit")
+            is_right &= old_entries[case] in ("hit", "miss", now, old_alone[case])
+        # If the release refuses a type, none of its programs has such a function.
+        is_readable = old_alone[case] == "refused" or new_entries[case] in (
+            "hit",
+            "miss",
+            old_alone[case],
+        )
+        if not (is_right and is_readable):
+            wrong.append((case, now, old_alone[case], old_entries[case], new_entries[case]))
+    assert wrong == []

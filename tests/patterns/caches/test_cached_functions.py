@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypedDict
 
 import msgspec
 import pytest
+import typing_extensions
 from fastapi import Depends, FastAPI
 from httpx import ASGITransport, AsyncClient
 from pydantic import BaseModel, JsonValue
@@ -130,7 +131,7 @@ async def test_a_json_result_needs_no_pydantic(
     [
         ("json", User, Admin(name="ann")),
         ("json", list[User], [{"name": "ann"}]),
-        ("json", dict[str, int], Counter(a=1)),
+        ("json", Any, Counter(a=1)),
         ("json", Any, (1, 2)),
         ("json", "OnlyForTypeCheckers", (1, 2)),
         ("msgpack", tuple[int, int], (1, 2)),
@@ -170,6 +171,47 @@ async def test_the_warning_says_why_a_correct_annotation_cannot_be_used(
     cached = Cache(memory, "plain", ttl=60).cached(key="a")(returning(annotation, (1, 2)))
     assert await cached() == (1, 2)
     assert reason in caplog.text
+
+
+class Team(BaseModel):
+    lead: User
+    notes: dict[str, Any] = {}
+
+
+class Office(typing_extensions.TypedDict):
+    users: list[User]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "reason"),
+    [
+        (Office, {"users": [Admin(name="ann")]}, "Admin at result.users[*] would be read as User"),
+        (list[User], [Admin(name="ann")], "Admin at result[*] would be read as User"),
+        (
+            Team,
+            Team(lead=ANN, notes={"a": Counter(b=1)}),
+            "Counter at result.notes.a would be read as dict",
+        ),
+        (dict[str, Any], {"ann@example.com": (1,)}, "tuple at result[*] would be read as list"),
+    ],
+)
+async def test_the_warning_names_the_field_and_both_classes(
+    memory: KV, caplog: pytest.LogCaptureFixture, annotation: object, value: object, reason: str
+) -> None:
+    cached = Cache(memory, "plain", ttl=60).cached(key="a")(returning(annotation, value))
+    assert await cached() is value
+    assert reason in caplog.text
+
+
+async def test_other_keys_of_a_dict_cause_no_further_warning(
+    memory: KV, caplog: pytest.LogCaptureFixture
+) -> None:
+    @Cache(memory, "plain", ttl=60).cached(key=lambda name: name)
+    async def places(name: str) -> dict[str, Any]:
+        return {name: (1, 2)}
+
+    await asyncio.gather(places("ann"), places("bob"))
+    assert len(caplog.messages) == 1
 
 
 async def test_an_alias_of_typing_needs_no_arguments(memory: KV) -> None:

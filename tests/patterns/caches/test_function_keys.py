@@ -4,6 +4,7 @@ import os
 import subprocess
 import sys
 from collections import OrderedDict
+from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
@@ -17,6 +18,7 @@ from uuid import UUID
 
 import pytest
 from django.utils.functional import SimpleLazyObject
+from fastapi import Query
 
 import kvorum
 from kvorum import InvalidArgument, SyncKV
@@ -61,7 +63,7 @@ def test_a_key_is_equal_in_all_processes_and_versions(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(
         "from kvorum.patterns.cache.function_keys import key_function\n"
         "def search(words, page=1): ...\n"
-        "print(key_function(search, 'pages', search, None)({'a', 'b', 'c'}).key)"
+        "print(key_function(search, 'pages', search, None)[0]({'a', 'b', 'c'})[0])"
     )
     digest = sha256(b'{"page": 1, "words": ["set", "a", "b", "c"]}').hexdigest()
     for seed, start in enumerate((["shop.py"], ["-m", "shop"], ["-c", "import shop"])):
@@ -184,7 +186,53 @@ def test_ignored_arguments_are_no_part_of_the_key(cache: Cache[Any]) -> None:
     assert (name_of.forget(user=1), name_of.forget(None, 2)) == (True, True)
     assert name_of(Book("c"), 1) == "c 1"
     with pytest.raises(TypeError, match="'user'"):
-        name_of.forget(1)
+        name_of.forget(database=None)
+
+
+def test_forget_takes_the_arguments_with_or_without_the_ignored_ones(cache: Cache[Any]) -> None:
+    computed = []
+
+    class Shop:
+        @cache.cached(ignore=["self"])
+        def titles(self, page: int = 1) -> None:
+            computed.append(page)
+
+    @cache.cached(ignore=["database"])
+    def authors(database: object, page: int = 1) -> None:
+        computed.append(-page)
+
+    def computed_after(forget: Callable[..., bool], *args: object, **kwargs: object) -> list[int]:
+        assert forget(*args, **kwargs)
+        computed.clear()
+        for page in (1, 2):
+            shop.titles(page), authors(shop, page)
+        return computed
+
+    shop = Shop()
+    shop.titles(), shop.titles(2), authors(shop), authors(shop, 2)
+    forget = Shop.__dict__["titles"].forget
+    assert computed_after(forget, 2) == [2]
+    assert computed_after(forget, shop, 2) == [2]
+    assert computed_after(forget, None, 2) == [2]
+    assert computed_after(forget, self=shop, page=2) == [2]
+    assert computed_after(forget, shop) == [1]
+    assert computed_after(forget, None) == [1]
+    assert computed_after(authors.forget, shop, 2) == [-2]
+    assert computed_after(authors.forget, shop) == [-1]
+    # The 2 can stand for the database or be the page. No outdated entry may stay.
+    assert computed_after(authors.forget, 2) == [-1, -2]
+
+
+def test_forget_asks_for_the_value_of_a_parameter_of_fastapi(cache: Cache[Any]) -> None:
+    @cache.cached()
+    def books(page: int = Query(1)) -> int:
+        return page
+
+    books(page=1)
+    with pytest.raises(InvalidArgument, match=r"Query: .* as in page=") as raised:
+        books.forget()
+    assert "ignore" not in str(raised.value)
+    assert books.forget(page=1)
 
 
 def test_functions_can_differ_in_the_default_of_an_ignored_parameter(cache: Cache[Any]) -> None:

@@ -97,6 +97,69 @@ def test_no_function_gets_the_result_of_another(
         functions.append((function, cache.cached()(function)))
         for plain, cached in functions:
             assert list(map(cached, calls)) == list(map(plain, calls))
+        hits, result = cache.statistics.hits, cached(calls[-1])
+        assert (cache.statistics.hits, result) == (hits + 1, function(calls[-1]))
+
+
+@pytest.mark.parametrize("make", [from_factory, from_class, from_copied_code, from_decorator])
+def test_forget_reaches_all_functions_with_one_name(
+    sync_kv: SyncKV, make: Callable[[str], Function]
+) -> None:
+    cache = Cache(sync_kv, "views", ttl=60)
+    first, second = (cache.cached()(make(table)) for table in "ab")
+    for one, other in ((first, second), (second, first)):
+        one(1)
+        assert other.forget(1)
+        assert not one.forget(1)
+
+
+async def test_processes_that_create_functions_in_other_orders_share_no_result(memory: KV) -> None:
+    def process(*tables: str) -> list[Any]:
+        cache = patterns.Cache(memory.namespace("default"), "views", ttl=60)
+        return [cache.cached()(reader_of(table)) for table in tables]
+
+    def reader_of(table: str) -> Callable[[], Any]:
+        async def read() -> str:
+            await asyncio.sleep(0)
+            if table == "broken":
+                raise LookupError
+            return table
+
+        return read
+
+    functions = process("a", "b") + process("b", "a", "broken") + process("c")
+    assert [await one() for one in functions[:4] + functions[5:]] == [*"abbac"]
+    await functions[0].forget()
+    results = await asyncio.gather(*(one() for one in functions[::-1]), return_exceptions=True)
+    assert isinstance(results.pop(1), LookupError)
+    assert results == [*"cabba"]
+
+
+def test_a_reloaded_module_uses_the_cache(sync_kv: SyncKV) -> None:
+    """Each store object stands for a process. Both have loaded both versions of the module."""
+    hits = []
+    for store in (sync_kv.namespace("default"), sync_kv.namespace("default")):
+        cache = Cache(store, "views", ttl=60)
+        scope: dict[str, Any] = {"__name__": "views", "cache": cache}
+        for version in (1, 2):
+            exec(f"@cache.cached()\ndef read(): return {version}", scope)
+        assert scope["read"]() == scope["read"]() == 2
+        hits.append(cache.statistics.hits)
+    assert hits == [1, 2]
+
+
+def test_a_function_can_call_another_one_with_its_name(sync_kv: SyncKV) -> None:
+    cache = Cache(sync_kv, "views", ttl=60, lease=3600)
+
+    def layer(below: Callable[[], int]) -> Callable[[], int]:
+        @cache.cached()
+        def read() -> int:
+            return below() + 1
+
+        return read
+
+    top = layer(layer(int))
+    assert (top(), top(), cache.statistics.computations) == (2, 2, 2)
 
 
 @settings(max_examples=30)

@@ -2,67 +2,33 @@
 collection and from a cached function."""
 
 from collections.abc import Iterator
-from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
-from enum import IntEnum, StrEnum
 from itertools import count
-from typing import Annotated, Any, Generic, NamedTuple, NewType, TypeVar
+from typing import Any, NewType
 from uuid import UUID
 from zoneinfo import ZoneInfo
 
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from pydantic import BaseModel, create_model
-from typing_extensions import TypeAliasType
+from pydantic import BaseModel
 
 import kvorum
 from kvorum import SyncKV
 from kvorum.patterns.sync import Cache, Collection
-
-T = TypeVar("T")
-
-
-class Colour(StrEnum):
-    RED = "red"
-
-
-class Level(IntEnum):
-    LOW = 1
-
-
-class Weather(NamedTuple):
-    city: str
-    degrees: int
-
-
-@dataclass
-class Approved:
-    reason: str
-
-
-@dataclass
-class Rejected:
-    reason: str
-
-
-@dataclass
-class Page(Generic[T]):
-    items: list[T]
-
-
-class Product(BaseModel):
-    name: str
-
-
-class Book(Product):
-    isbn: str = "0"
-
-
-class Case(NamedTuple):
-    annotation: Any
-    value: Any
+from tests.support.client.annotated_values import (
+    EQUAL,
+    PROTECTED,
+    Case,
+    Colour,
+    Level,
+    Product,
+    Rejected,
+    Weather,
+    containers,
+    returning,
+)
 
 
 def case_of(annotation: Any, values: st.SearchStrategy[Any]) -> st.SearchStrategy[Case]:
@@ -99,38 +65,7 @@ LEAVES = st.one_of(
         ]
     ),
 )
-INEXACT = st.sampled_from(
-    [
-        Case(Approved | Rejected, Rejected("score")),
-        Case(Product, Book(name="Emma")),
-        Case(str, Colour.RED),
-        Case(list[Any], [(1, 2)]),
-        Case(dict[str, object], {"level": Level.LOW}),
-        Case(int, "7"),
-        Case(Weather, ("Rome", 21)),
-    ]
-)
-"""Version 0.9.0 has stored these results, and most hits were something else."""
-
-
-def containers(inner: Case, key: Case) -> list[Case]:
-    kind, value = inner
-    build: Any = {"list": list, "dict": dict, "tuple": tuple, "page": Page, "alias": TypeAliasType}
-    holder = make_dataclass("Holder", [("field", kind)])
-    model = create_model("Model", field=(kind, ...))
-    return [
-        Case(build["list"][kind], [value, value]),
-        Case(build["dict"][str, kind], {"a": value}),
-        Case(build["list"][kind] | None, [value]),
-        Case(Annotated[kind, "a note"], value),
-        Case(build["alias"]("Alias", build["list"][kind]), [value]),
-        # Version 0.9.0 has refused the following types, unless their values fit.
-        Case(build["dict"][key.annotation, kind], {key.value: value}),
-        Case(build["tuple"][kind, key.annotation], (value, key.value)),
-        Case(build["page"][kind], Page([value])),
-        Case(holder, holder(value)),
-        Case(model, model.model_construct(field=value)),
-    ]
+INEXACT = st.sampled_from([*PROTECTED, Case(int, "7")])
 
 
 @st.composite
@@ -168,13 +103,8 @@ NUMBERS = count()
 
 def call_twice(store: SyncKV, case: Case) -> int:
     """Check both results of a cached function, and return the number of hits."""
-
-    def function() -> Any:
-        return case.value
-
-    function.__annotations__ = {"session": "OnlyForTypeCheckers", "return": case.annotation}
     cache = Cache(store, "results", ttl=60)
-    cached = cache.cached(key=next(NUMBERS))(function)
+    cached = cache.cached(key=next(NUMBERS))(returning(case, session="OnlyForTypeCheckers"))
     assert text_of(cached()) == text_of(cached()) == text_of(case.value)
     return cache.statistics.hits
 
@@ -196,3 +126,25 @@ def test_a_value_comes_back_from_all_calls(store: SyncKV, case: Case) -> None:
 @given(nested(INEXACT, kinds=5))
 def test_no_hit_differs_from_the_result(store: SyncKV, case: Case) -> None:
     call_twice(store, case)
+
+
+@pytest.mark.parametrize("case", PROTECTED, ids=str)
+def test_a_result_whose_hit_would_lose_something_is_not_stored(store: SyncKV, case: Case) -> None:
+    assert call_twice(store, case) == 0
+
+
+@settings(max_examples=50)
+@given(st.sampled_from(EQUAL), st.lists(st.tuples(KEYS, st.integers(0, 9)), max_size=2))
+def test_an_equal_subclass_comes_back_as_the_annotated_class(
+    store: SyncKV, leaf: tuple[Case, Any], nesting: list[tuple[Case, int]]
+) -> None:
+    case, hit = leaf
+    assert hit == case.value
+    for key, index in nesting:
+        hit = containers(Case(case.annotation, hit), key)[index].value
+        case = containers(case, key)[index]
+    cache = Cache(store, "results", ttl=60)
+    cached = cache.cached(key=next(NUMBERS))(returning(case))
+    assert cached() is case.value
+    assert text_of(cached()) == text_of(hit)
+    assert cache.statistics.computations == 1

@@ -7,6 +7,7 @@ function_keys.py   the keys of cached functions
 function_types.py  a cached function for type checkers
 signatures.py      the names and signatures of functions
 result_types.py    how the results of cached functions are encoded
+unset_fields.py    how a hit keeps which fields of its models were set
 """
 
 from kvorum.patterns.cache.cache import (

@@ -10,25 +10,21 @@ import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import cache, wraps
 from itertools import count
 from typing import Any, Final, Generic, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from kvorum import keys
-from kvorum.codecs import Codec, Typed, ValueType, codec_of
+from kvorum.codecs import Codec, Typed, ValueType, codec_of, decode_value
 from kvorum.durations import Duration, to_milliseconds, to_seconds
 from kvorum.entry import Entry
-from kvorum.errors import Conflict, InvalidArgument, LimitExceeded
+from kvorum.errors import Conflict, DecodeError, InvalidArgument, LimitExceeded
 from kvorum.kv import KV
-from kvorum.patterns.cache.function_keys import (
-    ORDER_TAG,
-    check_constant_tags,
-    check_ignore,
-    key_function,
-)
+from kvorum.patterns.cache.function_keys import check_constant_tags, check_ignore, key_function
 from kvorum.patterns.cache.function_types import CachedFunction, IgnoringFunction
 from kvorum.patterns.cache.records import (
+    FUNCTION_TAG,
     MIN_TAG_SECONDS,
     Lookup,
     Records,
@@ -98,23 +94,22 @@ class CacheStatistics:
 class _Computed(Generic[T]):
     """A value that this process has computed."""
 
+    plan: WritePlan
+    """The plan of the call whose function has computed the value. Only this call gets `value`."""
     value: T
+    data: bytes | None
+    """What other calls decode, as for a hit. None if a hit would differ from the value."""
     started_at: int
     """The moment at which the computation began."""
     valid_at: int = 0
-    """A later moment until which none of the `tags` was invalidated. 0 if none is known."""
-    tags: tuple[str, ...] = ()
+    """A later moment until which none of its tags was invalidated. 0 if none is known."""
 
     def serves(self, began: int, tags: Iterable[str]) -> bool:
         """Whether a call with these tags that began at this moment may get the value.
 
-        No earlier invalidation affects a computation that began after the call. Only the order of
-        the dicts must match then, because it belongs to the arguments.
+        No earlier invalidation affects a computation that began after the call.
         """
-        missing = set(tags).difference(self.tags)
-        if began < self.started_at:
-            return not any(tag.startswith(ORDER_TAG) for tag in missing)
-        return began < self.valid_at and not missing
+        return began < self.started_at or (began < self.valid_at and {*tags} <= {*self.plan.tags})
 
 
 class Cache(Generic[T]):
@@ -306,7 +301,7 @@ class Cache(Generic[T]):
         that may be invalidated, use `get_or_compute`.
         """
         key = check_key(key)
-        return await self._set({key: (self._plan(key, tags, ttl, None), value)}, timeout)
+        return await self._set({key: (self._plan(key, tags, ttl), value)}, timeout)
 
     @starts_in_calling_thread
     async def get_many(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, T]:
@@ -346,7 +341,7 @@ class Cache(Generic[T]):
         entries = {}
         for key, value in values.items():
             own = tags_of(key) if callable(tags_of) else tags_of
-            plan = self._plan(check_key(key), own, ttl, None)
+            plan = self._plan(check_key(key), own, ttl)
             entries[plan.key] = plan, value
         return await self._set(entries, timeout)
 
@@ -376,8 +371,7 @@ class Cache(Generic[T]):
         If another caller is already computing the value, this call waits for the result. An error
         of `fn` is raised to all callers in this process that wait for it, and nothing is stored. If
         a tag is invalidated during the computation, the value is not stored. Only calls that began
-        before the computation then get the value. All callers in a process that waited for the same
-        computation get the same object.
+        before the computation then get the value. Each caller gets its own object.
 
         `type` is the type of this value, by default that of the cache. A model or a dataclass
         needs it, because a value of the type JSON is read as a dict.
@@ -391,13 +385,12 @@ class Cache(Generic[T]):
 
         Use `asyncio.timeout` to limit the whole call. A computation is cancelled when its last
         caller is cancelled. This can take one round trip, which releases the lease of the
-        computation.
+        computation. If it fails after its own caller was cancelled, another caller computes again.
         """
         key = check_key(key)
-        plan = self._plan(key, tags, ttl, stale_while_revalidate)
+        codec: Codec[T] = self.value_type if type is None else codec_of(type)
+        plan = self._plan(key, tags, ttl, stale_while_revalidate, codec)
         check_function("fn", fn)
-        if type is not None:
-            plan = replace(plan, codec=codec_of(type))
         if (near := self._records.near) is not None:
             entry = await self._records.find(near, key, plan.tags, timeout, plan.codec)
             if entry is not None:
@@ -414,20 +407,30 @@ class Cache(Generic[T]):
             self._refresh(plan, seen, fn, timeout)
             return seen.entry.value
         self._counts["misses"] += 1
-        self._counts["waits"] += self._is_being_computed(seen, key)
-        futile_waits = 0
+        self._counts["waits"] += self._is_being_computed(seen, plan)
+        # The lease may be that of another function with this name, even of the calling one.
+        futile_waits = _MAX_FUTILE_WAITS * any(tag.startswith(FUNCTION_TAG) for tag in plan.tags)
         while True:
             may_wait = futile_waits < _MAX_FUTILE_WAITS
             flights = self._flights if may_wait else self._impatient_flights
             work = self._work(plan, seen, fn, timeout, may_wait=may_wait)
-            computed = await flights.share(key, work)
+            computed = await flights.share(plan.flight, work)
+            if computed is None and not may_wait:
+                break  # Callers with little time left could keep starting doomed computations.
             if computed is not None and computed.serves(began, plan.tags):
-                return computed.value
+                if computed.plan is plan:
+                    return computed.value
+                if computed.data is not None:
+                    with suppress(DecodeError):
+                        return decode_value(computed.data, codec, key)
+                break
             before, seen = seen, await self._records.look(key, plan.tags, timeout, plan.codec)
             if seen.entry is not None and seen.is_fresh:
                 return seen.entry.value
             is_replaced = before.lease_revision not in (0, seen.lease_revision)
             futile_waits += seen.lease_seconds is None or is_replaced
+        self._counts["refused"] += 1
+        return await self._compute(key, fn)
 
     def _get_or_compute_at_once(
         self,
@@ -507,14 +510,14 @@ class Cache(Generic[T]):
         templates.
 
         Results are stored as the type of the return annotation, such as `list[User]` or `Decimal`.
-        If a hit would have other values or classes than the result, the result is returned but not
-        stored, and a warning is logged.
+        A hit equals the result, and an instance of a subclass comes back as the annotated class. If
+        that is impossible, the result is returned but not stored, and a warning is logged.
 
         The default key consists of the qualified name of the function and its arguments. These can
         be JSON values, bytes, UUIDs, Decimals, times, enums, tuples and sets. A call with another
         object, such as `self`, raises `InvalidArgument`. `ignore` names the parameters that the key
-        leaves out, such as a database session. If several functions of a process have the same
-        name, none of them uses the cache, and a warning is logged.
+        leaves out, such as a database session. Functions with the same name replace each other's
+        entries, and a warning is logged.
 
         Type checkers know `forget` only for the default key. Pass a key of your own to `delete`.
         """
@@ -522,7 +525,7 @@ class Cache(Generic[T]):
         ignored = check_ignore(ignore, key)
 
         def decorate(function: Callable[P, Awaitable[R]]) -> Any:
-            key_of = key_function(self._kv, repr(self), function, key, ignored)
+            key_of, keys_to_forget = key_function(self._kv, repr(self), function, key, ignored)
             check_constant_tags(function, () if callable(tags_of) else tags_of)
             # Evaluated at the first call, because the annotation can use names that are defined
             # later.
@@ -533,14 +536,14 @@ class Cache(Generic[T]):
                 def compute() -> Awaitable[Any]:
                     return function(*args, **kwargs)
 
-                found = key_of(*args, **kwargs)
+                entry, marks = key_of(*args, **kwargs)
                 given = check_tags(tags_of(*args, **kwargs)) if callable(tags_of) else tags_of
-                if found.is_ambiguous or not has_room(given, found.tags):
+                if not has_room(given, marks):
                     return await function(*args, **kwargs)
                 value: Any = await self.get_or_compute(
-                    found.key,
+                    entry,
                     compute,
-                    tags=given + found.tags,
+                    tags=given + marks,
                     ttl=ttl,
                     stale_while_revalidate=stale_while_revalidate,
                     type=type_of(),
@@ -548,7 +551,7 @@ class Cache(Generic[T]):
                 return cast("R", value)
 
             async def forget(*args: P.args, **kwargs: P.kwargs) -> bool:
-                return await self.delete(key_of(*args, **kwargs).key)
+                return sum([await self.delete(one) for one in keys_to_forget(*args, **kwargs)]) > 0
 
             vars(call)["forget"] = forget
             return call
@@ -612,9 +615,13 @@ class Cache(Generic[T]):
     def __repr__(self) -> str:
         return f"<Cache {self._name!r}>"
 
-    def _is_being_computed(self, seen: Lookup[T], key: str) -> bool:
+    def _is_being_computed(self, seen: Lookup[T], plan: WritePlan) -> bool:
         """Whether this or another process is computing the value."""
-        return seen.lease_seconds is not None or self._flights.is_under_way(key)
+        return seen.lease_seconds is not None or self._flights.is_under_way(plan.flight)
+
+    async def _compute(self, key: str, fn: Callable[[], Awaitable[T]]) -> T:
+        self._counts["computations"] += 1
+        return await check_awaitable(key, fn())
 
     def _refresh(
         self,
@@ -639,8 +646,8 @@ class Cache(Generic[T]):
                 )
                 raise
 
-        if not self._is_being_computed(seen, plan.key):
-            self._flights.keep(plan.key, refresh)
+        if not self._is_being_computed(seen, plan):
+            self._flights.keep(plan.flight, refresh)
 
     def _work(
         self,
@@ -656,27 +663,24 @@ class Cache(Generic[T]):
         The result is None if the caller has to read the store again. Without `may_wait`, the value
         is also computed if another caller has the lease. It is not stored then.
         """
-        records = self._records
 
-        async def compute() -> T:
-            self._counts["computations"] += 1
-            return await check_awaitable(plan.key, fn())
+        entry_key, codec = self._records.entry_key(plan.key), plan.codec or self.value_type
 
         async def work(flight: Flight[_Computed[T] | None]) -> _Computed[T] | None:
             computed = None
             if seen.lease_seconds is None:
                 computed = await self._compute_with_lease(
-                    plan, seen, lambda: flight.breakable(compute()), timeout
+                    plan, seen, lambda: flight.breakable(self._compute(plan.key, fn)), timeout
                 )
             elif may_wait:
-                waiting = records.await_release(plan.key, seen.revision, seen.lease_seconds)
+                waiting = self._records.await_release(plan.key, seen.revision, seen.lease_seconds)
                 await flight.breakable(waiting)
             if computed is not None or may_wait:
                 return computed
             started_at = next(self._order)
-            value = await flight.breakable(compute())
+            value = await flight.breakable(self._compute(plan.key, fn))
             self._counts["refused"] += 1
-            return _Computed(value, started_at, tags=plan.tags)
+            return _Computed(plan, value, encode_result(entry_key, value, codec), started_at)
 
         return work
 
@@ -710,13 +714,18 @@ class Cache(Generic[T]):
                 raise
             must_release = not stored
             self._counts["refused"] += not stored
-            return _Computed(value, started_at, computed_at if stored else 0, plan.tags)
+            return _Computed(plan, value, data, started_at, computed_at if stored else 0)
         finally:
             if must_release and not await records.release(plan.key, lease.revision, timeout):
                 records.release_after_outage(plan.key, token)
 
     def _plan(
-        self, key: str, tags: Iterable[Id], ttl: Duration | None, stale: Duration | None
+        self,
+        key: str,
+        tags: Iterable[Id],
+        ttl: Duration | None,
+        stale: Duration | None = None,
+        codec: Codec[Any] | None = None,
     ) -> WritePlan:
         """Check the arguments, before anything is computed or written."""
         checked = check_tags(tags)
@@ -724,7 +733,7 @@ class Cache(Generic[T]):
         ttl_ms = self._ttl_ms if ttl is None else to_milliseconds("ttl", ttl)
         stale_ms = 0 if stale is None else to_milliseconds("stale_while_revalidate", stale)
         self._check_max_ttl(f"ttl and stale_while_revalidate of {key!r}", ttl_ms + stale_ms)
-        return WritePlan(key, checked, ttl_ms, stale_ms)
+        return WritePlan(key, checked, ttl_ms, stale_ms, codec)
 
     def _check_max_ttl(self, what: str, milliseconds: int) -> int:
         if milliseconds > self._max_ttl_ms:

@@ -6,8 +6,9 @@ The default key is `MODULE.FUNCTION:HASH`. Rules of this file:
   the others. It therefore depends on no `repr`, `hash` or order of a set.
 - An argument is refused unless its description contains all of its data. Otherwise, two different
   calls could share a result.
-- Two functions with one name are both not cached. A number or another difference that only this
-  process knows would give wrong hits in other processes, or keep `forget` from reaching them.
+- Functions with one name have the same keys, so `forget` reaches all of them. Once a process has
+  two, each gives its entries a tag of its own, and the entries of the others are misses. The tag is
+  no number, because other processes can create the functions in another order.
 - All orders of a dict have one key, so a call with equal arguments can forget the entry. But a
   function can see the order, so the entry has a tag for it, and is a miss for other orders.
 - The order of keyword arguments is no part of the key, also if `**kwargs` collects them.
@@ -16,7 +17,9 @@ The default key is `MODULE.FUNCTION:HASH`. Rules of this file:
 import inspect
 import json
 import logging
+import marshal
 import re
+import secrets
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
@@ -26,11 +29,12 @@ from decimal import Decimal
 from enum import Enum
 from hashlib import sha256
 from pathlib import Path
-from typing import Any, Final, NamedTuple, TypeAlias
+from typing import Any, Final, TypeAlias
 from uuid import UUID
 from weakref import WeakKeyDictionary, ref
 
 from kvorum.errors import InvalidArgument
+from kvorum.patterns.cache.records import FUNCTION_TAG, ORDER_TAG
 from kvorum.patterns.cache.signatures import function_name, signature_of
 from kvorum.patterns.shared.arguments import Id, check_text
 from kvorum.patterns.shared.mistakes import warn_once
@@ -38,22 +42,18 @@ from kvorum.patterns.shared.mistakes import warn_once
 _logger: Final = logging.getLogger("kvorum.patterns")
 
 _ADVICE: Final = "pass a function of the arguments, such as key=lambda user: f'profile:{user.id}'"
-
-ORDER_TAG: Final = "kvorum-order:"
-"""The prefix of the tag for the order of dicts."""
+_CALL_ADVICE: Final = _ADVICE + ". If the result does not depend on it, pass ignore=['NAME']"
+_FORGET_ADVICE: Final = "give forget the value that the function has received, as in NAME=..."
 
 _Orders: TypeAlias = list[list[object]]
 """The descriptions of the keys of each dict, in their order."""
 
 
-class CallKey(NamedTuple):
-    """Where the result of one call is stored."""
+CallKey: TypeAlias = tuple[Id, tuple[str, ...]]
+"""The key of a call, and the tags for the order of its dicts and for its function, if needed."""
 
-    key: Id
-    tags: tuple[str, ...] = ()
-    """The tag for the order of the dicts in the arguments, if one of them has several items."""
-    is_ambiguous: bool = False
-    """Whether another function has the same keys."""
+_Keys: TypeAlias = tuple[Callable[..., CallKey], Callable[..., Iterable[Id]]]
+"""Two functions of the arguments: the key of a call, and the keys that `forget` deletes."""
 
 
 class _Keywords(dict[str, Any]):
@@ -66,6 +66,8 @@ class _Name:
 
     identity: object
     """What tells the first function with this name from others."""
+    scope: int
+    """The ID of its global variables."""
     is_ambiguous: bool = False
 
 
@@ -79,12 +81,12 @@ def key_function(
     function: Callable[..., Any],
     key: Id | Callable[..., Id] | None,
     ignore: tuple[str, ...] = (),
-) -> Callable[..., CallKey]:
-    """Return a function from the arguments of a call to its key."""
+) -> _Keys:
+    """Return the functions from the arguments of a call to its key."""
     if key is None:
         return _default_key(store, cache, function, ignore)
     own = _own_key(function, key)
-    return lambda *args, **kwargs: CallKey(own(*args, **kwargs))
+    return lambda *a, **k: (own(*a, **k), ()), lambda *a, **k: [own(*a, **k)]
 
 
 def check_ignore(ignore: Iterable[str], key: object) -> tuple[str, ...]:
@@ -116,7 +118,7 @@ def check_constant_tags(function: Callable[..., Any], tags: Iterable[str]) -> No
 
 def _default_key(
     store: object, cache: str, function: Callable[..., Any], ignore: tuple[str, ...]
-) -> Callable[..., CallKey]:
+) -> _Keys:
     original = inspect.unwrap(function, stop=inspect.ismethod)
     if not inspect.isfunction(original) or original.__name__ == "<lambda>":
         raise InvalidArgument(
@@ -129,57 +131,60 @@ def _default_key(
     # The same code gives the same results, unless a closure, a decorator or the default of an
     # ignored parameter adds something.
     is_only_code = function is original and not original.__closure__ and not ignore
-    identity = (
-        (original.__code__, id(original.__globals__)) if is_only_code else _identify(function)
-    )
+    scope = id(original.__globals__)
+    identity = (original.__code__, scope) if is_only_code else _identify(function)
     # With the real name of the module, because a script that imports itself runs twice.
     place = cache, original.__module__, original.__qualname__
-    use = _names.setdefault(store, {}).setdefault(place, _Name(identity))
+    use = _names.setdefault(store, {}).setdefault(place, _Name(identity, scope))
+    is_portable = is_only_code and use.scope == scope  # Other processes compute the same tag.
+    mark = marshal.dumps(original.__code__, 2) if is_portable else secrets.token_bytes()
+    own_tag = (FUNCTION_TAG + sha256(mark).hexdigest()[:32],)
     if use.identity != identity:
         use.is_ambiguous = True
         warn_once(
             _logger,
-            "several cached functions have the name %s, so none of them uses the cache: rename "
-            "them, make the variables of the enclosing function arguments, or pass key=",
+            "several cached functions have the name %s, so they replace each other's entries: "
+            "rename them, make the variables of the enclosing function arguments, or pass key=",
             name,
         )
-    required = {
-        one.name
-        for one in signature.parameters.values()
-        if one.name not in ignore and one.kind not in (one.VAR_POSITIONAL, one.VAR_KEYWORD)
-    }
-    keywords = {one.name for one in signature.parameters.values() if one.kind is one.VAR_KEYWORD}
+    kept = [one for one in signature.parameters.values() if one.name not in ignore]
+    forms = signature, signature.replace(parameters=kept)
 
-    def key_of(*args: Any, **kwargs: Any) -> CallKey:
-        bound = signature.bind_partial(*args, **kwargs)  # `forget` needs no ignored arguments.
+    def locate(bound: inspect.BoundArguments, advice: str) -> CallKey:
         bound.apply_defaults()
-        if missing := required - bound.arguments.keys():
-            raise TypeError(f"missing a required argument: {min(missing)!r}")
-        given = {
-            one: _Keywords(value) if one in keywords else value
-            for one, value in bound.arguments.items()
-            if one not in ignore
-        }
         orders: _Orders = []
-        key = f"{name}:{_hash(_describe_arguments(name, given, orders))}"
-        has_order = any(len(order) > 1 for order in orders)
-        return CallKey(key, (ORDER_TAG + _hash(orders),) if has_order else (), use.is_ambiguous)
+        described = {}
+        for one in kept:
+            if one.name not in bound.arguments:
+                raise TypeError(f"missing a required argument: {one.name!r}")
+            value = bound.arguments[one.name]
+            try:
+                value = _Keywords(value) if one.kind is one.VAR_KEYWORD else value
+                described[one.name] = _describe(value, orders)
+            except TypeError as error:
+                raise InvalidArgument(
+                    f"the argument {one.name!r} of {name} cannot be a part of a key, because it is "
+                    f"or contains an object of the class {error}: "
+                    + advice.replace("NAME", one.name)
+                ) from None
+        tags = (ORDER_TAG + _hash(orders),) if any(len(order) > 1 for order in orders) else ()
+        return f"{name}:{_hash(described)}", tags + own_tag if use.is_ambiguous else tags
 
-    return key_of
+    def keys_to_forget(*args: Any, **kwargs: Any) -> Iterable[Id]:
+        """Positional arguments can include the ignored ones or not. If both fit, both count."""
+        found, errors = [], []
+        named = {one: value for one, value in kwargs.items() if one not in ignore}
+        for form in forms:
+            try:
+                found.append(locate(form.bind_partial(*args, **named), _FORGET_ADVICE)[0])
+            except (TypeError, InvalidArgument) as error:
+                errors.append(error)
+        if not found:
+            raise errors[0]
+        # An object is no part of a key, so what fits the short form is not meant as `self`.
+        return found[-1:] if "self" in ignore and args[:1] != (None,) else set(found)
 
-
-def _describe_arguments(name: str, arguments: dict[str, Any], orders: _Orders) -> object:
-    described = {}
-    for parameter, value in arguments.items():
-        try:
-            described[parameter] = _describe(value, orders)
-        except TypeError as error:
-            raise InvalidArgument(
-                f"the argument {parameter!r} of {name} cannot be a part of a key, because it is or "
-                f"contains an object of the class {error}: {_ADVICE}. If the result does not "
-                f"depend on the argument, pass ignore=[{parameter!r}]"
-            ) from None
-    return described
+    return lambda *a, **k: locate(signature.bind_partial(*a, **k), _CALL_ADVICE), keys_to_forget
 
 
 def _hash(described: object) -> str:

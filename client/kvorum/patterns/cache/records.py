@@ -26,7 +26,8 @@ KEY and TAG are escaped. Rules of this file:
   soon as one of them is gone. Each such entry renews the TTLs of these records.
 - Versions up to 0.5.0 have stored long entries without these records, with the generation 0. They
   required the same `max_ttl` in all programs, so such an entry is valid within that of its reader.
-- An entry is not valid for a caller that names a tag which the entry has not captured.
+- An entry is not valid for a caller that names a tag which the entry has not captured, or
+  that lacks the tag of the function which has computed it.
 - The store decides what has expired: a record that is absent.
 - With a near cache, a hit can consist of copies of different revisions. After every other call for
   a key, the copies of its records are forgotten, because they can be older than what the call saw.
@@ -74,6 +75,10 @@ _logger: Final = logging.getLogger("kvorum.patterns")
 _SHORT_CHARACTERS: Final = 100
 """The length of a tag that always fits into the metadata, and of a key in an error message."""
 
+ORDER_TAG: Final = "kvorum-order:"
+FUNCTION_TAG: Final = "kvorum-function:"
+"""The prefixes of the tags that tell calls with one key apart. function_keys.py explains them."""
+
 REMEMBERED_KEYS: Final = 10_000
 """For how many keys a cache remembers the other records that it has to read, and for how many tags
 that they have a record."""
@@ -120,6 +125,12 @@ class WritePlan:
     """How long the value can still be returned after that."""
     codec: Codec[Any] | None = None
     """The type of the value. None: the type of the cache."""
+
+    @property
+    def flight(self) -> str:
+        """Calls share a computation only if this text is equal."""
+        marks = [tag for tag in self.tags if tag.startswith((ORDER_TAG, FUNCTION_TAG))]
+        return " ".join([self.key, *marks])
 
 
 @dataclass(frozen=True, slots=True)
@@ -529,6 +540,8 @@ class Records(Generic[T]):
         if entry is None or metadata.is_damaged or not metadata.captured.keys() >= set(tags):
             return False
         for tag, generation in metadata.captured.items():
+            if tag.startswith(FUNCTION_TAG) and tag not in tags:
+                return False
             if (record := found[self._tag(tag)]) is None:
                 kept_seconds = MIN_TAG_SECONDS if generation else self._tag_seconds()
                 if self._evicts() or _outlives(entry, kept_seconds):
@@ -704,9 +717,9 @@ def has_room(tags: tuple[str, ...], further: tuple[str, ...]) -> bool:
     )
 
 
-def check_size(key: str, tags: Iterable[str]) -> None:
+def check_size(key: str, tags: Collection[str]) -> None:
     """Raise `LimitExceeded` if the metadata of an entry could become too large for these tags."""
-    size = _metadata_size(tags)
+    size = _metadata_size(tags) if tags else 0
     if size > limits.MAX_METADATA_BYTES:
         raise LimitExceeded(
             f"the tags of {key[:_SHORT_CHARACTERS]!r} take {size:,} bytes; at most "

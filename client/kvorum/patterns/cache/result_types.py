@@ -1,8 +1,8 @@
 """How the results of cached functions are written and read.
 
-Rule of this file: a hit of an annotated function equals its result, and has the same class. The
-annotation only selects the codec. Each result is read back before it is stored, and is not stored
-if it has changed.
+Rule of this file: a hit of an annotated function equals its result, and has the annotated type.
+Each result is read back before it is stored, and is not stored if it has changed. A part may come
+back as another class only if the annotation names no class that it would lose.
 
 Without an annotation or a `type`, JSON would turn a model into a dict. Such a result is refused.
 """
@@ -10,25 +10,26 @@ Without an annotation or a `type`, JSON would turn a model into a dict. Such a r
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
-from dataclasses import dataclass, is_dataclass
-from itertools import chain, islice
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
 
+from kvorum._toolkit import differences, field_names, types_at
 from kvorum.codecs import (
     JSON,
     Codec,
     ModelCodec,
     codec_of,
+    decode_value,
     encode_value,
-    is_exact_copy,
     is_json_type,
-    is_model,
     model_codec,
 )
-from kvorum.errors import InvalidArgument, LimitExceeded
+from kvorum.errors import DecodeError, InvalidArgument, LimitExceeded
+from kvorum.limits import MAX_VALUE_BYTES
 from kvorum.patterns.cache.signatures import function_name, signature_of
+from kvorum.patterns.cache.unset_fields import decode_with_unset, levels, unset_lines
 from kvorum.patterns.shared.mistakes import warn_once
 
 T = TypeVar("T")
@@ -39,8 +40,7 @@ _MAX_NOTED_KEYS: Final = 100
 _NOTED_ITEMS: Final = 200
 """How many items of each level of a value `set` examines, which only serves a warning. Examining
 all of them would add a third to its CPU time."""
-_SCALARS: Final = frozenset({str, int, float, bool, type(None)})
-_SEQUENCES: Final = (list, tuple)
+_MARKS_OF_MODELS: Final = ("__dataclass_fields__", "__pydantic_fields__", "__struct_config__")
 _UNUSABLE_ANNOTATION: Final[tuple[type[Exception], ...]] = (NameError, SyntaxError, *JSON.errors)
 """An annotation can use a name that only type checkers import, or a class without a codec."""
 
@@ -83,6 +83,9 @@ class _ResultCodec(Codec[Any]):
     """The name of the function."""
     advice: str
     """What to do if a result cannot be stored."""
+    may_replace: Callable[[object, type, type], bool]
+    changes: list[str] = field(default_factory=list)
+    """Why the first result was not stored. Later reasons can name other keys of a dict."""
 
 
 def result_type(function: Callable[..., Any], default: Codec[Any]) -> Codec[Any]:
@@ -92,7 +95,7 @@ def result_type(function: Callable[..., Any], default: Codec[Any]) -> Codec[Any]
     if annotation is inspect.Signature.empty or not is_ours:
         return default
     codec = default
-    advice = "let the return annotation name the exact classes of the result and of its parts"
+    advice = "let the return annotation name the classes of the result and of its parts"
     try:
         returned = _evaluate(annotation, inspect.unwrap(function))
         # Earlier versions read the entries of a MessagePack cache as JSON only if they are models.
@@ -103,11 +106,25 @@ def result_type(function: Callable[..., Any], default: Codec[Any]) -> Codec[Any]
         elif default.name == "msgpack":
             advice = "MessagePack keeps no tuples, enums or subclasses, so return plain values"
     except _UNUSABLE_ANNOTATION as error:
-        advice = f"the return annotation cannot be used: {error}"
-    name = function_name(function)
+        advice, returned = f"the return annotation cannot be used: {error}", Any
     return _ResultCodec(
-        codec.name, codec.encode, codec.decode, codec.errors, function=name, advice=advice
+        codec.name,
+        codec.encode,
+        codec.decode if _is_plain(codec) else partial(decode_with_unset, codec.decode),
+        codec.errors,
+        function=function_name(function),
+        advice=advice,
+        may_replace=lru_cache(maxsize=1024)(partial(_may_replace, returned)),
     )
+
+
+def _may_replace(annotation: object, place: object, kind: type, read: type) -> bool:
+    """Whether a caller that relies on the annotation can use an equal `read` instead of `kind`."""
+    if hasattr(kind, "__html__") or field_names(kind) != field_names(read):
+        return False  # A template would escape the hit, or it would lack fields.
+    lost = {Any, object, *kind.__mro__} - set(read.__mro__[:-1])
+    named = [get_origin(one) or one for one in types_at(annotation, place)]
+    return bool(named) and all(isinstance(one, type) and one not in lost for one in named)
 
 
 def _evaluate(annotation: object, function: object) -> object:
@@ -128,11 +145,18 @@ def encode_result(key: str, value: object, codec: Codec[Any]) -> bytes | None:
     try:
         data = encode_value(value, codec, key)
     except InvalidArgument as error:
-        is_too_large = isinstance(error, LimitExceeded)
-        if isinstance(codec, _ResultCodec) and not is_too_large and _is_json(value):
-            _warn_of_inexact_result(codec)
-            return None
-        raise
+        if not isinstance(codec, _ResultCodec) or isinstance(error, LimitExceeded):
+            raise
+        try:  # With the classes that the value has, it may still be read as the annotated ones.
+            data = encode_value(value, JSON, key)
+        except InvalidArgument:
+            raise error from None
+    change = _change(value, data, codec) if isinstance(codec, _ResultCodec) else None
+    if change == "":
+        data += b"" if _is_plain(codec) else unset_lines(value)
+        if len(data) <= MAX_VALUE_BYTES:
+            return data
+        change = "it is too large with the marks of its unset fields"
     if _is_plain(codec) and _holds_model(value):
         raise InvalidArgument(
             f"the computed value for {key!r} is or contains a model, which would be read as a "
@@ -140,30 +164,27 @@ def encode_result(key: str, value: object, codec: Codec[Any]) -> bytes | None:
         )
     if not isinstance(codec, _ResultCodec):
         return data
-    with suppress(*codec.errors):
-        if is_exact_copy(value, codec.decode(data)):
-            return data
-    _warn_of_inexact_result(codec)
+    codec.changes[:] = codec.changes or [str(change)]
+    message = "a result of %s is not cached, because %s: %s"
+    warn_once(_logger, message, codec.function, *codec.changes, codec.advice)
     return None
 
 
-def _warn_of_inexact_result(codec: _ResultCodec) -> None:
-    warn_once(
-        _logger,
-        "a result of %s is not cached, because it would be read as %s, with other classes or "
-        "values: %s",
-        codec.function,
-        codec.name,
-        codec.advice,
-    )
-
-
-def _is_json(value: object) -> bool:
+def _change(value: object, data: bytes, codec: _ResultCodec) -> str:
+    """Say how a hit would differ from the value, if it does. The text contains no values."""
+    errors: tuple[type[Exception], ...] = (DecodeError, *codec.errors)
     try:
-        JSON.encode(value)
-    except JSON.errors:
-        return False
-    return True
+        found = differences(value, decode_value(data, codec, "result"), codec.may_replace)
+    except errors as error:
+        reason = error if isinstance(error, DecodeError) else type(error).__name__
+        return f"its {type(value).__name__} cannot be read back ({reason})"
+    if not found:
+        return ""
+    names = [place[2] for place, _, _ in reversed(found[:-1])]
+    path = "".join(f".{one}" if type(one) is str and one.isidentifier() else "[*]" for one in names)
+    _, kind, read = found[0]
+    hit = "another value" if kind is read else read.__name__
+    return f"the {kind.__name__} at result{path} would be read as {hit}"
 
 
 def check_awaitable(key: str, given: Awaitable[T]) -> Awaitable[T]:
@@ -183,14 +204,5 @@ def _is_plain(codec: Codec[Any]) -> bool:
 
 def _holds_model(value: Any, most: int | None = None) -> bool:
     """Examine `most` items of each level of nesting. The value must not contain itself."""
-    level = [value]
-    while kinds := set(map(type, level)) - _SCALARS:
-        level = [one for one in level if type(one) in kinds]
-        for kind in kinds - {dict, list, tuple}:
-            sample = next(one for one in level if type(one) is kind)
-            if is_model(sample) or is_dataclass(sample):
-                return True
-        lists: list[Any] = [one.values() for one in level if isinstance(one, dict)]
-        lists += [one for one in level if isinstance(one, _SEQUENCES)]
-        level = list(islice(chain.from_iterable(lists), most))
-    return False
+    kinds = (kind for kinds, _ in levels(value, most) for kind in kinds)
+    return any(hasattr(kind, mark) for kind in kinds for mark in _MARKS_OF_MODELS)

@@ -4,6 +4,7 @@ A running computation is called a flight. Rules of this file:
 
 - Cancelling a caller ends only its own waiting. If no other caller waits for the flight, the flight
   is cancelled too.
+- The work can use resources of its starter. If the starter has left, nobody gets its error.
 - Cancelling a flight interrupts only its breakable part (`Flight.breakable`). Calls of the store
   are completed. The flight therefore always knows whether it has a lease, and can release it.
 - A caller that cancels a flight waits until the flight has ended.
@@ -33,7 +34,7 @@ class Flight(Generic[T]):
         self.is_given_up = False
         self.awaited: list[Flight[Any]] = []
         """The flights that this one waits for."""
-        self._kept = kept
+        self._kept = self._is_abandoned = kept
         self._waiting = 0
         self._breakable: asyncio.Task[Any] | None = None
         self.task = asyncio.create_task(self._run(work))
@@ -59,9 +60,9 @@ class Flight(Generic[T]):
         finally:
             self._breakable = None
 
-    async def join(self) -> T:
+    async def join(self, *, is_starter: bool) -> T | None:
         """Wait for the work. Return its result or raise its error. `Closed` if `close` has
-        cancelled it."""
+        cancelled it, and None if it may have failed only because of its starter."""
         around = current_flight.get()
         if around is not None:
             around.awaited.append(self)
@@ -71,8 +72,10 @@ class Flight(Generic[T]):
             await asyncio.wait([self.task])
             if self.is_given_up and self.task.cancelled():
                 raise Closed("the cache was closed")
-            return self.task.result()
+            is_void = self.task.cancelled() or (self._is_abandoned and self.task.exception())
+            return None if is_void and not is_starter else self.task.result()
         finally:
+            self._is_abandoned |= is_starter and not self.task.done()
             if around is not None:
                 around.awaited.remove(self)
             self._waiting -= 1
@@ -112,20 +115,21 @@ class Flights(Generic[T]):
         flight = self._flights.get(key)
         return flight is not None and not flight.is_given_up and flight.runs_here
 
-    async def share(self, key: str, work: Work[T]) -> T:
+    async def share(self, key: str, work: Work[T]) -> T | None:
         """Wait for the flight of this key. If there is none, start one with this work.
 
         Raises `Closed` after `close`, and `InvalidArgument` if the caller is a flight that would
         wait for itself.
         """
-        flight = self._flights[key] if self.is_under_way(key) else self._begin(key, work)
+        is_starter = not self.is_under_way(key)
+        flight = self._begin(key, work) if is_starter else self._flights[key]
         around = current_flight.get()
         if around is not None and not around.task.done() and flight.waits_for(around):
             raise InvalidArgument(
                 f"the computation of {key!r} waits for itself: a function cannot ask for the key"
                 " that it computes, neither directly nor through other computations"
             )
-        return await flight.join()
+        return await flight.join(is_starter=is_starter)
 
     def keep(self, key: str, work: Work[T]) -> None:
         """Start work that continues without callers. The key must not have a flight."""

@@ -249,8 +249,7 @@ class Cache(Generic[T]):
         If another caller is already computing the value, this call waits for the result. An error
         of `fn` is raised to all callers in this process that wait for it, and nothing is stored. If
         a tag is invalidated during the computation, the value is not stored. Only calls that began
-        before the computation then get the value. All callers in a process that waited for the same
-        computation get the same object.
+        before the computation then get the value. Each caller gets its own object.
 
         `type` is the type of this value, by default that of the cache. A model or a dataclass
         needs it, because a value of the type JSON is read as a dict.
@@ -332,14 +331,14 @@ class Cache(Generic[T]):
         templates.
 
         Results are stored as the type of the return annotation, such as `list[User]` or `Decimal`.
-        If a hit would have other values or classes than the result, the result is returned but not
-        stored, and a warning is logged.
+        A hit equals the result, and an instance of a subclass comes back as the annotated class. If
+        that is impossible, the result is returned but not stored, and a warning is logged.
 
         The default key consists of the qualified name of the function and its arguments. These can
         be JSON values, bytes, UUIDs, Decimals, times, enums, tuples and sets. A call with another
         object, such as `self`, raises `InvalidArgument`. `ignore` names the parameters that the key
-        leaves out, such as a database session. If several functions of a process have the same
-        name, none of them uses the cache, and a warning is logged.
+        leaves out, such as a database session. Functions with the same name replace each other's
+        entries, and a warning is logged.
 
         Type checkers know `forget` only for the default key. Pass a key of your own to `delete`.
         """
@@ -347,7 +346,7 @@ class Cache(Generic[T]):
         ignored = check_ignore(ignore, key)
 
         def decorate(function: Callable[P, R]) -> Any:
-            key_of = key_function(self._kv, repr(self), function, key, ignored)
+            key_of, keys_to_forget = key_function(self._kv, repr(self), function, key, ignored)
             check_constant_tags(function, () if callable(tags_of) else tags_of)
             type_of = cache(lambda: result_type(function, self.value_type))
 
@@ -357,14 +356,14 @@ class Cache(Generic[T]):
                 def compute() -> Any:
                     return function(*args, **kwargs)
 
-                found = key_of(*args, **kwargs)
+                entry, marks = key_of(*args, **kwargs)
                 given = check_tags(tags_of(*args, **kwargs)) if callable(tags_of) else tags_of
-                if found.is_ambiguous or not has_room(given, found.tags):
+                if not has_room(given, marks):
                     return function(*args, **kwargs)
                 value: Any = self.get_or_compute(
-                    found.key,
+                    entry,
                     compute,
-                    tags=given + found.tags,
+                    tags=given + marks,
                     ttl=ttl,
                     stale_while_revalidate=stale_while_revalidate,
                     type=type_of(),
@@ -372,7 +371,7 @@ class Cache(Generic[T]):
                 return cast("R", value)
 
             def forget(*args: P.args, **kwargs: P.kwargs) -> bool:
-                return self.delete(key_of(*args, **kwargs).key)
+                return sum([self.delete(one) for one in keys_to_forget(*args, **kwargs)]) > 0
 
             vars(call)["forget"] = forget
             return call

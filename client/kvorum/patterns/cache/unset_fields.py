@@ -1,0 +1,68 @@
+"""Stores which fields of pydantic models were not set, because `exclude_unset` depends on it.
+
+The JSON has all fields: a default can come from a clock, or select the member of a union. It is
+followed by one line for each model, in the order of `_models`. A line has one character for each
+field, in alphabetical order: a tab if the field was not set, and otherwise a space. Other readers
+of JSON, such as earlier versions, ignore this white space.
+"""
+
+from collections.abc import Callable, Iterator
+from functools import lru_cache
+from itertools import chain, islice
+from operator import attrgetter
+from typing import Any
+
+from kvorum._toolkit import field_names
+
+
+def unset_lines(value: object) -> bytes:
+    """Return what follows the JSON of a value. Lines after the last tab are left out."""
+    text = "".join(_line(one.__class__, frozenset(one.model_fields_set)) for one in _models(value))
+    return text[: f"{text}\n".find("\n", max(text.rfind("\t"), 0))].encode()
+
+
+def decode_with_unset(decode: Callable[[bytes], Any], data: bytes) -> Any:
+    """Decode the JSON, and apply the lines after it."""
+    value = decode(data)
+    if lines := data[len(data.rstrip()) + 1 :].splitlines():
+        models = list(islice(_models(value), len(lines)))
+        for model, unset in zip(models, map(_unset, map(type, models), lines), strict=True):
+            model.__pydantic_fields_set__.difference_update(unset)
+    return value
+
+
+@lru_cache(maxsize=1024)
+def _line(kind: type, given: frozenset[str]) -> str:
+    return "\n" + "".join(" " if name in given else "\t" for name in sorted(field_names(kind)))
+
+
+@lru_cache(maxsize=1024)
+def _unset(kind: type, line: bytes) -> frozenset[str]:
+    """Raises `ValueError` if the model has got or lost fields, which makes the entry a miss."""
+    marked = zip(sorted(field_names(kind)), line.decode(), strict=True)
+    return frozenset(name for name, mark in marked if mark == "\t")
+
+
+def _models(value: object) -> Iterator[Any]:
+    for kinds, level in levels(value):
+        if models := {kind for kind in kinds if hasattr(kind, "model_fields_set")}:
+            yield from [one for one in level if type(one) in models]
+
+
+def levels(value: object, most: int | None = None) -> Iterator[tuple[set[type], list[Any]]]:
+    """Yield the classes and the parts of each level of nesting, at most `most` parts. Sets are not
+    entered, because the order of their items can change."""
+    level: list[Any] = [value]
+    while kinds := set(map(type, level)):
+        yield kinds, level
+        readers = {kind: read for kind in kinds if (read := _reader(kind))}
+        parts = [readers[type(one)](one) for one in level if type(one) in readers]
+        level = list(islice(chain.from_iterable(parts), most))
+
+
+def _reader(kind: type) -> Callable[[Any], Any] | None:
+    if names := sorted(field_names(kind)):
+        return attrgetter(*names, "__doc__")  # With one name, it would return no tuple.
+    if issubclass(kind, dict):
+        return kind.values
+    return iter if issubclass(kind, list | tuple) else None

@@ -1,0 +1,141 @@
+"""Values with their annotations, and the containers that tests put around them."""
+
+from collections import Counter, OrderedDict, defaultdict
+from collections.abc import Callable
+from dataclasses import dataclass, make_dataclass
+from enum import IntEnum, StrEnum
+from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
+from uuid import UUID
+
+from pydantic import BaseModel, create_model
+from typing_extensions import TypeAliasType, TypedDict
+
+from kvorum.patterns.counter import Count
+
+T = TypeVar("T")
+
+
+class Colour(StrEnum):
+    RED = "red"
+
+
+class Level(IntEnum):
+    LOW = 1
+
+
+class Weather(NamedTuple):
+    city: str
+    degrees: int
+
+
+@dataclass
+class Approved:
+    reason: str
+
+
+@dataclass
+class Rejected:
+    reason: str
+
+
+@dataclass
+class Page(Generic[T]):
+    items: list[T]
+
+
+class Product(BaseModel):
+    name: str
+
+
+class Book(Product):
+    isbn: str = "0"
+
+
+class Listing(BaseModel, Generic[T]):
+    items: list[T]
+
+
+class Report(TypedDict):
+    views: int
+    rest: Any
+
+
+class DriverId(UUID):
+    pass
+
+
+class Html(str):
+    __slots__ = ()
+
+    def __html__(self) -> str:
+        return self
+
+
+class Case(NamedTuple):
+    annotation: Any
+    value: Any
+
+
+ID, VIEWS, TEA = DriverId(int=1), Count(3, None), Product(name="tea")
+
+EQUAL = [
+    (Case(UUID, ID), UUID(int=1)),
+    (Case(int, VIEWS), 3),
+    (Case(int | None, Level.LOW), 1),
+    (Case(str, Colour.RED), "red"),
+    (Case(Literal["red", "blue"], Colour.RED), "red"),
+    (Case(dict, Counter(a=1)), {"a": 1}),
+    (Case(dict[str, Any], OrderedDict(a=[1])), {"a": [1]}),
+    (Case(dict[str, list[int]], defaultdict(list, a=[VIEWS])), {"a": [3]}),
+    (Case(dict[str, int], {Colour.RED: 1}), {"red": 1}),
+    (Case(Report, {"views": VIEWS, "rest": 1}), {"views": 3, "rest": 1}),
+    (Case(tuple[str, int], Weather("Rome", VIEWS)), ("Rome", 3)),
+    (Case(Weather, ("Rome", 21)), Weather("Rome", 21)),
+    (Case(Listing[Product], Listing(items=[TEA])), Listing[Product](items=[TEA])),
+]
+"""Results with a class that the annotation does not name, and their hits."""
+
+PROTECTED = [
+    Case(Approved | Rejected, Rejected("score")),
+    Case(str | Colour, Colour.RED),
+    Case(int | Level, Level.LOW),
+    Case(Product, Book(name="Emma")),
+    Case(list[Any], [(1, 2)]),
+    Case(dict[str, object], {"level": Level.LOW}),
+    Case(dict, {"views": VIEWS}),
+    Case(Report, {"views": 1, "rest": VIEWS}),
+    Case(tuple[int, Any], (1, VIEWS)),
+    Case(Page[Any], Page([VIEWS])),
+    Case(str, Html("<b>")),
+]
+"""Results whose hits would lack something that a caller can rely on."""
+
+
+def containers(inner: Case, key: Case) -> list[Case]:
+    kind, value = inner
+    build: Any = {"list": list, "dict": dict, "tuple": tuple, "page": Page, "alias": TypeAliasType}
+    holder = make_dataclass("Holder", [("field", kind)])
+    model = create_model("Model", field=(kind, ...))
+    return [
+        Case(build["list"][kind], [value, value]),
+        Case(build["dict"][str, kind], {"a": value}),
+        Case(build["list"][kind] | None, [value]),
+        Case(Annotated[kind, "a note"], value),
+        Case(build["alias"]("Alias", build["list"][kind]), [value]),
+        # Version 0.9.0 has refused the following types, unless their values fit.
+        Case(build["dict"][key.annotation, kind], {key.value: value}),
+        Case(build["tuple"][kind, key.annotation], (value, key.value)),
+        Case(build["page"][kind], Page([value])),
+        Case(holder, holder(value)),
+        Case(model, model.model_construct(field=value)),
+    ]
+
+
+def returning(case: Case, **parameters: str) -> Callable[[], Any]:
+    """A function with the annotation and the result of a case."""
+
+    def function() -> Any:
+        return case.value
+
+    function.__annotations__ = {**parameters, "return": case.annotation}
+    return function
