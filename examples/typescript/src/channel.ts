@@ -109,7 +109,7 @@ export class Channel implements SessionOwner {
         settle({ failure, response: response as Out, by });
       };
       if (session && field) {
-        cancel = session.send(field, bytes, ms, (failure, response, isEnd) => {
+        cancel = session.send(field, bytes, isWrite, ms, (failure, response, isEnd) => {
           if (isWrite && failure?.code === status.UNAVAILABLE) this.refusedAt = performance.now();
           answer(failure, response, isEnd ? "end" : "reply");
         });

@@ -137,7 +137,7 @@ export class Connection {
   private async send<In, Out>(method: MethodDefinition<In, Out>, request: () => In, end: number) {
     this.nodes.useToken(this.dialer.readToken());
     let error: KvorumError | undefined;
-    let [mayStream, needsHeadroom] = [true, false];
+    let [mayStream, needsHeadroom, problem] = [true, false, ""];
     for (;;) {
       if (this.isClosed) throw closed();
       const channel = this.nodes.choose();
@@ -156,6 +156,9 @@ export class Connection {
       // A registration is never in doubt, because each of its attempts has a new ID.
       const isInDoubt = error?.mayBeApplied && (origin !== undefined || event === "ENDED");
       error = new KvorumError(failure, error);
+      // The last attempt may be too short to run into the problem of the others.
+      if (failure.code !== status.DEADLINE_EXCEEDED) problem = failure.message;
+      else if (problem) error.message += ` (before that: ${problem})`;
       const action = decide(event, isInDoubt ? "RESENT" : "SENT");
       switch (action) {
         case "FAIL":

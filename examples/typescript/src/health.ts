@@ -28,7 +28,7 @@ export async function whyLeave(client: Client, dialNext: () => Client | undefine
   return healthOfNext?.equals(SERVING) ? "is not ready" : undefined;
 }
 
-/** Returns undefined after a silence. An error is an empty answer: a busy node may refuse checks. */
+/** Returns undefined after a silence. An error is an empty answer: busy nodes refuse checks. */
 function checkHealth(client: Client, ms: number): Promise<Buffer | undefined> {
   return new Promise((resolve) => {
     const call = client.makeUnaryRequest(HEALTH_CHECK, same, same, Buffer.of(), (_, answer) =>

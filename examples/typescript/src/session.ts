@@ -5,6 +5,7 @@
 import { BinaryWriter, WireType } from "@bufbuild/protobuf/wire";
 import { status } from "@grpc/grpc-js";
 import type { Client, ClientDuplexStream, Metadata, ServiceError } from "@grpc/grpc-js";
+import { Batching } from "./batching.js";
 import { errorOfReply, serviceError } from "./errors.js";
 import { KVService, Reply, SessionResponse } from "./generated/kvorumpb/v1/kv.js";
 import type { Leadership, ReplyPart, TxnRequest } from "./generated/kvorumpb/v1/kv.js";
@@ -15,9 +16,9 @@ export const IDLE_MS = 1_000;
 const GOODBYE_MS = 200;
 /** A larger call would delay the calls behind it. */
 const MAX_CALL_BYTES = 64 << 10;
-/** A node sorts the calls of a larger message more slowly. */
+/** Nodes and proxies are made for messages of up to 1 MiB. */
 const MAX_MESSAGE_BYTES = 512 << 10;
-/** The results of so many operations are well below the 4 KiB that the cluster keeps for a retry. */
+/** The results of so many operations fit into the 4 KiB that the cluster keeps for a retry. */
 const MAX_OPERATIONS = 128;
 
 /** The name of a method's field in Reply, and its number there and in Call. */
@@ -58,11 +59,15 @@ export class Session {
   /** True after the first message of the node. */
   isOpen = false;
   private readonly stream: ClientDuplexStream<Buffer, SessionResponse>;
-  private readonly calls = new Map<number, { field: Field; answer: Answer }>();
+  private readonly calls = new Map<number, { field: Field; isWrite: boolean; answer: Answer }>();
+  private readonly batching = { all: new Batching(), reads: new Batching() };
   /** The replies above 1 MiB that have partly arrived. */
   private readonly parts = new Map<bigint, { data: Buffer[]; missing: number }>();
   private unsent: Uint8Array[] = [];
   private unsentBytes = 0;
+  private hasUnsentReads = false;
+  private isFlushPlanned = false;
+  private flushTimer?: NodeJS.Timeout;
   private lastId = 0;
   private usedAt = performance.now();
   private timer: NodeJS.Timeout;
@@ -91,16 +96,18 @@ export class Session {
   }
 
   /** Sends a serialized request. Returns a function that gives up the call. */
-  send(field: Field, request: Buffer, ms: number, answer: Answer): () => void {
+  send(field: Field, request: Buffer, isWrite: boolean, ms: number, answer: Answer): () => void {
     const id = ++this.lastId;
     const writer = new BinaryWriter().tag(1, WireType.LengthDelimited).fork(); // calls
     writer.tag(1, WireType.Varint).uint64(id);
     writer.tag(2, WireType.Varint).int32(Math.max(1, Math.floor(ms)));
     writer.tag(field[1], WireType.LengthDelimited).bytes(request);
     // Serialized messages with one call each, one after the other, are a message with all calls.
-    if (this.unsent.push(writer.join().finish()) === 1) setImmediate(() => this.flush());
-    this.calls.set(id, { field, answer });
+    this.unsent.push(writer.join().finish());
+    this.hasUnsentReads ||= !isWrite;
+    this.calls.set(id, { field, isWrite, answer });
     if ((this.unsentBytes += request.length) > MAX_MESSAGE_BYTES) this.flush();
+    else this.planFlush();
     return () => this.forget(id);
   }
 
@@ -118,21 +125,44 @@ export class Session {
     this.cancelIfDone();
   }
 
+  /** Waits for the end of this turn of the event loop, in which further calls may follow. */
+  private planFlush(): void {
+    if (this.isFlushPlanned || !this.unsent.length) return;
+    this.isFlushPlanned = true;
+    setImmediate(() => {
+      this.isFlushPlanned = false;
+      clearTimeout(this.flushTimer);
+      const { all, reads } = this.batching;
+      const readsAt = this.hasUnsentReads ? reads.dueAt(this.calls.size) : Infinity;
+      const waitMs = Math.min(all.dueAt(this.calls.size), readsAt) - performance.now();
+      if (waitMs > 0) this.flushTimer = setTimeout(() => this.flush(), waitMs).unref();
+      else this.flush();
+    });
+  }
+
   private flush(): void {
-    if (this.unsent.length && this.isActive) this.stream.write(Buffer.concat(this.unsent));
-    [this.unsent, this.unsentBytes] = [[], 0];
+    if (!this.unsent.length || !this.isActive) return;
+    const [firstId, now] = [this.lastId - this.unsent.length + 1, performance.now()];
+    this.batching.all.noteMessage(firstId, now);
+    if (this.hasUnsentReads) this.batching.reads.noteMessage(firstId, now);
+    this.stream.write(Buffer.concat(this.unsent));
+    [this.unsent, this.unsentBytes, this.hasUnsentReads] = [[], 0, false];
   }
 
   private receive({ leadership, replies, part }: SessionResponse): void {
     this.isOpen = true;
     if (leadership && this.isActive) this.owner.onLeadership(this, leadership);
-    const whole = part && this.assemble(part);
+    const [whole, now] = [part && this.assemble(part), performance.now()];
     for (const reply of whole ? [...replies, whole] : replies) {
-      const call = this.calls.get(Number(reply.id));
+      const id = Number(reply.id);
+      const call = this.calls.get(id);
       if (!call) continue;
-      this.forget(Number(reply.id));
+      this.batching.all.noteAnswer(id, now);
+      if (!call.isWrite) this.batching.reads.noteAnswer(id, now);
+      this.forget(id);
       call.answer(reply.error ? errorOfReply(reply.error) : null, reply[call.field[0]]);
     }
+    this.planFlush();
   }
 
   private assemble({ id, data, totalBytes }: ReplyPart): Reply | undefined {
