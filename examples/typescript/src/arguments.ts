@@ -1,17 +1,16 @@
-// Checks the arguments of all calls, because neither JavaScript nor parsed JSON has checked types.
-// A mistake throws. It only causes a warning if a working program can contain it.
+// Converts single arguments, and reports wrong ones. rules.ts builds on these functions.
 import { typeOf } from "./json.js";
 
 const warned = new Set<string>();
 
-/** Emits each message once, because the mistake is usually repeated in each request. */
-export function warn(message: string): void {
-  if (!warned.has(message)) process.emitWarning(message, "KvorumWarning");
-  warned.add(message);
+/** Warns once of each mistake, because it is usually repeated in each request. */
+export function warn(message: string, mistake = message): void {
+  if (!warned.has(mistake)) process.emitWarning(message, "KvorumWarning");
+  warned.add(mistake);
 }
 
 export function wrongType(expected: string, given: unknown): TypeError {
-  const advice = given instanceof Promise ? ": await it" : "";
+  const advice = typeOf(given) === "Promise" ? ": await it" : "";
   return new TypeError(`expected ${expected}, not ${typeOf(given)}${advice}`);
 }
 
@@ -48,16 +47,19 @@ export function integer(number: number): bigint {
 
 /** Converts a TTL or a cost. With 0, a record would never expire, and a limit would allow all. */
 export function positive(number: number): bigint {
+  if (typeof number !== "number") throw wrongType("a positive integer", number);
   if (Number.isSafeInteger(number) && number > 0) return BigInt(number);
   throw new RangeError(`expected a positive integer, not ${number}`);
 }
 
 export function checkChoice<T extends string>(what: string, given: T, known: string[]): T {
   if (known.includes(given)) return given;
-  throw new TypeError(`unknown ${what} ${JSON.stringify(given)}: use ${known.join(", ")}`);
+  const shown = typeof given === "string" ? JSON.stringify(given) : typeOf(given);
+  throw new TypeError(`unknown ${what} ${shown}: use ${known.join(", ")}`);
 }
 
-const isIterable = (given: unknown): given is Iterable<unknown> => Symbol.iterator in Object(given);
+export const isIterable = (given: unknown): given is Iterable<unknown> =>
+  Symbol.iterator in Object(given);
 
 /** Returns keys or tags as an array. Text is one of them, and not a list of its characters. */
 export function listOf(given: Iterable<string>, what: string): string[] {
@@ -71,13 +73,10 @@ export type Items = Record<string, unknown> | Map<string, unknown> | Iterable<Pa
 
 /** Returns each key once, with its last value. */
 export function pairsOf(items: Items): [string, unknown][] {
-  if (items instanceof Promise || Symbol.asyncIterator in Object(items)) {
-    throw wrongType("an object, a Map or an array of pairs", items);
-  }
   if (!isIterable(items)) return Object.entries(items);
   const pairs = [...items];
   if (pairs.every((pair) => Array.isArray(pair) && pair.length === 2)) return [...new Map(pairs)];
-  throw new TypeError("each item must be a pair [key, value]");
+  throw new TypeError("each of the items must be a pair [key, value]");
 }
 
 /** Returns the ID as text, which is empty for an unknown user. As in Python, 42 is "42". */

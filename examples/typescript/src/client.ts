@@ -1,6 +1,6 @@
 // Reads and writes one namespace. Calls can run concurrently, and each write is applied once.
 import { randomBytes } from "node:crypto";
-import { checkChoice, checkOptions, optionsOf } from "./arguments.js";
+import { checkOptions, optionsOf } from "./arguments.js";
 import { type Call, Connection, KvorumError } from "./connection.js";
 import {
   checkName,
@@ -29,6 +29,7 @@ import {
   TxnRequest,
 } from "./generated/kvorumpb/v1/kv.js";
 import { complete, type Options } from "./options.js";
+import { checkArguments, isListOptions } from "./signatures.js";
 
 /** Forbids fields that the message lacks. TypeScript itself does this only in object literals. */
 type Known<T, Message> = T extends Buffer | string | number | bigint | boolean | undefined
@@ -44,11 +45,22 @@ export type ListOptions = Paging & { prefix?: string } & (
     { prefix: string } | { limit: number | undefined } | { cursor: string | undefined }
   );
 
-const LIST_FIELDS = Object.keys(ListRequest.create());
-
 /** As in Python, "text" is the stored UTF-8 itself, without the quotation marks of JSON. */
 type ValueType = "json" | "text";
-const isText = (type: ValueType = "json") => checkChoice("type", type, ["json", "text"]) === "text";
+type PutOptions = Expiry & { type?: ValueType };
+/** The revision with which the key was last written, or its text. An absent key has 0n. */
+type IfRevision = { ifRevision?: bigint | string };
+type Condition = IfRevision & { ifAbsent?: boolean };
+
+/** `scan` reads this many entries at a time. */
+const SCAN_PAGE_SIZE = 1000;
+
+function checksOf(key: Buffer, { ifAbsent, ifRevision }: Condition) {
+  if (ifAbsent && ifRevision !== undefined)
+    throw new TypeError("give either ifAbsent or ifRevision");
+  if (ifAbsent) return [{ key, exists: false }];
+  return ifRevision === undefined ? [] : [{ key, revision: BigInt(ifRevision) }];
+}
 
 export class Kvorum {
   private clientId?: Promise<bigint>;
@@ -68,7 +80,7 @@ export class Kvorum {
 
   /** Connect once, and share the result in the whole program. */
   static async connect(given: Options = {}): Promise<Kvorum> {
-    const kv = Kvorum.open(given);
+    const kv = Kvorum.open(...arguments);
     try {
       await kv.ready();
       return kv;
@@ -80,6 +92,7 @@ export class Kvorum {
 
   /** Like `connect`, but the first call connects. A program can thus start during an outage. */
   static open(given: Options = {}): Kvorum {
+    [given = {}] = checkArguments("Kvorum", arguments);
     const options = complete(given);
     const kv = new Kvorum(new Connection(options), options.namespace || "default");
     if (options.circuitBreaker) kv.connection.guard((call) => kv.probe(call));
@@ -88,6 +101,7 @@ export class Kvorum {
 
   /** Connects if necessary. Throws if the namespace does not suit a pattern from before that. */
   async ready(): Promise<void> {
+    checkArguments("Kvorum.ready", arguments);
     this.connection.checkOpen();
     if (!this.kind) {
       const call: Call = (...given) => this.connection.call(...given);
@@ -109,6 +123,7 @@ export class Kvorum {
 
   /** Refuses new calls, lets the started ones finish, and then disconnects. It never fails. */
   close(): Promise<void> {
+    checkArguments("Kvorum.close", arguments);
     return this.connection.close();
   }
 
@@ -121,9 +136,10 @@ export class Kvorum {
   /** Returns the whole record, with its value as bytes. */
   get(key: Buffer): Promise<StoredRecord | undefined>;
   async get(key: string | Buffer, given?: ValueType | { type?: ValueType }): Promise<unknown> {
+    [, given] = checkArguments("Kvorum.get", arguments);
     const options = typeof given === "string" ? { type: given } : optionsOf(given);
-    if (!(key instanceof Uint8Array)) {
-      if (!isText(checkOptions(options, ["type"]).type)) return this.getJson(key);
+    if (typeof key === "string") {
+      if (options.type !== "text") return this.getJson(key);
       const record = await this.get(utf8(key));
       return record && fromUtf8(record.value);
     }
@@ -134,18 +150,37 @@ export class Kvorum {
   }
 
   /** Creates or replaces a record, and returns its revision. */
-  async put(key: string, value: unknown, options: Expiry & { type?: ValueType } = {}) {
-    const ttl = expiry(options, "type");
-    const data = isText(options.type) ? utf8(value as string) : toJson(value);
-    const put = { key: utf8(key), value: data, ...ttl };
-    return (await this.txn({ operations: [{ put }] })).revision;
+  put(
+    key: string,
+    value: unknown,
+    options?: PutOptions & { ifAbsent?: never; ifRevision?: never },
+  ): Promise<bigint>;
+  /** Writes only if the condition holds. Otherwise, the result is undefined. */
+  put(key: string, value: unknown, options: PutOptions & Condition): Promise<bigint | undefined>;
+  /** `bind` and the types of mocks use the last signature. */
+  put(key: string, value: unknown, options?: PutOptions): Promise<bigint>;
+  async put(key: string, value: unknown, options: PutOptions & Condition = {}) {
+    [, , options = {}] = checkArguments("Kvorum.put", arguments);
+    const data = options.type === "text" ? utf8(value as string) : toJson(value);
+    const put = {
+      key: utf8(key),
+      value: data,
+      ...expiry(options, "type", "ifAbsent", "ifRevision"),
+    };
+    const result = await this.txn({ checks: checksOf(put.key, options), operations: [{ put }] });
+    return result.succeeded ? result.revision : undefined;
   }
 
+  /** Deletes the key only if it has this revision. Returns whether it was deleted. */
+  delete(key: string, options: IfRevision): Promise<boolean>;
   /** Returns whether the key existed. */
-  async delete(key: string): Promise<boolean> {
-    checkOptions(optionsOf(arguments[1]), []);
-    const { results } = await this.txn({ operations: [{ delete: { key: utf8(key) } }] });
-    return results[0].delete!.deleted;
+  delete(key: string): Promise<boolean>;
+  async delete(name: string, options?: IfRevision): Promise<boolean> {
+    [, options] = checkArguments("Kvorum.delete", arguments);
+    const key = utf8(name);
+    const checks = checksOf(key, optionsOf(options));
+    const { succeeded, results } = await this.txn({ checks, operations: [{ delete: { key } }] });
+    return succeeded && results[0].delete!.deleted;
   }
 
   /** Returns a page of the keys with the prefix and their values, in the order of the keys. */
@@ -155,9 +190,9 @@ export class Kvorum {
     fields: T & Known<T, ListRequest>,
   ): Promise<ListResponse>;
   async list(given: ListOptions | DeepPartial<ListRequest> = { prefix: "" }) {
-    const isPaged = Object.keys(given).some((name) => name === "limit" || name === "cursor");
-    if (typeof given.prefix !== "string" && !isPaged) {
-      const fields = checkOptions(given as DeepPartial<ListRequest>, LIST_FIELDS);
+    [given = { prefix: "" }] = checkArguments("Kvorum.list", arguments);
+    if (!isListOptions(given)) {
+      const fields = given as DeepPartial<ListRequest>;
       const request = ListRequest.create({ ...fields, namespace: this.namespace });
       await this.ready();
       return this.connection.call(KVService.list, () => request);
@@ -168,14 +203,27 @@ export class Kvorum {
     return { entries: found.records.map(entryOf), cursor: found.nextPageToken };
   }
 
+  /**
+   * Yields all entries whose keys have the prefix, in the order of the keys. It reads one page after
+   * the other, so it can see the changes that are made meanwhile.
+   */
+  scan<T = unknown>(
+    options: { prefix?: string; reverse?: boolean } = {},
+  ): AsyncGenerator<Entry<T>, void> {
+    [options = {}] = checkArguments("Kvorum.scan", arguments);
+    return this.entries(options.prefix, options.reverse);
+  }
+
   /** The same as `get` with a text key. */
   async getJson<T>(key: string): Promise<T | undefined> {
+    checkArguments("Kvorum.getJson", arguments);
     const record = await this.get(utf8(key));
     return record && entryOf<T>(record).value;
   }
 
   /** The same as `put`. */
-  putJson(key: string, value: unknown, options: Expiry = {}): Promise<bigint> {
+  async putJson(key: string, value: unknown, options: Expiry = {}): Promise<bigint> {
+    [, , options] = checkArguments("Kvorum.putJson", arguments);
     return this.put(key, value, options);
   }
 
@@ -185,8 +233,10 @@ export class Kvorum {
    */
   async txn<T extends DeepPartial<Transaction>>(
     fields: T & Known<T, Transaction>,
-    { useHeadroom = false } = {},
+    options: { useHeadroom?: boolean } = {},
   ) {
+    checkArguments("Kvorum.txn", arguments);
+    const useHeadroom = Boolean(options?.useHeadroom);
     const transaction: DeepPartial<Transaction> = fields;
     const request = TxnRequest.create({ namespace: this.namespace, transaction });
     const steps = [...(transaction.operations ?? []), ...(transaction.otherwise ?? [])];
@@ -207,6 +257,7 @@ export class Kvorum {
 
   /** Deletes the keys with the prefix, up to 1,000 in each transaction. Returns their number. */
   async deletePrefix(prefix: string): Promise<number> {
+    checkArguments("Kvorum.deletePrefix", arguments);
     const deleteRange = { range: prefixRange(prefix), limit: 1000 };
     for (let count = 0; ;) {
       const { results } = await this.txn({ operations: [{ deleteRange }] });
@@ -216,7 +267,9 @@ export class Kvorum {
   }
 
   /** Throws if the namespace does not suit a pattern whose keys belong together. */
-  checkPattern(name: string, { allowEviction = false } = {}): void {
+  checkPattern(name: string, options: { allowEviction?: boolean } = {}): void {
+    checkArguments("Kvorum.checkPattern", arguments);
+    const allowEviction = Boolean(options?.allowEviction);
     checkName(name);
     if (!this.kind) this.unchecked.set(name, allowEviction && (this.unchecked.get(name) ?? true));
     if (this.isPartitioned && !/^[^{]*\{[^}]+\}/.test(name)) {
@@ -225,6 +278,15 @@ export class Kvorum {
     if (this.evicts && !allowEviction) {
       throw new Error(`"${this.namespace}" evicts records, but "${name}" must not lose any`);
     }
+  }
+
+  private async *entries<T>(prefix?: string, reverse?: boolean): AsyncGenerator<Entry<T>, void> {
+    let cursor = "";
+    do {
+      const page = await this.list<T>({ prefix, reverse, cursor, limit: SCAN_PAGE_SIZE });
+      yield* page.entries;
+      cursor = page.cursor;
+    } while (cursor);
   }
 
   private async lookUp(call: Call): Promise<void> {

@@ -82,8 +82,8 @@ export type Paging = { limit?: number; cursor?: string; reverse?: boolean };
 /** Returns the fields of a list for these options. */
 export function paging(options: Paging, ...otherOptions: string[]) {
   const known = [...otherOptions, "limit", "cursor", "reverse"];
-  const { limit = 100, cursor, reverse = false } = checkOptions(options, known);
-  return { pageSize: Number(positive(limit)), pageToken: cursor ?? "", reverse };
+  const { limit = 100, cursor, reverse } = checkOptions(options, known);
+  return { pageSize: Number(positive(limit)), pageToken: String(cursor ?? ""), reverse: !!reverse };
 }
 
 /** Without either field, a write removes the TTL of an existing record, as in Python. */
@@ -91,6 +91,6 @@ export type Expiry = { ttlMs?: number; keepTtl?: boolean };
 
 /** Returns the fields of a put for these options. */
 export function expiry(options: Expiry, ...otherOptions: string[]) {
-  const { ttlMs, keepTtl = false } = checkOptions(options, ["ttlMs", "keepTtl", ...otherOptions]);
-  return { ttlMs: ttlMs === undefined ? 0n : positive(ttlMs), keepTtl };
+  const { ttlMs, keepTtl } = checkOptions(options, ["ttlMs", "keepTtl", ...otherOptions]);
+  return { ttlMs: ttlMs === undefined ? 0n : positive(ttlMs), keepTtl: !!keepTtl };
 }

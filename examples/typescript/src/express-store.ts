@@ -1,8 +1,9 @@
 // A store for express-session, with the keys of an Expiring. A session lasts as long as its cookie.
-import { checkOptions, positive } from "./arguments.js";
+import { positive } from "./arguments.js";
 import type { Kvorum } from "./client.js";
 import { KvorumError } from "./connection.js";
 import { below, checkName } from "./encoding.js";
+import { checkArguments } from "./signatures.js";
 
 type Cookie = { originalMaxAge?: number | false | null; expires?: Date | string | false | null };
 type Session = { cookie: Cookie; passport?: { user?: unknown } };
@@ -24,9 +25,9 @@ export function expressStore<Store extends object>(
   kv: Kvorum,
   options: ExpressStoreOptions = {},
 ): Store {
-  const Base = library?.Store as (new () => Store) | undefined;
-  if (!Base) throw new TypeError("pass express-session first: expressStore(session, kv)");
-  const { name = "sessions", ttlMs = 86_400_000 } = checkOptions(options, ["name", "ttlMs"]);
+  [, , options = {}] = checkArguments("expressStore", arguments);
+  const Base = library.Store as new () => Store;
+  const { name = "sessions", ttlMs = 86_400_000 } = options;
   const sessions = new Sessions(kv, `expiring:${checkName(name)}:`, positive(ttlMs));
   return Object.assign(new Base(), {
     get: (id: string, done: Callback) => answer(sessions.get(id), done),

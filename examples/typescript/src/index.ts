@@ -1,7 +1,8 @@
 // The public names of the package.
 export { Kvorum, type ListOptions, type Page } from "./client.js";
 export { KvorumError } from "./connection.js";
-export { type Entry, fromJson, prefixRange, toJson, utf8 } from "./encoding.js";
+export { fromJson, prefixRange, toJson, utf8 } from "./conversions.js";
+export type { Entry } from "./encoding.js";
 export { expressStore, type ExpressStoreOptions } from "./express-store.js";
 export type { Options } from "./options.js";
 export { batchDelete, batchGet, BatchInterrupted, batchPut } from "./patterns/batch.js";

@@ -1,8 +1,9 @@
 // Reads, writes or deletes many keys. A batch that fits into one transaction is atomic. A larger
 // one is divided into chunks, which are sent one after the other.
-import { checkOptions, type Items, listOf, pairsOf } from "../arguments.js";
+import { type Items, listOf, pairsOf } from "../arguments.js";
 import type { Kvorum } from "../client.js";
 import { type Expiry, expiry, fromJson, toJson, utf8 } from "../encoding.js";
+import { checkArguments } from "../signatures.js";
 
 type Item = { key: Buffer; value?: Buffer };
 /** With `atomic`, a batch that is too large for one transaction fails with LIMIT_EXCEEDED. */
@@ -28,6 +29,7 @@ export class BatchInterrupted extends Error {
 
 /** Returns the values in the order of the keys, with undefined for an absent key. */
 export async function batchGet<T>(kv: Kvorum, keys: string[], options: BatchOptions = {}) {
+  [, , options = {}] = checkArguments("batchGet", arguments);
   const items = listOf(keys, "key").map((key) => ({ key: utf8(key) }));
   const values: (T | undefined)[] = [];
   for (const chunk of chunks(items, options)) {
@@ -43,13 +45,15 @@ export async function batchPut(
   items: Items,
   options: BatchOptions & Expiry = {},
 ): Promise<void> {
+  [, , options = {}] = checkArguments("batchPut", arguments);
   const pairs = pairsOf(items);
   const ttl = expiry(options, "atomic");
   const puts = pairs.map(([key, value]) => ({ key: utf8(key), value: toJson(value), ...ttl }));
-  await write(kv, "put", chunks(puts, { atomic: options.atomic }));
+  await write(kv, "put", chunks(puts, options));
 }
 
 export async function batchDelete(kv: Kvorum, keys: string[], options: BatchOptions = {}) {
+  [, , options = {}] = checkArguments("batchDelete", arguments);
   const items = [...new Set(listOf(keys ?? [], "key"))].map((key) => ({ key: utf8(key) }));
   await write(kv, "delete", chunks(items, options));
 }
@@ -69,8 +73,7 @@ async function write(kv: Kvorum, kind: "put" | "delete", all: Item[][]): Promise
   }
 }
 
-function chunks<T extends Item>(items: T[], options: BatchOptions): T[][] {
-  const { atomic } = checkOptions(options, ["atomic"]);
+function chunks<T extends Item>(items: T[], { atomic }: BatchOptions): T[][] {
   const transactions = divide(items, TRANSACTION);
   if (transactions.length <= 1) return transactions;
   return atomic ? [items] : divide(items, CHUNK);

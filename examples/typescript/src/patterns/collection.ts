@@ -1,6 +1,6 @@
 // Records with secondary indexes. Each write and search checks the version of the catalog.
 import { isDeepStrictEqual } from "node:util";
-import { warn, wrongType } from "../arguments.js";
+import { warn } from "../arguments.js";
 import type { Kvorum } from "../client.js";
 import { KvorumError } from "../connection.js";
 import {
@@ -18,6 +18,7 @@ import {
 } from "../encoding.js";
 import type { IndexEntry } from "../generated/kvorumpb/v1/command.js";
 import { typeOf } from "../json.js";
+import { checkArguments } from "../signatures.js";
 import { Catalog, CatalogChanged, catalogKey } from "./catalog.js";
 import type { FieldIndex, Index, Indexes } from "./index-definitions.js";
 import {
@@ -50,6 +51,7 @@ export class Collection<T> {
 
   /** Writes also maintain the indexes on fields that other programs have added to the catalog. */
   static async open<T>(kv: Kvorum, name: string, indexes: Indexes<T>) {
+    checkArguments("Collection.open", arguments);
     kv.checkPattern(name);
     return new Collection(kv, name, indexes, await Catalog.read(kv, name, indexes));
   }
@@ -60,9 +62,9 @@ export class Collection<T> {
    * Returns false if the record does not have the given `revision`. An absent record has 0n.
    */
   async put(id: string, record: T, revision?: bigint, options: Expiry = {}): Promise<boolean> {
+    [, , revision, options = {}] = checkArguments("Collection.put", arguments);
     const key = utf8(`${this.name}:${escapePart(id)}`);
     const [value, ttl] = [toJson(record), expiry(options)];
-    if (typeOf(revision) === "Object") throw new TypeError("the options follow the revision");
     for (let catalog = this.catalog, isFresh = false; ; isFresh = true) {
       if (isFresh) catalog = this.catalog = await Catalog.read(this.kv, this.name, this.indexes);
       try {
@@ -87,16 +89,19 @@ export class Collection<T> {
   }
 
   async get(id: string) {
+    checkArguments("Collection.get", arguments);
     const record = await this.kv.get(below(`${this.name}:`, id));
     return record && this.entry(record);
   }
 
   async delete(id: string): Promise<void> {
+    checkArguments("Collection.delete", arguments);
     await this.kv.txn({ operations: [{ delete: { key: below(`${this.name}:`, id) } }] });
   }
 
   /** Returns the record with this value of a unique index. The value may come from a request. */
   async getBy(name: string, value: IndexValue) {
+    checkArguments("Collection.getBy", arguments);
     if (!this.declaredIndex(name).unique)
       throw new Error(`the index "${name}" is not unique: use findBy`);
     return (await this.findBy(name, value)).entries.at(0);
@@ -104,7 +109,7 @@ export class Collection<T> {
 
   /** Like `find`, but never selects a range, so the value may come from a request. */
   async findBy(name: string, value: IndexValue, options: Paging | string = {}) {
-    if (value == null || typeOf(value) === "Object") throw wrongType(`a value of "${name}"`, value);
+    [, , options = {}] = checkArguments("Collection.findBy", arguments);
     return this.find(name, value, options);
   }
 
@@ -118,6 +123,7 @@ export class Collection<T> {
     wanted: IndexValue | (IndexRange & Paging),
     options: Paging | string = {},
   ) {
+    [, , options = {}] = checkArguments("Collection.find", arguments);
     this.declaredIndex(name);
     const given = typeOf(wanted) === "Object" ? (wanted as IndexRange & Paging) : undefined;
     if (given && !(given instanceof ExplicitRange)) {
@@ -141,6 +147,7 @@ export class Collection<T> {
 
   /** Returns a page of all records, ordered by their keys. Only the last has an empty cursor. */
   async list(options: Paging | string = {}) {
+    [options = {}] = checkArguments("Collection.list", arguments);
     const prefix = `${this.name}:`;
     const found = await this.kv.list({ prefix: utf8(prefix), ...paging(pagingOf(options)) });
     // A key such as `user:1:profile` is no record of the collection, unless it is in an index.

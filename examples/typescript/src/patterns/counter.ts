@@ -1,8 +1,9 @@
 // An exact counter of 64 bits.
-import { checkOptions, integer, positive } from "../arguments.js";
+import { integer, positive } from "../arguments.js";
 import type { Kvorum } from "../client.js";
 import { KvorumError } from "../connection.js";
 import { below, checkName, utf8 } from "../encoding.js";
+import { checkArguments } from "../signatures.js";
 
 function exact(count: bigint): number {
   if (Number.isSafeInteger(Number(count))) return Number(count);
@@ -18,7 +19,8 @@ export class Counter {
     name: string,
     options: { of?: string; ttlMs?: number } = {},
   ) {
-    const { of, ttlMs } = checkOptions(options, ["of", "ttlMs"]);
+    checkArguments("new Counter", arguments);
+    const { of, ttlMs } = options;
     const key = `counter:${checkName(name)}`;
     this.key = of === undefined ? utf8(key) : below(`${key}:`, of);
     this.ttlMs = ttlMs === undefined ? 0n : positive(ttlMs);
@@ -29,7 +31,8 @@ export class Counter {
    * exists without a TTL gets `ttlMs`.
    */
   async add(amount = 1n, options: { min?: bigint; max?: bigint } = {}): Promise<bigint> {
-    const { min, max } = checkOptions(options, ["min", "max"]);
+    [amount = 1n, options = {}] = checkArguments("Counter.add", arguments);
+    const { min, max } = options;
     const { key, ttlMs } = this;
     const operations = [{ add: { key, amount, min, max, ttlMs } }];
     const { results } = await this.kv.txn({ operations }).catch(async (error) => {
@@ -43,18 +46,20 @@ export class Counter {
   }
 
   async get(): Promise<bigint> {
+    checkArguments("Counter.get", arguments);
     return BigInt((await this.kv.get(this.key))?.value.toString() ?? 0);
   }
 
   /** Like `add`, but with numbers, which JSON has. A sum beyond 2^53 is stored, and then throws. */
   async addNumber(amount = 1, options: { min?: number; max?: number } = {}): Promise<number> {
-    checkOptions(options, ["min", "max"]);
+    [amount = 1, options = {}] = checkArguments("Counter.addNumber", arguments);
     const [min, max] = [options.min, options.max].map((n) => (n === undefined ? n : integer(n)));
     return exact(await this.add(integer(amount), { min, max }));
   }
 
   /** Like `get`, but returns a number. Throws for a count beyond 2^53. */
   async getNumber(): Promise<number> {
+    checkArguments("Counter.getNumber", arguments);
     return exact(await this.get());
   }
 

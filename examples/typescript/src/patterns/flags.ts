@@ -1,8 +1,9 @@
 // Feature flags. The cluster stores their rules, and each program evaluates them itself.
-import { userIdOf, warn, wrongType } from "../arguments.js";
+import { userIdOf, warn } from "../arguments.js";
 import type { Kvorum } from "../client.js";
 import { checkName, fromJson, sha256, toJson, utf8 } from "../encoding.js";
 import { typeOf } from "../json.js";
+import { checkArguments } from "../signatures.js";
 
 type Scalar = string | number | boolean | null;
 /** An array or a set matches a rule if one of its elements does. */
@@ -25,6 +26,7 @@ const FIELDS =
 
 /** Returns undefined for an unknown flag. Keep the result for some seconds to save round trips. */
 export async function readFlag(kv: Kvorum, name: string, set = "flag"): Promise<Flag | undefined> {
+  [, , set = "flag"] = checkArguments("readFlag", arguments);
   const record = await kv.get(utf8(keyOf(kv, name, set)));
   try {
     return record && decode(name, record.value);
@@ -35,6 +37,7 @@ export async function readFlag(kv: Kvorum, name: string, set = "flag"): Promise<
 
 /** Creates or replaces a flag, and returns its revision. Without rules, it is off for all users. */
 export async function setFlag(kv: Kvorum, name: string, rules: Partial<Flag>, set = "flag") {
+  [, , , set = "flag"] = checkArguments("setFlag", arguments);
   const defaults: Flag = {
     enabled: true,
     percentage: 0,
@@ -61,6 +64,7 @@ export async function setFlag(kv: Kvorum, name: string, rules: Partial<Flag>, se
 
 /** Returns whether the flag existed. */
 export async function deleteFlag(kv: Kvorum, name: string, set = "flag"): Promise<boolean> {
+  [, , set = "flag"] = checkArguments("deleteFlag", arguments);
   return kv.delete(keyOf(kv, name, set));
 }
 
@@ -74,7 +78,7 @@ function decode(name: string, data: Buffer): Flag {
   flag.salt ??= name;
   // An unknown field could be a rule of a newer version.
   const fields = Object.entries(flag).map(([field, value]) => `${field}: ${typeOf(value)}`);
-  if (fields.sort().join(", ") !== FIELDS) throw new Error(`a flag has exactly ${FIELDS}`);
+  if (fields.sort().join(", ") !== FIELDS) throw new TypeError(`a flag has exactly ${FIELDS}`);
   flag.users = flag.users.map((user) => (Number.isInteger(user) ? String(user) : user));
   checkRules(flag);
   return flag;
@@ -86,24 +90,24 @@ function checkRules({ percentage, salt, users, where, variants, weights }: Flag)
   const isScalar = (value: unknown) => value === null || typeof value !== "object";
   const names = Object.keys(variants);
   const shares = Object.values(weights);
-  if (!isUpTo(100, percentage)) throw new Error("the percentage must be from 0 to 100");
-  if (salt.includes("\0")) throw new Error("the salt contains NUL");
+  if (!isUpTo(100, percentage)) throw new TypeError("the percentage must be from 0 to 100");
+  if (salt.includes("\0")) throw new TypeError("the salt contains NUL");
   if ([salt, ...users, ...names, ...Object.keys(where)].some((t) => !t || typeof t !== "string")) {
-    throw new Error("the salt, the users and all names must be text that is not empty");
+    throw new TypeError("the salt, the users and all names must be text that is not empty");
   }
   if (!Object.values(where).every((values) => Array.isArray(values) && values.every(isScalar))) {
-    throw new Error("each attribute needs a list of scalars");
+    throw new TypeError("each attribute needs a list of scalars");
   }
   if (shares.length === 0) return;
   if (shares.length !== names.length || !names.every((name) => isUpTo(1e9, weights[name]))) {
-    throw new Error("exactly the variants need weights, from 0 to 1,000,000,000");
+    throw new TypeError("exactly the variants need weights, from 0 to 1,000,000,000");
   }
-  if (!shares.some(Boolean)) throw new Error("at least one weight must be above 0");
+  if (!shares.some(Boolean)) throw new TypeError("at least one weight must be above 0");
 }
 
 /** Decides for a user, who is unknown if the ID is empty. */
 export function evaluate(flag: Flag, userId = "", attributes: Record<string, Attribute> = {}) {
-  if (typeOf(flag) !== "Object") throw wrongType("a flag that readFlag has found", flag);
+  checkArguments("evaluate", arguments);
   const user = userIdOf(userId);
   const hash = user ? sha256(`${flag.salt}\0${user}`) : undefined;
   const bucket = hash && Number(hash.readBigUInt64BE(0) % 1_000_000n);
@@ -111,7 +115,7 @@ export function evaluate(flag: Flag, userId = "", attributes: Record<string, Att
   const enabled =
     flag.enabled &&
     (flag.users.includes(user) ||
-      (rules.length > 0 && rules.every(([name, values]) => hasOneOf(attributes[name], values))) ||
+      (rules.length > 0 && rules.every(([name, values]) => hasOneOf(attributes?.[name], values))) ||
       (bucket === undefined ? flag.percentage === 100 : bucket < flag.percentage * 10_000));
   const point = hash ? Number(hash.readBigUInt64BE(8)) / 2 ** 64 : 0;
   const variant = enabled ? variantAt(flag, point) : undefined;

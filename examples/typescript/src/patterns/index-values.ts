@@ -1,6 +1,6 @@
 // The values of index entries, whose bytes have the order of the values.
-import { checkOptions } from "../arguments.js";
 import { prefixRange, utf8 } from "../encoding.js";
+import { checkArguments } from "../signatures.js";
 
 export type Part = string | number | bigint | boolean | Date;
 /** An array stands for a tuple of Python. */
@@ -13,7 +13,8 @@ export class ExplicitRange {}
 
 /** Returns a range for `Collection.find`. Without bounds, it selects the whole index. */
 export function range(bounds: IndexRange = {}): IndexRange {
-  return Object.assign(new ExplicitRange(), checkOptions(bounds, ["start", "end", "prefix"]));
+  [bounds = {}] = checkArguments("range", arguments);
+  return Object.assign(new ExplicitRange(), bounds);
 }
 
 export const RFC_3339 = /^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d+))?(Z|[+-]\d\d:\d\d)$/;

@@ -1,8 +1,9 @@
 // Allows each identifier `limit` events in a window, for all programs together.
-import { checkChoice, checkOptions, positive } from "../arguments.js";
+import { positive } from "../arguments.js";
 import type { Kvorum } from "../client.js";
 import { below, checkName } from "../encoding.js";
 import { RateLimit_Algorithm } from "../generated/kvorumpb/v1/command.js";
+import { checkArguments } from "../signatures.js";
 
 const ALGORITHMS = {
   sliding_log: RateLimit_Algorithm.SLIDING_LOG,
@@ -26,18 +27,20 @@ export class RateLimiter {
     private readonly name: string,
     private readonly options: Options,
   ) {
+    checkArguments("new RateLimiter", arguments);
     checkName(name);
-    checkOptions(options, ["limit", "windowMs", "algorithm", "burst"]);
   }
 
   /** Takes `cost` for the identifier if there is room. */
   async check(identifier: string, cost = 1) {
+    [, cost = 1] = checkArguments("RateLimiter.check", arguments);
     const { allowed, remaining, retryAfterMs } = await this.send(identifier, positive(cost));
     return { allowed, remaining: Number(remaining), retryAfterMs: Number(retryAfterMs) };
   }
 
   /** Takes nothing. The full limit is available after `resetAfterMs`, more after `moreAfterMs`. */
   async peek(identifier: string) {
+    checkArguments("RateLimiter.peek", arguments);
     const state = await this.send(identifier, 0n);
     return {
       remaining: Number(state.remaining),
@@ -48,14 +51,16 @@ export class RateLimiter {
 
   /** Forgets the events of the identifier. */
   async reset(identifier: string): Promise<void> {
+    checkArguments("RateLimiter.reset", arguments);
     await this.send(identifier, 0n, { reset: true });
   }
 
   private async send(identifier: string, cost: bigint, { reset = false } = {}) {
+    checkArguments("RateLimiter", [this.options]);
     const { limit, windowMs, algorithm = "sliding_log", burst } = this.options;
     const rule = {
       key: below(`rate_limit:${this.name}:`, identifier),
-      algorithm: ALGORITHMS[checkChoice("algorithm", algorithm, Object.keys(ALGORITHMS))],
+      algorithm: ALGORITHMS[algorithm],
       limit: positive(limit),
       windowMs: positive(windowMs),
       burst: burst === undefined ? 0n : positive(burst),

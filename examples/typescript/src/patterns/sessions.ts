@@ -1,10 +1,11 @@
 // Login sessions. Every write checks that its session exists, so no late request can restore one.
 import { randomBytes } from "node:crypto";
 import { crc32 } from "node:zlib";
-import { checkOptions, checkText, positive } from "../arguments.js";
+import { checkText, positive } from "../arguments.js";
 import type { Kvorum } from "../client.js";
 import { KvorumError } from "../connection.js";
 import { escapePart, fromJson, prefixRange, sha256, toJson, utf8 } from "../encoding.js";
+import { checkArguments } from "../signatures.js";
 
 type Data = Record<string, unknown>;
 type Session = { id: string; user: string | null; data: Data };
@@ -52,12 +53,14 @@ export class SessionStore {
     private readonly options: { ttlMs: number; lifetimeMs?: number },
     private readonly name = "session",
   ) {
+    checkArguments("new SessionStore", arguments);
     kv.checkPattern(name);
-    checkOptions(options, ["ttlMs", "lifetimeMs"]);
   }
 
   /** Returns the token, which only the browser of the user may get. */
   async create(user: string | null, data: Data = {}): Promise<string> {
+    [, data = {}] = checkArguments("SessionStore.create", arguments);
+    checkArguments("SessionStore", [this.options]);
     const token = tokenOf(randomBytes(44));
     const keys = keysOf(this.name, token);
     const { ttlMs: idleMs, lifetimeMs } = this.options;
@@ -78,6 +81,7 @@ export class SessionStore {
 
   /** Returns the session and restarts its idle time. Returns undefined if there is no session. */
   async refresh(token: string): Promise<Session | undefined> {
+    checkArguments("SessionStore.refresh", arguments);
     const found = await this.read(token);
     if (!found) return undefined;
     const { keys, stored, life, data, checks, leftMs, needsEnd } = found;
@@ -106,6 +110,7 @@ export class SessionStore {
 
   /** Sets the fields that `change` returns. Returns false if there is no session. */
   async update(token: string, change: (data: Data) => Data): Promise<boolean> {
+    checkArguments("SessionStore.update", arguments);
     for (let found; (found = await this.read(token)) && found.leftMs > 0;) {
       const { key, value, revision } = found.data;
       const data = fromJson<Data>(value);
@@ -119,6 +124,7 @@ export class SessionStore {
   }
 
   async destroy(token: string): Promise<boolean> {
+    checkArguments("SessionStore.destroy", arguments);
     const { life, range } = keysOf(this.name, token);
     const checks = [{ key: life, exists: true }];
     return (await this.kv.txn({ checks, operations: [{ deleteRange: { range } }] })).succeeded;
@@ -126,8 +132,9 @@ export class SessionStore {
 
   /** Returns a page of the sessions of a user. Only the last page has an empty cursor. */
   async ofUser(user: string, cursor = "") {
+    [, cursor = ""] = checkArguments("SessionStore.ofUser", arguments);
     const prefix = utf8(`${escapePart(user)}:`);
-    const { lives, next, nowMs } = await this.lives({ prefix }, cursor);
+    const { lives, next, nowMs } = await this.lives({ prefix }, String(cursor ?? ""));
     const operations = lives.flatMap(({ id }) =>
       ["data", "end"].map((part) => ({ get: { key: utf8(`${this.name}:${id}:${part}`) } })),
     );
@@ -143,16 +150,23 @@ export class SessionStore {
 
   /** Ends the session with this ID if it belongs to the user. Returns whether it existed. */
   async destroyOne(user: string, id: string): Promise<boolean> {
+    checkArguments("SessionStore.destroyOne", arguments);
     const { lives } = await this.lives({ value: utf8(`${escapePart(user)}:${id}`) });
     return (await this.end(lives)) > 0;
   }
 
+  /** Like `destroyAll(user)`, but the session with the ID or the token `keep` stays. */
+  destroyAll(user: string, options: { keep?: string }): Promise<number>;
   /** Ends all sessions that the user has when the call begins. Returns their number. */
-  async destroyAll(user: string): Promise<number> {
+  destroyAll(user: string): Promise<number>;
+  async destroyAll(user: string, options?: { keep?: string }): Promise<number> {
+    [, options] = checkArguments("SessionStore.destroyAll", arguments);
+    const keep = options?.keep;
+    const kept = typeof keep === "string" && keysOf(this.name, keep).id;
     let [count, cursor] = [0, ""];
     do {
       const { lives, next } = await this.lives({ prefix: utf8(`${escapePart(user)}:`) }, cursor);
-      count += await this.end(lives);
+      count += await this.end(lives.filter(({ id }) => id !== kept));
       cursor = next;
     } while (cursor);
     return count;
@@ -179,7 +193,7 @@ export class SessionStore {
 
   /** Returns the time until the session reaches the lifetime of this store. */
   private leftMs(life: { value: Buffer; updateTimeMs: bigint }, nowMs: bigint): number {
-    return createdMs(life) + (this.options.lifetimeMs ?? Infinity) - Number(nowMs);
+    return createdMs(life) + Number(this.options.lifetimeMs ?? Infinity) - Number(nowMs);
   }
 
   private async read(token: string) {

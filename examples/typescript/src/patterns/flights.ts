@@ -1,0 +1,91 @@
+// Lets the callers of one process share the wait for a cache entry, and its computation.
+//
+// A caller that joins a flight may have begun after an invalidation that the flight has not seen.
+// Each result therefore says at which moment its value was still valid, and only callers that began
+// before that moment take it. The others share the next flight, which begins after all of them.
+import { AsyncResource } from "node:async_hooks";
+import { fromJson } from "../json.js";
+
+let moments = 0;
+
+/** Returns a number that orders the events of this process. */
+export const moment = () => ++moments;
+
+/** `data` is the JSON of `value`. No invalidation of it had ended before the moment `validAt`. */
+export type Result<T> = { value: T; data: Buffer; validAt: number };
+
+type Work<T> = (flight: Flight) => Promise<Result<T>>;
+
+interface Caller {
+  began: number;
+  work: Work<unknown>;
+  /** Whether the call has returned or thrown. */
+  isDone: boolean;
+  resolve(value: any): void;
+  reject(error: unknown): void;
+}
+
+export interface Flight {
+  /** The first caller runs its work. The others wait. */
+  callers: Caller[];
+  /** The revision of the lease, while the flight computes with one. */
+  lease?: bigint;
+  /** A computation that never ends must block its entry no longer than that of another process. */
+  endAfter(ms: number): void;
+}
+
+export class Flights {
+  private readonly running = new Map<string, Flight>();
+
+  /** Returns the value. The caller whose `work` runs gets the value itself, and others get copies. */
+  share<T>(name: string, began: number, work: Work<T>): Promise<T> {
+    return new Promise((resolve, reject) => {
+      // The work may start later, but must see the AsyncLocalStorage of its own request.
+      this.join(name, { began, work: AsyncResource.bind(work), isDone: false, resolve, reject });
+    });
+  }
+
+  /** Ends a flight that cannot store its value, because a read at `revision` has not seen its lease. */
+  endWithoutLease(name: string, revision: bigint, lease?: bigint): void {
+    const flight = this.running.get(name);
+    if (flight?.lease && flight.lease <= revision && flight.lease !== lease) this.end(name, flight);
+  }
+
+  private join(name: string, caller: Caller): void {
+    const flight = this.running.get(name);
+    if (flight) flight.callers.push(caller);
+    else void this.run(name, caller);
+  }
+
+  private async run(name: string, owner: Caller): Promise<void> {
+    let timer: NodeJS.Timeout | undefined;
+    const flight: Flight = {
+      callers: [owner],
+      endAfter: (ms) => (timer = setTimeout(() => this.end(name, flight), ms).unref()),
+    };
+    this.running.set(name, flight);
+    try {
+      const { value, data, validAt } = await owner.work(flight);
+      for (const caller of flight.callers) {
+        if (caller.isDone || caller.began > validAt) continue;
+        caller.resolve(caller === owner ? value : fromJson(data));
+        caller.isDone = true;
+      }
+    } catch (error) {
+      // The callers of a flight that has ended early wait for another one.
+      for (const caller of this.running.get(name) === flight ? flight.callers : [owner]) {
+        caller.reject(error);
+        caller.isDone = true;
+      }
+    }
+    clearTimeout(timer);
+    this.end(name, flight);
+  }
+
+  /** Moves the waiting callers to a new flight. They still take the result of this one if it comes first. */
+  private end(name: string, flight: Flight): void {
+    if (this.running.get(name) !== flight) return;
+    this.running.delete(name);
+    for (const caller of flight.callers.slice(1)) if (!caller.isDone) this.join(name, caller);
+  }
+}

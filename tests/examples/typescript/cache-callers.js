@@ -1,0 +1,184 @@
+// Tests how the callers of a cache share their work. The arguments are the module of the package,
+// a target, and the name of a scenario.
+import assert from "node:assert/strict";
+import { AsyncLocalStorage } from "node:async_hooks";
+import { setImmediate, setTimeout as sleep } from "node:timers/promises";
+import { pathToFileURL } from "node:url";
+
+const [module, target, scenario] = process.argv.slice(2);
+const { Cache, Kvorum } = await import(pathToFileURL(module));
+const [kv, otherKv] = await Promise.all([1, 2].map(() => Kvorum.connect({ target })));
+const open = (client = kv, options = { ttlMs: 900_000 }) => new Cache(client, scenario, options);
+/** A cache with its own client behaves like that of another process. */
+const [cache, other] = [open(), open(otherKv)];
+
+const calls = { sent: 0, answered: 0 };
+for (const name of ["get", "txn"]) {
+  const send = kv[name].bind(kv);
+  kv[name] = (...given) => (calls.sent++, send(...given).finally(() => calls.answered++));
+}
+
+async function until(condition) {
+  while (!condition()) await sleep(1);
+  await setImmediate();
+}
+
+/** Returns a function for `getOrCompute`. The test ends each of its `runs`. */
+function computation() {
+  const compute = () => new Promise((resolve, reject) => compute.runs.push({ resolve, reject }));
+  compute.runs = [];
+  return compute;
+}
+
+/** Starts callers, and waits until all of them have missed the entry. */
+async function miss(count, compute, create = open) {
+  const expected = calls.answered + count;
+  const results = Array.from({ length: count }, () => create().getOrCompute("a", ["t"], compute));
+  await until(() => calls.answered >= expected && calls.sent === calls.answered);
+  return results;
+}
+
+function random(seed) {
+  return (below) => ((seed = (seed * 48_271) % 2_147_483_647) >> 8) % below;
+}
+
+const SCENARIOS = {
+  async copies() {
+    const compute = computation();
+    const results = await miss(200, compute);
+    await until(() => compute.runs.length);
+    compute.runs[0].resolve({ list: [1] });
+    // Each caller changes its value at once.
+    const lengths = results.map(async (result) => (await result).list.push(2));
+    assert.deepEqual(await Promise.all(lengths), Array(200).fill(2));
+    assert.deepEqual([compute.runs.length, calls.sent], [1, 200 + 2]);
+    assert.deepEqual(await other.get("a"), { list: [1] });
+  },
+
+  async error() {
+    const [compute, error] = [computation(), new Error("the database is overloaded")];
+    const results = await miss(40, compute);
+    await until(() => compute.runs.length);
+    compute.runs[0].reject(error);
+    for (const { reason } of await Promise.allSettled(results)) assert.equal(reason, error);
+    assert.equal(await cache.getOrCompute("a", ["t"], () => 2), 2);
+  },
+
+  async wait() {
+    const compute = computation();
+    const computing = other.getOrCompute("a", ["t"], compute);
+    await until(() => compute.runs.length);
+    const results = await miss(100, assert.fail);
+    let most = 0;
+    await until(() => ((most = Math.max(most, calls.sent - calls.answered)), calls.sent > 103));
+    compute.runs[0].resolve(1);
+    assert.deepEqual(await Promise.all([computing, ...results]), Array(101).fill(1));
+    assert.ok(most <= 1, `${most} callers poll`);
+  },
+
+  async invalidation() {
+    const [compute, request, seen] = [computation(), new AsyncLocalStorage(), []];
+    const traced = () => (seen.push(request.getStore()), compute());
+    const early = await request.run("early", () => miss(20, traced));
+    await until(() => compute.runs.length);
+    await other.invalidate("t");
+    const late = await request.run("late", () => miss(20, traced));
+    compute.runs[0].resolve("old");
+    await until(() => compute.runs.length > 1);
+    compute.runs[1].resolve("new");
+    assert.equal(await Promise.race(early), "old");
+    assert.deepEqual(await Promise.all(late), Array(20).fill("new"));
+    assert.deepEqual(seen, ["early", "late"]);
+  },
+
+  /** The value is stored, but the answer arrives only after an invalidation. */
+  async late_answer() {
+    const send = kv.txn;
+    let deliver;
+    kv.txn = async (transaction, ...rest) => {
+      const result = await send(transaction, ...rest);
+      const isStore = transaction.operations.some(({ put }) => put?.metadata);
+      if (isStore && !deliver) await new Promise((resolve) => (deliver = resolve));
+      return result;
+    };
+    const first = cache.getOrCompute("a", ["t"], () => "old");
+    await until(() => deliver);
+    await other.invalidate("t");
+    const [second] = await miss(1, () => "new");
+    deliver();
+    assert.deepEqual([await first, await second], ["old", "new"]);
+  },
+
+  async deletion() {
+    // No timer may end the first computation in the place of the deletion.
+    const { setTimeout } = globalThis;
+    globalThis.setTimeout = (run, ms, ...rest) =>
+      setTimeout(run, ms === 30_000 ? 1e9 : ms, ...rest);
+    const compute = computation();
+    const [first] = await miss(1, compute);
+    await until(() => compute.runs.length);
+    await other.delete("a");
+    assert.equal(await cache.getOrCompute("a", ["t"], () => "new"), "new");
+    compute.runs[0].resolve("old");
+    assert.deepEqual([await first, await cache.get("a")], ["old", "new"]);
+  },
+
+  async endless_computation() {
+    const brief = () => open(kv, { ttlMs: 500, maxTtlMs: 500 });
+    let runs = 0;
+    const compute = () => (runs++ ? "value" : new Promise(() => {}));
+    const served = [];
+    for (const result of await miss(5, compute, brief)) result.then((one) => served.push(one));
+    await until(() => served.length === 4);
+    assert.deepEqual(served, Array(4).fill("value"));
+  },
+
+  async hit() {
+    await other.set("a", 1, ["t", "u"]);
+    const trips = async (call) => ((calls.sent = 0), assert.equal(await call(), 1), calls.sent);
+    assert.equal(await trips(() => open().getOrCompute("a", ["u", "t"], assert.fail)), 1);
+    assert.equal(await trips(() => cache.get("a")), 2, "only the entry names its tags");
+    assert.equal(await trips(() => cache.get("a")), 1);
+    await other.set("a", 1, ["v"]);
+    await other.invalidate("v");
+    assert.equal(await cache.get("a"), undefined);
+  },
+
+  /** The model is a version. No read may return one that was invalidated before the read began. */
+  async generated() {
+    let [version, invalidated, isDone] = [0, 0, false];
+    const write = async (next) => {
+      for (let i = 0; i < 60; i++) {
+        await sleep(next(30));
+        const [changed, writer] = [++version, [cache, other][next(2)]];
+        await (next(3) ? writer.invalidate("t") : writer.delete("a"));
+        invalidated = changed;
+      }
+      isDone = true;
+    };
+    const read = async (next) => {
+      const compute = async () => {
+        const found = version;
+        await sleep(next(20));
+        if (!next(10)) throw new URIError("the query has failed");
+        return found;
+      };
+      while (!isDone) {
+        await sleep(next(10));
+        const [oldest, reader] = [invalidated, next(4) ? cache : other];
+        const reading = next(5)
+          ? reader.getOrCompute("a", next(5) ? ["t"] : ["t", "u"], compute)
+          : reader.get("a");
+        const found = await reading.catch((error) => assert.ok(error instanceof URIError, error));
+        assert.ok((found ?? oldest) >= oldest, `version ${found} after the invalidation ${oldest}`);
+      }
+    };
+    await Promise.all([
+      write(random(1)),
+      ...Array.from({ length: 16 }, (_, n) => read(random(n + 2))),
+    ]);
+  },
+};
+
+await SCENARIOS[scenario]();
+await Promise.all([kv.close(), otherKv.close()]);

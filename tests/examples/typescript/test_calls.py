@@ -1,0 +1,219 @@
+"""The arguments of all calls, conditional writes, and the callers of a cache in one process."""
+
+import asyncio
+import json
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from kvorum.patterns import Cache, SessionStore, batch_put
+from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.node.secured import SecuredNode
+from tests.support.typescript import Thrown, both
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+WARNINGS = "new Promise(setImmediate).then(() => warnings.splice(0))"
+CACHE = "new Cache(kv, 'c', {ttlMs: 900_000})"
+
+
+async def run(
+    example: Path, node: SecuredNode, program: str, *words: str, seconds: float = DEADLINE_SECONDS
+) -> str:
+    """Run a program of this directory with the built package."""
+    variables = {
+        "KVORUM_TLS_CA": str(node.certificates.tls().ca),
+        "KVORUM_TOKEN": node.tokens["administrator"],
+    }
+    target = f"localhost:{node.address.rpartition(':')[2]}"
+    command = ["node", f"src/tests/{program}", "dist/index.js", target, *words]
+    return await asyncio.to_thread(
+        subprocess.check_output,
+        command,
+        cwd=example,
+        env=os.environ | variables,
+        text=True,
+        timeout=seconds,
+    )
+
+
+def exported_calls(types: Path) -> set[str]:
+    """The functions, constructors and public methods that the declarations of the package have."""
+    calls = set()
+    index = (types / "index.d.ts").read_text()
+    for names, module in re.findall(r'^export \{(.*?)\} from "(.*?)\.js"', index, re.M | re.S):
+        declared = (types / f"{module}.d.ts").read_text()
+        for name in re.findall(r"(?<!type )\b(\w+),", f"{names.strip()},"):
+            found = re.search(rf"^export declare class {name}\b(.*?)^\}}", declared, re.M | re.S)
+            if not found:
+                calls.add(name)
+            elif "extends Error" not in found[1]:
+                for method in re.findall(r"^    (?:static )?(\w+)[<(]", found[1], re.M):
+                    calls.add(name if method == "constructor" else f"{name}.{method}")
+    return calls
+
+
+NAMES_ITS_CAUSE = (
+    'unknown option "|has no index|refuses this search|is not valid JSON|a flag has exactly'
+    "|an index needs|give a target|TLS"
+)
+"""The errors for a value of the right type, which describe it without the name of the argument."""
+
+WORKING = {
+    ("Kvorum.open", "options.timeoutMs"): ["null", "Infinity", "0.5"],
+    ("Kvorum.open", "options.tls"): ["null", "true", "{ odd: 1 }"],
+    ("Kvorum.get", "options"): ["null", "7"],
+    ("Kvorum.put", "options.keepTtl"): ["null", "7", '"word"'],
+    ("Kvorum.list", "options.cursor"): ["null"],
+    ("Kvorum.txn with a put", "put.ttlMs"): ["null", "7", '"100000"'],
+    ("batchDelete", "keys"): ["null", '"word"'],
+    ("Cache", "options.maxTtlMs"): ['"100000"'],
+    ("Cache.set", "options"): ["null", "7", "{ odd: 1 }"],
+    ("Cache.set", "options.ttlMs"): ["null", "0", "NaN", '"word"'],
+    ("Cache.invalidate", "tags"): ["null", "7", "{}"],
+    ("Collection.put", "revision"): ["7", '"100000"'],
+    ("Collection.list", "options"): ["null"],
+    ("Counter.add", "amount"): ["null", "7", '"100000"'],
+    ("evaluate", "attributes"): ["null", "7"],
+    ("page", "prefix"): ["undefined"],
+    ("page", "options.size"): ["null", "NaN", '"100000"', '"word"'],
+    ("SessionStore", "options.lifetimeMs"): ["0.5", '"100000"'],
+    ("SessionStore.refresh", "token"): ["undefined", "false", "{}"],
+    ("SessionStore.destroyAll", "options"): ["null", "7", "{ odd: 1 }"],
+}
+"""Values against the declared types that programs can pass, and that must not be refused."""
+
+
+async def test_every_call_names_a_wrong_argument(example: Path, node: SecuredNode) -> None:
+    outcomes = json.loads(await run(example, node, "wrong-arguments.js", seconds=800))
+    assert {one["call"].split()[0] for one in outcomes} == exported_calls(example / "dist/types")
+    for one in outcomes:
+        error, name = one.get("error"), one["name"]
+        assert len(one["warnings"]) <= 1, one
+        if not name:
+            # Some rows are a second form of a call, which has already warned.
+            is_first = " " not in one["call"] and one["call"] != "Kvorum.open"
+            warnings = int(one["value"] == "further" and is_first)
+            assert (error, len(one["warnings"])) == (None, warnings), one
+        elif one["value"] in WORKING.get((one["call"], name), ()):
+            assert error is None, one
+        elif name == "kv" and one["value"] in (
+            "undefined",
+            "null",
+            "{}",
+            "{ odd: 1 }",
+            "no prototype",
+        ):
+            assert error == "TypeError" or one["call"] == "expressStore", one
+        elif error not in (None, "KvorumError") and not re.search(NAMES_ITS_CAUSE, one["message"]):
+            assert error in ("TypeError", "RangeError"), one
+            assert re.match(rf'"(\w+\.)*{name}(\.\w+)*" of ', one["message"]), one
+    errors = {(one["call"], one["name"], one["value"]): one.get("error") for one in outcomes}
+    for value in ("NaN", '"100000"', "0"):
+        assert errors["Kvorum.open", "options.timeoutMs", value] == "TypeError"
+    assert errors["RateLimiter", "options.limit", '"100000"'] == "TypeError"
+    assert errors["Kvorum.put", "options.ttlMs", "0"] == "RangeError"
+
+
+async def test_an_ignored_argument_causes_one_warning(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (_, ts):
+        for code, message in {
+            "new Expiring(kv, 'a', {ttlMs: 1000}).touch('a', 5000)": "ignores its argument 2",
+            "kv.delete('a', 7)": '"options" of Kvorum.delete',
+            "kv.txn({operations: [{put: {key: Buffer.from('a'), ttl_ms: 1n}}]})": "put.ttl_ms",
+            f"{CACHE}.set('a', 1, [], {{ttl: 60}})": 'ignores "options.ttl": use ttlMs',
+            f"{CACHE}.set('a', 1, [], {{ttlMs: 1e9}})": "shortens",
+            f"{CACHE}.invalidate('a', 7)": '"...tags" of Cache.invalidate',
+            "void new RateLimiter(kv, 'a', {limit: NaN, windowMs: 1})": '"options.limit"',
+        }.items():
+            await ts(f"[await ({code}), await ({code})]")
+            [warning] = await ts(WARNINGS)
+            assert message in warning
+
+
+async def test_further_arguments_do_what_they_say(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        cache = Cache(kv, "c", ttl=900)
+        tags = [str(number) for number in range(1100)]
+        await cache.set_many({"0": 1, "1099": 1, "other": 1}, tags=lambda key: [key])
+        await ts(f"{CACHE}.invalidate(...tags)", tags=tags)
+        assert await cache.get_many(["0", "1099", "other"]) == {"other": 1}
+
+        long = "new Cache(kv, 'c', {ttlMs: 1000, maxTtlMs: 200_000_000})"
+        for seconds in (600, 200_000):
+            await ts(f"{long}.set('a', 1, ['new{seconds}'], {{ttlMs: {seconds}_000}})")
+            assert seconds - 300 < (await kv.ttl("cache:c:e:a") or 0) <= seconds
+            assert await cache.get("a") == 1
+
+        sessions, theirs = SessionStore(kv, ttl=900), "new SessionStore(kv, {ttlMs: 900_000})"
+        token, kept = await sessions.create("ann")
+        for keep in (kept.id, token):
+            await sessions.create("ann")
+            assert await ts(f"{theirs}.destroyAll('ann', {{keep}})", keep=keep) == 1
+            assert [one.id for one in await sessions.of_user("ann")] == [kept.id]
+
+        await batch_put(kv, {f"row:{number}": number for number in range(30)})
+        for size, count in {"NaN": 20, "null": 20, "''": 20, "'5'": 5, "0": 1, "1e9": 30}.items():
+            assert await ts(f"(await page(kv, 'row:', {{size: {size}}})).entries.length") == count
+        assert await ts(WARNINGS) == []
+
+
+async def test_the_index_of_map_is_no_argument(example: Path, node: SecuredNode) -> None:
+    each = """(object, name, all) => {
+        const calls = [];
+        all.forEach((...given) => calls.push(object[name](...given)));
+        return Promise.all(calls);
+    }"""
+    limiter = "new RateLimiter(kv, 'a', {limit: 5, windowMs: 900_000})"
+    async with both(example, node) as (kv, ts):
+        await ts(f"void (globalThis.each = {each})")
+        for tags in ("['a', 'b']", "new Set('ab')", "new Map([['x', 'a'], ['y', 'b']])"):
+            await ts(f"each({CACHE}, 'invalidate', {tags})")
+            assert [one.key for one in await kv.list("cache:")] == ["cache:c:t:a", "cache:c:t:b"]
+            await ts(f"each(kv, 'delete', {tags})")
+        checked = await ts(f"each({limiter}, 'check', ['a', 'b', 'c'])")
+        assert [one["remaining"] for one in checked] == [4, 4, 4]
+        assert await ts(f"await {CACHE}.set('a', 0, ['a']) && {CACHE}.get('a')") == 0
+        assert await ts(WARNINGS) == []
+
+
+@pytest.mark.parametrize("partitions", [1, 4])
+async def test_conditions_and_scan(example: Path, node: SecuredNode, partitions: int) -> None:
+    async with both(example, node, partitions=partitions) as (kv, ts):
+        attempts = (ts("kv.put('a', n, {ifAbsent: true})", n=n) for n in range(10))
+        [(winner, first)] = [one for one in enumerate(await asyncio.gather(*attempts)) if one[1]]
+        assert await kv.get_value("a") == winner
+        swap = "kv.put('a', 'b', {ifRevision, ttlMs: 900_000})"
+        second = await ts(swap, ifRevision=first)
+        assert await kv.ttl("a")
+        assert [await ts(swap, ifRevision=old) for old in (first, 0)] == [None, None]
+        delete = "kv.delete('a', {ifRevision: BigInt(revision)})"
+        deleted = [await ts(delete, revision=one) for one in (first, 0, second, second, 0)]
+        assert deleted == [False, False, True, False, False]
+        assert await ts(swap, ifRevision=0)
+        for options in ("ifRevision: null", "ifRevision: ''", "ifAbsent: true, ifRevision: 1n"):
+            with pytest.raises(Thrown, match=r"TypeError.*ifRevision"):
+                await ts(f"kv.put('a', 1, {{{options}}})")
+
+        rows = {f"{{row}}:{number:04}": number for number in range(2001)}
+        await batch_put(kv, rows)
+        scan = """(async (found = []) => {
+            for await (const { value } of kv.scan({prefix: '{row}:', reverse})) found.push(value);
+            return found;
+        })()"""
+        assert await ts(scan, reverse=False) == list(range(2001))
+        assert await ts(scan, reverse=True) == list(range(2000, -1, -1))
+
+
+@pytest.mark.parametrize(
+    "scenario",
+    [
+        *("copies", "error", "wait", "invalidation", "late_answer", "deletion"),
+        *("endless_computation", "hit", "generated"),
+    ],
+)
+async def test_the_callers_of_a_cache(example: Path, node: SecuredNode, scenario: str) -> None:
+    await run(example, node, "cache-callers.js", scenario)
