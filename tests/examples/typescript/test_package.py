@@ -1,0 +1,102 @@
+"""The installed package in programs that use CommonJS, and the further examples of its README."""
+
+import asyncio
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.node.secured import SecuredNode
+from tests.support.sources import ROOT
+from tests.support.typescript import README, install
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+def run(directory: Path, command: str, **variables: str) -> str:
+    path = {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
+    env = os.environ | path | variables
+    ended = subprocess.run(
+        command.split(), cwd=directory, env=env, capture_output=True, text=True, check=False
+    )
+    assert ended.returncode == 0, ended.stdout + ended.stderr
+    assert "Warning" not in ended.stderr
+    return ended.stdout
+
+
+@pytest.fixture(scope="module")
+def commonjs(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A project without ES modules, which has installed kvorum as a production image does."""
+    root = tmp_path_factory.mktemp("commonjs")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("NODE_ENV", "production")
+        install(root / "project", root / "checkout")
+    run(root / "project", "npm pkg delete type")
+    # TypeScript 5 ignores the field `exports` with `module: commonjs`.
+    run(root / "project", "npm install --no-audit jest@30 typescript@5.9 @types/node@20")
+    return root / "project"
+
+
+def test_a_failed_build_fails_the_installation(tmp_path: Path) -> None:
+    [command] = re.findall(r"^    npm ci --prefix.*\n(.*)\n", README, re.M)
+    (tmp_path / "package.json").write_text('{"name": "shop", "version": "1.0.0"}')
+    variables = os.environ | {"KVORUM": str(tmp_path / "absent")}
+    assert subprocess.run(
+        ["bash", "-c", command], cwd=tmp_path, env=variables, check=False
+    ).returncode
+
+
+def test_jest_starts_one_node(commonjs: Path, tmp_path: Path) -> None:
+    for name, code in re.findall(r"```javascript\n// (\S+)\n(.*?)```", README, re.S):
+        (commonjs / name).write_text(code)
+    run(commonjs, "node_modules/.bin/jest", TMPDIR=str(tmp_path))
+    assert not list(tmp_path.glob("kvorum-*/*"))
+
+
+def test_import_and_require_get_the_same_classes(commonjs: Path) -> None:
+    source = ROOT / "examples/typescript/src"
+    files = [
+        one for one in (*source.glob("*.ts"), *source.glob("patterns/*")) if one.stem != "main"
+    ]
+    paths = ["kvorum", *(f"kvorum/{one.relative_to(source).with_suffix('.js')}" for one in files)]
+    (commonjs / "both.mjs").write_text(f"""
+        import assert from "node:assert/strict";
+        import {{ createRequire }} from "node:module";
+        for (const path of {paths}) {{
+          const [imported, required] = [await import(path), createRequire(import.meta.url)(path)];
+          for (const name in required) assert.equal(imported[name], required[name], name);
+        }}
+    """)
+    run(commonjs, "node both.mjs")
+
+
+async def test_typescript_compiles_to_commonjs(commonjs: Path, node: SecuredNode) -> None:
+    [example] = re.findall(r"```typescript\n(.*?)```", README, re.S)
+    imports, _, code = example.partition("\n")
+    (commonjs / "main.ts").write_text(f"""{imports}
+        import {{ Cache, type SessionStore }} from "kvorum";
+        import {{ Kvorum }} from "kvorum/client.js";
+        (cache: Cache<number>, sessions: SessionStore, kv: Kvorum) => {{
+          ["a"].forEach(cache.invalidate, cache);
+          ["a"].map(sessions.destroyAll.bind(sessions));
+          ["a"].map(kv.delete, kv);
+          kv.put("a", 1, {{ ttlMs: 1 }}).then((revision) => revision + 1n);
+          // @ts-expect-error: the condition may not hold.
+          kv.put("a", 1, {{ ifAbsent: true }}).then((revision) => revision + 1n);
+        }};
+        Kvorum.connect().then(async (kv) => {{ {code} kv.close(); }});
+    """)
+    flags = "--strict --module commonjs --target es2022 --types node"
+    await asyncio.to_thread(run, commonjs, f"node_modules/.bin/tsc {flags} main.ts")
+    printed = await asyncio.to_thread(
+        run,
+        commonjs,
+        "node main.js",
+        KVORUM_TARGET=f"localhost:{node.address.rpartition(':')[2]}",
+        KVORUM_TLS_CA=str(node.certificates.tls().ca),
+        KVORUM_TOKEN=node.tokens["administrator"],
+    )
+    assert printed.splitlines() == re.findall(r"console\.log.*; // (.*)", code)
