@@ -8,6 +8,7 @@ import (
 	"io"
 	"log"
 	"math/rand/v2"
+	"net"
 	"os"
 	"strings"
 	"sync"
@@ -30,8 +31,9 @@ import (
 )
 
 // connect opens one channel to all nodes. The target is a DNS name with the addresses of all nodes,
-// or a list of addresses that are separated by commas.
+// or a list of addresses that are separated by commas. It can begin with "kvorum://".
 func connect(target string) *grpc.ClientConn {
+	target = must(withoutScheme(target))
 	writes := &origins{lock: make(chan struct{}, 1), windows: map[string]*window{}}
 	// The interceptor retry replaces the retry policy of the service config. It can also retry a
 	// write after ABORTED, because every write has an origin.
@@ -46,6 +48,29 @@ func connect(target string) *grpc.ClientConn {
 		target, options = "kvorum:///", append(options, grpc.WithResolvers(names))
 	}
 	return must(newChannel(target, options...))
+}
+
+// withoutScheme returns the addresses of a target of the Python client, whose scheme gRPC does not
+// know. It returns other targets unchanged.
+func withoutScheme(target string) (string, error) {
+	rest, hasScheme := strings.CutPrefix(strings.TrimSpace(target), "kvorum://")
+	if !hasScheme {
+		return target, nil
+	}
+	hosts, namespace, _ := strings.Cut(rest, "/")
+	if namespace != "" && namespace != "default" {
+		return "", fmt.Errorf("remove the namespace %q from the target, and set it in each request", namespace)
+	}
+	nodes := strings.Split(hosts, ",")
+	for i, node := range nodes {
+		if nodes[i] = strings.TrimSpace(node); nodes[i] == "" {
+			return "", fmt.Errorf("the target %q lacks an address", target)
+		}
+		if _, _, err := net.SplitHostPort(nodes[i]); err != nil {
+			nodes[i] += ":7100"
+		}
+	}
+	return strings.Join(nodes, ","), nil
 }
 
 // security returns the options for TLS and a token if KVORUM_TLS_CA is set.
@@ -256,7 +281,14 @@ func must[T any](value T, err error) T {
 }
 
 func main() {
-	conn := connect(os.Args[1])
+	target := os.Getenv("KVORUM_TARGET")
+	if len(os.Args) > 1 {
+		target = os.Args[1]
+	}
+	if target == "" {
+		log.Fatal("give a target such as 127.0.0.1:7101,127.0.0.1:7102, or set KVORUM_TARGET")
+	}
+	conn := connect(target)
 	defer conn.Close()
 	kv := pb.NewKVClient(conn)
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)

@@ -149,6 +149,25 @@ async def test_a_client_prints_what_its_readme_says_through_failures(
             assert await lines(output, len(promised)) == promised
 
 
+@pytest.mark.skipif(not shutil.which("go"), reason="needs go")
+async def test_a_client_takes_the_target_of_python(
+    tmp_path: Path, empty_cluster: LocalCluster
+) -> None:
+    prepare(tmp_path, README)
+    shell("go build -o program .", tmp_path)
+    await empty_cluster.up(nodes=1, base_port=0)
+    target = empty_cluster.target
+    for command, expected in {
+        "KVORUM_TARGET= ./program": "give a target",
+        "./program kvorum://": "lacks an address",
+        f"./program {target}/shop": 'remove the namespace "shop"',
+        f"./program {target}": '"ann"',
+        f"KVORUM_TARGET={target},{empty_cluster.nodes[0].address}/ ./program": '"ann"',
+    }.items():
+        async with running(f"{command} 2>&1; sleep {BUILD_SECONDS}", tmp_path) as output:
+            assert expected in (await lines(output, 1))[0]
+
+
 async def test_the_requests_of_the_readme(empty_cluster: LocalCluster) -> None:
     """Send the JSON of the commands without grpcurl, whose build takes minutes."""
     commands = commands_below("From another language", "README.md")
