@@ -204,7 +204,7 @@ export class Kvorum {
   }
 
   /**
-   * Yields all entries whose keys have the prefix, in the order of the keys. It reads one page after
+   * Yields all entries whose keys have the prefix, in their order. It reads one page after
    * the other, so it can see the changes that are made meanwhile.
    */
   scan<T = unknown>(

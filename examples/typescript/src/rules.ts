@@ -78,7 +78,7 @@ export function options(fields: Record<string, Rule>, others?: Rule["others"]): 
   return { check, fields, others };
 }
 
-/** An array, another iterable, or one text. An iterator can be read only once, so the call checks it. */
+/** An iterable or one text. An iterator can be read only once, so the call checks its elements. */
 export function texts(what: string): Rule {
   const array = { check() {}, each: text(`a ${what}`) };
   return {

@@ -45,7 +45,7 @@ const ID = text("an ID or a name");
 const PART = converting(escapePart);
 const NAME = converting(checkName);
 const TOKEN = text("a token");
-/** These come from web clients. A wrong cursor fails in the node, and a wrong token has no session. */
+/** Web clients send these. A wrong cursor fails in the node, and a wrong token has no session. */
 const CURSOR = nullable(coerced(TEXT));
 const COOKIE = orFalsy(coerced(TOKEN));
 const VALUE_TYPE = choice("type", ["json", "text"]);

@@ -36,7 +36,7 @@ const REMEMBERED_ENTRIES = 10_000;
 const POLL_MS = 100;
 const TAGS_PER_TRANSACTION = 512;
 
-/** All Cache objects of a client share their flights, because a program may create one per request. */
+/** All Cache objects of a client share their flights, because each request may create one. */
 const FLIGHTS = new WeakMap<Kvorum, Flights>();
 
 /** Returns the tag, or its hash if it would not fit into the metadata as JSON in ASCII. */
@@ -231,7 +231,7 @@ export class Cache<T> {
   }
 
   /**
-   * Reads an entry, and the records that decide whether it is valid. With `tags`, it also reads what
+   * Reads an entry, and the records that decide whether it is valid. With `tags`, it reads all that
    * a computation needs. Only the entry names all these records, so a wrong guess reads again.
    */
   private async read(id: string, tags?: string[]): Promise<Seen> {

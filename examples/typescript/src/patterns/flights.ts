@@ -37,7 +37,7 @@ export interface Flight {
 export class Flights {
   private readonly running = new Map<string, Flight>();
 
-  /** Returns the value. The caller whose `work` runs gets the value itself, and others get copies. */
+  /** The caller whose `work` runs gets the value itself, and others get copies. */
   share<T>(name: string, began: number, work: Work<T>): Promise<T> {
     return new Promise((resolve, reject) => {
       // The work may start later, but must see the AsyncLocalStorage of its own request.
@@ -45,7 +45,7 @@ export class Flights {
     });
   }
 
-  /** Ends a flight that cannot store its value, because a read at `revision` has not seen its lease. */
+  /** Ends a flight that cannot store its value, because its lease was gone at `revision`. */
   endWithoutLease(name: string, revision: bigint, lease?: bigint): void {
     const flight = this.running.get(name);
     if (flight?.lease && flight.lease <= revision && flight.lease !== lease) this.end(name, flight);
@@ -82,7 +82,7 @@ export class Flights {
     this.end(name, flight);
   }
 
-  /** Moves the waiting callers to a new flight. They still take the result of this one if it comes first. */
+  /** Moves the waiting callers to a new flight. They take the result that comes first. */
   private end(name: string, flight: Flight): void {
     if (this.running.get(name) !== flight) return;
     this.running.delete(name);
