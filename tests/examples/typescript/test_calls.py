@@ -53,7 +53,7 @@ def exported_calls(types: Path) -> set[str]:
             elif "extends Error" not in found[1]:
                 for method in re.findall(r"^    (?:static )?(\w+)[<(]", found[1], re.M):
                     calls.add(name if method == "constructor" else f"{name}.{method}")
-    return calls
+    return calls - {"KvorumError"}  # Its module only passes this class on.
 
 
 NAMES_ITS_CAUSE = (
