@@ -6,6 +6,7 @@ from typing import Any
 
 from kvorum import KV
 from kvorum.patterns import (
+    Cache,
     Collection,
     Expiring,
     FeatureFlags,
@@ -137,6 +138,19 @@ async def reads_of_flags(flags: FeatureFlags, given: Any, label: str) -> Reads:
     }
 
 
+async def reads_of_cache(cache: Cache[Any], given: Any, label: str) -> Reads:
+    async def compute() -> Any:
+        return value()
+
+    await cache.set("stored", given)
+    return {
+        f"get of {label}": lambda: cache.get("stored"),
+        f"get_many of {label}": lambda: cache.get_many(["stored"]),
+        f"get_or_compute of {label}": lambda: cache.get_or_compute("computed", compute),
+        f"cached of {label}": cache.cached(key="decorated")(compute),
+    }
+
+
 async def is_shared(read: Callable[[], Awaitable[Any]]) -> bool:
     """Whether a change of one result shows in that of a concurrent or a later caller."""
     results = await concurrently(lambda _: read(), range(3))
@@ -161,6 +175,8 @@ async def test_changing_a_result_affects_no_other_caller(kv: KV) -> None:
     async with (
         NearCache(kv, T) as near,
         FeatureFlags(kv, f"{T}own") as flags,
+        Cache[Any](kv, f"{T}far", ttl=HOUR) as far_cache,
+        Cache[Any](kv, f"{T}near", ttl=HOUR, near_cache=True) as near_cache,
     ):
         reads = {
             # Their first check uses the written flag, because the copy is not loaded yet.
@@ -168,6 +184,8 @@ async def test_changing_a_result_affects_no_other_caller(kv: KV) -> None:
             **await reads_of_flags(flags, given, "flags in a block"),
             **await reads_of_the_store(kv, given, near),
             **await reads_of_records(kv, given),
+            **await reads_of_cache(far_cache, given, "a cache"),
+            **await reads_of_cache(near_cache, given, "a cache with a near cache"),
         }
         change(given)
         assert [name for name, read in reads.items() if await is_shared(read)] == []
