@@ -290,8 +290,12 @@ export class Kvorum {
   }
 
   private async lookUp(call: Call): Promise<void> {
-    const request = { name: this.namespace, linearizable: true };
-    const found = await call(KVService.getNamespaces, () => request);
+    const ask = (linearizable: boolean) =>
+      call(KVService.getNamespaces, () => ({ name: this.namespace, linearizable }));
+    const found = await ask(true).catch((error) => {
+      if (!isRefusal(error, "INVALID_ARGUMENT")) throw error;
+      return ask(false); // Nodes of 0.2.0 do not know the field.
+    });
     const [{ partitions, settings }] = found.namespaces;
     this.kind ??= { isPartitioned: partitions > 1, evicts: settings?.evict ?? false };
   }
