@@ -25,6 +25,7 @@ Files:
     mutants.py      removes guards from the code, to prove that the simulator finds the errors
     guards/         the functions of the node and the client without their guards
     known_seeds.py  a seed that finds each mutant
+    long_transfers.py  runs without faults, in which each snapshot takes a quarter of an hour
 
 A run has two phases. The first one tests safety, for a given number of events:
 

@@ -55,8 +55,10 @@ from tools.sim.guards import (
     without_guards,
     without_read_guards,
     without_sync_guards,
+    without_transfer_guards,
 )
 from tools.sim.known_seeds import EVENTS, KNOWN_SEEDS
+from tools.sim.long_transfers import LongTransfers
 from tools.sim.namespaces import guards
 from tools.sim.plan import Plan
 from tools.sim.simulation import Simulation, Violation
@@ -79,6 +81,7 @@ class Mutant:
     needs_namespaces: bool = False
     programs: tuple[str | None, ...] = (None,)
     """The kinds of programs whose runs are searched."""
+    simulation: type[Simulation] = Simulation
 
     def seeds(self, number: int) -> list[int]:
         """The known seed, and then the first seeds whose runs can find the mutant."""
@@ -443,6 +446,10 @@ MUTANTS: Final = (
     *(Mutant(*guard, programs=("near",)) for guard in near_cache.MUTANTS),
     *(Mutant(*guard, programs=("writes",)) for guard in without_client_guards.GUARDS),
     *(replace(Mutant(*guard), needs_namespaces=True) for guard in guards.GUARDS),
+    *(
+        replace(Mutant(*guard), needs_namespaces=True, simulation=LongTransfers)
+        for guard in without_transfer_guards.GUARDS
+    ),
 )
 
 
@@ -451,7 +458,7 @@ def seeds_until_found(mutant: Mutant, seeds: Sequence[int], *, events: int) -> V
     with mutant.applied():
         for seed in seeds:
             try:
-                Simulation(Plan(seed, events)).run()
+                mutant.simulation(Plan(seed, events)).run()
             except Violation as violation:
                 if _MISFIT.search(violation.what):
                     raise AssertionError(f"{mutant.name} does not fit: {violation}") from violation

@@ -15,7 +15,7 @@ from kvorum.errors import StorageError
 from kvorum_node.group import log_limits
 from kvorum_node.group.catch_up import Phase
 from kvorum_node.group.feature_level import Report
-from kvorum_node.group.snapshots import transfer
+from kvorum_node.group.snapshots import received_files, transfer
 from kvorum_node.group.snapshots.stream import Chunk, Header, Incomplete, Interrupted
 from kvorum_node.machine import levels
 from kvorum_node.raft.types import Index, NodeId
@@ -183,6 +183,12 @@ class SlowReading:
         self.may_end = self.is_damaged = False
         monkeypatch.setattr(transfer, "POLL_SECONDS", 0.02)
         monkeypatch.setattr(RocksEngine, "check_files", self._steps)
+        monkeypatch.setattr(received_files, "run_in_slices", self._run)
+
+    async def _run(self, steps: Iterator[None]) -> None:
+        """Full slices would slow down all nodes, because they share the event loop."""
+        for _ in steps:
+            await asyncio.sleep(0.01)
 
     def _steps(self) -> Iterator[float]:
         while not self.may_end:

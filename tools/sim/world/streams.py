@@ -22,7 +22,7 @@ from kvorum_node.group.snapshots.stream import (
     SnapshotFailed,
 )
 from kvorum_node.peers import wire
-from kvorum_node.raft.types import Index, NodeId, node_of
+from kvorum_node.raft.types import GroupId, Index, NodeId, node_of
 from kvorumpb.v1.raft_pb2 import PeerHello, SnapshotMessage
 from tools.sim.world.host import Host
 from tools.sim.world.network import Network
@@ -46,6 +46,8 @@ class Streams:
         self.note = note
         self.at_last_chunk: Callable[[Host], None] | None = None
         """Called once, with the next host that takes the last chunk of a snapshot."""
+        self.begun: Callable[[GroupId, NodeId], None] = lambda group, node: None
+        """Called for the first stream of each snapshot, with its recipient."""
         self._hosts = hosts
         self._open: list[_Connection] = []
 
@@ -59,6 +61,8 @@ class Streams:
         connection = _Connection(self, sender, host)
         self._open.append(connection)
         self.counts["begun"] += 1
+        if not header.continues:
+            self.begun(header.group, peer)
         self.note("stream", sender.host, host, header.last)
         try:
             connection.send(connection.accept, _through_wire(header))
