@@ -15,7 +15,7 @@ const FAILURE_PAUSE_MS = 1_000;
 const REFUSAL_PAUSE_MS = 30_000;
 /** The pause after a failure at the address of a member, which may never work from here. */
 const UNREACHABLE_PAUSE_MS = 5_000;
-/** After this time without a first message, a new connection may lead to a better node. */
+/** After this time without a first message, a new connection to a Service may be luckier. */
 const OPENING_MS = 3_000;
 const SILENCE_TICK_MS = 100;
 
@@ -29,6 +29,8 @@ export interface Outcome<Out> {
 export interface ChannelOwner {
   readonly dialer: Dialer;
   readonly namespace: string;
+  /** Whether a single address was given, behind which there may be several nodes. */
+  readonly hasOneAddress: boolean;
   /** The token of the newest call. */
   readonly token: string;
   /** The silence before a health check, and the time for it. Undefined: no checks. */
@@ -137,7 +139,8 @@ export class Channel implements SessionOwner {
   listen(): void {
     const now = performance.now();
     if (this.session) {
-      if (this.session.isOpen || now - this.session.startedAt < OPENING_MS) this.session.keepOpen();
+      const isLate = !this.session.isOpen && now - this.session.startedAt > OPENING_MS;
+      if (!(isLate && this.mayBeService)) this.session.keepOpen();
     } else if (now >= this.nextSessionAt && !this.isTesting) {
       if (this.client || this.isGiven) this.openSession();
       else void this.testAndOpen();
@@ -189,8 +192,14 @@ export class Channel implements SessionOwner {
     // Each partition has its own leader, and the nodes know better which one a call needs.
     this.nextSessionAt = reason === "CROSS_PARTITION" ? Infinity : performance.now() + pauseMs;
     this.leadership = undefined;
-    // gRPC would try to connect forever.
-    if (retryMs !== undefined && !isFromNode(failure) && !this.attempts.size) this.disconnect();
+    // gRPC would try to connect forever. A node that is only slow must not get new connections.
+    const isBroken = failure.code === status.UNAVAILABLE && !isFromNode(failure);
+    const isStuck = failure.code === status.CANCELLED && this.mayBeService;
+    if ((isBroken || isStuck) && !this.attempts.size) this.disconnect();
+  }
+
+  private get mayBeService(): boolean {
+    return this.isGiven && this.owner.hasOneAddress;
   }
 
   private connect(): Client {

@@ -25,6 +25,7 @@ const REVIEW_MS = 1_000;
 
 export class Nodes implements ChannelOwner {
   token = "";
+  readonly hasOneAddress: boolean;
   private current: Channel;
   private readonly given: Channel[];
   /** The channels to the members whose addresses were not given. */
@@ -42,7 +43,8 @@ export class Nodes implements ChannelOwner {
     readonly patienceMs?: number,
   ) {
     // A single address may be that of a Service, where a second connection leads to another node.
-    const all = addresses.length === 1 ? [...addresses, ...addresses] : addresses;
+    this.hasOneAddress = addresses.length === 1;
+    const all = this.hasOneAddress ? [...addresses, ...addresses] : addresses;
     this.given = all.map((address) => new Channel(address.trim(), true, this));
     this.current = this.given[randomInt(all.length)];
     dialer.dial(this.current.address).close(); // Unusable settings fail now, and not in a call.
