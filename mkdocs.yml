@@ -63,6 +63,7 @@ nav:
       - web-applications.md
       - django.md
       - integrations.md
+      - request-session.md
       - flask.md
       - Patterns:
           - patterns/index.md
@@ -95,6 +96,7 @@ nav:
       - operations/index.md
       - operations/local.md
       - operations/sizing.md
+      - operations/scaling-out.md
       - operations/machines.md
       - operations/kubernetes.md
       - operations/kustomize.md
@@ -110,6 +112,7 @@ nav:
       - operations/disk-space.md
       - operations/clocks.md
       - operations/backup-and-restore.md
+      - operations/import-and-export.md
       - operations/recovering-a-lost-quorum.md
       - console.md
   - Understand the guarantees:
@@ -122,7 +125,12 @@ nav:
       - reference/cli.md
       - reference/settings.md
       - reference/metrics.md
+      - reference/restores.md
+      - reference/export-programs.md
+      - reference/partitions.md
+      - reference/job-failures.md
       - reference/store.md
+      - reference/process.md
       - Patterns:
           - reference/patterns.md
           - reference/patterns/collection.md

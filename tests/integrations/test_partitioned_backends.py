@@ -1,4 +1,4 @@
-"""The integrations on a partitioned namespace: the tables of docs/namespaces.md."""
+"""The integrations on a partitioned namespace: the tables of docs/reference/partitions.md."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress

@@ -18,7 +18,7 @@ from kvorumpb.v1.kv_pb2 import ListRequest, ListResponse
 
 pytestmark = pytest.mark.slow
 
-PAGE = Path(__file__).parents[3] / "docs/namespaces.md"
+PAGE = Path(__file__).parents[3] / "docs/reference/partitions.md"
 
 
 def test_the_hash_never_changes() -> None:

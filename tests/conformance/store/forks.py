@@ -1,4 +1,4 @@
-"""A forked child continues with the store of its parent (docs/client.md)."""
+"""A forked child continues with the store of its parent (docs/reference/process.md)."""
 
 import pytest
 

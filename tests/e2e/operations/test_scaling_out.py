@@ -19,7 +19,7 @@ from tests.support.pages import ROOT, commands_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(300)]
 
-PAGE = "docs/operations/sizing.md"
+PAGE = "docs/operations/scaling-out.md"
 
 
 def run(*commands: str) -> None:

@@ -34,7 +34,7 @@ def timeout_as(option: str) -> dict[str, Any]:
 kv = kvorum.open_sync(TARGET, **timeout_as("timeout"))
 flags = FeatureFlags(kv)
 
-# A watch cannot stay open during a fork that runs no hooks (docs/client.md).
+# A watch cannot stay open during a fork that runs no hooks (docs/reference/process.md).
 uwsgi = sys.modules.get("uwsgi")
 if uwsgi is None or {"py-call-uwsgi-fork-hooks", "lazy-apps"} & uwsgi.opt.keys():
     flags.wait_for(0)
