@@ -49,7 +49,7 @@ def renumber_the_key_of_a_put(copy: Path) -> None:
     """Change the generated code as `make proto` would, which needs further packages."""
     file = FileDescriptorProto.FromString(kv_pb2.DESCRIPTOR.serialized_pb)
     [put] = (message for message in file.message_type if message.name == "PutRequest")
-    put.field[0].number = 99
+    next(field for field in put.field if field.name == "key").number = 99
     added = f"AddSerializedFile({file.SerializeToString()!r})"
     replace(copy, "proto/generated/kvorumpb/v1/kv_pb2.py", r"AddSerializedFile\(.*\)", added)
 
@@ -78,7 +78,7 @@ def test_each_planted_break_is_found(copy: Path) -> None:
             "missing: chart oneNodePerMachine",
             "missing: python kvorum.patterns Held.seconds_left",
             "missing: python kvorum.patterns ShardedCounter(shards) keyword optional",
-            "missing: field kvorumpb.v1.PutRequest.key = 1 bytes",
+            "missing: field kvorumpb.v1.PutRequest.key = 2 bytes",
         }
     assert (copy / "releases/next/surface.txt").read_text() == announced
 

@@ -129,6 +129,7 @@ def _call(path: str, function: Any, *, skipped: int) -> Iterator[str]:
             yield f"{path}({one.name}) {place} {need}"
 
 
+@cache
 def _members(kind: type) -> set[str]:
     """Only the source of a class shows the attributes that its methods assign."""
     names = {*vars(kind), *vars(kind).get("__annotations__", ())}
