@@ -1,0 +1,130 @@
+"""The current version opens the data that each release has written with its own packages."""
+
+import asyncio
+import json
+import tarfile
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import kvorum
+from kvorum import KV, UniqueViolation, patterns
+from kvorum.access import AccessAdmin
+from kvorum.local_cluster.cluster import LocalCluster
+from kvorum.local_cluster.processes import free_ports
+from kvorum.patterns.collection.names import OWNERS
+from kvorum_node.bootstrap.addresses import set_addresses
+from kvorum_node.config import NodeConfig
+from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.node.served import serving
+from tests.support.releases import PREVIOUS, VERSIONS
+from tools.releases import sample_program as sample
+from tools.releases.history import RELEASES
+from tools.releases.stored_data import ARCHIVE
+
+pytestmark = pytest.mark.slow
+
+STORED = sorted(path.parent.name for path in RELEASES.glob(f"*/{ARCHIVE}"))
+
+
+def unpack(version: str, folder: Path) -> dict[str, dict[str, Any]]:
+    """Return the expected description of each store in the archive."""
+    with tarfile.open(RELEASES / version / ARCHIVE) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # since Python 3.11.4
+        archive.extractall(folder)
+    return json.loads((folder / "expected.json").read_text())
+
+
+async def differences(kv: KV, expected: dict[str, Any]) -> dict[str, Any]:
+    found = await sample.describe(kv)
+    assert {"collection", "cache", "session", "key user:0"} <= expected.keys()
+    return {
+        item: f"{found.get(item)} instead of {value}"
+        for item, value in expected.items()
+        if item != "access" and found.get(item) != value
+    }
+
+
+async def check(kv: KV, expected: dict[str, Any]) -> None:
+    """The store has all its data, and the patterns can continue with it."""
+    assert await differences(kv, expected) == {}
+    assert await patterns.Counter(kv, "views", of="/home").add(1) == 8
+    with pytest.raises(UniqueViolation):
+        await sample.members(kv).create("new", {"mail": "m0@example.org", "city": "c0"})
+    assert not [difference async for difference in sample.members(kv).verify()]
+    await sample.cache(kv).invalidate("kept")
+    assert await sample.cache(kv).get("valid") is None
+    if "lock" in expected:
+        assert await patterns.Lock(kv, "invoice:7", wait=0).acquire() is None
+        done = []
+        await patterns.Queue(kv, "mails").run(lambda job: done.append(job.value), until_empty=True)
+        assert done == ["first", "second"]
+
+
+async def check_access(addresses: list[str], expected: dict[str, Any]) -> None:
+    async with AccessAdmin(addresses) as admin:
+        rules = await admin.rules()
+    found = {user.name: list(user.roles) for user in rules.users}
+    found |= {role.name: [one.prefix.decode() for one in role.permissions] for role in rules.roles}
+    assert found == expected.get("access", {})
+
+
+@pytest.mark.parametrize("version", STORED)
+async def test_a_directory(version: str, tmp_path: Path) -> None:
+    expected = unpack(version, tmp_path)["directory"]
+    async with kvorum.open(tmp_path / "directory", timeout=DEADLINE_SECONDS) as kv:
+        await check(kv, expected)
+
+
+@pytest.mark.parametrize("version", STORED)
+async def test_a_stopped_cluster(version: str, tmp_path: Path) -> None:
+    expected = unpack(version, tmp_path)["cluster"]
+    names = [node.name for node in LocalCluster(tmp_path / "cluster").nodes]
+    # The ports that the release has used may be taken now.
+    addresses = [f"127.0.0.1:{port}" for port in free_ports(3)]
+    configs = []
+    for name, address in zip(names, addresses, strict=True):
+        directory = tmp_path / "cluster" / name
+        set_addresses(directory, dict(enumerate(addresses, 1)))
+        configs.append(NodeConfig(name=name, data_dir=directory, listen=address))
+    async with AsyncExitStack() as stack:
+        await asyncio.gather(*(stack.enter_async_context(serving(one)) for one in configs))
+        async with kvorum.open(f"kvorum://{','.join(addresses)}", timeout=DEADLINE_SECONDS) as kv:
+            await check(kv, expected)
+        await check_access(addresses, expected)
+
+
+@pytest.mark.parametrize("snapshot", ["plain.snap", "full.snap"])
+@pytest.mark.parametrize("version", STORED)
+async def test_a_snapshot(version: str, snapshot: str, tmp_path: Path) -> None:
+    expected = unpack(version, tmp_path)[snapshot]
+    [port], directory = free_ports(1), tmp_path / "restored"
+    address = f"127.0.0.1:{port}"
+    options = ("--data-dir", str(directory), "--advertise", address)
+    await sample.command("snapshot", "restore", str(tmp_path / snapshot), *options)
+    async with serving(NodeConfig(name="n1", data_dir=directory, listen=address)):
+        async with kvorum.open(f"kvorum://{address}", timeout=DEADLINE_SECONDS) as kv:
+            await check(kv, expected)
+        await check_access([address], expected)
+
+
+async def test_a_changed_key_prefix_is_found(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(patterns.Lock, "_area", "locks")
+    expected = unpack(PREVIOUS, tmp_path)["directory"]
+    async with kvorum.open(tmp_path / "directory", timeout=DEADLINE_SECONDS) as kv:
+        assert await differences(kv, expected) == {"lock": "[] instead of ['ann']"}
+
+
+def test_the_sample_has_every_pattern() -> None:
+    """A new pattern must be added to the sample before its release."""
+    source = Path(sample.__file__).read_text()
+    assert [name for name in set(OWNERS.values()) if f"patterns.{name}" not in source] == []
+
+
+def test_the_data_is_there_and_stays_small() -> None:
+    assert set(STORED) >= {*VERSIONS[:3], PREVIOUS}
+    assert sum(path.stat().st_size for path in RELEASES.glob(f"*/{ARCHIVE}")) < 2_000_000
