@@ -15,9 +15,9 @@ from kvorum import KV, Conflict, IndexIncomplete, IndexRequired, InvalidArgument
 from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns import Collection, Index, Paginator, Unique, sync
 from kvorum.patterns.collection import Catalogs, reindexing
-from tests.support import releases
 from tests.support.client.round_trips import counting
 from tests.support.node.served import config_at, serving
+from tests.support.workers import worker
 
 pytestmark = pytest.mark.slow
 
@@ -479,36 +479,26 @@ async def test_a_tool_changes_only_the_entries_of_records(memory: KV) -> None:
 
 
 OLD_WORKER = """
-import sys, kvorum
+import kvorum
 from kvorum.patterns import Index, Unique
 from kvorum.patterns.sync import Collection
-kv = kvorum.open_sync(sys.argv[1])
+kv = kvorum.open_sync(target)
 EMAIL = {"email": Unique("email")}
 BOTH = EMAIL | {"city": Index("city")}
 def users(indexes=BOTH): return Collection(kv, "user", indexes=indexes)
-for line in sys.stdin:
-    print(repr(eval(line)), flush=True)
 """
 
 
 @pytest.mark.slow
 async def test_programs_of_version_050_run_beside_new_ones(tmp_path: Path) -> None:
-    python, pipe = releases.python_of("0.5.0", tmp_path), asyncio.subprocess.PIPE
     async with serving(config := config_at(tmp_path / "n1", *free_ports(1))):
-        worker = await asyncio.create_subprocess_exec(
-            python, "-c", OLD_WORKER, target := f"kvorum://{config.listen}", stdin=pipe, stdout=pipe
-        )
-
-        async def old(code: str) -> str:
-            worker.stdin.write(f"{code}\n".encode())
-            answer = await worker.stdout.readline()
-            assert answer, "the worker has failed"
-            return answer.decode().strip()
 
         async def write_in_between(progress: object) -> None:
             await old("users().put('bob', {'email': 'bob@x', 'city': 'Rome'})")
 
-        try:
+        with worker("0.5.0", tmp_path, target := f"kvorum://{config.listen}") as earlier:
+            old = earlier.run_async
+            await old(OLD_WORKER)
             async with kvorum.open(target) as kv:
                 new = users(kv, EMAIL | {"city": Index("city")})
                 await old(f"users(EMAIL).create('ann', {ANN})")
@@ -526,6 +516,3 @@ async def test_programs_of_version_050_run_beside_new_ones(tmp_path: Path) -> No
                 await old("users(EMAIL).put('bob', {})")
                 with pytest.raises(IndexIncomplete):
                     await new.count("city", "Rome")
-        finally:
-            worker.stdin.close()
-            await worker.wait()

@@ -21,11 +21,11 @@ from kvorum._importer import columns, rows
 from kvorum._importer.other_stores import ValueEncoding
 from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns.collection import Catalogs, reindexing
-from tests.support import releases
 from tests.support.client import collection_programs as programs
 from tests.support.client.collection_programs import Program, Workers, document, value_of
 from tests.support.node.served import config_at, serving
 from tests.support.seeds import seeds
+from tests.support.workers import worker
 
 V060, V070 = "0.6.0", "0.7.0"
 VALUES: dict[str, list[Any]] = {
@@ -260,20 +260,15 @@ async def test_deploys(memory: KV, seed: int) -> None:
 
 
 @asynccontextmanager
-async def client_of(commit: str, at: Path, target: str) -> AsyncIterator[Any]:
-    python, pipe = releases.python_of(commit, at), asyncio.subprocess.PIPE
-    command = (python, "-P", programs.__file__, target)
-    worker = await asyncio.create_subprocess_exec(*command, stdin=pipe, stdout=pipe)
+async def client_of(version: str, at: Path, target: str) -> AsyncIterator[Any]:
+    with worker(version, at, target) as old:
 
-    async def call(*arguments: Any) -> Any:
-        worker.stdin.write(f"{arguments}\n".encode())
-        return ast.literal_eval((await worker.stdout.readline()).decode())
+        async def call(*arguments: Any) -> Any:
+            return ast.literal_eval(await old.run_async(f"await workers(*{arguments})"))
 
-    try:
+        await old.run_async(f"exec(open({programs.__file__!r}).read())")
+        await old.run_async("workers = Workers(await kvorum.open(target, timeout=60))")
         yield call
-    finally:
-        worker.stdin.close()
-        await worker.wait()
 
 
 @pytest.mark.slow
@@ -283,8 +278,8 @@ async def test_deploys_beside_earlier_releases(tmp_path: Path) -> None:
     target = f"kvorum://{config.listen}"
     async with serving(config), kvorum.open(target, timeout=60) as kv, AsyncExitStack() as stack:
         earlier = {
-            commit: await stack.enter_async_context(client_of(commit, tmp_path, target))
-            for commit in (V060, V070)
+            version: await stack.enter_async_context(client_of(version, tmp_path, target))
+            for version in (V060, V070)
         }
         for seed in range(int(os.environ.get("DEPLOY_SEEDS", "20"))):
             await Deploys(kv, seed, earlier).run()

@@ -1,6 +1,5 @@
 """Catalogs that earlier releases have written, and their programs beside new declarations."""
 
-import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
 from datetime import UTC, datetime
@@ -16,14 +15,14 @@ import kvorum
 from kvorum import KV, IndexIncomplete, IndexRequired, UniqueViolation
 from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns import Collection, Unique
-from tests.support import releases
 from tests.support.node.served import config_at, serving
 from tests.support.serialized_models import FORMATS, PLACES, app_with
+from tests.support.workers import worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.disk]
 
 PROGRAM = """
-import json, sys, kvorum, pydantic
+import json, kvorum, pydantic
 from datetime import UTC, datetime
 from kvorum.patterns import Unique
 
@@ -83,38 +82,18 @@ WORKER = """
 from kvorum.patterns.collection import reindexing
 from kvorum.patterns.sync import Collection
 reindexing.PAGE_RECORDS = 1
-kv = kvorum.open_sync(sys.argv[1])
-for line in sys.stdin:
-    try:
-        exec(line)
-        print("ok", flush=True)
-    except Exception as error:
-        print(type(error).__name__, flush=True)
+kv = kvorum.open_sync(target)
 """
 
 
 @asynccontextmanager
-async def beside(
-    version: str, at: Path
-) -> AsyncIterator[tuple[KV, Callable[..., Awaitable[None]]]]:
+async def beside(version: str, at: Path) -> AsyncIterator[tuple[KV, Callable[..., Awaitable[str]]]]:
     """Yield a store, and a function that runs a line in the release and checks its outcome."""
-    python, pipe = releases.python_of(version, at), asyncio.subprocess.PIPE
     async with serving(config := config_at(at / "n1", *free_ports(1))):
-        target = f"kvorum://{config.listen}"
-        worker = await asyncio.create_subprocess_exec(
-            python, "-c", PROGRAM + WORKER, target, stdin=pipe, stdout=pipe
-        )
-
-        async def old(code: str, outcome: str = "ok") -> None:
-            worker.stdin.write(f"{code}\n".encode())
-            assert (await worker.stdout.readline()).decode().strip() == outcome, code
-
-        try:
+        with worker(version, at, target := f"kvorum://{config.listen}") as old:
+            await old.run_async(PROGRAM + WORKER)
             async with kvorum.open(target) as kv:
-                yield kv, old
-        finally:
-            worker.stdin.close()
-            await worker.wait()
+                yield kv, old.run_async
 
 
 @pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])

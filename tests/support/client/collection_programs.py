@@ -1,11 +1,9 @@
-"""Programs with a collection, for tests of deploys. Earlier releases run this file as a worker.
+"""Programs with a collection, for tests of deploys. Workers of earlier releases run this file.
 
 A test describes a record with plain values. Its field `v` is a number, which each program stores
 with its own type.
 """
 
-import ast
-import asyncio
 import sys
 from datetime import UTC, datetime, timedelta, timezone
 from decimal import Decimal
@@ -138,14 +136,3 @@ class Workers:
             return await getattr(self.worker(program), method)(*arguments)
         except (kvorum.KvorumError, InterruptedError) as error:
             return f"{type(error).__name__}: {error}"
-
-
-async def serve(target: str) -> None:
-    async with kvorum.open(target, timeout=60) as kv:
-        workers = Workers(kv)
-        while line := await asyncio.to_thread(sys.stdin.readline):
-            print(repr(await workers(*ast.literal_eval(line))), flush=True)
-
-
-if __name__ == "__main__":
-    asyncio.run(serve(sys.argv[1]))
