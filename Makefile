@@ -11,7 +11,7 @@ SOURCES := client node tests tools deploy examples
 TYPED := client node deploy examples tests/typing
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-release test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry drill docs surface lock clean
+.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-release test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry drill docs surface release lock clean
 
 # `make help` prints each line that begins with "##@" as a heading, and each target with "##".
 ##@ Getting started
@@ -280,6 +280,11 @@ NOT_INTEL_MAC := sys_platform != "darwin" or platform_machine != "x86_64"
 
 surface: $(call with,test)  ## List new public names, options, metrics and fields in releases/next/
 	$(BIN)/python -m tools.releases.surface
+
+# kvorum reads its version from the installed package, so the second line installs it again.
+release: $(call with,test)  ## Set the VERSION=1.2.0, build the packages, and record the release in releases/
+	$(BIN)/python -m tools.releases.release '$(VERSION)'
+	@$(MAKE) --silent $<
 
 lock: ## Update constraints.txt to the newest allowed versions; use Python 3.11
 	$(PYTHON) -c 'import sys; sys.exit(sys.version_info[:2] != (3, 11) and "the versions must work with Python 3.11: use that one")'

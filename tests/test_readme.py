@@ -201,7 +201,7 @@ NOT_IN_THE_REPOSITORY = {
     *("states/", "states/1/812", "checkpoints/"),
     *("sharing/owner", "sharing/grpc", "sharing/history-N"),
     *("sharing/helper", "sharing/helper.log"),
-    *("gunicorn.conf.py", "prometheus.yml", "new/ca.crt"),
+    *("dist/", "gunicorn.conf.py", "prometheus.yml", "new/ca.crt"),
     *("node_modules/.bin", "src/generated"),
     *("mysite/settings.py", "mysite/tasks.py", "mysite/tests.py", "mysite/urls.py"),
     *("Access/ChangeAccess", "KV/get", "topology.kubernetes.io/zone"),
