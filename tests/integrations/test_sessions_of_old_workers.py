@@ -1,8 +1,5 @@
 """A deploy that adds `user_field`, while workers of 0.9.0 still answer the same browsers."""
 
-import json
-import subprocess
-import sys
 from contextlib import ExitStack
 from functools import partial
 
@@ -10,20 +7,18 @@ import pytest
 
 import kvorum
 from kvorum.patterns.sync import SessionStore
-from tests.support.releases import python_of
+from tests.support.workers import CURRENT, worker
 
 pytestmark = pytest.mark.slow
 
-BEFORE_USER_FIELD = "75123a6"
-
 WORKER = """
-import asyncio, json, sys
+import asyncio
 from starlette.responses import Response
 import kvorum
 from kvorum.integrations.starlette import SessionMiddleware
 from kvorum.patterns import SessionStore
 
-async def answer(store, cookies, changes):
+async def answer(cookies, changes):
     async def view(scope, receive, send):
         for name, value in changes.items():
             scope["session"].pop(name) if value is None else scope["session"].update({name: value})
@@ -31,26 +26,19 @@ async def answer(store, cookies, changes):
 
     header = "; ".join(map("=".join, cookies.items()))
     scope, sent = {"type": "http", "headers": [(b"cookie", header.encode())]}, asyncio.Queue()
-    app = SessionMiddleware(view, store=store, request_session=True, **json.loads(sys.argv[2]))
+    app = SessionMiddleware(view, store=store, request_session=True, **options)
     await app(scope, None, sent.put)
     headers = [value.decode() for name, value in sent.get_nowait()["headers"] if b"cookie" in name]
     cookies = dict(header.partition(";")[0].split("=") for header in headers)
-    return cookies, scope["session"], scope["state"]["session"].user
+    return cookies, dict(scope["session"]), scope["state"]["session"].user
 
-async def main():
-    async with kvorum.open(sys.argv[1], timeout=60) as kv:
-        store = SessionStore(kv, ttl=1800)
-        while line := await asyncio.to_thread(sys.stdin.readline):
-            print(json.dumps(await answer(store, *json.loads(line))), flush=True)
-
-asyncio.run(main())
+store = SessionStore(await kvorum.open(target, timeout=60), ttl=1800)
 """
 
 
-def request(worker, cookies, **changes):
+def request(one, cookies, **changes):
     """Set fields, or remove them with None. Return the data and the user of the session."""
-    print(json.dumps([cookies, changes]), file=worker.stdin, flush=True)
-    new_cookies, data, user = json.loads(worker.stdout.readline())
+    new_cookies, data, user = one.value(f"await answer({cookies}, {changes})")
     cookies |= new_cookies
     return data, user
 
@@ -60,13 +48,12 @@ def test_users_stay_logged_in_beside_old_workers(tmp_path, earlier):
     directory = str(tmp_path / "store")
     with kvorum.open_sync(directory) as kv, ExitStack() as stack:
 
-        def start(python, options):
-            command = [python, "-c", WORKER, directory, json.dumps(options)]
-            pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-            return partial(request, stack.enter_context(subprocess.Popen(command, **pipes)))
+        def start(version, options):
+            started = stack.enter_context(worker(version, tmp_path, directory))
+            started.run(f"{WORKER}\noptions = {options}")
+            return partial(request, started)
 
-        old = start(python_of(BEFORE_USER_FIELD, tmp_path), earlier)
-        new = start(sys.executable, {"user_field": "user"})
+        old, new = start("0.9.0", earlier), start(CURRENT, {"user_field": "user"})
         sessions = SessionStore(kv, ttl=1800)
 
         for first, second in (old, new), (new, old):
@@ -86,8 +73,8 @@ def test_users_stay_logged_in_beside_old_workers(tmp_path, earlier):
             before = dict(concurrent)
             second(concurrent, b=2)
             cookies |= concurrent.items() - before.items()
-            for worker in first, second, first:
-                assert worker(cookies)[0] == {"cart": 1, "user": "ann", "a": 1, "b": 2}
+            for one in first, second, first:
+                assert one(cookies)[0] == {"cart": 1, "user": "ann", "a": 1, "b": 2}
 
             second(cookies, user=None)
             assert new(cookies) == ({"cart": 1, "a": 1, "b": 2}, None)

@@ -1,13 +1,11 @@
 """Calls cached functions with generated results and with those of libraries, in any version.
 
-For each line of input, which names a cache, it prints what happened to each result.
+Workers of test_cache_old_version.py import it, and report what happened to each result.
 """
 
-import json
 import logging
 import random
-import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from decimal import Decimal
 from typing import Any
@@ -148,7 +146,8 @@ def outcome(cache: Cache[Any], key: str, case: Case) -> str:
     return "hit" if result == case.value else "other value"
 
 
-def main() -> None:
+def outcomes_in(kv: kvorum.SyncKV) -> Callable[[str], dict[str, str]]:
+    """Return a function that calls each case with the cache of a name."""
     logging.disable()
     usual = [*(case for case, _ in EQUAL), *of_sqlalchemy(), *of_django(), *of_others()]
     protected = [*PROTECTED, Case(str, format_html("<b>{}", 1)), Case(str, Markup("<b>"))]
@@ -158,12 +157,9 @@ def main() -> None:
         for group, members in groups.items()
         for number, case in enumerate(members)
     }
-    with kvorum.open_sync(sys.argv[1]) as kv:
-        for name in sys.stdin:
-            cache = Cache(kv, name.strip(), ttl=600)
-            found = {key: outcome(cache, key, case) for key, case in cases.items()}
-            print(json.dumps(found), flush=True)
 
+    def outcomes(name: str) -> dict[str, str]:
+        cache = Cache(kv, name, ttl=600)
+        return {key: outcome(cache, key, case) for key, case in cases.items()}
 
-if __name__ == "__main__":
-    main()
+    return outcomes

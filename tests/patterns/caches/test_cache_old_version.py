@@ -1,20 +1,18 @@
 """Workers of earlier releases and of this version use the same cached functions."""
 
-import json
-import subprocess
-import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
 import kvorum
-from tests.support.releases import python_of
-from tests.support.sources import ROOT
+from tests.support.workers import CURRENT, Worker, worker
+from tools.releases.history import ROOT
 
 pytestmark = pytest.mark.slow
 
 PROGRAM = """
-import json, sys
 from dataclasses import dataclass
 from typing import NamedTuple
 import kvorum
@@ -28,7 +26,7 @@ class Pair(NamedTuple):
     left: int
     right: int
 
-kv = kvorum.open_sync(sys.argv[1])
+kv = kvorum.open_sync(target)
 cache, packed = Cache(kv, "shop", ttl=600), Cache(kv, "packed", ttl=600, type="msgpack")
 computed = []
 
@@ -61,35 +59,39 @@ def count(**filters) -> int:
     return note("count", 5)
 
 where = {"b": 2, "a": 1}
-for line in sys.stdin:
+
+def computed_by(command):
     computed.clear()
-    if line == "forget\\n":
+    if command == "forget":
         books.forget(1), pair.forget(1), number.forget(1), search.forget(where)
         count.forget(year=1815, author=1)
     else:
         results = books(1), list(pair(1)), wrong(1), number(1), search(where)
         assert results == ([Book("Emma")], [1, 2], "text", 5, 5), results
         assert count(year=1815, author=1) == 5
-    print(json.dumps(computed), flush=True)
+    return computed
 """
 
 ALL = ["books", "pair", "wrong", "number", "search", "count"]
 
 
+@contextmanager
+def old_and_new(version: str, directory: Path, program: str) -> Iterator[tuple[Worker, Worker]]:
+    with (
+        kvorum.open_sync(target := str(directory / "store")),
+        worker(version, directory, target) as old,
+        worker(CURRENT, directory, target) as new,
+    ):
+        old.run(program)
+        new.run(program)
+        yield old, new
+
+
 def test_both_versions_read_and_forget_the_entries_of_the_other(tmp_path: Path) -> None:
-    (program := tmp_path / "shop.py").write_text(PROGRAM)
-    old_python, target = python_of("75123a6", tmp_path), str(tmp_path / "store")
+    def computed_by(one: Worker, command: str = "call") -> object:
+        return one.value(f"computed_by({command!r})")
 
-    def start(python: str) -> subprocess.Popen[str]:
-        pipe = subprocess.PIPE
-        return subprocess.Popen([python, program, target], stdin=pipe, stdout=pipe, text=True)
-
-    def computed_by(worker: subprocess.Popen[str], command: str = "call") -> object:
-        assert worker.stdout is not None
-        print(command, file=worker.stdin, flush=True)
-        return json.loads(worker.stdout.readline())
-
-    with kvorum.open_sync(target), start(old_python) as old, start(sys.executable) as new:
+    with old_and_new("0.9.0", tmp_path, PROGRAM) as (old, new):
         assert computed_by(old) == ALL
         # The old entry of a call with a dict can be that of another order.
         assert computed_by(new) == ["wrong", "search"]
@@ -101,23 +103,19 @@ def test_both_versions_read_and_forget_the_entries_of_the_other(tmp_path: Path) 
         assert computed_by(old) == ALL
 
 
-@pytest.mark.parametrize("release", ["75123a6", "87169531"], ids=["0.9.0", "0.10.0"])
+@pytest.mark.parametrize("release", ["0.9.0", "0.10.0"])
 def test_what_a_release_has_cached_is_cached(tmp_path: Path, release: str) -> None:
-    old_python, target = python_of(release, tmp_path), str(tmp_path / "store")
+    program = f"""
+import sys, kvorum
+sys.path.append({str(ROOT)!r})
+from tests.patterns.caches.results_program import outcomes_in
+outcomes = outcomes_in(kvorum.open_sync(target))
+"""
 
-    def start(python: str) -> subprocess.Popen[str]:
-        command, pipe = (
-            [python, "-m", "tests.patterns.caches.results_program", target],
-            subprocess.PIPE,
-        )
-        return subprocess.Popen(command, cwd=ROOT, stdin=pipe, stdout=pipe, text=True)
+    def outcomes(one: Worker, cache: str) -> dict[str, str]:
+        return one.value(f"outcomes({cache!r})")
 
-    def outcomes(worker: subprocess.Popen[str], cache: str) -> dict[str, str]:
-        assert worker.stdout is not None
-        print(cache, file=worker.stdin, flush=True)
-        return dict(json.loads(worker.stdout.readline()))
-
-    with kvorum.open_sync(target), start(old_python) as old, start(sys.executable) as new:
+    with old_and_new(release, tmp_path, program) as (old, new):
         _, old_alone, old_entries = (outcomes(one, "old") for one in (old, old, new))
         _, new_alone, new_entries = (outcomes(one, "new") for one in (new, new, old))
     assert "hit" in old_entries.values()
