@@ -3,7 +3,7 @@
 import asyncio
 import os
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 from pathlib import Path
@@ -24,7 +24,7 @@ from kvorum_node.machine import levels
 from kvorumpb.v1.kv_pb2 import PutRequest
 from tests.support.cluster.fleet import running_fleet
 from tests.support.cluster.workload import Workload, assert_found, let_lead
-from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.state_files import databases_in
 from tests.support.releases import python_of, since
 from tools.chaos.nodes import until
@@ -84,6 +84,39 @@ class Versions:
         return (
             await self._admin.status(await self._admin.find_leader())
         ).feature_level >= levels.FILES
+
+
+@pytest.mark.timeout(600)
+async def test_nodes_are_upgraded_in_the_middle_of_transfers(
+    empty_cluster: LocalCluster, tmp_path: Path
+) -> None:
+    """0.10.0 is the last version whose followers do not report how far they have read the files."""
+
+    async def begin_transfer(name: str, *, leader: str, start: Awaitable[None]) -> None:
+        await versions.leave_behind(name, leader=leader)
+        folder = cluster.node(name).data_dir
+        before = {*folder.glob("states/1/*")}
+        await start
+        await eventually(lambda: {*folder.glob("states/1/*")} - before, pause_seconds=0.05)
+
+    cluster, flags = empty_cluster, ("--log-max-bytes=65536", "--snapshot-rate-bytes=1048576")
+    old_python = await start_old(cluster, "0.10.0", tmp_path, *flags)
+    async with ClusterAdmin([node.address for node in cluster.nodes]) as admin:
+        versions = Versions(cluster, admin, old_python)
+        await until("the level is raised", versions.has_files_level)
+        async with kvorum.open(cluster.target, type="bytes", timeout=DEADLINE_SECONDS) as kv:
+            for number in range(40):
+                await kv.put(f"large:{number}", os.urandom(200_000))
+
+        await begin_transfer("n3", leader="n1", start=versions.run_old("n3"))
+        await versions.run_new("n3")  # An old leader continues with a new follower.
+        await versions.agree()
+
+        await begin_transfer("n2", leader="n1", start=versions.run_old("n2"))
+        await let_lead(cluster, "n3")  # A new leader continues with an old follower.
+        await versions.run_new("n1")
+        await versions.agree()
+        assert [len(databases_in(node.data_dir)) for node in cluster.nodes] == [1, 1, 1]
 
 
 @pytest.mark.timeout(300)
