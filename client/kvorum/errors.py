@@ -66,6 +66,7 @@ Rule for maintainers: an exception that is sent over the network has a `reason` 
 number of the gRPC status code. `kvorum._shared.status` uses only these.
 """
 
+import sys
 from collections.abc import Mapping, Sequence
 from enum import IntEnum
 from typing import Any, ClassVar
@@ -633,6 +634,15 @@ class StateCorrupt(StorageError):
 
 def how_to_install(extra: str) -> str:
     """The advice in an error about a missing extra. kvorum is not on PyPI, so it names a source."""
+    has_no_gil = "t" in getattr(sys, "abiflags", "")
+    if extra == "node" and (has_no_gil or sys.version_info >= (3, 15)):
+        python = "free threading" if has_no_gil else f"Python 3.{sys.version_info[1]}"
+        return (
+            f"the extra `node` needs rocksdict, which has no wheel for {python}. Use Python 3.11 "
+            "to 3.14: run python3.14 -m venv .venv-node && .venv-node/bin/pip install '.[node]' "
+            "in a checkout of kvorum, and use the programs in .venv-node/bin. This Python can "
+            "still connect to a cluster"
+        )
     return (
         f"run pip install '.[{extra}]' in a checkout of kvorum, or "
         f"pip install 'kvorum[{extra}] @ git+URL' with the URL of its repository"

@@ -3,6 +3,7 @@
 import copy
 import pickle
 from collections.abc import Iterator
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -16,6 +17,7 @@ from kvorum import (
     KvorumError,
     NoNodeReachable,
 )
+from kvorum.errors import how_to_install
 
 ARGUMENTS: dict[type[KvorumError], dict[str, Any]] = {
     BatchInterrupted: {"done": 3},
@@ -46,3 +48,17 @@ def test_exceptions_can_be_pickled(cls: type[KvorumError]) -> None:
         assert type(back) is cls
         assert (str(back), back.args, vars(back)) == (str(error), error.args, vars(error))
         assert back.maybe_applied == error.maybe_applied
+
+
+@pytest.mark.parametrize(
+    ("minor", "flags", "cause"),
+    [(14, "", None), (15, "", "Python 3.15"), (14, "t", "free threading")],
+)
+def test_the_advice_for_the_extra_node_knows_where_rocksdict_has_no_wheel(
+    minor: int, flags: str, cause: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    python = SimpleNamespace(version_info=(3, minor), abiflags=flags)
+    monkeypatch.setattr("kvorum.errors.sys", python)
+    beginning = f"the extra `node` needs rocksdict, which has no wheel for {cause}."
+    assert how_to_install("node").startswith(beginning if cause else "run pip install '.[node]'")
+    assert how_to_install("console").startswith("run pip install '.[console]'")
