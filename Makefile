@@ -11,7 +11,7 @@ SOURCES := client node tests tools deploy examples
 TYPED := client node deploy examples tests/typing
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo demo-picture console-picture performance-chart shop test test-slow test-release test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry drill docs surface release lock clean
+.PHONY: help setup demo diagrams demo-picture console-picture performance-chart shop test test-slow test-release test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 test-python-3-15 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry drill docs surface release lock clean
 
 # `make help` prints each line that begins with "##@" as a heading, and each target with "##".
 ##@ Getting started
@@ -46,7 +46,7 @@ demo: $(call with,node)  ## Import 140,000 records into three nodes, kill the le
 	$(BIN)/python examples/demo.py
 
 PORT := 8000
-shop: $(call with,test)  ## Start the example, a bookshop, with a worker and the console [PORT=8000]
+shop: $(call with,examples)  ## Start the example, a bookshop, with a worker and the console [PORT=8000]
 	$(BIN)/python -m examples.shop --port $(PORT) --console
 
 ##@ Checks and tests
@@ -66,7 +66,8 @@ check: setup  ## Check format, lint rules, types, architecture, generated code, 
 	$(BIN)/python tools/generate/metrics_reference.py --check
 	$(BIN)/python tools/generate/api_reference.py --check
 	$(BIN)/python -m tools.releases.surface --check
-	$(BIN)/zensical build --strict >/dev/null
+	$(BIN)/python -m pytest --quiet tests/test_site.py
+	$(BIN)/python tools/generate/manual.py >/dev/null
 
 format: setup  ## Format the sources
 	$(BIN)/ruff format $(SOURCES)
@@ -99,6 +100,7 @@ test-release: $(call with,test-all)  ## Run the long checks that continuous inte
 	@$(MAKE) --silent $(PROGRAMS)
 	KUBERNETES_PROGRAMS=$(abspath $(PROGRAMS)) $(BIN)/python -m pytest $(PYTEST_OPTIONS) $(RELEASE_TESTS)
 	$(MAKE) test-lowest
+	$(MAKE) test-python-3-15
 	$(MAKE) sim SEEDS=1000:1200 BUDGET=5400
 
 test-all: $(call with,test-all)  ## Run all tests
@@ -190,6 +192,16 @@ test-django-6:  ## Run the tasks and the project of docs/django.md with Django 6
 	$(DJANGO_6)/bin/python -m pytest $(PYTEST_OPTIONS) tests/integrations/test_django_tasks.py \
 		tests/e2e/web/test_django_project.py::test_the_project_of_the_manual
 
+# Only the client runs on Python 3.15. The tests and their nodes use the usual environment.
+PYTHON_3_15 := $(VENV)/python-3.15/bin/python
+
+$(PYTHON_3_15): | $(BIN)/python
+	micromamba create --quiet --yes --prefix $(abspath $(VENV)/python-3.15) --channel conda-forge python=3.15 pip
+
+test-python-3-15: $(call with,test) $(PYTHON_3_15)  ## Run the programs of the manual with the client on Python 3.15
+	$(PYTHON_3_15) -m pip install --quiet --prefer-binary --editable . fastapi
+	PYTHON_3_15=$(abspath $(PYTHON_3_15)) $(BIN)/python -m pytest tests/e2e/local/test_python_3_15.py
+
 ##@ Fault injection and random tests
 
 # All variables: make chaos MINUTES=10 NODES=5 SEED=7 FAULTS=kill-leader,partition DIRECTORY=...
@@ -256,13 +268,16 @@ proto: setup  ## Generate the Python code of the protocol
 sync: setup  ## Generate the synchronous API of the store and the patterns
 	$(BIN)/python tools/generate/sync.py
 
-docs: setup  ## Generate the reference pages, and build the documentation in .site
+docs: $(call with,docs)  ## Generate the reference pages, and build the documentation in .site
 	$(BIN)/python tools/generate/settings.py
 	$(BIN)/python tools/generate/chart.py
 	$(BIN)/python tools/generate/cli_reference.py
 	$(BIN)/python tools/generate/metrics_reference.py
 	$(BIN)/python tools/generate/api_reference.py
-	$(BIN)/zensical build --strict
+	$(BIN)/python tools/generate/manual.py
+
+diagrams: $(call with,test-all)  ## Draw the diagrams of the architecture; needs npm and Chromium
+	$(BIN)/python tools/generate/diagrams.py
 
 demo-picture: $(call with,node)  ## Run the demo, and draw its output for the README; use an idle machine
 	$(BIN)/python tools/generate/demo_picture.py
@@ -297,5 +312,5 @@ lock: ## Update constraints.txt to the newest allowed versions; use Python 3.11
 	rm -rf .venv-lock
 
 clean:  ## Remove environments and caches
-	rm -rf .venv .venv-newest .venv-lock .site dist .mypy_cache .ruff_cache .pytest_cache .coverage*
+	rm -rf .venv .venv-newest .venv-lock .site .site-changelog.md dist .mypy_cache .ruff_cache .pytest_cache .coverage*
 	find client node proto tests tools examples -name __pycache__ -prune -exec rm -rf {} +

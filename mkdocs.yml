@@ -7,7 +7,7 @@ use_directory_urls: false  # so that links also work without a web server
 extra_css: [style.css]
 theme:
   name: material
-  features: [content.code.copy, navigation.indexes, navigation.sections, navigation.top, toc.follow]
+  features: [content.code.copy, navigation.indexes, navigation.sections, navigation.tabs, navigation.top, toc.follow]
   font: false  # no fonts are loaded from elsewhere
   palette:
     - media: "(prefers-color-scheme: light)"
@@ -20,13 +20,12 @@ theme:
       toggle: {icon: material/weather-sunny, name: Light}
 markdown_extensions:
   - admonition
+  - md_in_html
+  - pymdownx.quotes: {callouts: true}  # "> [!WARNING]" is a box, here and on GitHub
+  - pymdownx.snippets  # the changelog, which tools/generate/manual.py prepares
   - toc: {permalink: true}
   - pymdownx.highlight
-  - pymdownx.superfences:
-      custom_fences:  # the browser draws these blocks with Mermaid, which it loads from unpkg.com
-        - name: mermaid
-          class: mermaid
-          format: !!python/name:pymdownx.superfences.fence_code_format
+  - pymdownx.superfences
 plugins:
   - search
   - mkdocstrings:
@@ -51,86 +50,97 @@ plugins:
 validation:
   links: {absolute_links: warn, anchors: warn, unrecognized_links: warn}
 nav:
-  - index.md
   - Get started:
+      - index.md
       - install.md
       - quick-start.md
       - keys.md
       - values.md
       - coming-from.md
       - example.md
+      - faq.md
   - Build an application:
-      - web-applications.md
-      - django.md
-      - integrations.md
-      - request-session.md
-      - flask.md
-      - Patterns:
-          - patterns/index.md
-          - patterns/collection.md
-          - patterns/counter.md
-          - patterns/expiring.md
-          - patterns/pagination.md
-          - patterns/rate_limiter.md
-          - patterns/cache.md
-          - patterns/batch.md
-          - patterns/sessions.md
-          - patterns/flags.md
-          - patterns/lock.md
-          - patterns/election.md
-          - patterns/queue.md
-          - patterns/workers.md
-          - patterns/near_cache.md
-          - patterns/chunked.md
-      - outages.md
-      - client.md
-      - embedded.md
-      - leases.md
-      - namespaces.md
-      - testing.md
-      - changing-an-application.md
-      - other-languages.md
-      - patterns/protocol.md
-      - etcd.md
+      - Web frameworks:
+          - web-applications.md
+          - django.md
+          - integrations.md
+          - request-session.md
+          - flask.md
+      - The store:
+          - outages.md
+          - client.md
+          - embedded.md
+          - leases.md
+          - namespaces.md
+          - testing.md
+          - changing-an-application.md
+      - Other clients:
+          - other-languages.md
+          - writing-a-client.md
+          - patterns/protocol.md
+          - etcd.md
+  - Patterns:
+      - patterns/index.md
+      - patterns/collection.md
+      - patterns/counter.md
+      - patterns/expiring.md
+      - patterns/pagination.md
+      - patterns/rate_limiter.md
+      - patterns/cache.md
+      - patterns/batch.md
+      - patterns/sessions.md
+      - patterns/flags.md
+      - patterns/lock.md
+      - patterns/election.md
+      - patterns/queue.md
+      - patterns/workers.md
+      - patterns/near_cache.md
+      - patterns/chunked.md
   - Run a cluster:
       - operations/index.md
-      - operations/local.md
-      - operations/sizing.md
-      - operations/scaling-out.md
-      - operations/machines.md
-      - operations/kubernetes.md
-      - operations/kustomize.md
-      - operations/kubernetes-runbooks.md
-      - operations/configuration.md
-      - operations/security.md
-      - operations/apply.md
-      - operations/proxies.md
-      - operations/upgrades.md
-      - operations/members.md
-      - operations/monitoring.md
-      - operations/troubleshooting.md
-      - operations/disk-space.md
-      - operations/clocks.md
-      - operations/backup-and-restore.md
-      - operations/import-and-export.md
-      - operations/recovering-a-lost-quorum.md
-      - console.md
-  - Understand the guarantees:
+      - Set up:
+          - operations/local.md
+          - operations/sizing.md
+          - operations/machines.md
+          - operations/kubernetes.md
+          - operations/kustomize.md
+          - operations/configuration.md
+          - operations/security.md
+          - operations/apply.md
+          - operations/proxies.md
+      - Maintain:
+          - operations/monitoring.md
+          - operations/backup-and-restore.md
+          - operations/upgrades.md
+          - operations/members.md
+          - operations/kubernetes-runbooks.md
+          - operations/scaling-out.md
+          - operations/import-and-export.md
+          - console.md
+      - Repair:
+          - operations/troubleshooting.md
+          - operations/disk-space.md
+          - operations/clocks.md
+          - operations/recovering-a-lost-quorum.md
+  - Guarantees:
       - data-model.md
       - chaos.md
       - performance.md
-  - Look something up:
+  - Reference:
       - glossary.md
       - limits.md
-      - reference/cli.md
-      - reference/settings.md
-      - reference/metrics.md
-      - reference/restores.md
-      - reference/export-programs.md
-      - reference/partitions.md
-      - reference/job-failures.md
-      - reference/store.md
-      - reference/process.md
+      - Changelog: changelog.md
+      - Commands and nodes:
+          - reference/cli.md
+          - reference/settings.md
+          - reference/metrics.md
+      - Python API:
+          - reference/store.md
+          - reference/results.md
+          - reference/keys.md
+          - reference/errors.md
+          - reference/limits.md
+          - reference/integrations.md
       - Patterns:
           - reference/patterns.md
           - reference/patterns/collection.md
@@ -149,12 +159,15 @@ nav:
           - reference/patterns/chunked.md
           - reference/patterns/permissions.md
           - reference/patterns/toolkit.md
-      - reference/integrations.md
-      - reference/results.md
-      - reference/keys.md
-      - reference/errors.md
-      - reference/limits.md
-  - Architecture, for contributors:
+      - Special cases:
+          - reference/process.md
+          - reference/partitions.md
+          - reference/job-failures.md
+          - reference/placement.md
+          - reference/restores.md
+          - reference/export-programs.md
+          - reference/compatibility.md
+  - Architecture:
       - architecture/index.md
       - architecture/client.md
       - architecture/call-path.md

@@ -18,7 +18,15 @@ from kvorum import limits, open_sync
 from kvorum.cli.app import app
 from kvorum.patterns import sync
 from tests.support.client import targets as stores
-from tests.support.pages import LOCAL_CLUSTER, README_DIRECTORY, blocks_of, commands_of, programs_of
+from tests.support.pages import (
+    FIRST_PAGES,
+    LOCAL_CLUSTER,
+    README_DIRECTORY,
+    anchors_of,
+    blocks_of,
+    commands_of,
+    programs_of,
+)
 
 target = stores.target
 
@@ -41,7 +49,7 @@ def keeps(line: str, promise: str) -> bool:
 WITHOUT_PROGRAMS = {
     *("docs/chaos.md", "docs/install.md", "docs/limits.md", "docs/performance.md"),
     *("docs/console.md", "docs/etcd.md", "docs/other-languages.md", "docs/patterns/protocol.md"),
-    *("docs/glossary.md", "docs/index.md"),
+    *("docs/glossary.md", "docs/faq.md", "docs/changelog.md", "docs/writing-a-client.md"),
     "docs/django.md",  # tests/e2e/local/test_install.py runs its files
     *(
         page
@@ -65,8 +73,11 @@ def test_the_program_of_the_readme_runs_on_every_kind_of_store(target: str) -> N
     assert output == "{'name': 'Ann'}\n1\n"
 
 
-def test_the_program_of_the_readme_runs_as_it_stands(tmp_path: Path) -> None:
-    command = [sys.executable, "-c", *blocks_of("README.md")]
+@pytest.mark.parametrize(
+    "page", ["README.md", pytest.param("docs/index.md", marks=pytest.mark.slow)]
+)
+def test_the_first_program_runs_as_it_stands(page: str, tmp_path: Path) -> None:
+    command = [sys.executable, "-c", *blocks_of(page)]
     outputs = [subprocess.check_output(command, cwd=tmp_path, timeout=60) for _ in range(2)]
     assert [output.split()[-1] for output in outputs] == [b"1", b"2"]
 
@@ -160,7 +171,8 @@ def test_the_programs_run_in_reading_order_on_one_store(
 
 
 def test_the_quick_start_can_run_again(tmp_path: Path) -> None:
-    program = programs_of("docs/quick-start.md")[-1].replace("memory:", str(tmp_path), 1)
+    program = programs_of("docs/quick-start.md")[-1].replace("memory:", str(tmp_path), 2)
+    program = program.replace(f'kv = kvorum.open_sync("{tmp_path}")', "")  # It is already open.
     for _ in range(2):
         exec(program, {})
 
@@ -168,7 +180,7 @@ def test_the_quick_start_can_run_again(tmp_path: Path) -> None:
 @pytest.mark.slow
 def test_the_first_programs_pass_a_type_checker(tmp_path: Path) -> None:
     pytest.importorskip("mypy", reason="`make check` installs mypy, and runs this test")
-    programs = [*blocks_of("README.md"), *programs_of("docs/quick-start.md")]
+    programs = ["".join(blocks_of(page)) for page in FIRST_PAGES]
     for number, program in enumerate(programs):
         (tmp_path / f"program_{number}.py").write_text(program)
     command = [sys.executable, "-m", "mypy", *tmp_path.iterdir()]
@@ -187,12 +199,6 @@ def test_links_lead_somewhere(page: str) -> None:
     targets = [(ROOT / page if not path else (ROOT / page).parent / path, at) for path, at in links]
     assert [path for path, _ in targets if not path.exists()] == []
     assert [(path, at) for path, at in targets if at and at not in anchors_of(path)] == []
-
-
-def anchors_of(page: Path) -> set[str]:
-    """The anchors of all headings of the page."""
-    headings = re.findall(r"^#+ (.*)$", page.read_text(), re.M)
-    return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 
 PATH = re.compile(r"[\w*][\w*.-]*(/[\w*./-]*|\.(py|proto|md|toml|txt|json|ya?ml|sh|svg))")
@@ -228,7 +234,7 @@ def test_the_methods_that_a_page_names_exist(page: str) -> None:
 
 def test_the_diagram_and_the_tables_of_the_layers_have_every_package() -> None:
     overview = (ROOT / "docs/architecture/index.md").read_text()
-    [diagram] = re.findall(r"^```mermaid(.*?)^```", overview, re.M | re.S)
+    diagram = (ROOT / "docs/architecture/diagrams/layers.mmd").read_text()
     packages = {
         f"{path.parent.name}/"
         for root in ("client/kvorum", "node/kvorum_node")

@@ -8,10 +8,17 @@ ROOT = Path(__file__).parents[2]
 
 LOCAL_CLUSTER = "kvorum://127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103"
 README_DIRECTORY = "./data"
+FIRST_PAGES = ("README.md", "docs/index.md", "docs/quick-start.md")
 
 
 def blocks_of(page: str) -> list[str]:
     return re.findall(r"^```python\n(.*?)^```", (ROOT / page).read_text(), re.M | re.S)
+
+
+def anchors_of(page: Path) -> set[str]:
+    """The anchors of all headings of the page."""
+    headings = re.findall(r"^#+ (.*)$", page.read_text(), re.M)
+    return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 
 def commands_of(page: str) -> list[str]:
@@ -22,10 +29,12 @@ def programs_of(page: str) -> list[str]:
     """The complete programs of a page, and one program with all its other examples.
 
     The other examples run with the open store `kv`. It is blocking unless the first example with
-    `kv` uses asyncio. A store in memory replaces the local cluster, and the README's directory.
+    `kv` uses asyncio. A store in memory replaces the local cluster, and the directory of the first
+    pages.
     """
-    store = README_DIRECTORY if page == "README.md" else LOCAL_CLUSTER
-    blocks = [block.replace(store, "memory:") for block in blocks_of(page)]
+    blocks = [block.replace(LOCAL_CLUSTER, "memory:") for block in blocks_of(page)]
+    if page in FIRST_PAGES:
+        blocks = [block.replace(README_DIRECTORY, "memory:") for block in blocks]
     whole = [block for block in blocks if "asyncio.run(" in block or "__main__" in block]
     parts = [block for block in blocks if block not in whole]
     if not parts:

@@ -32,7 +32,7 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(900)]
 
 ROOT = Path(__file__).parents[3]
 README = (ROOT / "examples/go/README.md").read_text()
-PAGE = "docs/other-languages.md"
+PAGE = "docs/writing-a-client.md"
 BUILD_SECONDS = 600
 
 

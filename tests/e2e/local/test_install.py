@@ -190,7 +190,7 @@ def test_the_first_programs_run_in_memory_and_in_a_directory(
     for number, program in enumerate(programs_of(page)):
         (directory := tmp_path / str(number)).mkdir()
         python = partial(run, with_node / "bin/python", "-W", "error", "-c", cwd=directory)
-        assert python(program) == python(program.replace('"memory:"', '"./other"', 1)) != ""
+        assert python(program) == python(program.replace('"memory:"', '"./other"', 2)) != ""
     assert list(tmp_path.glob("*/other/kvorum.json"))
 
 

@@ -1,0 +1,130 @@
+"""Tests what readers of the built manual get: its procedures, its diagrams, and links to it."""
+
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.support import releases
+from tests.support.pages import ROOT, anchors_of
+from tools.generate import diagrams, manual
+
+DOCS = ROOT / "docs"
+
+PROCEDURE = """\
+1. Stop the node:
+
+        kvorum cluster kill n1
+
+    Then wait.
+
+2. Delete its data.
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "fault"),
+    [
+        ("", "", None),
+        ("    Then wait.\n\n", "   Then wait.\n", "indentation"),
+        ("Then wait.\n\n", "Then wait.\n", "inside a paragraph"),
+        ("    Then wait.", "Then wait.", "begin again"),
+        ("        kvorum", "       kvorum", "indentation"),
+        ("1. Stop", "Do this:\n1. Stop", "inside a paragraph"),
+    ],
+)
+def test_a_broken_procedure_is_found(old: str, new: str, fault: str | None) -> None:
+    markdown = pytest.importorskip("markdown", reason="`make check` installs it")
+    source = PROCEDURE.replace(old, new)
+    faults = "".join(manual.broken_procedures(source, markdown.markdown(source)))
+    assert fault in faults if fault else not faults
+
+
+def test_the_links_of_the_changelog_stay_within_the_site() -> None:
+    text = "[a](docs/keys.md#b), [c](examples/go), [d](https://example.org), [e](#f)"
+    expected = "[a](keys.md#b), c, [d](https://example.org), [e](#f)"
+    assert manual.changelog_for_the_site(text) == expected
+
+
+def test_the_diagrams_are_current_pictures() -> None:
+    sources = list(diagrams.DIAGRAMS.glob("*.mmd"))
+    assert sources
+    for source in sources:
+        picture = source.with_suffix(".svg").read_text("utf-8")
+        assert picture.endswith(diagrams.ending_of(source)), "run `make diagrams`"
+    assert [page for page in DOCS.rglob("*.md") if "```mermaid" in page.read_text("utf-8")] == []
+
+
+def test_lines_of_python_fit_the_column() -> None:
+    too_long = [
+        f"{page.name}: {line}"
+        for page in DOCS.rglob("*.md")
+        for indentation, block in re.findall(
+            r"(?ms)^( *)```python.*?$(.*?)^\1```", page.read_text("utf-8")
+        )
+        for line in block.splitlines()
+        if len(line.removeprefix(indentation)) > 88
+    ]
+    assert too_long == []
+
+
+PRODUCT = ("client", "node", "proto", "deploy")
+SUFFIXES = (".py", ".proto", ".sh", ".yaml", ".yml", ".toml", ".txt", ".tpl", ".service", ".env")
+
+
+def links_in(sources: Path) -> set[str]:
+    """The pages and sections that messages, help texts and shipped files name."""
+    files = (path for folder in PRODUCT for path in (sources / folder).rglob("*"))
+    text = "\n".join(path.read_text("utf-8") for path in files if path.suffix in SUFFIXES)
+    return set(re.findall(r"\bdocs/([\w/-]+\.md(?:#[\w-]+)?)", text))
+
+
+def exists(link: str) -> bool:
+    page, _, anchor = link.partition("#")
+    return (DOCS / page).exists() and (not anchor or anchor in anchors_of(DOCS / page))
+
+
+def test_the_links_of_messages_lead_to_a_section() -> None:
+    links = links_in(ROOT)
+    assert "operations/members.md#replace-a-node" in links
+    assert sorted(link for link in links if not exists(link)) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("version", releases.VERSIONS)
+def test_the_links_of_a_release_lead_to_a_section(version: str, tmp_path: Path) -> None:
+    """If a page no longer exists, the table of renamed pages must name its successor."""
+    table = (DOCS / "reference/compatibility.md").read_text("utf-8")
+    renamed = re.findall(r"^\| docs/(\S+) \| \[", table, re.M)
+    links = links_in(releases.extract(version, tmp_path, *PRODUCT))
+    lost = [link for link in links if not exists(link) and link.partition("#")[0] not in renamed]
+    assert lost == []
+
+
+@pytest.mark.parametrize(
+    ("link", "answer"),
+    [
+        ("coming-from.md", "scan_iter"),
+        ("coming-from.md", "Deno.openKv"),
+        ("namespaces.md", "*foreign"),
+        ("other-languages.md", "retryThrottling"),
+        ("other-languages.md", "MaxReceiveMessageSize"),
+        ("operations/members.md", "kvorum member set-address"),
+        ("operations/members.md#automatic-joining", "until it finds a cluster with a leader"),
+        ("operations/members.md#create-the-cluster-automatically", "--bootstrap-snapshot"),
+        ("operations/members.md#damaged-data", "verify_interval_seconds"),
+        ("operations/members.md#placement", "`host` and `zone`"),
+        ("operations/upgrades.md", "| 6 | 0.2.0 |"),
+        ("operations/upgrades.md#keep-a-rollback-possible", "max_feature_level"),
+    ],
+)
+def test_a_printed_link_leads_to_an_answer_that_has_moved(link: str, answer: str) -> None:
+    """The section must have the answer, or a link to the page that has it."""
+    name, _, anchor = link.partition("#")
+    page = DOCS / name
+    text = page.read_text("utf-8")
+    if anchor:
+        heading = anchor.replace("-", " ")
+        [text] = re.findall(rf"(?ims)^#+ {heading}\n(.*?)(?=^#|\Z)", text)
+    linked = [page.parent / path for path in re.findall(r"\]\(([\w./-]+\.md)", text)]
+    assert any(answer in part for part in (text, *(path.read_text("utf-8") for path in linked)))
