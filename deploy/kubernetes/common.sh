@@ -48,8 +48,9 @@ in_cluster() {
 }
 
 # Like `in_cluster`, but pass the terminal on, if there is one, so that the command shows progress.
+# In the background, as under `timeout`, the system would stop kubectl when it takes the terminal.
 on_terminal() {
-    if [ -t 0 ] && [ -t 1 ] && [ -t 2 ]; then
+    if [ -t 0 ] && [ -t 1 ] && [ -t 2 ] && ps -o stat= -p $$ 2>/dev/null | grep -q +; then
         k exec --stdin --tty "${chosen_pod:-statefulset/$stateful_set}" --container kvorum -- "$@"
     else
         in_cluster "$@"

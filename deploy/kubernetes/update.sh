@@ -34,6 +34,11 @@ wait_for_rollout() {
     begin_wait
     said='' updated=0
     until state=$(k rollout status statefulset kvorum --timeout="${LOOK_SECONDS}s" 2>&1); do
+        # An error before the rollout was seen, such as a missing permission, would not end by itself.
+        case $state in
+        *'aiting for'* | *'deadline exceeded'*) ;;
+        *) [ "$said" ] || fail "the overlay is applied, but kubectl cannot follow the update: $state" ;;
+        esac
         # The last line of kubectl is its timeout, and the line before it is the newest state.
         state=$(printf '%s\n' "$state" | tail -n 2 | head -n 1)
         [ "$state" = "$said" ] || printf '%s\n' "$state"

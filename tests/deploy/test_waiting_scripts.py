@@ -3,7 +3,9 @@
 import json
 import os
 import pty
+import shutil
 import subprocess
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -29,7 +31,9 @@ PROGRAMS = {
         *'member list --json'*) if [ $now -lt $VOTER_AT ]; then cat learner; else cat voter; fi ;;
         *'status --json'*) if [ $now -lt $REPORTED_UNTIL ]; then cat status; else echo '{}'; fi ;;
         *availableReplicas* | *updatedReplicas*) echo 1 ;;
-        'rollout status'*) echo 'Waiting for 1 pods'; [ $now -ge $READY_AT ] ;;
+        'rollout status'*)
+            [ $now != "$ERROR_AT" ] || { echo 'error: no permission' >&2; exit 1; }
+            echo 'Waiting for 1 pods'; [ $now -ge $READY_AT ] ;;
         esac
     """,
 }
@@ -121,3 +125,36 @@ def test_a_terminal_gets_a_progress_bar(tmp_path: Path) -> None:
     shown = rest_of_terminal(ours).decode()
     os.close(ours)
     assert "[#####               ] shop to n4: sending, 2560 of 10240 MiB, 150 s left" in shown
+
+
+@pytest.mark.parametrize(("error_at", "end"), [(0, (1, 0)), (100, (0, 3 * HOUR))])
+def test_an_error_ends_an_update_only_before_the_rollout_was_seen(
+    tmp_path: Path, error_at: int, end: tuple[int, int]
+) -> None:
+    ended = run(tmp_path, "update.sh .", sending(), ERROR_AT=str(error_at))
+    assert (ended.status, ended.at) == end
+    assert ("no permission" in ended.err) == bool(ended.status)
+
+
+@pytest.mark.skipif(not shutil.which("ps"), reason="needs ps")
+@pytest.mark.parametrize(
+    ("command", "options"),
+    [("sh script", "--stdin --tty "), ("sh script | cat", ""), ("set -m; sh script & wait", "")],
+    ids=["foreground", "pipe", "background"],
+)
+def test_only_a_script_in_the_foreground_passes_its_terminal_on(
+    tmp_path: Path, command: str, options: str
+) -> None:
+    (tmp_path / "script").write_text(
+        f'set -eu; . "{KUBERNETES}/common.sh"; kubectl() {{ echo "$*" >called; }}; on_terminal true'
+    )
+    on_terminal = "import pty, sys; pty.spawn(['sh', '-c', sys.argv[1]])"
+    subprocess.run(
+        [sys.executable, "-c", on_terminal, command],
+        cwd=tmp_path,
+        input=b"",
+        check=True,
+        timeout=120,
+    )
+    called = (tmp_path / "called").read_text()
+    assert called == f"exec {options}statefulset/kvorum --container kvorum -- true\n"
