@@ -163,12 +163,14 @@ def _awaits_second_voter(node: Node) -> bool:
 def _awaits_replica_on(node: Node, group: GroupId) -> bool:
     """Whether the group lacks a replica after a removal, and can get it on this node.
 
-    A group of three nodes forgets the removed one if no other node can take the replica yet.
+    A group of three nodes forgets the removed one if no other node can take the replica yet. A
+    learner never gets replicas.
     """
     view, configuration = node.namespace_map.current, node.replica.group.raft.configuration
     namespace, _, entry = view.groups[group]
     return (
-        configuration.last_id > len(configuration.members)
+        node.id in configuration.voters
+        and configuration.last_id > len(configuration.members)
         and len(entry.active) < namespace.settings.replicas
         and all(node_of(NodeId(member)) != node.id for member in entry.active)
         and not view.message.moves_paused

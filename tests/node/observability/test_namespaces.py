@@ -183,3 +183,19 @@ async def test_a_late_replacement_is_ready_when_it_has_its_replicas() -> None:
                 assert not Readiness(DEADLINE_SECONDS)._rebuilding(new.node)
         await eventually(lambda: not readiness.why_not(new.node))
         assert 4 in nodes_of(new.node.namespace_map.current.groups[shop].entry.active)
+
+
+async def test_a_new_learner_is_ready_although_a_group_lacks_a_replica() -> None:
+    async with NodeGroup(3, report=NEWEST) as group:
+        shop = GroupId((await group.create("shop")).id)
+        await eventually(lambda: holders(group, shop))
+        changes = (await group.leader()).node.replica.member_changes
+        lost = (await group.followers())[0]
+        await lost.stop()
+        await until_accepted(lambda: changes.remove(lost.id, force=True))
+        await eventually(lambda: len(holders(group, shop)) == 2)
+        new, readiness = await group.make(4), Readiness(2 * DEADLINE_SECONDS)
+        await until_accepted(lambda: changes.add(new.address, None, learner=True))
+        await new.start(None)
+        assert "n4 does not know yet that it is a member" in readiness.why_not(new.node)
+        await eventually(lambda: not readiness.why_not(new.node))
