@@ -22,6 +22,8 @@ class Nameless:
     settings: dict[str, Any] = field(default_factory=dict)
     python: str = sys.executable
     process: "subprocess.Popen[bytes] | None" = None
+    name: str = ""
+    """Only for a start with the name that `kvorum member add` has printed."""
 
     def start(self, *, before: str = "") -> None:
         """Start the node. The code `before` runs first."""
@@ -30,6 +32,7 @@ class Nameless:
             *(self.python, "-c", f"{before}\nfrom kvorum.cli import main\nmain()"),
             *("node", "--data-dir", str(self.directory), "--join", self.join),
             *("--listen", self.address),
+            *([self.name] if self.name else []),
             *(f"--{name.replace('_', '-')}={value}" for name, value in self.settings.items()),
         ]
         self.directory.parent.mkdir(exist_ok=True, parents=True)
