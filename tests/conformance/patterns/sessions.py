@@ -1,11 +1,10 @@
 """Sessions of users."""
 
-from contextlib import suppress
 from datetime import timedelta
 
 import pytest
 
-from kvorum import KV, Conflict, InvalidArgument
+from kvorum import KV, InvalidArgument
 from kvorum.patterns import SessionStore
 from tests.conformance.helpers import HOUR, T, present
 from tests.conformance.with_tasks import concurrently
@@ -67,17 +66,16 @@ async def test_logging_out_the_other_devices(kv: KV) -> None:
 async def test_one_of_concurrent_logins_remains(kv: KV) -> None:
     async def log_in(_: int) -> None:
         _token, session = await sessions.create("alice")
-        with suppress(Conflict):
-            await sessions.destroy_all("alice", keep=session.id)
+        await sessions.destroy_all("alice", keep=session.id)
 
     sessions = SessionStore(kv, ttl=300, name=T)
     await concurrently(log_in, range(3))
     [first] = await sessions.of_user("alice")
     _, second = await sessions.create("alice")
     assert await sessions.destroy_all("alice", keep=first.id) == 1
-    with pytest.raises(Conflict, match="has ended the session in keep"):
-        await sessions.destroy_all("alice", keep=second.id)
+    assert await sessions.destroy_all("alice", keep=second.id) == 0
     assert list(await sessions.of_user("alice")) == [first]
+    assert await sessions.destroy_all("alice") == 1
 
 
 async def test_keeping_a_session_that_has_logged_out_ends_all_others(kv: KV) -> None:

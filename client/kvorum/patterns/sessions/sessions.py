@@ -37,7 +37,7 @@ from kvorum.atomic import Atomic
 from kvorum.codecs import JSON
 from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds
 from kvorum.entry import Entry, IndexEntry, Page
-from kvorum.errors import Conflict, InvalidArgument, LimitExceeded, QuotaExceeded
+from kvorum.errors import InvalidArgument, LimitExceeded, QuotaExceeded
 from kvorum.kv import KV
 from kvorum.patterns.sessions.data import Fields, check_data, check_names, encode_data
 from kvorum.patterns.sessions.hooks import Hook
@@ -393,7 +393,7 @@ class SessionStore:
         """End all sessions of a user. Return their number.
 
         `keep` is the `id` of a session that stays, for "log out my other devices". If another such
-        call has ended it in the last minute, this raises `Conflict`, so that one session remains.
+        call has ended it in the last minute, this one ends nothing, so that one session remains.
 
         This includes all sessions that exist when the call begins, even if their tokens are rotated
         in the meantime. Sessions that are created during the call may stay. `timeout` applies to
@@ -480,11 +480,8 @@ class SessionStore:
             atomic.delete_range(self._prefix(name))
         for name in ids if retire else ():
             self._retire(atomic.use_headroom(), name)
-        result = await atomic.otherwise().commit(timeout=timeout)
-        if not result.succeeded:
-            why = "a concurrent destroy_all has ended the session in keep, and kept its own"
-            raise Conflict(why, check=0, key=self._retired(keep or ""))
-        return sum(count > 0 for count in result.results[: len(ids)])
+        removed: tuple[int, ...] = (await atomic.otherwise().commit(timeout=timeout)).results
+        return sum(count > 0 for count in removed[: len(ids)])
 
     async def _read(
         self,

@@ -184,7 +184,7 @@ class SessionStore:
         """End all sessions of a user. Return their number.
 
         `keep` is the `id` of a session that stays, for "log out my other devices". If another such
-        call has ended it in the last minute, this raises `Conflict`, so that one session remains.
+        call has ended it in the last minute, this one ends nothing, so that one session remains.
 
         This includes all sessions that exist when the call begins, even if their tokens are rotated
         in the meantime. Sessions that are created during the call may stay. `timeout` applies to
