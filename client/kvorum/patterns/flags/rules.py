@@ -21,6 +21,7 @@ gets the first variant by name that has a weight.
 import json
 from collections.abc import Iterable, Mapping
 from collections.abc import Set as AbstractSet
+from copy import deepcopy
 from dataclasses import dataclass, field, fields, replace
 from enum import Enum, StrEnum
 from functools import cached_property
@@ -336,7 +337,9 @@ def decide(flag: Flag, context: Context) -> Decision:
     if len(flag.variants) > 1 and reason is not Reason.TARGETING_MATCH:
         reason = Reason.DEFAULT if bucket is None else Reason.SPLIT
     variant = _variant(flag, point)
-    return Decision(True, variant, _copied(flag.variants[variant]), reason, bucket)
+    if type(value := flag.variants[variant]) in (list, dict):
+        value = deepcopy(value)  # All callers in a process evaluate the same flag.
+    return Decision(True, variant, value, reason, bucket)
 
 
 def misnamed_user_id(flag: Flag, context: Context) -> str | None:
@@ -379,13 +382,6 @@ def _variant(flag: Flag, point: float) -> str:
             return name
         left -= weight
     return max(name for name, weight in zip(names, weights, strict=True) if weight)
-
-
-def _copied(value: Any) -> Any:
-    """Copy a JSON value, because all callers in a process evaluate the same flag."""
-    if type(value) is dict:
-        return dict(zip(value, map(_copied, value.values()), strict=True))
-    return list(map(_copied, value)) if type(value) is list else value
 
 
 def _as_scalar(value: object) -> Any:
