@@ -413,11 +413,8 @@ def _codec_of_model(kind: type) -> Codec[Any] | None:
     model = _for_argument(model_of, kind)
     if model is None:
         return None
-    generic = getattr(kind, "__pydantic_generic_metadata__", {}).get("origin")
 
     def encode(value: Any) -> bytes:
-        if type(value) is generic:  # `Page(...)` for `Page[Book]`: only the latter reads books.
-            return _encode_json(model.to_plain(value))
         if not isinstance(value, kind):
             raise InvalidValue(f"it is {value.__class__.__name__}")
         return _encode_json(value)

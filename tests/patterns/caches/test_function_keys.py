@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from enum import Enum
 from functools import partial
 from hashlib import sha256
 from http import HTTPStatus
@@ -221,6 +222,24 @@ def test_forget_takes_the_arguments_with_or_without_the_ignored_ones(cache: Cach
     assert computed_after(authors.forget, shop) == [-1]
     # The 2 can stand for the database or be the page. No outdated entry may stay.
     assert computed_after(authors.forget, 2) == [-1, -2]
+
+
+def test_forget_takes_the_arguments_of_a_call_of_a_method(cache: Cache[Any]) -> None:
+    class Shop:
+        @cache.cached(ignore=["self", "database"])
+        def titles(self, database: object, page: int = 1) -> int:
+            return page
+
+    class Shelf(Enum):
+        NEW = "new"
+
+        @cache.cached(ignore=["self"])
+        def titles(self, page: int = 1) -> int:
+            return page
+
+    Shop().titles(object(), 2), Shelf.NEW.titles()
+    assert vars(Shop)["titles"].forget(object(), 2)
+    assert vars(Shelf)["titles"].forget(Shelf.NEW)
 
 
 def test_forget_asks_for_the_value_of_a_parameter_of_fastapi(cache: Cache[Any]) -> None:

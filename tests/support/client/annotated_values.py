@@ -55,6 +55,10 @@ class Listing(BaseModel, Generic[T]):
     items: list[T]
 
 
+class Order(BaseModel):
+    product: Product
+
+
 class Report(TypedDict):
     views: int
     rest: Any
@@ -92,6 +96,7 @@ EQUAL = [
     (Case(tuple[str, int], Weather("Rome", VIEWS)), ("Rome", 3)),
     (Case(Weather, ("Rome", 21)), Weather("Rome", 21)),
     (Case(Listing[Product], Listing(items=[TEA])), Listing[Product](items=[TEA])),
+    (Case(Listing[Product] | Order, Listing(items=[TEA])), Listing[Product](items=[TEA])),
 ]
 """Results with a class that the annotation does not name, and their hits."""
 
@@ -100,6 +105,8 @@ PROTECTED = [
     Case(str | Colour, Colour.RED),
     Case(int | Level, Level.LOW),
     Case(Product, Book(name="Emma")),
+    Case(Order, Order(product=Book(name="Emma"))),
+    Case(Listing[Product], Listing(items=[Book(name="Emma")])),
     Case(list[Any], [(1, 2)]),
     Case(dict[str, object], {"level": Level.LOW}),
     Case(dict, {"views": VIEWS}),

@@ -148,7 +148,9 @@ def _default_key(
             name,
         )
     kept = [one for one in signature.parameters.values() if one.name not in ignore]
-    forms = signature, signature.replace(parameters=kept)
+    selves = {"self", "cls"}.intersection(ignore)
+    of_method = [one for one in signature.parameters.values() if one.name not in selves]
+    forms = [signature.replace(parameters=one) for one in (kept, of_method)] + [signature]
 
     def locate(bound: inspect.BoundArguments, advice: str) -> CallKey:
         bound.apply_defaults()
@@ -171,7 +173,7 @@ def _default_key(
         return f"{name}:{_hash(described)}", tags + own_tag if use.is_ambiguous else tags
 
     def keys_to_forget(*args: Any, **kwargs: Any) -> Iterable[Id]:
-        """Positional arguments can include the ignored ones or not. If both fit, both count."""
+        """Positional arguments can include the ignored ones or not. All forms that fit count."""
         found, errors = [], []
         named = {one: value for one, value in kwargs.items() if one not in ignore}
         for form in forms:
@@ -179,10 +181,11 @@ def _default_key(
                 found.append(locate(form.bind_partial(*args, **named), _FORGET_ADVICE)[0])
             except (TypeError, InvalidArgument) as error:
                 errors.append(error)
+            if selves and not errors and args and not isinstance(args[0], Enum | None):
+                break  # An object is no part of a key, so this argument is not meant as `self`.
         if not found:
-            raise errors[0]
-        # An object is no part of a key, so what fits the short form is not meant as `self`.
-        return found[-1:] if "self" in ignore and args[:1] != (None,) else set(found)
+            raise errors[-1]
+        return set(found)
 
     return lambda *a, **k: locate(signature.bind_partial(*a, **k), _CALL_ADVICE), keys_to_forget
 

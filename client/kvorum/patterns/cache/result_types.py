@@ -8,6 +8,7 @@ Without an annotation or a `type`, JSON would turn a model into a dict. Such a r
 """
 
 import inspect
+import json
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
@@ -148,8 +149,8 @@ def encode_result(key: str, value: object, codec: Codec[Any]) -> bytes | None:
         if not isinstance(codec, _ResultCodec) or isinstance(error, LimitExceeded):
             raise
         try:  # With the classes that the value has, it may still be read as the annotated ones.
-            data = encode_value(value, JSON, key)
-        except InvalidArgument:
+            data = json.dumps(value, default=_dump, allow_nan=False, ensure_ascii=False).encode()
+        except JSON.errors:
             raise error from None
     change = _change(value, data, codec) if isinstance(codec, _ResultCodec) else None
     if change == "":
@@ -168,6 +169,13 @@ def encode_result(key: str, value: object, codec: Codec[Any]) -> bytes | None:
     message = "a result of %s is not cached, because %s: %s"
     warn_once(_logger, message, codec.function, *codec.changes, codec.advice)
     return None
+
+
+def _dump(part: Any) -> Any:
+    """Unlike a codec, this accepts a model that only the annotation can read, as `Page(...)`."""
+    if hasattr(part, "model_fields_set"):
+        return part.model_dump(mode="json", by_alias=True, round_trip=True, warnings=False)
+    return JSON.decode(JSON.encode(part))
 
 
 def _change(value: object, data: bytes, codec: _ResultCodec) -> str:

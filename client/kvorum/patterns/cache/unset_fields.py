@@ -8,7 +8,7 @@ of JSON, such as earlier versions, ignore this white space.
 
 from collections.abc import Callable, Iterator
 from functools import lru_cache
-from itertools import chain, islice
+from itertools import chain, islice, starmap
 from operator import attrgetter
 from typing import Any
 
@@ -17,7 +17,8 @@ from kvorum._toolkit import field_names
 
 def unset_lines(value: object) -> bytes:
     """Return what follows the JSON of a value. Lines after the last tab are left out."""
-    text = "".join(_line(one.__class__, frozenset(one.model_fields_set)) for one in _models(value))
+    models = chain.from_iterable(_models(value))
+    text = "".join(_line(type(one), frozenset(one.__pydantic_fields_set__)) for one in models)
     return text[: f"{text}\n".find("\n", max(text.rfind("\t"), 0))].encode()
 
 
@@ -25,9 +26,10 @@ def decode_with_unset(decode: Callable[[bytes], Any], data: bytes) -> Any:
     """Decode the JSON, and apply the lines after it."""
     value = decode(data)
     if lines := data[len(data.rstrip()) + 1 :].splitlines():
-        models = list(islice(_models(value), len(lines)))
-        for model, unset in zip(models, map(_unset, map(type, models), lines), strict=True):
-            model.__pydantic_fields_set__.difference_update(unset)
+        models = list(islice(chain.from_iterable(_models(value)), len(lines)))
+        unset = list(starmap(_unset, zip(map(type, models), lines, strict=True)))
+        # A loop in Python would take as long as the validation.
+        list(map(set.difference_update, map(attrgetter("__pydantic_fields_set__"), models), unset))
     return value
 
 
@@ -43,10 +45,10 @@ def _unset(kind: type, line: bytes) -> frozenset[str]:
     return frozenset(name for name, mark in marked if mark == "\t")
 
 
-def _models(value: object) -> Iterator[Any]:
+def _models(value: object) -> Iterator[list[Any]]:
     for kinds, level in levels(value):
         if models := {kind for kind in kinds if hasattr(kind, "model_fields_set")}:
-            yield from [one for one in level if type(one) in models]
+            yield level if models == kinds else [one for one in level if type(one) in models]
 
 
 def levels(value: object, most: int | None = None) -> Iterator[tuple[set[type], list[Any]]]:
