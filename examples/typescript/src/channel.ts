@@ -9,6 +9,7 @@ import { isFromNode, KvorumError, serviceError } from "./errors.js";
 import type { Leadership, TxnRequest } from "./generated/kvorumpb/v1/kv.js";
 import { pause, whyLeave } from "./health.js";
 import { fieldOf, IDLE_MS, Session, type SessionOwner } from "./session.js";
+import { clearTimeout, performance, setTimeout } from "./timers.js";
 
 /** The pauses before the next session: after a failure, and if a node or a proxy has refused it. */
 const FAILURE_PAUSE_MS = 1_000;

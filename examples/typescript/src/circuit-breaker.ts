@@ -1,5 +1,6 @@
 // Lets calls wait for a failover, but not for the whole of a long outage. After a timeout, calls
 // are refused until a probe in the background is answered, or until no call needs the cluster.
+import { performance } from "./timers.js";
 
 export class CircuitBreaker {
   /** The message of the timeout. Undefined while calls may pass. */

@@ -2,7 +2,6 @@
 //
 // nodes.ts chooses the node, channel.ts makes an attempt, and transitions.ts decides what follows.
 import { randomInt } from "node:crypto";
-import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 import { type MethodDefinition, status } from "@grpc/grpc-js";
 import type { Outcome } from "./channel.js";
 import { CircuitBreaker } from "./circuit-breaker.js";
@@ -11,6 +10,7 @@ import { isFromNode, KvorumError, refusal } from "./errors.js";
 import type { TxnRequest } from "./generated/kvorumpb/v1/kv.js";
 import { Nodes } from "./nodes.js";
 import { Semaphore } from "./semaphore.js";
+import { nextTurn, performance, sleep } from "./timers.js";
 import { decide, type Event, eventOf } from "./transitions.js";
 
 export { KvorumError, refusal };
@@ -120,7 +120,7 @@ export class Connection {
   close(): Promise<void> {
     return (this.closing ??= (async () => {
       // The next call of a started write follows its last one in the same turn of the event loop.
-      do await this.calls.idle().then(() => setImmediate());
+      do await this.calls.idle().then(() => nextTurn());
       while (!this.calls.isIdle);
       this.isClosed = true;
       this.nodes.close();
@@ -130,7 +130,7 @@ export class Connection {
   private async admit(): Promise<void> {
     const details = this.breaker?.refuse();
     if (!details) return;
-    await setImmediate(); // A caller that retries at once must let the probe run.
+    await nextTurn(); // A caller that retries at once must let the probe run.
     throw Object.assign(refusal(status.UNAVAILABLE, details), { mayBeApplied: false });
   }
 

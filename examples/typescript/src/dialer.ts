@@ -4,6 +4,7 @@ import { connect, isIP, type Socket } from "node:net";
 import { checkServerIdentity, connect as connectWithTls } from "node:tls";
 import { Client, credentials, Metadata } from "@grpc/grpc-js";
 import type { ConnectionOptions } from "./connection.js";
+import { clearTimeout, performance, setTimeout } from "./timers.js";
 
 const CHANNEL_OPTIONS = {
   // grpc-js has no health checks, so round_robin would keep using a node that is cut off.

@@ -5,8 +5,8 @@
 // ready while the next node is. In an outage, they wait: only the node can tell that a write was
 // not applied. A node that is not connected yet counts as not ready, because all connections may
 // be slow.
-import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 import { type Client, connectivityState } from "@grpc/grpc-js";
+import { nextTurn, sleep } from "./timers.js";
 
 const HEALTH_CHECK = "/grpc.health.v1.Health/Check";
 /** A HealthCheckResponse with each status. */
@@ -44,5 +44,5 @@ function checkHealth(client: Client, ms: number): Promise<Buffer | undefined> {
 /** If the event loop was blocked, timers run first. This also waits until answers were read. */
 export async function pause(ms: number): Promise<void> {
   await sleep(Math.max(ms, 0), undefined, { ref: false });
-  await setImmediate();
+  await nextTurn();
 }

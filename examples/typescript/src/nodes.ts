@@ -11,6 +11,7 @@ import type { Client } from "@grpc/grpc-js";
 import { Channel, type ChannelOwner } from "./channel.js";
 import type { Dialer } from "./dialer.js";
 import type { Leadership } from "./generated/kvorumpb/v1/kv.js";
+import { performance } from "./timers.js";
 
 /** The silence after which the client searches, in ticks of 100 ms. An election takes longer. */
 const SEARCH_AFTER_TICKS = 4;

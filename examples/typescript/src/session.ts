@@ -9,6 +9,7 @@ import { Batching } from "./batching.js";
 import { errorOfReply, serviceError } from "./errors.js";
 import { KVService, Reply, SessionResponse } from "./generated/kvorumpb/v1/kv.js";
 import type { Leadership, ReplyPart, TxnRequest } from "./generated/kvorumpb/v1/kv.js";
+import { clearTimeout, performance, setImmediate, setTimeout } from "./timers.js";
 
 /** A session ends after this time without use. */
 export const IDLE_MS = 1_000;

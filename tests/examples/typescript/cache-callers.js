@@ -2,10 +2,16 @@
 // a target, and the name of a scenario.
 import assert from "node:assert/strict";
 import { AsyncLocalStorage } from "node:async_hooks";
+import { mock } from "node:test";
+import timers from "node:timers";
 import { setImmediate, setTimeout as sleep } from "node:timers/promises";
 import { pathToFileURL } from "node:url";
 
 const [module, target, scenario] = process.argv.slice(2);
+if (scenario === "deletion") {
+  // No timer may end the first computation in the place of the deletion.
+  timers.setTimeout = (run, ms, ...rest) => setTimeout(run, ms === 30_000 ? 1e9 : ms, ...rest);
+}
 const { Cache, Kvorum } = await import(pathToFileURL(module));
 const [kv, otherKv] = await Promise.all([1, 2].map(() => Kvorum.connect({ target })));
 const open = (client = kv, options = { ttlMs: 900_000 }) => new Cache(client, scenario, options);
@@ -64,6 +70,30 @@ const SCENARIOS = {
     assert.equal(await cache.getOrCompute("a", ["t"], () => 2), 2);
   },
 
+  async abort() {
+    const compute = computation();
+    const [first] = await miss(1, compute);
+    await until(() => compute.runs.length);
+    let runs = 0;
+    const others = await miss(10, () => ++runs);
+    compute.runs[0].reject(AbortSignal.abort().reason);
+    const aborted = assert.rejects(first, { name: "AbortError" });
+    assert.deepEqual(await Promise.all([aborted, ...others]), [undefined, ...Array(10).fill(1)]);
+  },
+
+  /** The inner call waits for the end of the lease, and only it keeps the program running. */
+  async recursion() {
+    const brief = open(kv, { ttlMs: 3000, maxTtlMs: 3000 });
+    assert.equal(await brief.getOrCompute("a", [], () => brief.getOrCompute("a", [], () => 1)), 1);
+  },
+
+  async fake_timers() {
+    mock.timers.enable();
+    for (let i = 0; i < 30; i++) assert.equal(await cache.getOrCompute(`${i}`, [], () => i), i);
+    await kv.close();
+    mock.timers.reset();
+  },
+
   async wait() {
     const compute = computation();
     const computing = other.getOrCompute("a", ["t"], compute);
@@ -110,10 +140,6 @@ const SCENARIOS = {
   },
 
   async deletion() {
-    // No timer may end the first computation in the place of the deletion.
-    const { setTimeout } = globalThis;
-    globalThis.setTimeout = (run, ms, ...rest) =>
-      setTimeout(run, ms === 30_000 ? 1e9 : ms, ...rest);
     const compute = computation();
     const [first] = await miss(1, compute);
     await until(() => compute.runs.length);

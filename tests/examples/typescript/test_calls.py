@@ -5,10 +5,13 @@ import json
 import os
 import re
 import subprocess
+from contextlib import suppress
 from pathlib import Path
+from random import Random
 
 import pytest
 
+from kvorum import Conflict
 from kvorum.patterns import Cache, SessionStore, batch_put
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import SecuredNode
@@ -161,6 +164,36 @@ async def test_further_arguments_do_what_they_say(example: Path, node: SecuredNo
         assert await ts(WARNINGS) == []
 
 
+async def test_one_of_two_concurrent_logins_remains(example: Path, node: SecuredNode) -> None:
+    theirs = "new SessionStore(kv, {ttlMs: 900_000})"
+    login = f"{theirs}.destroyAll(user, {{keep}}).catch((error) => error.reason)"
+    async with both(example, node) as (kv, ts):
+        ours = SessionStore(kv, ttl=900)
+        for user in map(str, range(5)):
+            ids = [(await ours.create(user))[1].id for _ in range(2)]
+            results = await asyncio.gather(*(ts(login, user=user, keep=one) for one in ids))
+            assert [one.id for one in await ours.of_user(user)] == [ids[results.index(1)]]
+
+        # Each language respects the mark of the other one.
+        ended, kept = [(await ours.create("ann"))[1].id for _ in range(2)]
+        await ours.destroy_all("ann", keep=kept)
+        assert await ts(login, user="ann", keep=ended) == "CONFLICT"
+        last = (await ours.create("ann"))[1].id
+        assert await ts(login, user="ann", keep=last) == 1
+        with suppress(Conflict):
+            await ours.destroy_all("ann", keep=kept)
+        assert [one.id for one in await ours.of_user("ann")] == [last]
+
+
+async def test_a_full_store_ends_the_other_sessions(example: Path, node: SecuredNode) -> None:
+    async with both(example, node, quota=100_000) as (kv, ts):
+        ours = SessionStore(kv, ttl=900)
+        _, kept = [(await ours.create("ann"))[1].id for _ in range(2)]
+        await kv.put("ballast", Random(1).randbytes(900_000), type="bytes")
+        call = "new SessionStore(kv, {ttlMs: 900_000}).destroyAll('ann', {keep})"
+        assert await ts(call, keep=kept) == 1
+
+
 async def test_the_index_of_map_is_no_argument(example: Path, node: SecuredNode) -> None:
     each = """(object, name, all) => {
         const calls = [];
@@ -212,7 +245,7 @@ async def test_conditions_and_scan(example: Path, node: SecuredNode, partitions:
     "scenario",
     [
         *("copies", "error", "wait", "invalidation", "late_answer", "deletion"),
-        *("endless_computation", "hit", "generated"),
+        *("endless_computation", "hit", "generated", "abort", "recursion", "fake_timers"),
     ],
 )
 async def test_the_callers_of_a_cache(example: Path, node: SecuredNode, scenario: str) -> None:

@@ -36,7 +36,7 @@ def commonjs(tmp_path_factory: pytest.TempPathFactory) -> Path:
         install(root / "project", root / "checkout")
     run(root / "project", "npm pkg delete type")
     # TypeScript 5 ignores the field `exports` with `module: commonjs`.
-    run(root / "project", "npm install --no-audit jest@30 typescript@5.9 @types/node@20")
+    run(root / "project", "npm install --no-audit esbuild@0.25 jest@30 typescript@5.9 @types/node@20")
     return root / "project"
 
 
@@ -71,6 +71,17 @@ def test_import_and_require_get_the_same_classes(commonjs: Path) -> None:
         }}
     """)
     run(commonjs, "node both.mjs")
+
+
+def test_a_bundle_can_be_an_es_module(commonjs: Path) -> None:
+    """A bundler cannot convert the `require` of a module that stays outside the bundle."""
+    (commonjs / "entry.mjs").write_text("""
+        import { Kvorum } from "kvorum";
+        console.log(Kvorum === require("kvorum/client.js").Kvorum);
+    """)
+    flags = "--bundle --platform=node --format=esm --external:@grpc/grpc-js --outfile=bundle.mjs"
+    run(commonjs, f"node_modules/.bin/esbuild entry.mjs {flags}")
+    assert run(commonjs, "node bundle.mjs") == "true\n"
 
 
 async def test_typescript_compiles_to_commonjs(commonjs: Path, node: SecuredNode) -> None:

@@ -1,5 +1,4 @@
 // A cache with tags. After an invalidation, no program gets a value that was computed before it.
-import { setTimeout as sleep } from "node:timers/promises";
 import { checkText, listOf, positive, warn } from "../arguments.js";
 import type { Kvorum } from "../client.js";
 import { below, fromJson, sha256, toJson } from "../encoding.js";
@@ -8,6 +7,7 @@ import {
   TransactionResult,
 } from "../generated/kvorumpb/v1/command.js";
 import { checkArguments } from "../signatures.js";
+import { sleep } from "../timers.js";
 import { type Flight, Flights, moment, type Result } from "./flights.js";
 
 type Metadata = { tags?: Record<string, number> | null; at?: number | null; stale?: boolean };
@@ -97,8 +97,8 @@ export class Cache<T> {
 
   /**
    * If several callers miss the entry, one of them computes it, and the others wait. Those in the
-   * same process get a copy of its value, or its error. An entry that lacks one of the tags counts
-   * as missing.
+   * same process get a copy of its value, or its error unless that is an AbortError. An entry that
+   * lacks one of the tags counts as missing.
    */
   async getOrCompute(id: string, tags: string[], compute: () => T | Promise<T>): Promise<T> {
     checkArguments("Cache.getOrCompute", arguments);

@@ -5,6 +5,7 @@
 // before that moment take it. The others share the next flight, which begins after all of them.
 import { AsyncResource } from "node:async_hooks";
 import { fromJson } from "../json.js";
+import { clearTimeout, setTimeout } from "../timers.js";
 
 let moments = 0;
 
@@ -30,6 +31,8 @@ export interface Flight {
   callers: Caller[];
   /** The revision of the lease, while the flight computes with one. */
   lease?: bigint;
+  /** It keeps the program running only if callers wait for it. */
+  timer?: NodeJS.Timeout;
   /** A computation that never ends must block its entry no longer than that of another process. */
   endAfter(ms: number): void;
 }
@@ -53,15 +56,18 @@ export class Flights {
 
   private join(name: string, caller: Caller): void {
     const flight = this.running.get(name);
-    if (flight) flight.callers.push(caller);
-    else void this.run(name, caller);
+    if (!flight) return void this.run(name, caller);
+    flight.callers.push(caller);
+    flight.timer?.ref();
   }
 
   private async run(name: string, owner: Caller): Promise<void> {
-    let timer: NodeJS.Timeout | undefined;
     const flight: Flight = {
       callers: [owner],
-      endAfter: (ms) => (timer = setTimeout(() => this.end(name, flight), ms).unref()),
+      endAfter: (ms) => {
+        flight.timer = setTimeout(() => this.end(name, flight), ms);
+        if (flight.callers.length === 1) flight.timer.unref();
+      },
     };
     this.running.set(name, flight);
     try {
@@ -72,13 +78,14 @@ export class Flights {
         caller.isDone = true;
       }
     } catch (error) {
-      // The callers of a flight that has ended early wait for another one.
-      for (const caller of this.running.get(name) === flight ? flight.callers : [owner]) {
+      // The callers of a flight that has ended early wait for another one. So do those whose owner
+      // was cancelled, such as by the AbortSignal of its request.
+      const isShared = this.running.get(name) === flight && (error as Error)?.name !== "AbortError";
+      for (const caller of isShared ? flight.callers : [owner]) {
         caller.reject(error);
         caller.isDone = true;
       }
     }
-    clearTimeout(timer);
     this.end(name, flight);
   }
 
@@ -86,6 +93,7 @@ export class Flights {
   private end(name: string, flight: Flight): void {
     if (this.running.get(name) !== flight) return;
     this.running.delete(name);
+    clearTimeout(flight.timer);
     for (const caller of flight.callers.slice(1)) if (!caller.isDone) this.join(name, caller);
   }
 }

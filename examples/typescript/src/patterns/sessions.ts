@@ -1,9 +1,10 @@
 // Login sessions. Every write checks that its session exists, so no late request can restore one.
 import { randomBytes } from "node:crypto";
 import { crc32 } from "node:zlib";
+import { status } from "@grpc/grpc-js";
 import { checkText, positive } from "../arguments.js";
 import type { Kvorum } from "../client.js";
-import { KvorumError } from "../connection.js";
+import { KvorumError, refusal } from "../connection.js";
 import { escapePart, fromJson, prefixRange, sha256, toJson, utf8 } from "../encoding.js";
 import { checkArguments } from "../signatures.js";
 
@@ -13,6 +14,7 @@ type Life = { user?: string | null; idle_ms: number; ends?: boolean; created_ms?
 
 const MAX_DATA_BYTES = 256 * 1024;
 const PAGE_SIZE = 100;
+const RETIRED_MS = 60_000;
 /** The TTL of an end record counts from its write, which follows the read that has computed it. */
 const END_TOLERANCE_MS = 1000;
 
@@ -33,6 +35,10 @@ export function keysOf(name: string, cookie: string) {
 
 function putMark(key: Buffer, ms: number) {
   return { put: { key, value: toJson(true), ttlMs: positive(Math.ceil(ms)) } };
+}
+
+function ignoreFullStore(error: unknown): undefined {
+  if (!(error instanceof KvorumError && error.reason === "QUOTA_EXCEEDED")) throw error;
 }
 
 function encode(data: Data): Buffer {
@@ -99,9 +105,7 @@ export class SessionStore {
         ],
       });
       // A full store does not refresh the session, but its user must still be able to log out.
-      const result = await writing.catch((error) => {
-        if (!(error instanceof KvorumError && error.reason === "QUOTA_EXCEEDED")) throw error;
-      });
+      const result = await writing.catch(ignoreFullStore);
       // A concurrent request may have stored the new end first.
       if (result && !result.succeeded) return needsEnd ? this.refresh(token) : undefined;
     }
@@ -155,18 +159,22 @@ export class SessionStore {
     return (await this.end(lives)) > 0;
   }
 
-  /** Like `destroyAll(user)`, but the session with the ID or the token `keep` stays. */
+  /**
+   * Like `destroyAll(user)`, but the session with the ID or the token `keep` stays. If another such
+   * call has ended it in the last minute, this fails with the reason CONFLICT, so that one remains.
+   */
   destroyAll(user: string, options: { keep?: string }): Promise<number>;
   /** Ends all sessions that the user has when the call begins. Returns their number. */
   destroyAll(user: string): Promise<number>;
   async destroyAll(user: string, options?: { keep?: string }): Promise<number> {
     [, options] = checkArguments("SessionStore.destroyAll", arguments);
     const keep = options?.keep;
-    const kept = typeof keep === "string" && keysOf(this.name, keep).id;
+    const kept = typeof keep === "string" && keep ? keysOf(this.name, keep).id : undefined;
     let [count, cursor] = [0, ""];
     do {
       const { lives, next } = await this.lives({ prefix: utf8(`${escapePart(user)}:`) }, cursor);
-      count += await this.end(lives.filter(({ id }) => id !== kept));
+      const others = lives.filter(({ id }) => id !== kept);
+      count += await this.end(others, kept);
       cursor = next;
     } while (cursor);
     return count;
@@ -183,12 +191,26 @@ export class SessionStore {
     return { lives, next: found.nextPageToken, nowMs: found.nowMs };
   }
 
-  private async end(sessions: { id: string }[]): Promise<number> {
+  /** Ends sessions. If they end in favor of the session `kept`, they are marked as retired. */
+  private async end(sessions: { id: string }[], kept?: string): Promise<number> {
     if (!sessions.length) return 0;
     const ranges = sessions.map(({ id }) => prefixRange(`${this.name}:${id}:`));
     const operations = ranges.map((range) => ({ deleteRange: { range } }));
-    const { results } = await this.kv.txn({ operations });
-    return results.filter(({ deleteRange }) => deleteRange!.deleted > 0).length;
+    const retired = (id: string) => utf8(`${this.name}:retired:${id}`);
+    const checks = kept ? [{ key: retired(kept), exists: false }] : [];
+    let result;
+    if (kept) {
+      const marks = sessions.map(({ id }) => putMark(retired(id), RETIRED_MS));
+      const marking = { checks, operations: [...operations, ...marks] };
+      result = await this.kv.txn(marking, { useHeadroom: true }).catch(ignoreFullStore);
+    }
+    // Without the marks, the transaction needs no space.
+    result ??= await this.kv.txn({ checks, operations });
+    if (!result.succeeded) {
+      const why = "a concurrent destroyAll has ended the session in keep, and kept its own";
+      throw Object.assign(refusal(status.FAILED_PRECONDITION, why), { reason: "CONFLICT" });
+    }
+    return result.results.filter(({ deleteRange }) => deleteRange?.deleted).length;
   }
 
   /** Returns the time until the session reaches the lifetime of this store. */
