@@ -20,7 +20,7 @@ export function complete(options: Options, env = process.env): Options & Connect
   const { circuitBreaker = false } = options;
   if (typeof circuitBreaker !== "boolean") throw wrongType("a boolean", circuitBreaker);
   if (options.addresses) {
-    if (options.target) throw new Error("give either a target or addresses");
+    if (options.target) throw new TypeError("give either a target or addresses");
     return { ...options, addresses: options.addresses };
   }
   const { addresses, namespace } = parseTarget(options.target ?? env.KVORUM_TARGET);
@@ -39,13 +39,13 @@ export function complete(options: Options, env = process.env): Options & Connect
 }
 
 function parseTarget(target?: string) {
-  if (!target) throw new Error("give a target, or set KVORUM_TARGET");
+  if (!target) throw new TypeError("give a target, or set KVORUM_TARGET");
   const [hosts, namespace, ...rest] = target.trim().replace("kvorum://", "").split("/");
   const addresses = hosts.split(",").map((address) => {
     const [, host, port] = ADDRESS.exec(address.trim()) ?? [];
     // Without the scheme and a port, Python would open a data directory with this name.
     if (!host || rest.length || !(port || target.startsWith("kvorum://"))) {
-      throw new Error('the target must have the form "kvorum://host:port,host:port/namespace"');
+      throw new TypeError('the target must have the form "kvorum://host:port,host:port/namespace"');
     }
     return host + (port ?? `:${DEFAULT_PORT}`);
   });

@@ -172,7 +172,7 @@ const SEARCHED = expecting("a value of the index", (v) =>
 );
 /** JSON from a request can contain an object, which would select a range. */
 const INDEX_VALUE = expecting("a value of the index", (v) => !isObject(v) && accepts(SEARCHED, v));
-const SEARCH_OPTIONS = tolerant(options(PAGING));
+const SEARCH_OPTIONS = options(PAGING);
 const SEARCH = nullable({
   check: (given) => (typeof given === "string" ? undefined : SEARCH_OPTIONS),
 });
@@ -275,7 +275,13 @@ const SIGNATURES = {
   "Collection.open": {
     kv: CLIENT,
     name: NAME,
-    indexes: { ...tolerant(OBJECT, (indexes) => indexes != null && !indexes.then), each: INDEX },
+    indexes: {
+      ...tolerant(
+        OBJECT,
+        (all) => all != null && !all.then && Object.values(all).every((one) => Object(one) === one),
+      ),
+      each: INDEX,
+    },
   },
   "Collection.put": {
     id: PART,

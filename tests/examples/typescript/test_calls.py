@@ -5,13 +5,11 @@ import json
 import os
 import re
 import subprocess
-from contextlib import suppress
 from pathlib import Path
 from random import Random
 
 import pytest
 
-from kvorum import Conflict
 from kvorum.patterns import Cache, SessionStore, batch_put
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import SecuredNode
@@ -61,7 +59,9 @@ def exported_calls(types: Path) -> set[str]:
 
 NAMES_ITS_CAUSE = (
     'unknown option "|has no index|refuses this search|is not valid JSON|a flag has exactly'
-    "|an index needs|give a target|TLS"
+    "|an index needs|give a target|give either a target|the target must|TLS"
+    "|an empty prefix|each of the items|longer than maxTtlMs|the percentage must|the salt, "
+    '|the number in "percentage"'
 )
 """The errors for a value of the right type, which describe it without the name of the argument."""
 
@@ -166,7 +166,7 @@ async def test_further_arguments_do_what_they_say(example: Path, node: SecuredNo
 
 async def test_one_of_two_concurrent_logins_remains(example: Path, node: SecuredNode) -> None:
     theirs = "new SessionStore(kv, {ttlMs: 900_000})"
-    login = f"{theirs}.destroyAll(user, {{keep}}).catch((error) => error.reason)"
+    login = f"{theirs}.destroyAll(user, {{keep}})"
     async with both(example, node) as (kv, ts):
         ours = SessionStore(kv, ttl=900)
         for user in map(str, range(5)):
@@ -177,11 +177,10 @@ async def test_one_of_two_concurrent_logins_remains(example: Path, node: Secured
         # Each language respects the mark of the other one.
         ended, kept = [(await ours.create("ann"))[1].id for _ in range(2)]
         await ours.destroy_all("ann", keep=kept)
-        assert await ts(login, user="ann", keep=ended) == "CONFLICT"
+        assert await ts(login, user="ann", keep=ended) == 0
         last = (await ours.create("ann"))[1].id
         assert await ts(login, user="ann", keep=last) == 1
-        with suppress(Conflict):
-            await ours.destroy_all("ann", keep=kept)
+        assert await ours.destroy_all("ann", keep=kept) == 0
         assert [one.id for one in await ours.of_user("ann")] == [last]
 
 

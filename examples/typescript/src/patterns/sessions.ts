@@ -1,10 +1,9 @@
 // Login sessions. Every write checks that its session exists, so no late request can restore one.
 import { randomBytes } from "node:crypto";
 import { crc32 } from "node:zlib";
-import { status } from "@grpc/grpc-js";
 import { checkText, positive } from "../arguments.js";
 import type { Kvorum } from "../client.js";
-import { KvorumError, refusal } from "../connection.js";
+import { KvorumError } from "../connection.js";
 import { escapePart, fromJson, prefixRange, sha256, toJson, utf8 } from "../encoding.js";
 import { checkArguments } from "../signatures.js";
 
@@ -161,7 +160,7 @@ export class SessionStore {
 
   /**
    * Like `destroyAll(user)`, but the session with the ID or the token `keep` stays. If another such
-   * call has ended it in the last minute, this fails with the reason CONFLICT, so that one remains.
+   * call has ended it in the last minute, this one ends nothing, so that one session remains.
    */
   destroyAll(user: string, options: { keep?: string }): Promise<number>;
   /** Ends all sessions that the user has when the call begins. Returns their number. */
@@ -206,10 +205,6 @@ export class SessionStore {
     }
     // Without the marks, the transaction needs no space.
     result ??= await this.kv.txn({ checks, operations });
-    if (!result.succeeded) {
-      const why = "a concurrent destroyAll has ended the session in keep, and kept its own";
-      throw Object.assign(refusal(status.FAILED_PRECONDITION, why), { reason: "CONFLICT" });
-    }
     return result.results.filter(({ deleteRange }) => deleteRange?.deleted).length;
   }
 
