@@ -36,7 +36,10 @@ def commonjs(tmp_path_factory: pytest.TempPathFactory) -> Path:
         install(root / "project", root / "checkout")
     run(root / "project", "npm pkg delete type")
     # TypeScript 5 ignores the field `exports` with `module: commonjs`.
-    run(root / "project", "npm install --no-audit esbuild@0.25 jest@30 typescript@5.9 @types/node@20")
+    run(
+        root / "project",
+        "npm install --no-audit esbuild@0.25 jest@30 typescript@5.9 @types/node@20",
+    )
     return root / "project"
 
 
