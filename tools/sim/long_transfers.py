@@ -46,7 +46,9 @@ READING_STEPS: Final = 8
 IDLE_SECONDS: Final = 5.0
 """The interval of background work that only polls. Its usual one would cause most of the events."""
 SLOWNESS: Final = 70.0
-"""The syncs of the new node take this many times as long, so that its replay takes minutes."""
+SLOW_REPLAY_SECONDS: Final = 120
+"""The syncs of the new node are slow until its replay has lasted this long. It could not overtake
+the writes of all workloads at this speed."""
 STATE_BYTES: Final = 100_000 * MIB
 """Each state counts with this size, so that its log is cheaper than a new snapshot."""
 MOST_SECONDS: Final = 2000
@@ -142,6 +144,8 @@ class LongTransfers(Simulation):
                 self.counts[f"group {replica.id} seconds {catch_up.phase.value}"] += 1
                 overrun = replica.log.log_bytes() // self.log_max_bytes
                 self.counts |= Counter({f"group {replica.id} log overrun": overrun})
+        if self.counts[f"group {DEFAULT_GROUP} seconds replaying"] >= SLOW_REPLAY_SECONDS:
+            self.hosts[arrivals[DEFAULT_GROUP]].slowness = 1.0
         return all(
             node in map(node_of, self.groups[group].inspector.configuration.voters)
             for group, node in arrivals.items()
