@@ -42,7 +42,7 @@ def download_mermaid() -> str:
 
 
 def main() -> None:
-    from playwright.sync_api import sync_playwright  # noqa: PLC0415 - `make test` lacks it
+    from playwright.sync_api import sync_playwright  # noqa: PLC0415 - the extra test lacks it
 
     mermaid = download_mermaid()
     with sync_playwright() as playwright:

@@ -18,7 +18,7 @@ from kvorum._toolkit import field_names
 def unset_lines(value: object) -> bytes:
     """Return what follows the JSON of a value. Lines after the last tab are left out."""
     models = chain.from_iterable(_models(value))
-    text = "".join(_line(type(one), frozenset(one.__pydantic_fields_set__)) for one in models)
+    text = "".join(_line(one.__class__, frozenset(one.__pydantic_fields_set__)) for one in models)
     return text[: f"{text}\n".find("\n", max(text.rfind("\t"), 0))].encode()
 
 
