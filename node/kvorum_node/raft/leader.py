@@ -315,8 +315,8 @@ def _may_transfer(role: Leader, last: Index) -> bool:
 
 
 def _send_appends(raft: Raft, member: NodeId, progress: Progress) -> None:
-    log = raft.log
-    while _may_send(progress, log.last_index):
+    log, room_bytes = raft.log, raft.settings.max_send_bytes
+    while room_bytes > 0 and _may_send(progress, log.last_index):
         before = Index(progress.next - 1)
         try:
             previous = Position(before, log.term(before))
@@ -336,11 +336,9 @@ def _send_appends(raft: Raft, member: NodeId, progress: Progress) -> None:
                 commit=log.committed,
             )
         )
-        progress.sent(
-            entries[-1].index if entries else before,
-            len(entries),
-            sum(len(entry.data) for entry in entries),
-        )
+        size_bytes = sum(len(entry.data) for entry in entries)
+        progress.sent(entries[-1].index if entries else before, len(entries), size_bytes)
+        room_bytes -= size_bytes
 
 
 def heartbeats(

@@ -162,6 +162,10 @@ class Settings:
     max_inflight_bytes: int = 64 << 20
     """The maximum number and size of unacknowledged messages to one follower."""
 
+    max_send_bytes: int = 4 << 20
+    """One Ready takes no further entries for a follower after this size. Old entries come from the
+    disk, and reading a whole window at once would delay the heartbeats."""
+
     max_uncommitted_bytes: int = 128 << 20
     max_apply_bytes: int = 4 << 20
     max_apply_entries: int = 1_000

@@ -122,6 +122,23 @@ def test_the_window_bounds_the_bytes_on_their_way() -> None:
     assert batches(host) == [[40]]
 
 
+def test_a_backlog_fills_the_window_in_several_turns() -> None:
+    host = Host(
+        settings=Settings(
+            election_ticks=10, heartbeat_ticks=2, max_append_bytes=50, max_send_bytes=70
+        )
+    )
+    host.lead_established()
+    for _ in range(5):
+        host.raft.propose(b"x" * 40)
+
+    turns = []
+    while host.has_work:
+        sent = [one for one in host.take() + host.complete() if isinstance(one, AppendEntries)]
+        turns.append(sum(len(one.entries) for one in sent if one.recipient == 2))
+    assert turns == [2, 2, 1]
+
+
 def test_a_probe_carries_a_batch_too() -> None:
     host = leader()
     for _ in range(4):
