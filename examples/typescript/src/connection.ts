@@ -137,7 +137,7 @@ export class Connection {
   private async send<In, Out>(method: MethodDefinition<In, Out>, request: () => In, end: number) {
     this.nodes.useToken(this.dialer.readToken());
     let error: KvorumError | undefined;
-    let [mayStream, needsHeadroom, problem] = [true, false, ""];
+    let [mayStream, lostStreams, needsHeadroom, problem] = [true, 0, false, ""];
     for (;;) {
       if (this.isClosed) throw closed();
       const channel = this.nodes.choose();
@@ -153,6 +153,7 @@ export class Connection {
       if (this.isClosed) throw closed();
       const { origin, useHeadroom = false } = fields as Partial<TxnRequest>;
       const event = eventOfOutcome(outcome, useHeadroom);
+      if (event === "ENDED") lostStreams += 1;
       // A registration is never in doubt, because each of its attempts has a new ID.
       const isInDoubt = error?.mayBeApplied && (origin !== undefined || event === "ENDED");
       error = new KvorumError(failure, error);
@@ -194,7 +195,7 @@ export class Connection {
         error.message += this.dialer.adviceOnTls(channel.address);
       }
       if (!(await this.pause(error.retryMs ?? 100, end))) throw error;
-      mayStream = true;
+      mayStream = lostStreams < 2; // A proxy may end every stream before the answer.
     }
   }
 
