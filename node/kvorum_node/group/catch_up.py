@@ -85,6 +85,8 @@ class CatchUp:
     """The work of the phase; 0 if it is unknown. It grows with the log during REPLAYING."""
     needed_after: Index | None = None
     """The follower needs the log after this index. None while it has no use for the log."""
+    applied: int = 0
+    """The last entry that the follower is known to have applied during REPLAYING."""
     failures: int = 0
     """The snapshots that have failed or were in vain."""
     obstacle: Obstacle | None = None
@@ -193,7 +195,11 @@ class CatchUps:
         if catch_up.phase is Phase.WAITING and is_served:  # only the answer to a snapshot was lost
             catch_up.begin(Phase.REPLAYING, 0, now)
             catch_up.needed_after = match
-        if catch_up.phase is Phase.REPLAYING and (after := catch_up.needed_after) is not None:
+        if catch_up.phase is not Phase.REPLAYING:
+            return
+        if (applied := progress.applied) is not None and applied > catch_up.applied:
+            catch_up.applied, catch_up.advanced_at = applied, now  # also while it is held back
+        if (after := catch_up.needed_after) is not None:
             if match > after:
                 stored_bytes = log.bytes_after(after) - log.bytes_after(match)
                 catch_up.advance(catch_up.done_bytes + stored_bytes, now)

@@ -4,7 +4,8 @@ Such a follower seems healthy, because it is active and only its lag grows. Its 
 may refuse the entries or the snapshot that the leader sends.
 
 A follower is stalled only if nothing advances: neither its log, nor the bytes of its snapshot, nor
-its reading of the received files (catch_up.py). The size of a snapshot therefore does not matter.
+its reading of the received files, nor its replay of the log after them (catch_up.py). The size of a
+snapshot therefore does not matter.
 """
 
 from typing import Final

@@ -81,6 +81,24 @@ def test_a_snapshot_may_last_as_long_as_it_advances(leader: Host, phase: Phase) 
     assert obstacle.cause is Cause.STALLED
 
 
+def test_a_replay_advances_while_the_follower_only_applies_entries() -> None:
+    """The leader sends nothing to a follower that has stored much more than it has applied."""
+    leader = Host(log="1@1 2@1 3@1 4@1 5@1 6@1", term=1, commit=6)
+    leader.lead()
+    leader.accept(7, by=[2])
+    leader.accept(6, by=[3])
+    catch_ups = catch_ups_of(leader)
+    followers, catch_up = StalledFollowers(leader.raft, catch_ups), catch_ups.begin(N3, 0)
+    catch_up.begin(Phase.REPLAYING, 0, 0)
+    stalled = []
+    for step, applied in enumerate([1, 2, 3, 4, 5, 5, 5]):
+        leader.step(heartbeat_reply(leader.raft.term, applied=applied, sender=3))
+        catch_ups.observe(step * SOON, 0)
+        followers.observe(step * SOON)
+        stalled.append(N3 in followers.members)
+    assert stalled == [False] * 6 + [True]
+
+
 def test_snapshots_that_are_refused_after_their_first_chunks_are_no_progress(leader: Host) -> None:
     catch_ups, refusal = catch_ups_of(leader), Obstacle(Cause.CANNOT_STORE, "no room", "Make room")
     followers = StalledFollowers(leader.raft, catch_ups)

@@ -498,6 +498,20 @@ async def test_a_verification_does_not_wait_for_a_stalled_member(
     assert set(verdicts(response).values()) == {SAME, UNKNOWN}
 
 
+async def test_a_verification_does_not_wait_for_the_end_of_a_transfer(
+    group: NodeGroup, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    leader, (slow, _) = await group.leader(), followers(group)
+    hold_hashing(slow, monkeypatch)
+    catch_ups = leader.node.replica.group.catch_ups
+    monkeypatch.setattr(catch_ups, "observe", lambda *_: None)
+    catch_ups.begin(slow.id, asyncio.get_running_loop().time())
+    monkeypatch.setattr(verifier, "SILENT_SECONDS", 0.0)
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        response = await verify(leader, seconds=3600.0)
+    assert verdicts(response)[node_name(slow.id)] == UNKNOWN
+
+
 async def test_the_leader_waits_for_a_working_member_but_not_for_a_silent_one(
     group: NodeGroup, monkeypatch: pytest.MonkeyPatch
 ) -> None:
