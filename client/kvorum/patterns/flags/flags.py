@@ -260,7 +260,8 @@ class FeatureFlags:
         check_count("a revision", revision)
         local = self._copy
         local.start(self._records, at_once=True)
-        await local.wait_for(revision, _seconds(timeout))
+        seconds = limits.DEFAULT_TIMEOUT_SECONDS if timeout is None else check_timeout(timeout)
+        await local.wait_for(revision, seconds)
 
     # Writing.
 
@@ -340,28 +341,12 @@ class FeatureFlags:
         two more for each conflict. Raises `UnknownFlag` if the flag does not exist.
         """
         # Check the arguments before the first read. An iterator can be used only once.
-        checked = rules.make(
-            name,
-            percentage=0 if percentage is None else percentage,
-            users=() if users is None else users,
-            where={} if where is None else where,
-            variants={},
-            weights={},
-            enabled=True,
-            salt=salt,
-            description="",
+        to_check = _given(percentage=percentage, users=users, where=where, salt=salt)
+        checked = Flag(name, salt=name).replace(**to_check)
+        changed = {field: getattr(checked, field) for field in to_check}
+        changed |= _given(
+            variants=variants, weights=weights, enabled=enabled, description=description
         )
-        given: dict[str, Any] = {
-            "percentage": percentage,
-            "users": None if users is None else checked.users,
-            "where": None if where is None else checked.where,
-            "variants": variants,
-            "weights": weights,
-            "enabled": enabled,
-            "salt": salt,
-            "description": description,
-        }
-        changed = {field: value for field, value in given.items() if value is not None}
         flag = await self.edit(name, lambda old: old.replace(**changed), timeout=timeout)
         _warn_of_no_effect(flag, enables=percentage is None and bool(enabled or variants))
         return flag.revision
@@ -538,6 +523,11 @@ def _flag(copy: FlagSet, name: str) -> Flag:
     return flag
 
 
+def _given(**fields: Any) -> dict[str, Any]:
+    """The fields for which the caller has passed a value."""
+    return {field: value for field, value in fields.items() if value is not None}
+
+
 def _warn_of_no_effect(flag: Flag, *, enables: bool = False, removes_users: bool = False) -> None:
     """Log a warning if the written flag does not do what its writer expects."""
     if not flag.enabled:
@@ -550,10 +540,6 @@ def _warn_of_no_effect(flag: Flag, *, enables: bool = False, removes_users: bool
     if removes_users and flag.percentage == 100:
         message = "the feature flag %r stays on for the removed users, as its percentage is 100"
         warn_once(log, message, flag.name)
-
-
-def _seconds(timeout: float | None) -> float:
-    return limits.DEFAULT_TIMEOUT_SECONDS if timeout is None else check_timeout(timeout)
 
 
 def _unknown(name: str) -> UnknownFlag:
