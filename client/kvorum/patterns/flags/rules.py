@@ -165,7 +165,7 @@ class Flag(_AttributeRule):
 
     def __post_init__(self) -> None:
         keys.check_name(self.name, "a feature flag")
-        _check_percentage(self.name, self.percentage)
+        _check_number(self.name, "its percentage", self.percentage, 100)
         _check_texts(self.name, "users", self.users)
         for attribute, values in self.where.items():
             _check_texts(self.name, "attributes", [attribute])
@@ -412,10 +412,9 @@ def _comparable(value: Scalar) -> _Comparable:
     return isinstance(value, bool), value
 
 
-def _check_percentage(name: str, percentage: object) -> None:
-    is_number = isinstance(percentage, int | float) and not isinstance(percentage, bool)
-    if not is_number or not 0 <= percentage <= 100:  # type: ignore[operator]  # a number, here
-        raise _invalid(name, f"its percentage must be a number from 0 to 100, not {percentage!r}")
+def _check_number(name: str, what: str, given: object, maximum: int) -> None:
+    if isinstance(given, bool) or not isinstance(given, int | float) or not 0 <= given <= maximum:
+        raise _invalid(name, f"{what} must be a number from 0 to {maximum:,}, not {given!r}")
 
 
 def _check_type(name: str, what: str, given: object, kind: type) -> None:
@@ -436,13 +435,7 @@ def _check_variants(
     if weights and weights.keys() != variants.keys():
         raise _invalid(name, "its weights must have the same names as its variants")
     for variant, weight in weights.items():
-        is_number = isinstance(weight, int | float) and not isinstance(weight, bool)
-        if not is_number or not 0 <= weight <= MAX_WEIGHT:  # type: ignore[operator]  # a number, here
-            raise _invalid(
-                name,
-                f"the weight of {variant!r} must be a number from 0 to {MAX_WEIGHT:,}, not "
-                f"{weight!r}",
-            )
+        _check_number(name, f"the weight of {variant!r}", weight, MAX_WEIGHT)
     if weights and not any(weights.values()):
         raise _invalid(name, "at least one weight must be above 0")
 
