@@ -12,6 +12,7 @@ from kvorum.errors import DecodeError
 from kvorum.kv import KV
 from kvorum.patterns.flags import rules
 from kvorum.patterns.flags.rules import Flag
+from kvorum.patterns.pagination import Paginator
 
 
 class FlagSet(NamedTuple):
@@ -44,18 +45,11 @@ class Records:
             return error
 
     async def read(self, timeout: float | None) -> FlagSet:
+        size = limits.DEFAULT_PAGE_RECORDS
+        records = Paginator(self.kv, self.prefix, max_page_size=size, snapshot=True, type="bytes")
         flags: dict[str, Flag | DecodeError] = {}
-        cursor = None
-        while True:
-            page = await self.kv.list(
-                self.prefix,
-                limit=limits.DEFAULT_PAGE_RECORDS,
-                cursor=cursor,
-                snapshot=True,
-                type="bytes",
-                timeout=timeout,
-            )
+        revision = 0
+        async for page in records.pages(size=size, timeout=timeout):
             flags.update((self.name(entry.key), self.decode_any(entry)) for entry in page)
-            if page.complete:
-                return FlagSet(flags, page.revision)
-            cursor = page.cursor
+            revision = page.revision
+        return FlagSet(flags, revision)
