@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, wraps
 from itertools import count
-from typing import Any, Final, Generic, Literal, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, Final, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
 from kvorum import keys
 from kvorum.codecs import Codec, Typed, ValueType, codec_of, decode_value
@@ -524,7 +524,7 @@ class Cache(Generic[T]):
         tags_of = tags if callable(tags) else check_tags(tags)
         ignored = check_ignore(ignore, key)
 
-        def decorate(function: Callable[P, Awaitable[R]]) -> Any:
+        def decorate(function: Callable[..., Any]) -> Any:
             key_of, keys_to_forget = key_function(self._kv, repr(self), function, key, ignored)
             check_constant_tags(function, () if callable(tags_of) else tags_of)
             # Evaluated at the first call, because the annotation can use names that are defined
@@ -532,25 +532,21 @@ class Cache(Generic[T]):
             type_of = cache(lambda: result_type(function, self.value_type))
 
             @wraps(function)
-            async def call(*args: P.args, **kwargs: P.kwargs) -> R:
-                def compute() -> Awaitable[Any]:
-                    return function(*args, **kwargs)
-
+            async def call(*args: Any, **kwargs: Any) -> Any:
                 entry, marks = key_of(*args, **kwargs)
                 given = check_tags(tags_of(*args, **kwargs)) if callable(tags_of) else tags_of
                 if not has_room(given, marks):
                     return await function(*args, **kwargs)
-                value: Any = await self.get_or_compute(
+                return await self.get_or_compute(
                     entry,
-                    compute,
+                    lambda: function(*args, **kwargs),
                     tags=given + marks,
                     ttl=ttl,
                     stale_while_revalidate=stale_while_revalidate,
                     type=type_of(),
                 )
-                return cast("R", value)
 
-            async def forget(*args: P.args, **kwargs: P.kwargs) -> bool:
+            async def forget(*args: Any, **kwargs: Any) -> bool:
                 return sum([await self.delete(one) for one in keys_to_forget(*args, **kwargs)]) > 0
 
             vars(call)["forget"] = forget

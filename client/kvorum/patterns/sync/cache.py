@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import cache, wraps
-from typing import Any, Generic, Literal, ParamSpec, Self, TypeVar, cast, overload
+from typing import Any, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
 from kvorum import toolkit
 from kvorum.codecs import Codec, Typed, ValueType
@@ -345,32 +345,27 @@ class Cache(Generic[T]):
         tags_of = tags if callable(tags) else check_tags(tags)
         ignored = check_ignore(ignore, key)
 
-        def decorate(function: Callable[P, R]) -> Any:
+        def decorate(function: Callable[..., Any]) -> Any:
             key_of, keys_to_forget = key_function(self._kv, repr(self), function, key, ignored)
             check_constant_tags(function, () if callable(tags_of) else tags_of)
             type_of = cache(lambda: result_type(function, self.value_type))
 
             @wraps(function)
-            def call(*args: P.args, **kwargs: P.kwargs) -> R:
-
-                def compute() -> Any:
-                    return function(*args, **kwargs)
-
+            def call(*args: Any, **kwargs: Any) -> Any:
                 entry, marks = key_of(*args, **kwargs)
                 given = check_tags(tags_of(*args, **kwargs)) if callable(tags_of) else tags_of
                 if not has_room(given, marks):
                     return function(*args, **kwargs)
-                value: Any = self.get_or_compute(
+                return self.get_or_compute(
                     entry,
-                    compute,
+                    lambda: function(*args, **kwargs),
                     tags=given + marks,
                     ttl=ttl,
                     stale_while_revalidate=stale_while_revalidate,
                     type=type_of(),
                 )
-                return cast("R", value)
 
-            def forget(*args: P.args, **kwargs: P.kwargs) -> bool:
+            def forget(*args: Any, **kwargs: Any) -> bool:
                 return sum([self.delete(one) for one in keys_to_forget(*args, **kwargs)]) > 0
 
             vars(call)["forget"] = forget
