@@ -38,7 +38,6 @@ class Flight(Generic[T]):
         self._waiting = 0
         self._breakable: asyncio.Task[Any] | None = None
         self.task = asyncio.create_task(self._run(work))
-        self.task.add_done_callback(_retrieve)
 
     @property
     def runs_here(self) -> bool:
@@ -147,16 +146,12 @@ class Flights(Generic[T]):
         flight = self._flights[key] = Flight(work, kept=kept)
         self._running.add(flight)
 
-        def remove(_: "asyncio.Task[T]") -> None:
+        def on_done(task: "asyncio.Task[T]") -> None:
+            if not task.cancelled():
+                task.exception()  # Otherwise asyncio logs the error if all callers were cancelled.
             self._running.discard(flight)
             if self._flights.get(key) is flight:
                 del self._flights[key]
 
-        flight.task.add_done_callback(remove)
+        flight.task.add_done_callback(on_done)
         return flight
-
-
-def _retrieve(task: "asyncio.Task[Any]") -> None:
-    """Read the error. Otherwise asyncio logs it if all callers were cancelled."""
-    if not task.cancelled():
-        task.exception()
