@@ -1,11 +1,12 @@
 """Checks and encodes the data that a program keeps in a session."""
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, cast
+from typing import Any, Final
 
 from kvorum import limits
 from kvorum.codecs import JSON
 from kvorum.errors import InvalidArgument, LimitExceeded
+from kvorum.patterns.shared.arguments import check_type
 
 MAX_SESSION_BYTES: Final = 256 * limits.KIB
 """The maximum size of the data of a session, as JSON."""
@@ -14,9 +15,8 @@ Fields = Mapping[str, Any] | Callable[[dict[str, Any]], Mapping[str, Any]]
 """Fields to set, or a function that gets the current data and returns the fields to set."""
 
 
-def check_data(data: object) -> dict[str, Any]:
-    if not isinstance(data, Mapping):
-        raise InvalidArgument(f"the data of a session must be a mapping, not {type(data).__name__}")
+def check_data(data: Mapping[str, Any]) -> dict[str, Any]:
+    check_type("the data of a session", data, Mapping, "a mapping")
     return dict(zip(check_names(data), data.values(), strict=True))
 
 
@@ -25,13 +25,7 @@ def check_names(names: object) -> list[str]:
         raise InvalidArgument(
             f"the fields of a session must be a list of names, not {type(names).__name__}"
         )
-    found = list(names)
-    for name in found:
-        if not isinstance(name, str):
-            raise InvalidArgument(
-                f"the name of a field of a session must be text, not {type(name).__name__}"
-            )
-    return cast("list[str]", found)
+    return [check_type("the name of a field of a session", name, str, "text") for name in names]
 
 
 def encode_data(data: dict[str, Any]) -> bytes:
