@@ -166,18 +166,17 @@ class CacheStore:
         """Return the values of the keys that exist."""
         consistency = self._consistency_for(is_session)
 
-        async def read(kv: KV, key: bytes) -> bytes | None:
-            entry = await kv.get(key, type="bytes", consistency=consistency, timeout=self._timeout)
-            return None if entry is None else entry.value
+        async def read(kv: KV, key: bytes) -> Entry[bytes] | None:
+            return await kv.get(key, type="bytes", consistency=consistency, timeout=self._timeout)
 
         if not is_session and (near := self._near()) is not None:
             found = self._get_near(near, wanted)
         else:
             with self._forgetting(wanted):
                 found = self._each(read, wanted)
-        return {key: value for key, value in found.items() if value is not None}
+        return {key: entry.value for key, entry in found.items() if entry is not None}
 
-    def _get_near(self, near: NearCache, wanted: Iterable[str]) -> dict[str, bytes | None]:
+    def _get_near(self, near: NearCache, wanted: Iterable[str]) -> dict[str, Entry[bytes] | None]:
         async def read(_: KV, key: bytes) -> Entry[bytes] | None:
             await enter_event_loop()
             return await near.get(key, type="bytes", timeout=self._timeout)
@@ -190,7 +189,7 @@ class CacheStore:
                 missing.append(key)
         if missing:
             entries |= self._each(read, missing)
-        return {key: None if entry is None else entry.value for key, entry in entries.items()}
+        return entries
 
     def exists(self, key: str, *, is_session: bool) -> bool:
         """Return whether the key exists, without transferring its value."""
@@ -267,12 +266,8 @@ class CacheStore:
 
         Keys whose errors were ignored are left out.
         """
-
-        async def remove(kv: KV, key: bytes) -> bool:
-            return await kv.delete(key, timeout=self._timeout)
-
         with self._forgetting(unwanted):
-            return self._each(remove, unwanted)
+            return self._each(lambda kv, key: kv.delete(key, timeout=self._timeout), unwanted)
 
     def touch(self, key: str, ttl: float | None) -> bool:
         """Set a new `ttl`, and return whether the key exists."""
