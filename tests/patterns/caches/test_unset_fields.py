@@ -9,7 +9,7 @@ from uuid import UUID, uuid4
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from pydantic import BaseModel, Field, TypeAdapter, create_model
+from pydantic import BaseModel, Field, TypeAdapter, create_model, field_serializer
 
 import kvorum
 from kvorum import SyncKV, limits
@@ -76,6 +76,29 @@ def test_the_marks_of_a_model_with_other_fields_make_a_miss(sync_kv: SyncKV) -> 
     old, new = create_model("Item", b=(int, 0)), create_model("Item", a=(int, 0), b=(int, 0))
     cache.cached(key="a")(returning(Case(old, old())))()
     assert cache.cached(key="a")(returning(Case(new, new(a=1))))() == new(a=1)
+
+
+def test_the_marks_of_a_renamed_field_do_not_reach_another_one(sync_kv: SyncKV) -> None:
+    cache = Cache(sync_kv, "deploys", ttl=60)
+    old, new = (create_model("Item", name=(str, ...), **{one: (int, 0)}) for one in ("a", "z"))
+    cache.cached(key="a")(returning(Case(old, old(name="tea"))))()
+    result = cache.cached(key="a")(returning(Case(new, new(name="tea"))))()
+    assert result.model_dump(exclude_unset=True) == {"name": "tea"}
+
+
+class Kennel(BaseModel):
+    dogs: dict[str, Dog]
+
+    @field_serializer("dogs", mode="wrap")
+    def sort(self, dogs: dict[str, Dog], dump: Any) -> Any:
+        return dump(dict(sorted(dogs.items())))
+
+
+def test_the_marks_do_not_depend_on_the_order_of_a_dict(sync_kv: SyncKV) -> None:
+    cache, kennel = Cache(sync_kv, "sorted", ttl=60), Kennel(dogs={"b": Dog(Name="B"), "a": Dog()})
+    cached = cache.cached(key="a")(returning(Case(Kennel, kennel)))
+    miss, hit = (cached().model_dump(exclude_unset=True) for _ in range(2))
+    assert (hit, cache.statistics.computations) == (miss, 1)
 
 
 def test_a_result_without_room_for_the_marks_is_returned(

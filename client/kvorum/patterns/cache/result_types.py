@@ -210,7 +210,7 @@ def _is_plain(codec: Codec[Any]) -> bool:
     return codec.decode is JSON.decode or codec.name == "msgpack"
 
 
-def _holds_model(value: Any, most: int | None = None) -> bool:
+def _holds_model(value: Any, most: int = MAX_VALUE_BYTES) -> bool:
     """Examine `most` items of each level of nesting. The value must not contain itself."""
     kinds = (kind for kinds, _ in levels(value, most) for kind in kinds)
     return any(hasattr(kind, mark) for kind in kinds for mark in _MARKS_OF_MODELS)

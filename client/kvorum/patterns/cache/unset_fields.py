@@ -2,8 +2,9 @@
 
 The JSON has all fields: a default can come from a clock, or select the member of a union. It is
 followed by one line for each model, in the order of `_models`. A line has one character for each
-field, in alphabetical order: a tab if the field was not set, and otherwise a space. Other readers
-of JSON, such as earlier versions, ignore this white space.
+field, in alphabetical order: a tab if the field was not set, and otherwise a space. It ends with 16
+bits of a checksum of their names, as spaces and carriage returns. Other readers of JSON, such as
+earlier versions, ignore this white space.
 """
 
 from collections.abc import Callable, Iterator
@@ -11,6 +12,7 @@ from functools import lru_cache
 from itertools import chain, islice, starmap
 from operator import attrgetter
 from typing import Any
+from zlib import crc32
 
 from kvorum._toolkit import field_names
 
@@ -25,7 +27,7 @@ def unset_lines(value: object) -> bytes:
 def decode_with_unset(decode: Callable[[bytes], Any], data: bytes) -> Any:
     """Decode the JSON, and apply the lines after it."""
     value = decode(data)
-    if lines := data[len(data.rstrip()) + 1 :].splitlines():
+    if lines := data[len(data.rstrip()) :].split(b"\n")[1:]:
         models = list(islice(chain.from_iterable(_models(value)), len(lines)))
         unset = list(starmap(_unset, zip(map(type, models), lines, strict=True)))
         # A loop in Python would take as long as the validation.
@@ -35,14 +37,18 @@ def decode_with_unset(decode: Callable[[bytes], Any], data: bytes) -> Any:
 
 @lru_cache(maxsize=1024)
 def _line(kind: type, given: frozenset[str]) -> str:
-    return "\n" + "".join(" " if name in given else "\t" for name in sorted(field_names(kind)))
+    names = sorted(field_names(kind))
+    checksum = f"{crc32(str(names).encode()) % 2**16:016b}".replace("0", " ").replace("1", "\r")
+    return "\n" + "".join(" " if name in given else "\t" for name in names) + checksum
 
 
 @lru_cache(maxsize=1024)
 def _unset(kind: type, line: bytes) -> frozenset[str]:
-    """Raises `ValueError` if the model has got or lost fields, which makes the entry a miss."""
-    marked = zip(sorted(field_names(kind)), line.decode(), strict=True)
-    return frozenset(name for name, mark in marked if mark == "\t")
+    """Raises `ValueError` if the model has other fields by now, which makes the entry a miss."""
+    marks = dict(zip(sorted(field_names(kind)), line.decode(), strict=False))
+    if _line(kind, frozenset(one for one in marks if marks[one] == " ")).encode()[1:] != line:
+        raise ValueError("the model has other fields")
+    return frozenset(one for one in marks if marks[one] == "\t")
 
 
 def _models(value: object) -> Iterator[list[Any]]:
@@ -57,14 +63,14 @@ def levels(value: object, most: int | None = None) -> Iterator[tuple[set[type], 
     level: list[Any] = [value]
     while kinds := set(map(type, level)):
         yield kinds, level
-        readers = {kind: read for kind in kinds if (read := _reader(kind))}
+        readers = {kind: read for kind in kinds if (read := _reader(kind, most))}
         parts = [readers[type(one)](one) for one in level if type(one) in readers]
         level = list(islice(chain.from_iterable(parts), most))
 
 
-def _reader(kind: type) -> Callable[[Any], Any] | None:
+def _reader(kind: type, most: int | None) -> Callable[[Any], Any] | None:
     if names := sorted(field_names(kind)):
         return attrgetter(*names, "__doc__")  # With one name, it would return no tuple.
-    if issubclass(kind, dict):
-        return kind.values
+    if issubclass(kind, dict):  # A serializer can change the order of a dict.
+        return kind.values if most else lambda one: map(one.__getitem__, sorted(one, key=str))
     return iter if issubclass(kind, list | tuple) else None
