@@ -18,7 +18,7 @@ from collections.abc import (
     Iterator,
 )
 from contextlib import aclosing, suppress
-from contextvars import ContextVar, copy_context
+from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from itertools import chain
 from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
@@ -157,7 +157,7 @@ class CallingThread:
 
     Such a function can block, and can use the store. A function that the pattern awaits after `run`
     has returned, for example to refresh a cache in the background, runs in a thread of its own,
-    with a copy of the caller's context variables.
+    with a copy of the caller's context variables, except those of Flask.
 
     Args:
         variables: context variables that have the same value in such a function as in the
@@ -232,7 +232,11 @@ class CallingThread:
             answer.cancel()
 
     def _start(self, function: Callable[[], None]) -> None:
-        self._start_work(partial(self._context.copy().run, function))
+        context = Context()
+        for variable, value in self._context.items():
+            if not variable.name.startswith("flask."):  # `g` has the connections of the request.
+                context.run(variable.set, value)
+        self._start_work(partial(context.run, function))
 
     def _leave(self) -> None:
         with self._lock:

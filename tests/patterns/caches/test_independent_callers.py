@@ -7,6 +7,7 @@ from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
+import flask
 import pytest
 
 from kvorum import KV, SyncKV
@@ -155,3 +156,19 @@ def test_a_blocking_refresh_has_the_context_variables_of_its_caller(sync_kv: Syn
     go.set()
     wait_for(lambda: cache.get("a"))
     assert cache.get("a") == "new for acme"
+
+
+def test_a_blocking_refresh_does_not_share_the_connections_in_g_of_flask(sync_kv: SyncKV) -> None:
+    cache, go = sync.Cache(sync_kv, "totals", ttl=60), threading.Event()
+
+    def load() -> list[bool]:
+        assert go.wait(DEADLINE_SECONDS)
+        return [flask.has_app_context(), flask.has_request_context()]
+
+    cache.get_or_compute("a", lambda: "old", stale_while_revalidate=60)
+    sync_kv.delete("cache:totals:f:a")  # The entry is stale.
+    with flask.Flask("shop").test_request_context():
+        assert cache.get_or_compute("a", load, stale_while_revalidate=60) == "old"
+        go.set()
+        wait_for(lambda: cache.get("a"))
+    assert cache.get("a") == [False, False]
