@@ -1,6 +1,7 @@
 """Logins and log-outs that only change fields of `request.session`."""
 
 import asyncio
+import contextvars
 from datetime import timedelta
 from itertools import permutations
 from random import Random
@@ -512,6 +513,23 @@ async def test_the_same_user_can_log_in_again_after_destroy_all(named, store, fi
     assert await stolen.get() == {}
     await named.get(lambda _: store.destroy_all("ann"), sets(notice=2))
     assert await named.get() == {}
+
+
+async def test_setting_the_same_user_before_destroy_all_is_no_login(named, store):
+    await named.get(sets(user="ann"))
+    await named.get(sets(user="ann", seen=1), lambda _: store.destroy_all("ann"))
+    assert await named.get() == {}
+    assert not await store.of_user("ann")
+
+
+async def test_setting_the_same_user_does_not_undo_the_log_out_of_another_request(named, store):
+    async def log_out_elsewhere(_):
+        await asyncio.create_task(store.destroy_all("ann"), context=contextvars.Context())
+
+    await named.get(sets(user="ann"))
+    await named.get(log_out_elsewhere, sets(user="ann"))
+    assert await named.get() == {}
+    assert not await store.of_user("ann")
 
 
 async def test_setting_the_same_user_in_a_valid_session_writes_nothing(kv, named):

@@ -30,7 +30,7 @@ from kvorum.patterns import Session, SessionStore
 from kvorum.patterns.sessions import UNTIL_CLOSED, Fields
 from kvorum.patterns.sessions.data import check_data
 from kvorum.patterns.sessions.rotation.visit import LoginFields, Saved, Visit, emptied_by, user_in
-from kvorum.patterns.sessions.sessions import REFRESH, UPDATE
+from kvorum.patterns.sessions.sessions import AFTER_DESTROY_ALL, REFRESH, UPDATE
 from kvorum.patterns.sessions.tokens import Token
 from kvorum.patterns.shared.arguments import Id, check_id
 
@@ -41,7 +41,7 @@ _MAX_RECEIPTS: Final = 8
 class SessionDict(dict[str, Any]):
     """A copy of the data that finds its changes, also those in nested values."""
 
-    accessed = modified = is_cleared = False
+    accessed = modified = is_cleared = follows_destroy_all = False
     _assigned: frozenset[str] = frozenset()
 
     def __setitem__(self, name: str, value: Any) -> None:
@@ -68,6 +68,9 @@ class SessionDict(dict[str, Any]):
         self.update(deepcopy(dict(data)))
         self._stored = {name: repr(value) for name, value in self.items()}  # 1 would equal True
         self.is_cleared, self._assigned = False, frozenset()
+
+    def note_destroy_all(self) -> None:
+        self.follows_destroy_all, self._assigned = True, frozenset()
 
     def assigned(self) -> dict[str, Any]:
         """The fields that the request has set, also to the values that they had."""
@@ -102,6 +105,7 @@ class DictSession(RequestSession):
     ) -> None:
         super().__init__(store, cookies.get(name))
         self.fields = SessionDict()
+        AFTER_DESTROY_ALL.set(self.fields.note_destroy_all)
         self._logins = logins
         self._repeats_token = logins.names is not None and logins.user is None
         """With only `login_fields`, programs can rely on a renewal that keeps the token."""
@@ -234,9 +238,9 @@ class DictSession(RequestSession):
             await super().logout()
             self._is_remembered = is_remembered
         name, assigned, is_login = self._logins.user, self.fields.assigned(), False
-        is_repeated = user_in(assigned, name) is not None and name not in changed
+        is_repeated = self.fields.follows_destroy_all and user_in(assigned, name) is not None
         if is_repeated and self._token is not None and await self._store.get(self._token) is None:
-            changed = assigned | changed  # The session has ended, so the same user logs in again.
+            changed = assigned | changed  # The request has ended its session, and logs in again.
         if not (changed or removed):
             return
         if name is not None and changed.get(name) is not None:

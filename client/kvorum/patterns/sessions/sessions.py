@@ -27,6 +27,7 @@ Rules of this file:
 import secrets
 from base64 import urlsafe_b64decode
 from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextvars import ContextVar
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -65,6 +66,7 @@ REFRESH_FRACTION: Final = 0.1
 _Result = Awaitable[Session | None]
 REFRESH: Final = Hook[Callable[["SessionStore", float | None], _Result]]("refresh")
 UPDATE: Final = Hook[Callable[["SessionStore", Fields, list[str], float | None], _Result]]("update")
+AFTER_DESTROY_ALL: Final = ContextVar[Callable[[], None]]("AFTER_DESTROY_ALL", default=lambda: None)
 
 
 class SessionStore:
@@ -417,6 +419,7 @@ class SessionStore:
                 except QuotaExceeded:  # The headroom is full too, but a delete needs no space.
                     destroyed += await self._end_all(ids, keep, timeout, retire=False)
             if page.complete:
+                AFTER_DESTROY_ALL.get()()  # From now on, the calling request may log in again.
                 return destroyed
             cursor = page.cursor
 
