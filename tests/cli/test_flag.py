@@ -1,6 +1,7 @@
 """`kvorum flag`: output, errors, and what a change keeps."""
 
 import json
+import logging
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -12,6 +13,7 @@ from kvorum import SyncKV
 from kvorum._cli_base.store import OpenStore
 from kvorum.cli.patterns.flag_store import Change
 from kvorum.patterns import Flag, sync
+from kvorum.patterns.shared.mistakes import warn_once
 from tests.support.command_line import Ran, kvorum
 
 RULES = {"percentage": 25, "users": ["ann"], "where": {"country": ["NL"]}, "salt": "s"}
@@ -91,6 +93,16 @@ def test_a_wrong_command_names_the_cause_and_changes_nothing() -> None:
         assert ran.status != 0, line
         assert cause in ran.err, line
     assert flag("list --json").out == before
+
+
+@pytest.mark.usefixtures("prefix")
+def test_a_flag_that_is_on_for_nobody_gets_one_hint(caplog: pytest.LogCaptureFixture) -> None:
+    warn_once.cache_clear()
+    flag("set draft --create")
+    flag("off draft")
+    assert "--percentage or --add-user" in flag("on draft").err
+    assert not caplog.messages
+    assert not logging.getLogger("kvorum.patterns").handlers
 
 
 def test_the_list_shows_invalid_flags_and_escapes_names(prefix: str) -> None:

@@ -5,6 +5,7 @@ pipe has no colors, and is neither truncated nor wrapped. The consoles escape co
 strings, because keys, files and messages of nodes must not control the terminal.
 """
 
+import logging
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -132,3 +133,14 @@ def show_path(path: Path) -> str:
     path = path.absolute()
     here = Path.cwd()
     return str(path.relative_to(here)) if path.is_relative_to(here) else str(path)
+
+
+@contextmanager
+def without_warnings(logger_name: str) -> Iterator[None]:
+    """Silence a logger of the library, for a command that says the same in a hint."""
+    logger = logging.getLogger(logger_name)
+    logger.disabled = True
+    try:
+        yield
+    finally:
+        logger.disabled = False

@@ -82,7 +82,7 @@ def delete(
     else:
         if if_revision is not None or if_value is not None:
             raise typer.BadParameter("--if-revision and --if-value need a KEY, not --prefix")
-        with entry_view.without_pattern_warning():
+        with console.without_warnings("kvorum.prefixes"):
             deleted = with_store(
                 target, namespace, timeout, lambda kv: _delete_prefix(kv, prefix or "", limit)
             )

@@ -1,10 +1,7 @@
 """Formats entries for terminals and `--json`."""
 
 import json
-import logging
 import shlex
-from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Final
 
@@ -45,17 +42,6 @@ def preview(entry: "Entry[bytes]") -> str:
 
 def show_bytes(data: bytes, keep: str = "\n\t") -> str:
     return console.printable(data.decode(errors="backslashreplace"), keep)
-
-
-@contextmanager
-def without_pattern_warning() -> Iterator[None]:
-    """Silence the warning of the library, for a command that calls `hint_if_pattern`."""
-    logger = logging.getLogger("kvorum.prefixes")
-    logger.disabled = True
-    try:
-        yield
-    finally:
-        logger.disabled = False
 
 
 def hint_if_pattern(prefix: str) -> None:

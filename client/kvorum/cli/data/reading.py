@@ -26,7 +26,6 @@ from kvorum.cli.data.entry_view import (
     hint_if_pattern,
     preview,
     show_bytes,
-    without_pattern_warning,
 )
 from kvorum.errors import CrossPartition, DecodeError
 from kvorum.json_lines import json_text
@@ -201,7 +200,7 @@ def list_(
             type="bytes",
         )
 
-    with without_pattern_warning():
+    with console.without_warnings("kvorum.prefixes"):
         page = with_store(target, namespace, timeout, read)
     if as_json:
         _print_page_as_json(page, keys_only=keys_only)

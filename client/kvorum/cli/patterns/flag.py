@@ -4,7 +4,6 @@ Rule of this module: a command changes only the fields that it names, and only `
 creates a flag. flag_store.py reads and changes the flags, and flag_view.py prints them.
 """
 
-import logging
 from collections.abc import Iterable
 from typing import Annotated, Any, Final
 
@@ -86,10 +85,9 @@ def on(
 
     To give the flag to everyone, also run `kvorum flag set NAME --percentage 100`.
     """
-    logging.getLogger("kvorum.patterns").addHandler(logging.NullHandler())  # The hint says it.
-    flag = flag_store.Flags(target, namespace, timeout, prefix).edit(
-        name, lambda old: old.replace(enabled=True)
-    )
+    flags = flag_store.Flags(target, namespace, timeout, prefix)
+    with console.without_warnings("kvorum.patterns.flags"):
+        flag = flags.edit(name, lambda old: old.replace(enabled=True))
     flag_view.print_result(flag, as_json=as_json)
 
 
