@@ -1,5 +1,6 @@
 """`FeatureFlags`: changes flags in the store, and evaluates them with the local copy."""
 
+import marshal
 import warnings
 from collections.abc import AsyncIterable, Callable, Hashable, Iterable, Mapping
 from contextlib import suppress
@@ -147,11 +148,14 @@ class FeatureFlags:
         invalid context. While the flags are not loaded, raise the error of the last attempt to load
         them, or `Unavailable`.
         """
-        explained = self.explain(name, context)
-        if explained.error is None:
-            return explained.enabled
+        check_type("the name of a feature flag", name, Hashable, "str")
+        local = self._started_copy()
+        try:
+            return self._decide(_flag(local.state(name), name), context).enabled
+        except KvorumError as failure:
+            error = failure.with_traceback(None)
         if default is None:
-            raise explained.error
+            raise error
         return default
 
     def value(self, name: str, context: Asking, default: T) -> T:
@@ -170,7 +174,7 @@ class FeatureFlags:
         try:
             copy = local.state(name)
             decision = self._decide(_flag(copy, name), context)
-            value = default if decision.variant is None else decision.value
+            value = default if decision.variant is None else _own(decision.value)
             _check_value(self._records.prefix + name, value, default)
             error = None
         except KvorumError as failure:
@@ -203,7 +207,7 @@ class FeatureFlags:
         values = {}
         for name, flag in sorted(self._started_copy().all_flags().items()):
             with suppress(InvalidArgument):
-                values[name] = self._decide(flag, context).value
+                values[name] = _own(self._decide(flag, context).value)
         return values
 
     def _started_copy(self) -> LocalCopy:
@@ -544,6 +548,11 @@ def _warn_of_no_effect(flag: Flag, *, enables: bool = False, removes_users: bool
 
 def _unknown(name: str) -> UnknownFlag:
     return UnknownFlag(f"there is no feature flag {name!r}", flag=name)
+
+
+def _own(value: Any) -> Any:
+    """Copy a JSON value of the local copy. `deepcopy` would take several times as long."""
+    return marshal.loads(marshal.dumps(value)) if type(value) in (list, dict) else value  # noqa: S302
 
 
 def _check_value(key: str, value: object, default: object) -> None:

@@ -186,7 +186,8 @@ class Flag(_AttributeRule):
 
     def evaluate(self, context: Context | Mapping[str, Any] | None = None) -> "Decision":
         """Decide the value for a context. Raise `InvalidArgument` if the context is invalid."""
-        return decide(self, read_context(context))
+        decision = decide(self, read_context(context))
+        return replace(decision, value=deepcopy(decision.value))
 
     def encode(self) -> bytes:
         """Encode the flag as JSON. Raise `InvalidArgument` if a variant is not a JSON value."""
@@ -337,9 +338,7 @@ def decide(flag: Flag, context: Context) -> Decision:
     if len(flag.variants) > 1 and reason is not Reason.TARGETING_MATCH:
         reason = Reason.DEFAULT if bucket is None else Reason.SPLIT
     variant = _variant(flag, point)
-    if type(value := flag.variants[variant]) in (list, dict):
-        value = deepcopy(value)  # All callers in a process evaluate the same flag.
-    return Decision(True, variant, value, reason, bucket)
+    return Decision(True, variant, flag.variants[variant], reason, bucket)
 
 
 def misnamed_user_id(flag: Flag, context: Context) -> str | None:
