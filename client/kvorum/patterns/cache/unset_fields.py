@@ -1,15 +1,15 @@
 """Stores which fields of pydantic models were not set, because `exclude_unset` depends on it.
 
 The JSON has all fields: a default can come from a clock, or select the member of a union. It is
-followed by one line for each model, in the order of `_models`. A line has one character for each
-field, in alphabetical order: a tab if the field was not set, and otherwise a space. It ends with 16
-bits of a checksum of their names, as spaces and carriage returns. Other readers of JSON, such as
-earlier versions, ignore this white space.
+followed by a line with a checksum of the names of the fields, and then by one line for each model,
+in the order of `_models`. Such a line has one character for each field, in alphabetical order: a
+tab if the field was not set, and otherwise a space. Other readers of JSON, such as earlier
+versions, ignore this white space. So does a reader whose models have other fields.
 """
 
 from collections.abc import Callable, Iterator
 from functools import lru_cache
-from itertools import chain, islice, starmap
+from itertools import chain, compress, islice
 from operator import attrgetter
 from typing import Any
 from zlib import crc32
@@ -19,36 +19,39 @@ from kvorum._toolkit import field_names
 
 def unset_lines(value: object) -> bytes:
     """Return what follows the JSON of a value. Lines after the last tab are left out."""
-    models = chain.from_iterable(_models(value))
-    text = "".join(_line(one.__class__, frozenset(one.__pydantic_fields_set__)) for one in models)
-    return text[: f"{text}\n".find("\n", max(text.rfind("\t"), 0))].encode()
+    models = list(chain.from_iterable(_models(value)))
+    lines = [_line(one.__class__, frozenset(one.__pydantic_fields_set__)) for one in models]
+    while lines and b"\t" not in lines[-1]:
+        lines.pop()
+    return b"\n".join([b"", _checksum(models[: len(lines)]), *lines]) if lines else b""
 
 
 def decode_with_unset(decode: Callable[[bytes], Any], data: bytes) -> Any:
-    """Decode the JSON, and apply the lines after it."""
+    """Decode the JSON, and apply the lines after it, unless the models have changed since."""
     value = decode(data)
     if lines := data[len(data.rstrip()) :].split(b"\n")[1:]:
-        models = list(islice(chain.from_iterable(_models(value)), len(lines)))
-        unset = list(starmap(_unset, zip(map(type, models), lines, strict=True)))
-        # A loop in Python would take as long as the validation.
-        list(map(set.difference_update, map(attrgetter("__pydantic_fields_set__"), models), unset))
+        models = list(islice(chain.from_iterable(_models(value)), len(lines) - 1))
+        if lines.pop(0) == _checksum(models):
+            given = map(attrgetter("__pydantic_fields_set__"), models)
+            # A loop in Python would take as long as the validation.
+            list(map(set.difference_update, given, map(_unset, map(type, models), lines)))
     return value
 
 
+def _checksum(models: list[Any]) -> bytes:
+    names = [sorted(field_names(kind)) for kind in dict.fromkeys(map(type, models))]
+    bits = f"{crc32(str((len(models), names)).encode()):032b}"
+    return bits.replace("0", " ").replace("1", "\t").encode()
+
+
 @lru_cache(maxsize=1024)
-def _line(kind: type, given: frozenset[str]) -> str:
-    names = sorted(field_names(kind))
-    checksum = f"{crc32(str(names).encode()) % 2**16:016b}".replace("0", " ").replace("1", "\r")
-    return "\n" + "".join(" " if name in given else "\t" for name in names) + checksum
+def _line(kind: type, given: frozenset[str]) -> bytes:
+    return b"".join(b" " if name in given else b"\t" for name in sorted(field_names(kind)))
 
 
 @lru_cache(maxsize=1024)
 def _unset(kind: type, line: bytes) -> frozenset[str]:
-    """Raises `ValueError` if the model has other fields by now, which makes the entry a miss."""
-    marks = dict(zip(sorted(field_names(kind)), line.decode(), strict=False))
-    if _line(kind, frozenset(one for one in marks if marks[one] == " ")).encode()[1:] != line:
-        raise ValueError("the model has other fields")
-    return frozenset(one for one in marks if marks[one] == "\t")
+    return frozenset(compress(sorted(field_names(kind)), (mark == "\t" for mark in line.decode())))
 
 
 def _models(value: object) -> Iterator[list[Any]]:
