@@ -28,6 +28,7 @@ from kvorum._platform.greenlets import caller_id, mailbox, starter
 from kvorum._platform.primitives import RLock
 from kvorum._threads.caller import run_for, start_in_caller
 from kvorum._threads.together import has_callbacks
+from kvorum.codecs.equality import field_names
 from kvorum.kv import KV
 from kvorum.sync import SyncKV
 from kvorum.toolkit.batches import Batch, in_batches
@@ -157,7 +158,7 @@ class CallingThread:
 
     Such a function can block, and can use the store. A function that the pattern awaits after `run`
     has returned, for example to refresh a cache in the background, runs in a thread of its own,
-    with a copy of the caller's context variables, except those of Flask.
+    with those context variables of the caller that hold immutable values.
 
     Args:
         variables: context variables that have the same value in such a function as in the
@@ -234,7 +235,7 @@ class CallingThread:
     def _start(self, function: Callable[[], None]) -> None:
         context = Context()
         for variable, value in self._context.items():
-            if not variable.name.startswith("flask."):  # `g` has the connections of the request.
+            if _is_immutable(value):  # Other objects can be or hold the caller's connections.
                 context.run(variable.set, value)
         self._start_work(partial(context.run, function))
 
@@ -316,3 +317,12 @@ def _awaitable(error: BaseException) -> Exception:
     raised = RuntimeError(f"a function of the caller has raised {error.__class__.__name__}")
     raised.__cause__ = error
     return raised
+
+
+def _is_immutable(value: Any) -> bool:
+    """By Python's convention, only the classes of immutable values define a hash of their own."""
+    kind: Any = type(value)
+    if kind.__hash__ in (None, object.__hash__):
+        return value is None
+    parts = (getattr(value, name, None) for name in field_names(kind))
+    return all(map(_is_immutable, value if issubclass(kind, tuple | frozenset) else parts))

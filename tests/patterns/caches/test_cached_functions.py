@@ -19,7 +19,7 @@ from typing_extensions import TypeAliasType
 
 import kvorum
 from kvorum import KV, Codec, InvalidArgument
-from kvorum.codecs import ValueType
+from kvorum.codecs import ValueType, is_exact_copy
 from kvorum.codecs.codecs import _codec_of_annotation
 from kvorum.patterns import Cache, sync
 from kvorum.patterns.shared.mistakes import warn_once
@@ -148,7 +148,9 @@ async def test_a_result_that_a_hit_would_change_is_returned_but_not_stored(
     warn_once.cache_clear()
     cache = Cache(memory, "inexact", ttl=60, type=value_type)
     cached = cache.cached(key="a")(returning(annotation, value))
-    assert all(one is value for one in await asyncio.gather(cached(), cached(), cached()))
+    first, *copies = await asyncio.gather(cached(), cached(), cached())
+    assert first is value
+    assert all(is_exact_copy(value, one) for one in copies)
     assert await cached() is value
     assert not (await memory.list()).entries  # neither an entry nor a lease
     [warning] = caplog.messages

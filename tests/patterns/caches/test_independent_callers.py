@@ -1,11 +1,15 @@
 """What one caller of a cache does, or what happens to it, changes the result of no other."""
 
 import asyncio
+import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextvars import ContextVar
+from contextlib import closing
+from contextvars import ContextVar, copy_context
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
+from uuid import uuid4
 
 import flask
 import pytest
@@ -17,25 +21,28 @@ from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.polling import wait_for
 
 
-@pytest.mark.parametrize("outcome", ["stored", "invalidated", "inexact"])
+@pytest.mark.parametrize("outcome", ["stored", "invalidated", "inexact", "local class"])
 async def test_the_callers_of_one_miss_get_their_own_objects(memory: KV, outcome: str) -> None:
+    class Size(tuple):
+        """`pickle` does not find this class."""
+
     cache = Cache(memory, "shop", ttl=60)
+    size = {"inexact": (1, 2), "local class": Size((1, 2))}.get(outcome)
 
     @cache.cached(key="tea", tags=["prices"])
     async def product() -> dict[str, Any]:
         await eventually(lambda: cache.statistics.misses == 3)
         if outcome == "invalidated":
             await cache.invalidate("prices")
-        return {"prices": [100], "size": (1, 2) if outcome == "inexact" else None}
+        return {"prices": [100], "size": size}
 
     async def discounted() -> object:
         found = await product()
         found["prices"][0] -= 10
         return found["prices"][0], found["size"]
 
-    size = (1, 2) if outcome == "inexact" else None
     assert await asyncio.gather(discounted(), discounted(), discounted()) == [(90, size)] * 3
-    assert cache.statistics.computations == (3 if outcome == "inexact" else 1)
+    assert cache.statistics.computations == (3 if outcome == "local class" else 1)
 
 
 def test_the_threads_of_one_miss_get_their_own_objects(sync_kv: SyncKV) -> None:
@@ -156,6 +163,41 @@ def test_a_blocking_refresh_has_the_context_variables_of_its_caller(sync_kv: Syn
     go.set()
     wait_for(lambda: cache.get("a"))
     assert cache.get("a") == "new for acme"
+
+
+@dataclass(frozen=True)
+class Tenant:
+    name: str
+    database: object = None
+
+
+def test_a_blocking_refresh_gets_values_but_no_connections(sync_kv: SyncKV) -> None:
+    cache, seen = sync.Cache(sync_kv, "orders", ttl=60), []
+    values = ["acme", 7, None, uuid4(), Tenant("acme"), ("acme", 7)]
+    with closing(sqlite3.connect(":memory:")) as database:
+        others = [
+            database,
+            {"connection": database},
+            [database],
+            (database,),
+            Tenant("a", database),
+        ]
+        variables = {ContextVar("state", default="unset"): one for one in values + others}
+
+        def load() -> str:
+            seen.extend(variable.get() for variable in variables)
+            return "new"
+
+        def request() -> None:
+            for variable, value in variables.items():
+                variable.set(value)
+            assert cache.get_or_compute("a", load, stale_while_revalidate=60) == "old"
+
+        cache.get_or_compute("a", lambda: "old", stale_while_revalidate=60)
+        sync_kv.delete("cache:orders:f:a")  # The entry is stale.
+        copy_context().run(request)
+        wait_for(lambda: cache.get("a"))
+    assert seen == values + ["unset"] * len(others)
 
 
 def test_a_blocking_refresh_does_not_share_the_connections_in_g_of_flask(sync_kv: SyncKV) -> None:

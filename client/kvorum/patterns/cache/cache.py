@@ -6,6 +6,7 @@ shows that the value is valid.
 """
 
 import asyncio
+import pickle
 import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
@@ -13,13 +14,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import cache, wraps
 from itertools import count
-from typing import Any, Final, Generic, Literal, ParamSpec, Self, TypeVar, overload
+from typing import Any, Final, Generic, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from kvorum import keys
 from kvorum.codecs import Codec, Typed, ValueType, codec_of, decode_value
 from kvorum.durations import Duration, to_milliseconds, to_seconds
 from kvorum.entry import Entry
-from kvorum.errors import Conflict, DecodeError, InvalidArgument, LimitExceeded
+from kvorum.errors import Conflict, InvalidArgument, LimitExceeded
 from kvorum.kv import KV
 from kvorum.patterns.cache.function_keys import check_constant_tags, check_ignore, key_function
 from kvorum.patterns.cache.function_types import CachedFunction, IgnoringFunction
@@ -90,7 +91,7 @@ class CacheStatistics:
     """Computations in the background that raised an error."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Computed(Generic[T]):
     """A value that this process has computed."""
 
@@ -103,6 +104,13 @@ class _Computed(Generic[T]):
     """The moment at which the computation began."""
     valid_at: int = 0
     """A later moment until which none of its tags was invalidated. 0 if none is known."""
+    pickled: bytes = b""
+    """What other calls load if there is no `data`. It never leaves the process."""
+
+    def __post_init__(self) -> None:
+        if self.data is None:
+            with suppress(Exception):  # Each call then runs its own function.
+                self.pickled = pickle.dumps(self.value)
 
     def serves(self, began: int, tags: Iterable[str]) -> bool:
         """Whether a call with these tags that began at this moment may get the value.
@@ -420,9 +428,10 @@ class Cache(Generic[T]):
             if computed is not None and computed.serves(began, plan.tags):
                 if computed.plan is plan:
                     return computed.value
-                if computed.data is not None:
-                    with suppress(DecodeError):
-                        return decode_value(computed.data, codec, key)
+                with suppress(Exception):
+                    if computed.data is None:
+                        return cast("T", pickle.loads(computed.pickled))  # noqa: S301 - our own bytes
+                    return decode_value(computed.data, codec, key)
                 break
             before, seen = seen, await self._records.look(key, plan.tags, timeout, plan.codec)
             if seen.entry is not None and seen.is_fresh:
