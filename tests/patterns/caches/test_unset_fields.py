@@ -3,7 +3,7 @@
 import json
 from collections import OrderedDict
 from dataclasses import dataclass
-from typing import Any, Literal
+from typing import Any, Generic, Literal, TypeVar
 from uuid import UUID, uuid4
 
 import pytest
@@ -15,6 +15,13 @@ import kvorum
 from kvorum import SyncKV, limits
 from kvorum.patterns.sync import Cache
 from tests.support.client.annotated_values import Case, Listing, returning
+
+T = TypeVar("T")
+
+
+class Box(BaseModel, Generic[T]):
+    item: T
+    label: str = ""
 
 
 class Cat(BaseModel):
@@ -93,6 +100,13 @@ def test_the_marks_of_a_renamed_field_do_not_reach_another_one(sync_kv: SyncKV) 
     cache.cached(key="a")(returning(Case(old, old(name="tea"))))()
     result = cache.cached(key="a")(returning(Case(new, new(name="tea"))))()
     assert "name" in result.model_fields_set
+
+
+def test_the_marks_fit_a_generic_model_with_two_parameters(sync_kv: SyncKV) -> None:
+    cache, result = Cache(sync_kv, "generic", ttl=60), (Box(item=1), Box(item="a"))
+    cached = cache.cached(key="a")(returning(Case(tuple[Box[int], Box[str]], result)))
+    miss, hit = ([box.model_fields_set for box in cached()] for _ in range(2))
+    assert (hit, cache.statistics.computations) == (miss, 1)
 
 
 class Kennel(BaseModel):

@@ -39,7 +39,8 @@ def decode_with_unset(decode: Callable[[bytes], Any], data: bytes) -> Any:
 
 
 def _checksum(models: list[Any]) -> bytes:
-    names = [sorted(field_names(kind)) for kind in dict.fromkeys(map(type, models))]
+    """`Page` and `Page[Book]` must count as one, because the first is read as the second."""
+    names = sorted({str(sorted(field_names(kind))) for kind in set(map(type, models))})
     bits = f"{crc32(str((len(models), names)).encode()):032b}"
     return bits.replace("0", " ").replace("1", "\t").encode()
 
