@@ -19,16 +19,20 @@ from collections.abc import (
 )
 from contextlib import aclosing, suppress
 from contextvars import Context, ContextVar, copy_context
+from dataclasses import fields
+from datetime import date, tzinfo
+from enum import Enum
 from functools import partial
 from itertools import chain
+from numbers import Number
 from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
+from uuid import UUID
 
 from kvorum._calls.deadline import Deadline
 from kvorum._platform.greenlets import caller_id, mailbox, starter
 from kvorum._platform.primitives import RLock
 from kvorum._threads.caller import run_for, start_in_caller
 from kvorum._threads.together import has_callbacks
-from kvorum.codecs.equality import field_names
 from kvorum.kv import KV
 from kvorum.sync import SyncKV
 from kvorum.toolkit.batches import Batch, in_batches
@@ -320,9 +324,10 @@ def _awaitable(error: BaseException) -> Exception:
 
 
 def _is_immutable(value: Any) -> bool:
-    """By Python's convention, only the classes of immutable values define a hash of their own."""
+    """This uses only the class, because `isinstance` would load a lazy object or a proxy."""
     kind: Any = type(value)
-    if kind.__hash__ in (None, object.__hash__):
-        return value is None
-    parts = (getattr(value, name, None) for name in field_names(kind))
-    return all(map(_is_immutable, value if issubclass(kind, tuple | frozenset) else parts))
+    if hasattr(kind, "__dataclass_params__") and kind.__dataclass_params__.frozen:
+        return all(_is_immutable(getattr(value, one.name, None)) for one in fields(kind))
+    if issubclass(kind, tuple | frozenset):
+        return all(map(_is_immutable, value))
+    return issubclass(kind, str | bytes | Number | UUID | Enum | date | tzinfo | None)

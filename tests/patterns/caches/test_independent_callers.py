@@ -45,6 +45,21 @@ async def test_the_callers_of_one_miss_get_their_own_objects(memory: KV, outcome
     assert cache.statistics.computations == (3 if outcome == "local class" else 1)
 
 
+async def test_a_result_is_not_copied_if_nobody_else_waits(memory: KV) -> None:
+    copies = []
+
+    class Row(tuple):
+        def __reduce__(self):
+            copies.append(self)
+            return tuple, (tuple(self),)
+
+    @Cache(memory, "shop", ttl=60).cached(key="rows")
+    async def rows() -> list[Any]:
+        return [Row((1, 2))]
+
+    assert (await rows(), copies) == ([(1, 2)], [])
+
+
 def test_the_threads_of_one_miss_get_their_own_objects(sync_kv: SyncKV) -> None:
     cache = sync.Cache(sync_kv, "shop", ttl=60)
 
@@ -182,6 +197,7 @@ def test_a_blocking_refresh_gets_values_but_no_connections(sync_kv: SyncKV) -> N
             (database,),
             Tenant("a", database),
         ]
+        others.append(flask.request)  # a proxy
         variables = {ContextVar("state", default="unset"): one for one in values + others}
 
         def load() -> str:

@@ -107,11 +107,6 @@ class _Computed(Generic[T]):
     pickled: bytes = b""
     """What other calls load if there is no `data`. It never leaves the process."""
 
-    def __post_init__(self) -> None:
-        if self.data is None:
-            with suppress(Exception):  # Each call then runs its own function.
-                self.pickled = pickle.dumps(self.value)
-
     def serves(self, began: int, tags: Iterable[str]) -> bool:
         """Whether a call with these tags that began at this moment may get the value.
 
@@ -680,12 +675,16 @@ class Cache(Generic[T]):
             elif may_wait:
                 waiting = self._records.await_release(plan.key, seen.revision, seen.lease_seconds)
                 await flight.breakable(waiting)
-            if computed is not None or may_wait:
-                return computed
-            started_at = next(self._order)
-            value = await flight.breakable(self._compute(plan.key, fn))
-            self._counts["refused"] += 1
-            return _Computed(plan, value, encode_result(entry_key, value, codec), started_at)
+            if computed is None and not may_wait:
+                started_at = next(self._order)
+                value = await flight.breakable(self._compute(plan.key, fn))
+                self._counts["refused"] += 1
+                data = encode_result(entry_key, value, codec)
+                computed = _Computed(plan, value, data, started_at)
+            if computed is not None and computed.data is None and flight.is_shared:
+                with suppress(Exception):  # Each call then runs its own function.
+                    computed.pickled = pickle.dumps(computed.value)
+            return computed
 
         return work
 

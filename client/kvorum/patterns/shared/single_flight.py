@@ -47,6 +47,11 @@ class Flight(Generic[T]):
         """
         return self.task.get_loop() is asyncio.get_running_loop()
 
+    @property
+    def is_shared(self) -> bool:
+        """Whether a caller other than the starter waits for the result."""
+        return self._waiting > (0 if self._is_abandoned else 1)
+
     async def breakable(self, part: Coroutine[Any, Any, R]) -> R:
         """Run a part of the work that can be cancelled. `give_up` then raises `CancelledError` in
         it."""
