@@ -254,7 +254,8 @@ def test_generated_files_are_marked_and_have_their_own_folders() -> None:
         path
         for pattern in ("*", *(f"{folder}/**/*" for folder in folders))
         for path in ROOT.glob(pattern)
-        if path.is_file() and path.stat().st_size and "__pycache__" not in path.parts
+        if path.is_file() and path.stat().st_size
+        if not {"__pycache__", "node_modules"} & set(path.parts)
     }
     attributes = (ROOT / ".gitattributes").read_text(encoding="utf-8")
     marked = {
