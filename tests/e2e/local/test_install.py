@@ -118,7 +118,11 @@ def test_the_client_alone_has_a_store_in_memory(client_alone: Path, tmp_path: Pa
 
 
 PATTERN_PAGES = sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("docs/patterns/*.md"))
-NEEDED_PACKAGES = {"from fastapi import": "fastapi", "@dataclass": "pydantic"}
+NEEDED_PACKAGES = {
+    "from fastapi import": "fastapi",
+    "@dataclass": "pydantic",
+    "from django": "django",
+}
 
 
 @pytest.mark.parametrize("page", ["README.md", *PATTERN_PAGES])
