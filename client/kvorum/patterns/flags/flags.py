@@ -552,7 +552,9 @@ def _unknown(name: str) -> UnknownFlag:
 
 def _own(value: Any) -> Any:
     """Copy a JSON value of the local copy. `deepcopy` would take several times as long."""
-    return marshal.loads(marshal.dumps(value)) if type(value) in (list, dict) else value  # noqa: S302
+    if type(value) in (list, dict):
+        return marshal.loads(marshal.dumps(value))  # noqa: S302 - our own bytes
+    return value
 
 
 def _check_value(key: str, value: object, default: object) -> None:
