@@ -199,7 +199,7 @@ $(PYTHON_3_15): | $(BIN)/python
 	micromamba create --quiet --yes --prefix $(abspath $(VENV)/python-3.15) --channel conda-forge python=3.15 pip
 
 test-python-3-15: $(call with,test) $(PYTHON_3_15)  ## Run the programs of the manual with the client on Python 3.15
-	$(PYTHON_3_15) -m pip install --quiet --prefer-binary --editable . fastapi
+	$(PYTHON_3_15) -m pip install --quiet --prefer-binary --editable . django fastapi
 	PYTHON_3_15=$(abspath $(PYTHON_3_15)) $(BIN)/python -m pytest tests/e2e/local/test_python_3_15.py
 
 ##@ Fault injection and random tests
