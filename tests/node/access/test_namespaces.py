@@ -11,6 +11,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import grpc.aio
 import pytest
@@ -109,6 +110,8 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Clu
         return node
 
     async with AsyncExitStack() as stack:
+        # The tests share the nodes, and together cause more denials in a second than are logged.
+        stack.enter_context(mock.patch("kvorum_node.access.audit.MAX_REJECTIONS_PER_SECOND", 10**6))
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("kvorum_node.process.server.Node", remember)
             for name, port in ports.items():
