@@ -181,6 +181,8 @@ async def test_a_late_replacement_is_ready_when_it_has_its_replicas() -> None:
             full = [WaitingMoves(groups=[shop], reason="n4 has no room")]
             with mock.patch.object(new.node.reports, "waiting_moves", return_value=full):
                 assert not Readiness(DEADLINE_SECONDS)._rebuilding(new.node)
+        # The balancer keeps the empty plan until something changes.
+        (await group.leader()).node.reports.changes.notify()
         await eventually(lambda: not readiness.why_not(new.node))
         assert 4 in nodes_of(new.node.namespace_map.current.groups[shop].entry.active)
 
