@@ -18,15 +18,10 @@ from collections.abc import (
     Iterator,
 )
 from contextlib import aclosing, suppress
-from contextvars import Context, ContextVar, copy_context
-from dataclasses import fields
-from datetime import date, tzinfo
-from enum import Enum
+from contextvars import ContextVar
 from functools import partial
 from itertools import chain
-from numbers import Number
 from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
-from uuid import UUID
 
 from kvorum._calls.deadline import Deadline
 from kvorum._platform.greenlets import caller_id, mailbox, starter
@@ -161,8 +156,7 @@ class CallingThread:
         thread.run(lambda _: cache.get_or_compute(key, thread.function(compute)))
 
     Such a function can block, and can use the store. A function that the pattern awaits after `run`
-    has returned, for example to refresh a cache in the background, runs in a thread of its own,
-    with those context variables of the caller that hold immutable values.
+    has returned, for example to refresh a cache in the background, runs in a thread of its own.
 
     Args:
         variables: context variables that have the same value in such a function as in the
@@ -173,7 +167,7 @@ class CallingThread:
         self._kv = kv
         self._variables = variables
         self._requested = mailbox()
-        self._start_work, self._context = starter("kvorum pattern"), copy_context()
+        self._start = starter("kvorum pattern")
         self._lock = RLock()
         self._has_left = False
 
@@ -235,13 +229,6 @@ class CallingThread:
             return answer.result()
         finally:
             answer.cancel()
-
-    def _start(self, function: Callable[[], None]) -> None:
-        context = Context()
-        for variable, value in self._context.items():
-            if _is_immutable(value):  # Other objects can be or hold the caller's connections.
-                context.run(variable.set, value)
-        self._start_work(partial(context.run, function))
 
     def _leave(self) -> None:
         with self._lock:
@@ -321,13 +308,3 @@ def _awaitable(error: BaseException) -> Exception:
     raised = RuntimeError(f"a function of the caller has raised {error.__class__.__name__}")
     raised.__cause__ = error
     return raised
-
-
-def _is_immutable(value: Any) -> bool:
-    """This uses only the class, because `isinstance` would load a lazy object or a proxy."""
-    kind: Any = type(value)
-    if hasattr(kind, "__dataclass_params__") and kind.__dataclass_params__.frozen:
-        return all(_is_immutable(getattr(value, one.name, None)) for one in fields(kind))
-    if issubclass(kind, tuple | frozenset):
-        return all(map(_is_immutable, value))
-    return issubclass(kind, str | bytes | Number | UUID | Enum | date | tzinfo | None)

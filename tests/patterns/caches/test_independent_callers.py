@@ -1,17 +1,11 @@
 """What one caller of a cache does, or what happens to it, changes the result of no other."""
 
 import asyncio
-import sqlite3
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
-from contextvars import ContextVar, copy_context
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
-from uuid import uuid4
 
-import flask
 import pytest
 
 from kvorum import KV, SyncKV
@@ -159,74 +153,3 @@ def test_no_thread_gets_the_interruption_of_another(sync_kv: SyncKV) -> None:
         with pytest.raises(KeyboardInterrupt):
             cache.get_or_compute("a", interrupted)
         assert waiting.result() == 42
-
-
-def test_a_blocking_refresh_has_the_context_variables_of_its_caller(sync_kv: SyncKV) -> None:
-    tenant, go = ContextVar("tenant", default="public"), threading.Event()
-    cache = sync.Cache(sync_kv, "prices", ttl=60)
-
-    def load() -> str:
-        assert go.wait(DEADLINE_SECONDS)
-        sync_kv.put("loads", 1)  # The copied variables of kvorum do not disturb its calls.
-        return f"new for {tenant.get()}"
-
-    cache.get_or_compute("a", lambda: "old", stale_while_revalidate=60)
-    sync_kv.delete("cache:prices:f:a")  # The entry is stale.
-    token = tenant.set("acme")
-    assert cache.get_or_compute("a", load, stale_while_revalidate=60) == "old"
-    tenant.reset(token)
-    go.set()
-    wait_for(lambda: cache.get("a"))
-    assert cache.get("a") == "new for acme"
-
-
-@dataclass(frozen=True)
-class Tenant:
-    name: str
-    database: object = None
-
-
-def test_a_blocking_refresh_gets_values_but_no_connections(sync_kv: SyncKV) -> None:
-    cache, seen = sync.Cache(sync_kv, "orders", ttl=60), []
-    values = ["acme", 7, None, uuid4(), Tenant("acme"), ("acme", 7)]
-    with closing(sqlite3.connect(":memory:")) as database:
-        others = [
-            database,
-            {"connection": database},
-            [database],
-            (database,),
-            Tenant("a", database),
-        ]
-        others.append(flask.request)  # a proxy
-        variables = {ContextVar("state", default="unset"): one for one in values + others}
-
-        def load() -> str:
-            seen.extend(variable.get() for variable in variables)
-            return "new"
-
-        def request() -> None:
-            for variable, value in variables.items():
-                variable.set(value)
-            assert cache.get_or_compute("a", load, stale_while_revalidate=60) == "old"
-
-        cache.get_or_compute("a", lambda: "old", stale_while_revalidate=60)
-        sync_kv.delete("cache:orders:f:a")  # The entry is stale.
-        copy_context().run(request)
-        wait_for(lambda: cache.get("a"))
-    assert seen == values + ["unset"] * len(others)
-
-
-def test_a_blocking_refresh_does_not_share_the_connections_in_g_of_flask(sync_kv: SyncKV) -> None:
-    cache, go = sync.Cache(sync_kv, "totals", ttl=60), threading.Event()
-
-    def load() -> list[bool]:
-        assert go.wait(DEADLINE_SECONDS)
-        return [flask.has_app_context(), flask.has_request_context()]
-
-    cache.get_or_compute("a", lambda: "old", stale_while_revalidate=60)
-    sync_kv.delete("cache:totals:f:a")  # The entry is stale.
-    with flask.Flask("shop").test_request_context():
-        assert cache.get_or_compute("a", load, stale_while_revalidate=60) == "old"
-        go.set()
-        wait_for(lambda: cache.get("a"))
-    assert cache.get("a") == [False, False]

@@ -1,0 +1,44 @@
+"""Warns if a blocking refresh lacks a context variable whose value is a part of its key.
+
+The refresh has a thread of its own, and gets no variables. With all of them, it would use the
+connections of the request. No selection is safe either: a request ID can select the request's
+session, and the name of a tenant can say that its connection is already set.
+"""
+
+import logging
+import re
+from collections.abc import Callable
+from contextvars import copy_context
+from typing import Final, TypeVar
+from uuid import UUID
+
+from kvorum.patterns.shared.mistakes import warn_once
+
+T = TypeVar("T")
+
+_logger: Final = logging.getLogger("kvorum.patterns")
+
+_WARNING: Final = (
+    "a cache key contains the value of the context variable %s, which a refresh in the background "
+    "does not have. If the function reads this variable, the refresh stores a wrong value: pass "
+    "the value as an argument, or remove stale_while_revalidate"
+)
+
+
+def checking_variables(function: Callable[[], T], key: object) -> Callable[[], T]:
+    """Wrap a function in the calling thread, whose context variables it may lose."""
+    caller, is_valid = copy_context(), callable(function)
+
+    def call() -> T:
+        for variable in set(caller).difference(copy_context()):
+            # `isinstance` would load a lazy object.
+            is_id = issubclass(type(value := caller[variable]), str | UUID | int)
+            if is_id and (words := _words(value)) and f" {words} " in f" {_words(key)} ":
+                warn_once(_logger, _WARNING, variable.name)
+        return function()
+
+    return call if is_valid else function  # The cache refuses a wrong argument.
+
+
+def _words(value: object) -> str:
+    return " ".join(re.findall(r"[^\W_]+", str(value)))
