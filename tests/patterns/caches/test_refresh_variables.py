@@ -1,5 +1,6 @@
 """A blocking refresh shares no state with its caller, and warns if its key may need some."""
 
+import logging
 import random
 import sqlite3
 from collections.abc import Callable, Iterator
@@ -60,6 +61,18 @@ def test_a_refresh_warns_of_exactly_the_variables_that_its_key_contains(
         assert seen[-2:] == [[*values], []]
         named = [variable.name for variable, one in values.items() if one in parts and one in ids]
         assert sorted(record.args[0] for record in caplog.records) == named, key
+
+
+@pytest.mark.parametrize("name", ["tenant", "unset"])
+def test_a_filter_of_the_log_can_use_the_request_and_cannot_stop_a_refresh(
+    sync_kv: SyncKV, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, name: str
+) -> None:
+    variables = {one: ContextVar(one) for one in ("tenant", "unset")}
+    logger = logging.getLogger("kvorum.patterns")
+    monkeypatch.setattr(logger, "filters", [lambda _: bool(variables[name].get())])
+    warn_once.cache_clear()
+    refreshed(sync_kv, "prices", computing("acme:tea", lambda: 4), {variables["tenant"]: "acme"})
+    assert len(caplog.records) == (name == "tenant")
 
 
 def test_a_function_that_activates_its_tenant_is_refreshed_with_its_database(

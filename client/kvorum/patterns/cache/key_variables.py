@@ -8,6 +8,7 @@ session, and the name of a tenant can say that its connection is already set.
 import logging
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from contextvars import copy_context
 from typing import Final, TypeVar
 from uuid import UUID
@@ -31,14 +32,17 @@ def checking_variables(function: Callable[[], T], key: object) -> Callable[[], T
 
     def call() -> T:
         for variable in set(caller).difference(copy_context()):
-            # `isinstance` would load a lazy object.
-            is_id = issubclass(type(value := caller[variable]), str | UUID | int)
-            if is_id and (words := _words(value)) and f" {words} " in f" {_words(key)} ":
-                warn_once(_logger, _WARNING, variable.name)
+            with suppress(Exception):  # A filter of the log can need the request, which has ended.
+                if _is_part(caller[variable], str(key)):
+                    caller.run(warn_once, _logger, _WARNING, variable.name)
         return function()
 
     return call if is_valid else function  # The cache refuses a wrong argument.
 
 
-def _words(value: object) -> str:
-    return " ".join(re.findall(r"[^\W_]+", str(value)))
+def _is_part(value: object, key: str) -> bool:
+    """Whether the value is an ID that stands in the key, without a letter or a digit next to it."""
+    if not issubclass(type(value), str | UUID | int):  # `isinstance` would load a lazy object.
+        return False
+    text = value if isinstance(value, str) else str(value)
+    return bool(text and text in key and re.search(rf"(?<![^\W_]){re.escape(text)}(?![^\W_])", key))
