@@ -3,6 +3,7 @@
 import logging
 import random
 import sqlite3
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from contextvars import ContextVar, copy_context
@@ -11,7 +12,6 @@ from uuid import UUID
 
 import flask
 import pytest
-from sqlalchemy.orm import scoped_session, sessionmaker
 
 from kvorum import SyncKV
 from kvorum.patterns.shared.mistakes import warn_once
@@ -115,8 +115,8 @@ def test_a_refresh_opens_its_own_connection_if_a_number_counts_the_open_ones(
 
 def test_a_refresh_does_not_share_the_session_that_a_request_id_selects(sync_kv: SyncKV) -> None:
     request_id, seen = ContextVar("request_id", default=None), []
-    session = scoped_session(sessionmaker(), scopefunc=request_id.get)
-    ask = computing("totals", lambda: seen.append(session()))
+    sessions = defaultdict(object)  # like SQLAlchemy's `scoped_session` with a `scopefunc`
+    ask = computing("totals", lambda: seen.append(sessions[request_id.get()]))
     refreshed(sync_kv, "orders", ask, {request_id: str(UUID(int=5))})
     of_request, of_refresh = seen
     assert of_refresh is not of_request
