@@ -1,8 +1,8 @@
 """Warns if a blocking refresh lacks a context variable whose value is a part of its key.
 
 The refresh has a thread of its own, and gets no variables. With all of them, it would use the
-connections of the request. No selection is safe either: a request ID can select the request's
-session, and the name of a tenant can say that its connection is already set.
+connections of the request. Passing only some is not safe either. A request ID can select the
+request's database session, and a function that finds its tenant already set may not connect.
 """
 
 import logging
@@ -27,12 +27,12 @@ _WARNING: Final = (
 
 
 def checking_variables(function: Callable[[], T], key: object) -> Callable[[], T]:
-    """Wrap a function in the calling thread, whose context variables it may lose."""
+    """Wrap a function, so that it warns if it runs without a variable that is set now."""
     caller, is_valid = copy_context(), callable(function)
 
     def call() -> T:
         for variable in set(caller).difference(copy_context()):
-            with suppress(Exception):  # A filter of the log can need the request, which has ended.
+            with suppress(Exception):  # A logging filter that fails must not stop the refresh.
                 if _is_part(caller[variable], str(key)):
                     caller.run(warn_once, _logger, _WARNING, variable.name)
         return function()
