@@ -8,7 +8,7 @@ import kvorum
 from kvorum import KV
 from kvorum._shared.network import channels
 from tests.support.client.backends import backend_of
-from tests.support.client.fake_server import FakeNode, Nodes
+from tests.support.client.fake_server import FakeNode, Nodes, silent
 from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually
 from tools.support.port_forwards import Link, Streams, port_of
 
@@ -33,6 +33,7 @@ async def test_a_connection_may_take_longer_than_the_first_attempt(
 async def test_an_idle_store_keeps_no_channel_to_a_dead_leader(nodes: Nodes, kv: KV) -> None:
     n1, n2, n3 = nodes
     await kv.put("a", 1)
+    n2.script = n3.script = silent  # The store may try its call on them.
     await n1.stop()
     backend = backend_of(kv)
     reading = asyncio.create_task(kv.get("a", timeout=3600))  # Without a call, it may not dial.
