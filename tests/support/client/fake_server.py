@@ -12,6 +12,7 @@
 """
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Self
 
@@ -21,6 +22,7 @@ import grpc.aio
 from kvorum import limits
 from kvorum._shared.status import to_status
 from kvorum.errors import KvorumError, NotLeader
+from kvorum.local_cluster.processes import free_ports
 from kvorumpb.v1.command_pb2 import OperationResult, TransactionResult
 from kvorumpb.v1.kv_pb2 import Call, CallPart, Leadership, Reply, SessionRequest, SessionResponse
 
@@ -89,6 +91,16 @@ def first(script: Script, *, then: Script = succeed, times: int = 1) -> Script:
     return run
 
 
+_recent_ports: deque[int] = deque(maxlen=100)
+
+
+def _new_address() -> str:
+    """With port 0, a node of another test could get the port of a stopped node, and its calls."""
+    [port] = free_ports(1, besides=_recent_ports)
+    _recent_ports.append(port)
+    return f"127.0.0.1:{port}"
+
+
 class FakeNode:
     """A gRPC server on a free port of 127.0.0.1. Until `follow` or `lead`, it knows no leader."""
 
@@ -123,8 +135,8 @@ class FakeNode:
         )
         server = grpc.aio.server(options=options)
         server.add_generic_rpc_handlers(self.handlers())
-        port = server.add_insecure_port(self.address or "127.0.0.1:0")
-        self.address = f"127.0.0.1:{port}"
+        self.address = self.address or _new_address()
+        server.add_insecure_port(self.address)
         await server.start()
         self._server = server
 
