@@ -67,6 +67,8 @@ class Transfer:
         self.follower.link.heal()
         await eventually(lambda: self.leader.node.stats.snapshots_sent)
         await self.group.same()
+        # The follower counts the snapshot after a flush, which can end later.
+        await eventually(lambda: self.follower.node.stats.snapshots_received)
         assert self.follower.node.stats.snapshots_received == 1
         return self.leader.node.stats.snapshots_send_failures
 
