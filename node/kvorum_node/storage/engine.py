@@ -196,8 +196,8 @@ class Engine(Protocol):
         next step does not fit on the disk. With None, the tables are always rewritten, for callers
         that must erase deleted rows.
 
-        Returns False if it stops before a step, because held files have more data than
-        `max_held_bytes`. The next call with such a limit continues at this step.
+        Returns False if it stops before a step, because held files have too much data for
+        `max_held_bytes` (`rewrites.must_wait`). The next call with a limit continues at this step.
         """
 
     def size_bytes(self) -> int:

@@ -28,6 +28,8 @@ ends. The rewrite of a state therefore waits, also between two steps, while too 
     EARLY                    none: the growth may be live data, and writes may need the space
     FOR_ALARM and FOR_QUOTA  all, if that fits into the room: quotas do not count held files
 
+A negligible remainder of held data stops no rewrite (`must_wait`).
+
 This module reads no disk and no clock.
 """
 
@@ -40,6 +42,9 @@ from kvorum.limits import MIB
 STEP_BYTES: Final = 128 * MIB
 """The temporary files of one step of a rewrite: new tables, and copies of some blob files. This
 space is no room for garbage, because the rewrite could then not begin."""
+NEGLIGIBLE_SHARE: Final = 0.01
+"""The waste that a rewrite accepts: garbage as a share of the blob files, and copies of held data
+as a share of the garbage."""
 MIN_GROWTH_SHARE: Final = 0.125
 """An early rewrite needs a measured growth by this share of the space above the minimum. On a
 nearly full disk, each start and each small write would otherwise cause one."""
@@ -91,7 +96,7 @@ class Plan:
     hours, and would prolong an alarm, or use up the headroom."""
 
     def max_held_bytes(self, *, is_early: bool) -> int:
-        """The rewrite of a state waits while more of its data is held."""
+        """The rewrite of a state waits while more of its data is held, unless it is negligible."""
         return 0 if is_early else self.copy_bytes
 
 
@@ -109,6 +114,15 @@ def plan(now: Situation) -> Plan:
     else:
         action = Action.FOR_ALARM if now.has_alarm else Action.FOR_QUOTA
     return Plan(action, kept, max(_room(now), 0))
+
+
+def must_wait(held_bytes: int, max_held_bytes: int, garbage_bytes: int) -> bool:
+    """Whether a rewrite waits for the end of a hold.
+
+    `garbage_bytes` is the known garbage of the files that are not held. One small table must not
+    keep the rewrite from freeing it.
+    """
+    return held_bytes > max(max_held_bytes, min(NEGLIGIBLE_SHARE * garbage_bytes, STEP_BYTES))
 
 
 def room_bytes(free_bytes: int, kept_bytes: int, step_bytes: int) -> int:

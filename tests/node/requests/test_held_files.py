@@ -8,17 +8,19 @@ import pytest
 
 from kvorum.limits import MIB
 from kvorum_node.requests.space import SpaceMonitor
+from kvorum_node.storage.rewrites import must_wait
 from tests.support.node.model_disk import MIN_FREE_BYTES, STEP_BYTES, ModelDisk, State, simulate
 
 GIB = 1024 * MIB
 HOUR = 3600
 
 
-async def race(seed: int) -> ModelDisk:
+async def race(seed: int, state_bytes: int = 0) -> ModelDisk:
     """Write all that fits without rewrites, except for one step of each state. Expect no alarm."""
     random = Random(seed)
     size, parts = random.randint(2, 8) * GIB, random.choice((1, 1, 1, 2, 3))
-    disk = ModelDisk(random, size, [int(size * random.uniform(0.25, 0.7)) // parts] * parts)
+    state_bytes = state_bytes or int(size * random.uniform(0.25, 0.7)) // parts
+    disk = ModelDisk(random, size, [state_bytes] * parts)
     disk.bytes_per_second = random.choice((10, 50, 200)) * MIB
     left = disk.free - MIN_FREE_BYTES - parts * STEP_BYTES
     overwrites, largest = random.choice((0, 0.5, 1)), left // random.choice((20, 60))
@@ -55,6 +57,27 @@ def test_writes_that_fit_without_early_rewrites_also_fit_with_them(seeds: range)
         assert len(rewritten) > len(disks) / 4
 
     simulate(scenario())
+
+
+@pytest.mark.slow
+def test_they_also_fit_if_rewrites_copy_a_remainder_of_held_data(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    remainders = []
+
+    def noting(held_bytes: int, max_held_bytes: int, garbage_bytes: int) -> bool:
+        waits = must_wait(held_bytes, max_held_bytes, garbage_bytes)
+        remainders.append(held_bytes > max_held_bytes and not waits)
+        return waits
+
+    async def scenario() -> None:
+        for seed in range(200):
+            for state_bytes in (MIB, STEP_BYTES):
+                await race(seed, state_bytes)
+
+    monkeypatch.setattr("kvorum_node.storage.rewrites.must_wait", noting)
+    simulate(scenario())
+    assert any(remainders)
 
 
 def test_the_model_finds_rewrites_that_ignore_holds(monkeypatch: pytest.MonkeyPatch) -> None:

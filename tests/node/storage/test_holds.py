@@ -156,6 +156,27 @@ NEW = range(100, 220)
 
 
 @pytest.mark.parametrize(
+    ("held_rows", "overwritten", "is_rewritten"),
+    [(1, NEW[::2], True), (10, NEW[::2], False), (1, NEW[10:16:2], False)],
+    ids=["a remainder", "too much held data", "too little garbage"],
+)
+async def test_a_remainder_of_held_data_does_not_keep_a_rewrite_from_other_garbage(
+    state: RocksEngine, held_rows: int, overwritten: range, *, is_rewritten: bool
+) -> None:
+    put(state, range(1000, 1000 + held_rows), SMALL)
+    state.reclaim()
+    state._set_blob_cutoff(0.0)  # Compactions find the garbage, but do not free it.
+    with closing(state.hold_files()):
+        put(state, NEW, LARGE)
+        put(state, overwritten, LARGE)
+        state._database.compact_range(None, Family.VALUE + NEW[-1].to_bytes(4))
+        await settle(state)
+        assert state._blob_bytes()[0] >= len(overwritten) * LARGE / 2
+        assert state.reclaim(0, 0) is is_rewritten
+        assert (state._blob_bytes()[0] == 0) is is_rewritten
+
+
+@pytest.mark.parametrize(
     ("free_mib", "overwritten", "is_copied"),
     [(100, range(0, 60, 2), False), (2, NEW[::2], False), (100, NEW[::2], True)],
     ids=["all garbage is held", "no room for a copy", "new garbage and room"],

@@ -19,6 +19,7 @@ from unittest.mock import patch
 from kvorum.limits import MIB
 from kvorum_node.requests import space
 from kvorum_node.requests.space import Bounds, SpaceMonitor
+from kvorum_node.storage import rewrites
 from kvorum_node.storage.data_directory import Storage
 
 MIN_FREE_BYTES = 256 * MIB
@@ -69,6 +70,7 @@ class State:
 
     def __init__(self, disk: "ModelDisk", size: int) -> None:
         self.files = [File(FILE_BYTES, FILE_BYTES) for _ in range(size // FILE_BYTES)]
+        self.files = self.files or [File(size, size)]
         self.holds: list[list[File]] = []
         self.copied_bytes = self.rewrites = 0
         self.remaining: list[File] = []
@@ -86,7 +88,7 @@ class State:
         return sum(file.size for file in set(self.files).union(*self.holds)) + self.temporary_bytes
 
     def write(self, size: int, *, overwrites: bool) -> None:
-        replaced = size if overwrites else 0
+        replaced = min(size, sum(file.live for file in self.files)) if overwrites else 0
         while replaced:
             file = self._disk.random.choice(self.files)
             part = min(replaced, file.live)
@@ -115,7 +117,9 @@ class State:
 
     def _is_held(self, max_held_bytes: int | None) -> bool:
         held = set[File]().union(*self.holds).intersection(self.files)
-        return max_held_bytes is not None and sum(file.size for file in held) > max_held_bytes
+        size = sum(file.size for file in held)
+        garbage = sum(file.size - file.live for file in self.files if file not in held)
+        return max_held_bytes is not None and rewrites.must_wait(size, max_held_bytes, garbage)
 
     def _next_step(self, room: int) -> list[File]:
         step: list[File] = []

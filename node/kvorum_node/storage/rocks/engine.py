@@ -100,8 +100,6 @@ from kvorum_node.storage.sync_mark import SyncMark
 
 _FREE_STEP_BYTES: Final = 32 * MIB
 """The cutoff of the blob files follows the free space in steps of this size."""
-_KEPT_GARBAGE: Final = 0.01
-"""`reclaim` does not rewrite the blob files for a smaller share of deleted values."""
 _LARGE_BLOB_BYTES: Final = 64 * MIB
 """Only older versions wrote larger blob files. `reclaim` divides them even if they have no garbage,
 because the next rewrite may have no room for a copy of one."""
@@ -506,8 +504,10 @@ class RocksEngine:
     def _must_wait(self, max_held_bytes: int | None) -> bool:
         self._rewrite.is_waiting = False
         if max_held_bytes is not None and (held := self._held_files()):
-            sizes = copies.live_bytes(self._database)
-            self._rewrite.is_waiting = sum(sizes.get(file, 0) for file in held) > max_held_bytes
+            sizes, blobs = copies.live_bytes(self._database), copies.blob_files(self._database)
+            size = sum(sizes.get(file, 0) for file in held)
+            garbage = sum(blobs[file].garbage_bytes for file in blobs.keys() - held)
+            self._rewrite.is_waiting = rewrites.must_wait(size, max_held_bytes, garbage)
         return self._rewrite.is_waiting
 
     def _continue_rewrite(self, min_free_bytes: int | None, max_held_bytes: int | None) -> None:
@@ -555,7 +555,8 @@ class RocksEngine:
         while files and (oldest := min(files)) <= self._rewrite.newest_blob_file:
             garbage, blobs = self._blob_bytes()
             room = copies.REWRITE_SHARE * self._room_bytes(min_free_bytes)
-            is_done = garbage <= _KEPT_GARBAGE * blobs and max(files.values()) <= _LARGE_BLOB_BYTES
+            is_clean = garbage <= rewrites.NEGLIGIBLE_SHARE * blobs
+            is_done = is_clean and max(files.values()) <= _LARGE_BLOB_BYTES
             if is_done or files[oldest] > room:
                 break
             self._garbage_before_copying = garbage
