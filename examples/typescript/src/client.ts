@@ -42,7 +42,9 @@ type Known<T, Message> = T extends Buffer | string | number | bigint | boolean |
 export type Page<T> = { entries: Entry<T>[]; cursor: string };
 /** One of the fields is required, because `list({})` is a ListRequest. */
 export type ListOptions = Paging & { prefix?: string } & (
-    { prefix: string } | { limit: number | undefined } | { cursor: string | undefined }
+    | { prefix: string }
+    | { limit: number | undefined }
+    | { cursor: string | undefined }
   );
 
 /** As in Python, "text" is the stored UTF-8 itself, without the quotation marks of JSON. */
@@ -259,7 +261,7 @@ export class Kvorum {
   async deletePrefix(prefix: string): Promise<number> {
     checkArguments("Kvorum.deletePrefix", arguments);
     const deleteRange = { range: prefixRange(prefix), limit: 1000 };
-    for (let count = 0; ;) {
+    for (let count = 0; ; ) {
       const { results } = await this.txn({ operations: [{ deleteRange }] });
       count += Number(results[0].deleteRange!.deleted);
       if (!results[0].deleteRange!.more) return count;

@@ -429,7 +429,7 @@ function countWithoutIndex(parameters: [string, Rule][], given: ArrayLike<any>):
 
 function checkValue(call: string, parent: string, name: string, rule: Rule, value: any): void {
   try {
-    for (let next; (next = rule.check(value));) rule = next;
+    for (let next; (next = rule.check(value)); ) rule = next;
     if (rule.others === "refused") checkOptions(value, Object.keys(rule.fields!));
   } catch (error) {
     const place = `"${parent}${name}" of ${call}`;

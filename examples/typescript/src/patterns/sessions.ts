@@ -114,7 +114,7 @@ export class SessionStore {
   /** Sets the fields that `change` returns. Returns false if there is no session. */
   async update(token: string, change: (data: Data) => Data): Promise<boolean> {
     checkArguments("SessionStore.update", arguments);
-    for (let found; (found = await this.read(token)) && found.leftMs > 0;) {
+    for (let found; (found = await this.read(token)) && found.leftMs > 0; ) {
       const { key, value, revision } = found.data;
       const data = fromJson<Data>(value);
       const changed = change({ ...data });
