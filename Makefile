@@ -51,9 +51,20 @@ shop: $(call with,examples)  ## Start the example, a bookshop, with a worker and
 
 ##@ Checks and tests
 
-check: setup  ## Check format, lint rules, types, architecture, generated code, compatibility and documentation
+# Biome formats and lints examples/typescript. Only continuous integration insists on npm.
+BIOME_VERSION := 2.6.12
+BIOME := $(VENV)/biome-$(BIOME_VERSION)/node_modules/.bin/biome
+WITH_BIOME := $(if $(or $(REQUIRE_NPM),$(shell command -v npm)),$(BIOME))
+biome = $(if $(WITH_BIOME),cd examples/typescript && ../../$(BIOME) check --error-on-warnings $(1),\
+	@echo "npm is not installed, so the format and the lint rules of examples/typescript are left out.")
+
+$(BIOME): | $(BIN)/python
+	npm install --prefix $(VENV)/biome-$(BIOME_VERSION) --no-audit --no-fund --ignore-scripts @biomejs/biome@$(BIOME_VERSION)
+
+check: setup $(WITH_BIOME)  ## Check format, lint rules, types, architecture, generated code, compatibility and documentation
 	$(BIN)/ruff format --check $(SOURCES)
 	$(BIN)/ruff check $(SOURCES)
+	$(call biome)
 	$(BIN)/mypy $(TYPED)
 	$(BIN)/basedpyright
 	$(BIN)/python -m pytest --quiet tests/test_readme.py::test_the_first_programs_pass_a_type_checker
@@ -69,9 +80,10 @@ check: setup  ## Check format, lint rules, types, architecture, generated code, 
 	$(BIN)/python -m pytest --quiet tests/test_site.py
 	$(BIN)/python tools/generate/manual.py >/dev/null
 
-format: setup  ## Format the sources
+format: setup $(WITH_BIOME)  ## Format the sources
 	$(BIN)/ruff format $(SOURCES)
 	$(BIN)/ruff check --fix $(SOURCES)
+	$(call biome,--write)
 
 # One worker runs all tests of a file, because they may share a cluster. The tests often wait, so
 # three workers are needed to use two cores. The fast tests wait even more, so they get four.

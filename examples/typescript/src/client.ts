@@ -81,6 +81,7 @@ export class Kvorum {
   ) {}
 
   /** Connect once, and share the result in the whole program. */
+  // biome-ignore lint/correctness/noUnusedFunctionParameters: `arguments` passes it on.
   static async connect(given: Options = {}): Promise<Kvorum> {
     const kv = Kvorum.open(...arguments);
     try {

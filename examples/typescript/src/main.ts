@@ -49,4 +49,4 @@ console.log(`logged in: ${(await sessions.refresh(token))?.user}`);
 
 const search = await readFlag(kv, "search");
 console.log(`search: ${search ? evaluate(search, "ann").enabled : "no such flag"}`);
-kv.close();
+await kv.close();

@@ -7,7 +7,7 @@ import { status } from "@grpc/grpc-js";
 import type { Client, ClientDuplexStream, Metadata, ServiceError } from "@grpc/grpc-js";
 import { Batching } from "./batching.js";
 import { errorOfReply, serviceError } from "./errors.js";
-import { KVService, Reply, SessionResponse } from "./generated/kvorumpb/v1/kv.js";
+import { KVService, Reply, type SessionResponse } from "./generated/kvorumpb/v1/kv.js";
 import type { Leadership, ReplyPart, TxnRequest } from "./generated/kvorumpb/v1/kv.js";
 import { clearTimeout, performance, setImmediate, setTimeout } from "./timers.js";
 

@@ -50,7 +50,10 @@ const CURSOR = nullable(coerced(TEXT));
 const COOKIE = orFalsy(coerced(TOKEN));
 const VALUE_TYPE = choice("type", ["json", "text"]);
 /** Unlike a TTL, these times can have a fraction, or be text. */
-const DURATION = converting((ms) => (NUMERIC.check(ms), positive(Math.ceil(ms))));
+const DURATION = converting((ms) => {
+  NUMERIC.check(ms);
+  return positive(Math.ceil(ms));
+});
 const EXPIRY = { ttlMs: optional(POSITIVE), keepTtl: SWITCH };
 const PAGING = { limit: optional(POSITIVE), cursor: CURSOR, reverse: SWITCH };
 
@@ -365,7 +368,12 @@ const SIGNATURES = {
   SessionStore: { options: sessions(POSITIVE, DURATION) },
   "SessionStore.create": {
     user: { check: (user) => (user === null ? undefined : PART) },
-    data: optional({ check: (data) => (JSON_VALUE.check(data), nullable(tolerant(OBJECT))) }),
+    data: optional({
+      check: (data) => {
+        JSON_VALUE.check(data);
+        return nullable(tolerant(OBJECT));
+      },
+    }),
   },
   "SessionStore.refresh": { token: COOKIE },
   "SessionStore.update": { token: COOKIE, change: FUNCTION },
@@ -435,7 +443,8 @@ function checkValue(call: string, parent: string, name: string, rule: Rule, valu
     const place = `"${parent}${name}" of ${call}`;
     (error as Error).message = `${place}: ${(error as Error).message}`;
     if (!rule.tolerates?.(value)) throw error;
-    return warn((error as Error).message, place);
+    warn((error as Error).message, place);
+    return;
   }
   const { each, fields, others } = rule;
   if (!each && !fields) return;

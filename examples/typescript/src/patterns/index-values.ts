@@ -40,7 +40,7 @@ export class StoredTime extends Date {
 
 export function indexValue(value: IndexValue): Buffer {
   if (typeof value === "string" && !value.startsWith("\0")) return utf8(value);
-  return utf8("\0" + [value].flat().map(ordered).join(""));
+  return utf8(`\0${[value].flat().map(ordered).join("")}`);
 }
 
 /** Returns the stored form of each value once. */
