@@ -45,16 +45,30 @@ export interface ChannelOwner {
   onSilence(channel: Channel, ticks: number): void;
 }
 
+/**
+ * Whether the channel has a session. Only these events change the state:
+ *
+ *   state      event                                        next state
+ *   paused     `listen` after the pause                     streaming, or testing for a new address
+ *   testing    the address accepts a connection             streaming
+ *   testing    the address accepts none                     paused
+ *   streaming  the session ends, or is of another cluster   paused
+ *   any        `endSession`                                 paused, with a pause that is over
+ *   any        `disconnect`                                 paused; a pause continues
+ */
+type State =
+  { name: "paused"; until: number } | { name: "testing" } | { name: "streaming"; session: Session };
+
+const pausedFor = (ms: number): State => ({ name: "paused", until: performance.now() + ms });
+
 export class Channel implements SessionOwner {
+  private state = pausedFor(0);
   /** What the node has said last on this connection, also if the session has ended since. */
   leadership?: Leadership;
   connectedAt = -Infinity;
   private client?: Client;
-  private session?: Session;
   /** When the node has last refused a write on the session, which a follower always does. */
   private refusedAt = -Infinity;
-  private nextSessionAt = 0;
-  private isTesting = false;
   private usedAt = -Infinity;
   /** For each attempt in progress, the function that ends it. */
   private readonly attempts = new Set<(outcome: Outcome<never>) => void>();
@@ -84,7 +98,8 @@ export class Channel implements SessionOwner {
     // gRPC would report an integer that is out of range as INTERNAL, which is retried.
     const bytes = method.requestSerialize(request);
     const now = performance.now();
-    // For a single call, a session would cost more than it saves. The first one finds the leader.
+    // For a single call, a session would cost more than it saves. But only a session reports the
+    // leader, so a channel without such a report opens one in any case.
     if (now - this.usedAt < IDLE_MS || !this.leadership) this.listen();
     this.usedAt = now;
     const isWrite = (request as Partial<TxnRequest>).origin !== undefined;
@@ -139,10 +154,11 @@ export class Channel implements SessionOwner {
   /** Opens a session or keeps it open, unless one has failed a short time ago. */
   listen(): void {
     const now = performance.now();
-    if (this.session) {
-      const isLate = !this.session.isOpen && now - this.session.startedAt > OPENING_MS;
-      if (!(isLate && this.mayBeService)) this.session.keepOpen();
-    } else if (now >= this.nextSessionAt && !this.isTesting) {
+    const { state } = this;
+    if (state.name === "streaming") {
+      const isLate = !state.session.isOpen && now - state.session.startedAt > OPENING_MS;
+      if (!(isLate && this.mayBeService)) state.session.keepOpen();
+    } else if (state.name === "paused" && now >= state.until) {
       if (this.client || this.isGiven) this.openSession();
       else void this.testAndOpen();
     }
@@ -157,15 +173,14 @@ export class Channel implements SessionOwner {
   /** The next session gets the present token. Attempts that were sent still get their answers. */
   endSession(): void {
     this.session?.retire();
-    [this.session, this.nextSessionAt, this.isTesting] = [undefined, 0, false];
+    this.state = pausedFor(0);
   }
 
   /** The next use connects again. Attempts that were sent still get their answers. */
   disconnect(): void {
-    this.session?.retire();
+    if (this.state.name !== "paused") this.endSession();
     this.client?.close();
-    this.session = this.client = this.leadership = undefined;
-    this.isTesting = false;
+    this.client = this.leadership = undefined;
   }
 
   close(): void {
@@ -179,24 +194,28 @@ export class Channel implements SessionOwner {
       [this.leadership, this.refusedAt] = [leadership, -Infinity];
     } else {
       this.disconnect();
-      this.nextSessionAt = performance.now() + REFUSAL_PAUSE_MS;
+      this.state = pausedFor(REFUSAL_PAUSE_MS);
     }
     this.owner.onLeadership();
   }
 
   onEnd(session: Session, failure: ServiceError): void {
-    this.session = undefined;
+    this.state = pausedFor(0);
     if (session.isOpen) return;
     const { reason, retryMs } = new KvorumError(failure);
     const failureMs = this.isGiven ? FAILURE_PAUSE_MS : UNREACHABLE_PAUSE_MS;
     const pauseMs = retryMs === undefined ? REFUSAL_PAUSE_MS : failureMs;
     // Each partition has its own leader, and the nodes know better which one a call needs.
-    this.nextSessionAt = reason === "CROSS_PARTITION" ? Infinity : performance.now() + pauseMs;
+    this.state = pausedFor(reason === "CROSS_PARTITION" ? Infinity : pauseMs);
     this.leadership = undefined;
     // gRPC would try to connect forever. A node that is only slow must not get new connections.
     const isBroken = failure.code === status.UNAVAILABLE && !isFromNode(failure);
     const isStuck = failure.code === status.CANCELLED && this.mayBeService;
     if ((isBroken || isStuck) && !this.attempts.size) this.disconnect();
+  }
+
+  private get session(): Session | undefined {
+    return this.state.name === "streaming" ? this.state.session : undefined;
   }
 
   private get mayBeService(): boolean {
@@ -212,16 +231,16 @@ export class Channel implements SessionOwner {
     const metadata = metadataOf(this.owner.token);
     // A name that is no valid metadata is no valid namespace either, as the first call will learn.
     metadata.set("kvorum-namespace", this.owner.namespace.replace(/[^!-~]/g, "?"));
-    this.session = new Session(this.connect(), metadata, this);
+    this.state = { name: "streaming", session: new Session(this.connect(), metadata, this) };
   }
 
   private async testAndOpen(): Promise<void> {
-    this.isTesting = true;
+    const testing: State = { name: "testing" };
+    this.state = testing;
     const isReachable = await this.owner.dialer.isReachable(this.address);
-    if (!this.isTesting) return;
-    this.isTesting = false;
+    if (this.state !== testing) return;
     if (isReachable) this.openSession();
-    else this.nextSessionAt = performance.now() + UNREACHABLE_PAUSE_MS;
+    else this.state = pausedFor(UNREACHABLE_PAUSE_MS);
   }
 
   private silence(problem: string): ServiceError {
