@@ -191,9 +191,9 @@ WRITES = [
         lambda flags: flags.edit("a", lambda old: old.replace(enabled=True)),
         "off for all",
     ),
-    ({}, lambda flags: flags.set("a", where=BY_ID), "cannot match"),
-    ({}, lambda flags: flags.update("a", where=BY_ID), "cannot match"),
-    ({}, lambda flags: flags.edit("a", lambda old: old.replace(where=BY_ID)), "cannot match"),
+    ({}, lambda flags: flags.set("a", where=BY_ID), None),
+    ({}, lambda flags: flags.update("a", where=BY_ID), None),
+    ({}, lambda flags: flags.edit("a", lambda old: old.replace(where=BY_ID)), None),
     ({"percentage": 100}, lambda flags: flags.remove_users("a", [7]), "stays on"),
     ({"percentage": 100, "users": [7]}, lambda flags: flags.remove_users("a", [7]), "stays on"),
     ({"percentage": 100, "enabled": False}, lambda flags: flags.remove_users("a", [7]), None),
@@ -205,6 +205,22 @@ WRITES = [
     ({"enabled": False}, lambda flags: flags.turn_on("a"), None),
     ({}, lambda flags: flags.turn_off("a"), None),
 ]
+
+
+async def test_a_rule_for_user_id_warns_only_of_a_context_that_cannot_match_it(
+    memory: KV, caplog: pytest.LogCaptureFixture
+) -> None:
+    """OpenFeature has a targeting key, so `user_id` is an ordinary attribute there."""
+    async with FeatureFlags(memory) as flags:
+        await flags.wait_for(await flags.set("a", where=BY_ID))
+        assert flags.is_enabled("a", Context("account-1", {"user_id": 7}))
+        assert not flags.is_enabled("a", Context("account-1"))
+        assert not flags.is_enabled("a", {"plan": "pro"})
+        assert caplog.messages == []
+        for _ in range(2):
+            assert not flags.is_enabled("a", {"user_id": 7})
+    [warning] = caplog.messages
+    assert "the user_id of a dict is not an attribute" in warning
 
 
 @pytest.mark.parametrize(("before", "write", "warning"), WRITES)

@@ -237,6 +237,12 @@ class FeatureFlags:
                 flag.name,
                 name,
             )
+        if "user_id" in flag.where and isinstance(given, Mapping) and "user_id" in given:
+            self._copy.warn_once(
+                "the flag %r has user_id in where, but the user_id of a dict is not an attribute:"
+                " list the ids in users, or use an attribute with another name",
+                flag.name,
+            )
         return rules.decide(flag, context)
 
     @property
@@ -538,9 +544,6 @@ def _warn_of_no_effect(flag: Flag, *, enables: bool = False, removes_users: bool
         return
     if enables and not (flag.percentage or flag.users or flag.where):
         warn_once(log, _OFF_FOR_ALL, flag.name, flag.name)
-    if "user_id" in flag.where:
-        message = "the feature flag %r cannot match the user_id in where: list the ids in users"
-        warn_once(log, message + ", or use an attribute with another name", flag.name)
     if removes_users and flag.percentage == 100:
         message = "the feature flag %r stays on for the removed users, as its percentage is 100"
         warn_once(log, message, flag.name)
