@@ -7,13 +7,15 @@ from collections.abc import AsyncIterator
 from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
+from random import Random
 from typing import Any
 
 import pytest
 
 import kvorum
-from kvorum import KV, Entry, InvalidArgument, limits
+from kvorum import KV, Entry, IndexEntry, InvalidArgument, limits
 from kvorum._calls import ranges
+from kvorum.codecs import decode_key
 from kvorum.entry import instant
 from kvorum_node.machine import Listing
 from kvorum_node.machine.steps import after
@@ -186,3 +188,34 @@ async def test_a_pattern_of_redis_logs_one_warning(
     [message] = caplog.messages
     assert "not a wildcard" in message
     assert "ann" not in message
+
+
+async def test_a_prefix_with_a_range_selects_their_intersection(store: KV) -> None:
+    words = [bytes(one) for size in (1, 2, 3) for one in itertools.product(b"\0a\xff", repeat=size)]
+    for word in words:
+        await store.put(word, 1, index_entries=[IndexEntry("i", word)])
+    rng, bounds = Random(1), [None, b"", *words]
+    for _ in range(300):
+        prefix, start, end = rng.choice(words[:12]), rng.choice(bounds), rng.choice(bounds)
+        if end is not None and end <= (start or b""):
+            with pytest.raises(InvalidArgument, match="the range is empty"):
+                await store.list(prefix, start=start, end=end)
+            continue
+        chosen = (one for one in words if one >= (start or b"") and (end is None or one < end))
+        expected = [decode_key(one) for one in sorted(chosen) if one.startswith(prefix)]
+        selection: Any = {"start": start, "end": end}
+        page = await store.list(prefix, count=True, **selection)
+        assert (page.count, page.complete) == (len(expected), True)
+        async for attempt in store.transaction():
+            async with attempt as txn:
+                in_transaction = await txn.list(prefix, **selection)
+                txn.put(b"b" * 4, 1)
+        await store.delete(b"b" * 4)
+        found = [
+            page,
+            in_transaction,
+            (await store.atomic().list(prefix, **selection).commit()).results[0],
+            [one async for one in store.scan(prefix, page_size=4, **selection)],
+            [one async for one in store.scan(prefix, index="i", page_size=4, **selection)],
+        ]
+        assert [[entry.key for entry in one] for one in found] == [expected] * 5

@@ -109,6 +109,8 @@ def test_the_conformance_scenarios_of_the_previous_release(tmp_path: Path) -> No
     """Its main conftest.py is left out, because it uses private names."""
     sources = extract(PREVIOUS, tmp_path, "pyproject.toml", "tests", "tools")
     selection = "test_scenario and (memory-default-blocking or memory-partitioned-async)"
+    # It expects an error for a list with a prefix and a start. The current scenario has the rest.
+    selection += " and not values.wrong_arguments_are_refused"
     options = ("--confcutdir", "tests/conformance", "--basetemp", tmp_path / "stores", "--quiet")
     command = [sys.executable, "-m", "pytest", *options, "-k", selection, "tests/conformance"]
     ran = subprocess.run(command, cwd=sources, capture_output=True, text=True, check=False)

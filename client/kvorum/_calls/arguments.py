@@ -7,7 +7,7 @@ import math
 from typing import Final, Literal, TypedDict
 
 from kvorum import limits
-from kvorum._calls.ranges import check_not_empty
+from kvorum._calls.ranges import check_not_empty, encode_listed
 from kvorum.codecs import Key, encode_bound, encode_key
 from kvorum.durations import to_milliseconds, to_seconds
 from kvorum.errors import InvalidArgument, InvalidCursor, LimitExceeded
@@ -263,7 +263,7 @@ def select(
 ) -> None:
     """Write the selection of a list into the request: keys, or values of an index.
 
-    Keys are selected by a prefix or a range. Index values are also selected by one exact value.
+    Keys are selected by a prefix, a range or both. Index values are also selected by one value.
     """
     if index is not None:
         request.index.index = check_index(index)
@@ -280,8 +280,9 @@ def select(
             target.prefix = encode_bound(prefix)
         return
     if prefix:
-        raise InvalidArgument("a list takes a prefix, or a start and an end, but not both")
-    _set_range(target.range, start, end)
+        target.range.CopyFrom(encode_listed(prefix, start, end))
+    else:
+        _set_range(target.range, start, end)
 
 
 def select_watched(

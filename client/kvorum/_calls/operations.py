@@ -15,7 +15,7 @@ from kvorum._calls.arguments import (
     check_limit,
     check_past_revision,
 )
-from kvorum._calls.ranges import encode_range, note_empty
+from kvorum._calls.ranges import encode_listed, encode_range, note_empty
 from kvorum._shared.operations import qualified_key
 from kvorum.codecs import Codec, Key, decode_entry, encode_bound, encode_key, encode_value
 from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds, window_to_milliseconds
@@ -91,7 +91,7 @@ def list_range(
 ) -> pb.Operation:
     return pb.Operation(
         list=pb.ListOperation(
-            range=encode_range(prefix, start, end),
+            range=encode_listed(prefix, start, end),
             limit=check_limit(limit),
             reverse=reverse,
             keys_only=keys_only,

@@ -27,6 +27,19 @@ def encode_range(prefix: Key, start: Key | None, end: Key | None) -> KeyRange:
     return selected
 
 
+def encode_listed(prefix: Key, start: Key | None, end: Key | None) -> KeyRange:
+    """Like `encode_range`, but for a prefix together with a range, return their intersection."""
+    if not prefix or (start is None and end is None):
+        return encode_range(prefix, start, end)
+    outer, inner = encode_range(prefix, None, None), encode_range("", start, end)
+    first = max(outer.start, inner.start)
+    last = min(filter(None, (outer.end, inner.end)), default=b"")
+    if last and last <= first:
+        # This empty range has the permissions and the partition of the prefix, and is not NO_KEYS.
+        first = last = outer.start.ljust(2, b"\0")
+    return KeyRange(start=first, end=last)
+
+
 def check_not_empty(start: Key | None, end: Key | None) -> None:
     if end is not None and encode_bound(end) <= encode_bound(start or b""):
         raise InvalidArgument(

@@ -8,7 +8,7 @@ from typing import Any, Literal, Self, TypeVar, Unpack, overload
 from kvorum._calls import operations
 from kvorum._calls.arguments import RangeOptions, check_cursor, check_limit
 from kvorum._calls.optimistic import Attempt, RetryLoop
-from kvorum._calls.ranges import encode_range, note_empty
+from kvorum._calls.ranges import encode_listed, note_empty
 from kvorum.codecs import Codec, Key, Typed, ValueType, codec_of, decode_entry, encode_key
 from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry, Page
@@ -101,7 +101,7 @@ class Transaction:
         the end of the range if the page is complete. A range cannot be listed after this
         transaction has written a key in it.
         """
-        selected, codec = encode_range(prefix, start, end), self._codec_for(type)
+        selected, codec = encode_listed(prefix, start, end), self._codec_for(type)
         page = await self._attempt.list(selected, check_limit(limit), check_cursor(cursor))
         if not (page.records or page.next_page_token or cursor):
             note_empty(selected)

@@ -26,6 +26,8 @@ async def test_pages_in_both_directions(kv: KV, store: Store) -> None:
     page = await kv.list(start="p:9", keys_only=True)
     assert (keys(page), values(page)) == (["p:9", "q"], [None, None])
     assert [entry.value async for entry in kv.scan(end="p:2")] == [0, 1]
+    assert [entry.value async for entry in kv.scan("p:", start="p:8")] == [8, 9]
+    assert (await kv.list("p:", start="q", count=True)).count == 0
     assert [entry.value async for entry in kv.scan("q", keys_only=True)] == [None]
     assert (await kv.list("nothing", count=True)).count == 0
     async for entry in kv.scan("p:", page_size=1):

@@ -107,7 +107,7 @@ async def test_wrong_arguments_are_refused(kv: KV) -> None:
         "timeout": lambda: kv.get("a", timeout=0),
         "consistency": lambda: wrong.get("a", consistency="eventual"),
         "64 bits": lambda: kv.add("n", 2**63),
-        "not both": lambda: kv.list("p:", start="p:1"),
+        "not both": lambda: kv.delete_range("p:", start="p:1"),
         "the range is empty": lambda: kv.list(start="b", end="a"),
         "at least 1, not 0": lambda: kv.list(limit=0),
         "the newest state only": lambda: kv.partition(T).list(index="i", revision=1),

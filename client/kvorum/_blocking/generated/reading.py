@@ -260,9 +260,9 @@ class BlockingReader(Blocking):
     ) -> Page[Any]:
         """Return a page of up to `limit` entries, in the order of the bytes of their keys.
 
-        The list selects the keys that begin with `prefix`, or those from `start` (included) to
+        The list selects the keys that begin with `prefix`, and that lie from `start` (included) to
         `end` (excluded). With `index`, it selects and orders the entries by their values in this
-        index: those with exactly this `value`, with the prefix, in the range, or all.
+        index: those with exactly this `value`, or those with the prefix and in the range.
 
         A page can have fewer entries than `limit`, because it has at most `limits.MAX_PAGE_BYTES`.
         Only `complete` says whether it is the last page. Each page reads the newest data. A key
