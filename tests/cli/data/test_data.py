@@ -70,6 +70,16 @@ def test_a_put_maintains_the_indexes_of_a_collection(place: Any) -> None:
     assert (refused.status, "drop_index('size')" in refused.err) == (1, True)
 
 
+def test_an_empty_list_says_that_an_index_needs_the_name_of_its_collection(place: Any) -> None:
+    Collection(place.kv, "{user}", indexes={"mail": Unique("mail")}).create("1", {"mail": "a"})
+    ran = place("list", "--index", "mail", "--value", "a")
+    assert (ran.status, ran.out) == (0, "")
+    assert "try --index '{user}:mail'" in ran.err
+    for value, lines in ("a", 1), ("b", 0):
+        ran = place("list", "--index", "{user}:mail", "--value", value)
+        assert (ran.out.count("\n"), ran.err) == (lines, "")
+
+
 def test_a_value_is_read_from_stdin(store: Store) -> None:
     store("put", "k", "-", "--text", stdin="two\nlines\n")
     assert store("get", "k").out_bytes == b"two\nlines\n"

@@ -145,7 +145,10 @@ def list_(
         str, typer.Argument(help="Select keys with this prefix, or index values with --index.")
     ] = "",
     *,
-    index: Annotated[str | None, typer.Option(help="List the records of this index.")] = None,
+    index: Annotated[
+        str | None,
+        typer.Option(help="List the records of this index. For a collection: COLLECTION:INDEX."),
+    ] = None,
     value: Annotated[
         str | None, typer.Option(help="Select exactly this value of the index.")
     ] = None,
@@ -180,13 +183,19 @@ def list_(
     file, each line consists of the key, a tab and the value.
     """
 
-    async def read(kv: "KV") -> "Page[Any]":
-        start, exact = prefix, value
-        if index is not None and (prefix or value is not None):
-            # The patterns would slow down the start of each command.
-            from kvorum.cli.data.index_bounds import stored_bounds  # noqa: PLC0415 - see above
+    async def read(kv: "KV") -> "tuple[Page[Any], list[str]]":
+        if index is None:
+            return await read_page(kv, prefix, value), []
+        # The patterns would slow down the start of each command.
+        from kvorum.cli.data import index_bounds  # noqa: PLC0415 - see above
 
-            start, exact = await stored_bounds(kv, index, prefix, value, revision)
+        start, exact = prefix, value
+        if prefix or value is not None:
+            start, exact = await index_bounds.stored_bounds(kv, index, prefix, value, revision)
+        page = await read_page(kv, start, exact)
+        return page, [] if page.entries or cursor else await index_bounds.stored_names(kv, index)
+
+    async def read_page(kv: "KV", start: str, exact: str | None) -> "Page[Any]":
         return await kv.list(
             start,
             index=index,
@@ -201,13 +210,15 @@ def list_(
         )
 
     with console.without_warnings("kvorum.prefixes"):
-        page = with_store(target, namespace, timeout, read)
+        page, similar = with_store(target, namespace, timeout, read)
     if as_json:
         _print_page_as_json(page, keys_only=keys_only)
     else:
         _print_page(page, keys_only=keys_only)
     if not page.entries and cursor is None:
         hint_if_pattern(prefix)
+    for name in similar:
+        console.hint(f"the index of a collection begins with its name: try --index {name!r}")
 
 
 def _print_page_as_json(page: "Page[Any]", *, keys_only: bool) -> None:
