@@ -90,9 +90,6 @@ each item, or taking an item has an effect."""
 AROUND: Final = {"Queue.run": "stop_or_signals(stop) as flag"}
 """These methods handle signals, which only the calling thread can do. `flag` replaces `stop`."""
 
-BEFORE: Final = {"Cache.get_or_compute": "fn = checking_variables(fn, key)\n"}
-"""What these methods do in the calling thread before their call."""
-
 LOADING: Final = {"FeatureFlags.is_enabled": ", briefly=default is not None"}
 """Further arguments of `threads.load`. A check without a default has no result without the copy."""
 
@@ -317,7 +314,6 @@ def pattern_module(source: Source, exported: list[str]) -> str:
         "from typing import Any",
         *(f"from {module} import {name}" for name, module in SYNC_CLASSES.items()),
         "from kvorum import toolkit",
-        "from kvorum.patterns.cache.key_variables import checking_variables",
         "from kvorum.patterns.shared import threads",
         f"from kvorum.patterns import {name} as asynchronous",
         *(f"from {source.name} import {shared_name}" for shared_name in sorted(shared)),
@@ -411,8 +407,7 @@ def pattern_method(
         call = call.replace("stop=stop", "stop=flag")
         return f"with {block}: {pattern_call(method, 'self._kv', call)}"
     is_here = has_mark(owner, STARTS_HERE) or has_mark(method, STARTS_HERE)
-    first = at_once(owner, method) + BEFORE.get(f"{owner.name}.{method.name}", "")
-    return first + pattern_call(method, "self._kv", call, is_here=is_here)
+    return at_once(owner, method) + pattern_call(method, "self._kv", call, is_here=is_here)
 
 
 def pattern_constructor(owner: ast.ClassDef, method: Function) -> str:

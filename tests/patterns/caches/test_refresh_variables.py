@@ -1,7 +1,5 @@
-"""A blocking refresh shares no state with its caller, and warns if its key may need some."""
+"""A blocking refresh shares no state with its caller."""
 
-import logging
-import random
 import sqlite3
 from collections import defaultdict
 from collections.abc import Callable, Iterator
@@ -14,7 +12,6 @@ import flask
 import pytest
 
 from kvorum import SyncKV
-from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.patterns.sync import Cache
 from tests.support.polling import wait_for
 
@@ -41,38 +38,14 @@ def computing(key: str, function: Callable[[], Any]) -> Callable[[Cache], object
     return lambda cache: cache.get_or_compute(key, function, stale_while_revalidate=60)
 
 
-def test_a_refresh_warns_of_exactly_the_variables_that_its_key_contains(
+def test_a_variable_for_the_log_causes_no_warning(
     sync_kv: SyncKV, caplog: pytest.LogCaptureFixture
 ) -> None:
-    ids = ["acme", "acme2", "cme", "müller", "ann@shop.test", "42", 1, 7, UUID(int=9)]
-    others = [2.5, None, ("tea",), ""]
-    values = {ContextVar(f"v{number}"): one for number, one in enumerate(ids + others)}
-    generator, seen = random.Random(1), []
-
-    def load() -> None:
-        seen.append([variable for variable in values if variable in copy_context()])
-
-    for _ in range(40):
-        warn_once.cache_clear()
-        caplog.clear()
-        parts = generator.sample(ids + others[:-1], generator.randint(1, 5))
-        key = generator.choice(":/_-. ").join(map(str, parts))
-        refreshed(sync_kv, "prices", computing(key, load), values)
-        assert seen[-2:] == [[*values], []]
-        named = [variable.name for variable, one in values.items() if one in parts and one in ids]
-        assert sorted(record.args[0] for record in caplog.records) == named, key
-
-
-@pytest.mark.parametrize("name", ["tenant", "unset"])
-def test_a_filter_of_the_log_can_use_the_request_and_cannot_stop_a_refresh(
-    sync_kv: SyncKV, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, name: str
-) -> None:
-    variables = {one: ContextVar(one) for one in ("tenant", "unset")}
-    logger = logging.getLogger("kvorum.patterns")
-    monkeypatch.setattr(logger, "filters", [lambda _: bool(variables[name].get())])
-    warn_once.cache_clear()
-    refreshed(sync_kv, "prices", computing("acme:tea", lambda: 4), {variables["tenant"]: "acme"})
-    assert len(caplog.records) == (name == "tenant")
+    user, seen = ContextVar("user", default=None), []
+    ask = computing("profile:42", lambda: seen.append(user.get()))
+    refreshed(sync_kv, "profiles", ask, {user: 42})
+    assert seen == [42, None]
+    assert not caplog.messages
 
 
 def test_a_function_that_activates_its_tenant_is_refreshed_with_its_database(

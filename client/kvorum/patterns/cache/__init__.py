@@ -5,7 +5,6 @@ records.py         the keys in the store, and why no outdated value is stored
 groups.py          the transactions of a call for many entries
 function_keys.py   the keys of cached functions
 function_types.py  a cached function for type checkers
-key_variables.py   the warning of context variables that a blocking refresh lacks
 signatures.py      the names and signatures of functions
 result_types.py    how the results of cached functions are encoded
 unset_fields.py    how a hit keeps which fields of its models were set

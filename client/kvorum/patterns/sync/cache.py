@@ -16,7 +16,6 @@ from kvorum.patterns import cache as asynchronous
 from kvorum.patterns.cache import DEFAULT_LEASE_SECONDS, CacheStatistics
 from kvorum.patterns.cache.function_keys import check_constant_tags, check_ignore, key_function
 from kvorum.patterns.cache.function_types import CachedFunction, IgnoringFunction
-from kvorum.patterns.cache.key_variables import checking_variables
 from kvorum.patterns.cache.records import Writes, check_tags, has_room
 from kvorum.patterns.cache.result_types import result_type
 from kvorum.patterns.near_cache import NearCacheOptions
@@ -267,7 +266,6 @@ class Cache(Generic[T]):
         )
         if found is not DECLINED:
             return found
-        fn = checking_variables(fn, key)
         thread = threads.calling_thread(self._kv)
         return thread.run(
             lambda _: self._inner.get_or_compute(
