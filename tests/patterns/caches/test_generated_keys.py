@@ -142,10 +142,26 @@ def test_a_reloaded_module_uses_the_cache(sync_kv: SyncKV) -> None:
         cache = Cache(store, "views", ttl=60)
         scope: dict[str, Any] = {"__name__": "views", "cache": cache}
         for version in (1, 2):
-            exec(f"@cache.cached()\ndef read(): return {version}", scope)
+            exec(f"@cache.cached()\ndef read(): return [{version}][:1][0]", scope)
         assert scope["read"]() == scope["read"]() == 2
         hits.append(cache.statistics.hits)
     assert hits == [1, 2]
+
+
+@pytest.mark.parametrize("evicts", [False, True])
+def test_a_decoration_leaves_no_record(sync_kv: SyncKV, evicts: bool) -> None:
+    if evicts:
+        sync_kv.namespaces.create("small", quota=1 << 20, evict=True)
+        sync_kv = sync_kv.namespace("small")
+    cache = Cache(sync_kv, "views", ttl=7 * 86_400)
+    for user in map(str, range(5)):
+        read = cache.cached(tags=["all"])(from_factory(user))
+        assert read(1) == read(1) == f"{user} 1"
+    assert cache.statistics.hits == 5
+    assert [entry.key.split(":")[2] for entry in sync_kv.scan(type="bytes")] == ["e", "t"]
+    cache.invalidate("all")
+    read(1)
+    assert cache.statistics.hits == 5
 
 
 def test_a_function_can_call_another_one_with_its_name(sync_kv: SyncKV) -> None:

@@ -29,6 +29,7 @@ from decimal import Decimal
 from enum import Enum
 from hashlib import sha256
 from pathlib import Path
+from types import CodeType
 from typing import Any, Final, TypeAlias
 from uuid import UUID
 from weakref import WeakKeyDictionary, ref
@@ -137,7 +138,7 @@ def _default_key(
     place = cache, original.__module__, original.__qualname__
     use = _names.setdefault(store, {}).setdefault(place, _Name(identity, scope))
     is_portable = is_only_code and use.scope == scope  # Other processes compute the same tag.
-    mark = marshal.dumps(original.__code__, 2) if is_portable else secrets.token_bytes()
+    mark = _mark_of(original.__code__) if is_portable else secrets.token_bytes()
     own_tag = (FUNCTION_TAG + sha256(mark).hexdigest()[:32],)
     if use.identity != identity:
         use.is_ambiguous = True
@@ -188,6 +189,15 @@ def _default_key(
         return set(found)
 
     return lambda *a, **k: locate(signature.bind_partial(*a, **k), _CALL_ADVICE), keys_to_forget
+
+
+def _mark_of(code: CodeType) -> bytes:
+    """Return bytes that no other code has. If possible, they are equal in all processes."""
+    # Version 2 does not depend on reference counts, but lacks the constant slices of Python 3.14.
+    for version in (2, marshal.version):
+        with suppress(ValueError):
+            return marshal.dumps(code, version)
+    return secrets.token_bytes()  # A debugger or a tracer can add any object to the constants.
 
 
 def _hash(described: object) -> str:

@@ -27,7 +27,8 @@ KEY and TAG are escaped. Rules of this file:
 - Versions up to 0.5.0 have stored long entries without these records, with the generation 0. They
   required the same `max_ttl` in all programs, so such an entry is valid within that of its reader.
 - An entry is not valid for a caller that names a tag which the entry has not captured, or
-  that lacks the tag of the function which has computed it.
+  that lacks the tag of the function which has computed it. Nobody invalidates the tag of a
+  function, so it never needs a record. Each decoration can have another one.
 - The store decides what has expired: a record that is absent.
 - With a near cache, a hit can consist of copies of different revisions. After every other call for
   a key, the copies of its records are forgotten, because they can be older than what the call saw.
@@ -369,7 +370,7 @@ class Records(Generic[T]):
     ) -> Lease:
         """Acquire the lease. Raise `Conflict` if another caller has it, or if the entry has
         changed."""
-        absent = seen.absent_tags if self._needs_records(plan) else ()
+        absent = _of_data(seen.absent_tags) if self._needs_records(plan) else ()
         try:
             result = await self._take(plan, seen, token, absent).commit(timeout=timeout)
         except Conflict as error:
@@ -378,7 +379,7 @@ class Records(Generic[T]):
             # The computation of another key has created one of the tags.
             result = await self._take(plan, seen, token, ()).commit(timeout=timeout)
         revision, generations = result.revision, _generations(plan.tags, result)
-        if self._needs_records(plan) and not all(generations.values()):
+        if self._needs_records(plan) and _absent(generations):
             result = await self._capture(plan, _absent(generations), Deadline.of(self._kv, timeout))
         return Lease(revision, _generations(plan.tags, result), _time_ms(result))
 
@@ -540,9 +541,10 @@ class Records(Generic[T]):
         if entry is None or metadata.is_damaged or not metadata.captured.keys() >= set(tags):
             return False
         for tag, generation in metadata.captured.items():
-            if tag.startswith(FUNCTION_TAG) and tag not in tags:
-                return False
-            if (record := found[self._tag(tag)]) is None:
+            if tag.startswith(FUNCTION_TAG):
+                if tag not in tags:
+                    return False
+            elif (record := found[self._tag(tag)]) is None:
                 kept_seconds = MIN_TAG_SECONDS if generation else self._tag_seconds()
                 if self._evicts() or _outlives(entry, kept_seconds):
                     return False
@@ -610,7 +612,7 @@ class Records(Generic[T]):
         return reading
 
     def _renew_tags(self, writing: Atomic, plan: WritePlan) -> None:
-        for tag in plan.tags if self._needs_records(plan) else ():
+        for tag in _of_data(plan.tags) if self._needs_records(plan) else ():
             writing.touch(self._tag(tag), self._tag_seconds())
 
     def _put_entry(
@@ -736,8 +738,13 @@ def _generations(tags: Collection[str], read: AtomicResult) -> dict[str, int]:
     return dict(zip(tags, map(_generation, records), strict=True))
 
 
+def _of_data(tags: Iterable[str]) -> list[str]:
+    """The tags that can be invalidated."""
+    return [tag for tag in tags if not tag.startswith(FUNCTION_TAG)]
+
+
 def _absent(generations: Mapping[str, int]) -> list[str]:
-    return [tag for tag, generation in generations.items() if not generation]
+    return [tag for tag in _of_data(generations) if not generations[tag]]
 
 
 def _outlives(entry: Entry[Any], kept_seconds: float) -> bool:
