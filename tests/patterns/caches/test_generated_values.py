@@ -19,7 +19,9 @@ from kvorum import SyncKV
 from kvorum.patterns.sync import Cache, Collection
 from tests.support.client.annotated_values import (
     EQUAL,
+    NOT_STORED,
     PROTECTED,
+    RESULTS,
     Case,
     Colour,
     Level,
@@ -128,9 +130,13 @@ def test_no_hit_differs_from_the_result(store: SyncKV, case: Case) -> None:
     call_twice(store, case)
 
 
-@pytest.mark.parametrize("case", PROTECTED, ids=str)
-def test_a_result_whose_hit_would_lose_something_is_not_stored(store: SyncKV, case: Case) -> None:
-    assert call_twice(store, case) == 0
+@pytest.mark.parametrize(("case", "hit"), RESULTS, ids=[str(case) for case, _ in RESULTS])
+def test_which_results_are_stored_is_frozen(store: SyncKV, case: Case, hit: object) -> None:
+    cache = Cache(store, "results", ttl=60)
+    cached = cache.cached(key=next(NUMBERS))(returning(case))
+    assert cached() is case.value
+    assert text_of(cached()) == text_of(case.value if hit is NOT_STORED else hit)
+    assert cache.statistics.hits == (hit is not NOT_STORED)
 
 
 @settings(max_examples=50)

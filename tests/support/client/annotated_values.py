@@ -1,7 +1,7 @@
 """Values with their annotations, and the containers that tests put around them."""
 
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, make_dataclass
 from enum import IntEnum, StrEnum
 from typing import Annotated, Any, Generic, Literal, NamedTuple, TypeVar
@@ -75,6 +75,11 @@ class Html(str):
         return self
 
 
+class Translations(dict[str, str]):
+    def __missing__(self, key: str) -> str:
+        return key
+
+
 class Case(NamedTuple):
     annotation: Any
     value: Any
@@ -82,40 +87,61 @@ class Case(NamedTuple):
 
 ID, VIEWS, TEA = DriverId(int=1), Count(3, None), Product(name="tea")
 
-EQUAL = [
+NOT_STORED = object()
+
+RESULTS: list[tuple[Case, Any]] = [
+    # The annotation names all classes of the result.
+    (Case(dict[str, Any], {"a": [1.5, None]}), {"a": [1.5, None]}),
+    (Case(list[Product], [TEA]), [TEA]),
+    (Case(Rejected, Rejected("score")), Rejected("score")),
+    (Case(Weather, Weather("Rome", 21)), Weather("Rome", 21)),
+    (Case(Colour, Colour.RED), Colour.RED),
+    (Case(set[int], {1}), {1}),
+    (Case(Counter[str], Counter(a=1)), Counter(a=1)),
+    (Case(defaultdict[str, list[int]], defaultdict(list, a=[1])), defaultdict(list, a=[1])),
+    # The hit is equal to the result, and has the annotated class.
     (Case(UUID, ID), UUID(int=1)),
     (Case(int, VIEWS), 3),
     (Case(int | None, Level.LOW), 1),
     (Case(str, Colour.RED), "red"),
     (Case(Literal["red", "blue"], Colour.RED), "red"),
-    (Case(dict, Counter(a=1)), {"a": 1}),
+    (Case(dict, OrderedDict(a=1)), {"a": 1}),
     (Case(dict[str, Any], OrderedDict(a=[1])), {"a": [1]}),
-    (Case(dict[str, list[int]], defaultdict(list, a=[VIEWS])), {"a": [3]}),
+    (Case(dict[str, list[int]], OrderedDict(a=[VIEWS])), {"a": [3]}),
     (Case(dict[str, int], {Colour.RED: 1}), {"red": 1}),
+    (Case(Counter[str], {"a": 1}), Counter(a=1)),
     (Case(Report, {"views": VIEWS, "rest": 1}), {"views": 3, "rest": 1}),
     (Case(tuple[str, int], Weather("Rome", VIEWS)), ("Rome", 3)),
     (Case(Weather, ("Rome", 21)), Weather("Rome", 21)),
     (Case(Listing[Product], Listing(items=[TEA])), Listing[Product](items=[TEA])),
     (Case(Listing[Product] | Order, Listing(items=[TEA])), Listing[Product](items=[TEA])),
+    # The hit would lose a class that the annotation allows.
+    (Case(Approved | Rejected, Rejected("score")), NOT_STORED),
+    (Case(str | Colour, Colour.RED), NOT_STORED),
+    (Case(int | Level, Level.LOW), NOT_STORED),
+    (Case(list[Any], [(1, 2)]), NOT_STORED),
+    (Case(dict[str, object], {"level": Level.LOW}), NOT_STORED),
+    (Case(dict, {"views": VIEWS}), NOT_STORED),
+    (Case(Report, {"views": 1, "rest": VIEWS}), NOT_STORED),
+    (Case(tuple[int, Any], (1, VIEWS)), NOT_STORED),
+    (Case(Page[Any], Page([VIEWS])), NOT_STORED),
+    # The hit would lose fields.
+    (Case(Product, Book(name="Emma")), NOT_STORED),
+    (Case(Order, Order(product=Book(name="Emma"))), NOT_STORED),
+    (Case(Listing[Product], Listing(items=[Book(name="Emma")])), NOT_STORED),
+    # The hit would lose `__html__` or `__missing__`.
+    (Case(str, Html("<b>")), NOT_STORED),
+    (Case(dict, Counter(a=1)), NOT_STORED),
+    (Case(dict[str, int], Counter(a=1)), NOT_STORED),
+    (Case(Mapping[str, int], Counter(a=1)), NOT_STORED),
+    (Case(dict[str, list[int]], defaultdict(list, a=[1])), NOT_STORED),
+    (Case(list[dict[str, int]], [defaultdict(int, a=1)]), NOT_STORED),
+    (Case(dict[str, str], Translations(tea="Tee")), NOT_STORED),
 ]
-"""Results with a class that the annotation does not name, and their hits."""
+"""The results of cached functions, and their hits. This table is frozen: no row may change."""
 
-PROTECTED = [
-    Case(Approved | Rejected, Rejected("score")),
-    Case(str | Colour, Colour.RED),
-    Case(int | Level, Level.LOW),
-    Case(Product, Book(name="Emma")),
-    Case(Order, Order(product=Book(name="Emma"))),
-    Case(Listing[Product], Listing(items=[Book(name="Emma")])),
-    Case(list[Any], [(1, 2)]),
-    Case(dict[str, object], {"level": Level.LOW}),
-    Case(dict, {"views": VIEWS}),
-    Case(Report, {"views": 1, "rest": VIEWS}),
-    Case(tuple[int, Any], (1, VIEWS)),
-    Case(Page[Any], Page([VIEWS])),
-    Case(str, Html("<b>")),
-]
-"""Results whose hits would lack something that a caller can rely on."""
+EQUAL = [(case, hit) for case, hit in RESULTS if hit is not NOT_STORED]
+PROTECTED = [case for case, hit in RESULTS if hit is NOT_STORED]
 
 
 def containers(inner: Case, key: Case) -> list[Case]:

@@ -4,6 +4,10 @@ Rule of this file: a hit of an annotated function equals its result, and has the
 Each result is read back before it is stored, and is not stored if it has changed. A part may come
 back as another class only if the annotation names no class that it would lose.
 
+Which results are stored is frozen, because each change makes a correct program slower or gives it
+other hits. `RESULTS` in tests/support/client/annotated_values.py is the table. The remedy for any
+other result is its annotation.
+
 Without an annotation or a `type`, JSON would turn a model into a dict. Such a result is refused.
 """
 
@@ -86,7 +90,8 @@ class _ResultCodec(Codec[Any]):
     """What to do if a result cannot be stored."""
     may_replace: Callable[[object, type, type], bool]
     changes: list[str] = field(default_factory=list)
-    """Why the first result was not stored. Later reasons can name other keys of a dict."""
+    """Why the first result was not stored. The warning always gives this reason, so that it is
+    logged only once. A reason can contain a key of a dict, which can differ for each result."""
 
 
 def result_type(function: Callable[..., Any], default: Codec[Any]) -> Codec[Any]:
@@ -123,6 +128,8 @@ def _may_replace(annotation: object, place: object, kind: type, read: type) -> b
     """Whether a caller that relies on the annotation can use an equal `read` instead of `kind`."""
     if hasattr(kind, "__html__") or field_names(kind) != field_names(read):
         return False  # A template would escape the hit, or it would lack fields.
+    if hasattr(kind, "__missing__") and not hasattr(read, "__missing__"):
+        return False  # Unlike a `Counter` or a `defaultdict`, the hit would raise `KeyError`.
     lost = {Any, object, *kind.__mro__} - set(read.__mro__[:-1])
     named = [get_origin(one) or one for one in types_at(annotation, place)]
     return bool(named) and all(isinstance(one, type) and one not in lost for one in named)
