@@ -157,10 +157,11 @@ class SyncKV(BlockingKV):
         arguments of a call and runs the codecs, so a lazy database query must be evaluated before.
 
         A function argument, such as that of `Cache.get_or_compute`, also runs in the calling
-        thread. These calls work as usual, but have their own round trips: all but one of the calls
-        that need a function argument or read an iterator, all calls of a function after its first
-        one, the loading of Django's session, acquiring a lock, and calls of a store that was opened
-        separately. The functions share `threading.local` values, and an `RLock` excludes none.
+        thread. No later function is running at that time. These calls work as usual, but have their
+        own round trips: misses of a cache, other calls that need a function argument or read an
+        iterator, all calls of a function after its first one, the loading of Django's session,
+        acquiring a lock, and calls of a store that was opened separately. The functions share
+        `threading.local` values, and an `RLock` excludes none.
         """
         for function in functions:
             given: object = function
@@ -200,13 +201,14 @@ class SyncKV(BlockingKV):
         Closing one of those ends only its own watches and refuses its further calls.
         """
         with self._closing.held():
-            if not self._closed:
-                if self._thread.is_here:  # Otherwise this process has not used the store.
-                    self.run(lambda kv: kv.close())
-                    if not self._inner._is_closed():  # noqa: SLF001 - the jobs need the event loop
-                        return
-                self._closed = True
-                self._thread.stop()
+            if self._closed:
+                return
+            if self._thread.is_here:  # Otherwise this process has not used the store.
+                self.run(lambda kv: kv.close())
+                if not self._inner._is_closed():  # noqa: SLF001 - the jobs need the event loop
+                    return
+            self._closed = True
+        self._thread.stop()  # Without the mutex: this waits for callbacks, which can call `close`.
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("a store cannot be pickled: open a store in the process that uses it")

@@ -6,7 +6,7 @@ import signal
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from functools import partial
 from queue import SimpleQueue
@@ -233,7 +233,47 @@ def test_a_function_argument_sees_the_context_of_its_own_function(kv: SyncKV) ->
     assert kv.together(partial(page, "de"), partial(page, "fr"), count) == ("de", "fr", 1)
 
 
-def test_a_stale_entry_is_refreshed_in_the_background_while_other_calls_run(kv: SyncKV) -> None:
+@pytest.mark.parametrize("seed", range(5))
+def test_a_function_argument_sees_the_thread_local_values_of_its_function(
+    kv: SyncKV, seed: int
+) -> None:
+    chance, local, wrong = random.Random(seed), threading.local(), []
+    pages, carts = Cache(kv, "pages", ttl=60), Collection(kv, "carts", indexes={})
+    near = Cache(kv, "near", ttl=60, near_cache=True)
+
+    @contextmanager
+    def tenant(name: str) -> Iterator[None]:
+        before, local.name = getattr(local, "name", None), name
+        yield
+        local.name = before
+
+    def read(name: str, *_: object) -> str:
+        if local.name != name:
+            wrong.append((name, local.name))
+        return name
+
+    calls: list[Callable[[str], object]] = [
+        kv.add,
+        lambda name: pages.get_or_compute(name, partial(read, name)),
+        lambda name: near.get_or_compute(name, partial(read, name)),
+        lambda name: carts.update(name, partial(read, name), default=""),
+        lambda name: carts.get_many(map(read, [name])),
+        lambda name: batch_get(kv, map(read, [name])),
+    ]
+
+    def perform(name: str, call: Callable[[str], object]) -> None:
+        with tenant(name):
+            call(name)
+
+    with near:
+        for _ in range(20):
+            chosen = [(str(chance.randrange(30)), call) for call in chance.choices(calls, k=4)]
+            kv.together(*(partial(perform, *one) for one in chosen))
+    assert wrong == []
+    assert pages.statistics.computations
+
+
+def test_a_stale_entry_is_refreshed_in_the_background(kv: SyncKV) -> None:
     pages, threads = Cache(kv, "pages", ttl=60), SimpleQueue[int]()
     page = partial(pages.get_or_compute, "home", ttl=0.001, stale_while_revalidate=60)
     page(lambda: "old")
@@ -243,12 +283,8 @@ def test_a_stale_entry_is_refreshed_in_the_background_while_other_calls_run(kv: 
         threads.put(threading.get_ident())
         return "new"
 
-    stale, refreshing = kv.together(
-        partial(page, refresh),
-        lambda: kv.run(lambda _: asyncio.to_thread(threads.get, timeout=30)),
-    )
-    assert stale == "old"
-    assert refreshing != threading.get_ident()
+    assert kv.together(partial(page, refresh), partial(kv.add, "n")) == ("old", 1)
+    assert threads.get(timeout=30) != threading.get_ident()
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Coroutine
 from concurrent.futures import CancelledError, Future
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from typing import Any, Final, Generic, TypeVar
 
@@ -21,6 +22,9 @@ T = TypeVar("T")
 
 _STREAM_END_SECONDS: Final = 1.0
 """How long gRPC's own tasks may take to end after the store is closed."""
+
+awaited_by: Final[ContextVar[tuple["LoopThread", ...]]] = ContextVar("awaited_by", default=())
+"""The event loops that may have a coroutine which waits for a callback in the current thread."""
 
 
 class LoopThread:
@@ -76,8 +80,8 @@ class LoopThread:
         While the caller waits, it runs the functions that are put into `box`. If the caller is
         interrupted, the coroutine is cancelled. Raises like `submit`.
         """
-        if (together := joinable(self.call)) is not None:
-            return together.call(coroutine, box)
+        if box is None and (together := joinable(self.call)) is not None:
+            return together.call(coroutine)
         box = box or mailbox()
         waits_at(box)
         request = _Request(coroutine, box.put)
@@ -129,7 +133,11 @@ class LoopThread:
                 self._loop.call_soon_threadsafe(function, *arguments)
 
     def stop(self) -> None:
-        """End the event loop when all coroutines have ended, and join its thread."""
+        """End the event loop when all coroutines have ended, and join its thread.
+
+        A callback, or a signal handler that interrupts one, does not wait for this end, because a
+        coroutine waits for the callback.
+        """
         if not self.is_here:
             self._stopped = True
             return
@@ -137,8 +145,9 @@ class LoopThread:
             self._stopped = True
         ended = mailbox()
         self._loop.call_soon_threadsafe(self._stopping.set_result, ended)
-        ended.get()
-        self._thread.join()
+        if self not in awaited_by.get():
+            ended.get()
+            self._thread.join()
 
     def _start(self) -> None:
         self._loop = new_event_loop()

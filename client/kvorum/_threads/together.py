@@ -16,9 +16,9 @@ Rules of this file:
   continues. A function therefore never waits for work that another function has only begun.
 - Only the first call of a function can join a batch. After that call, the function may hold a lock
   that the next function needs.
-- A batch has at most one call that runs callbacks in the calling thread. With two of them, one
-  callback could wait for the result of the other, which needs the same thread. Further such calls
-  begin in the calling thread if they can, so that their first read joins the batch.
+- A call that runs callbacks in the calling thread never joins a batch. Later functions would still
+  be inside their `with` blocks, and a callback would see their values in a `threading.local`. Such
+  a call begins in the calling thread if it can, so that its first read joins the batch.
 """
 
 import asyncio
@@ -50,11 +50,6 @@ def joinable(wait: Wait) -> "Together | None":
     return together if together is not None and together.is_open_for(wait) else None
 
 
-def has_callbacks(wait: Wait) -> bool:
-    """Whether the batch that the caller can join already has its call with callbacks."""
-    return (together := joinable(wait)) is not None and together.batch.box is not None
-
-
 def stay_alone() -> None:
     """Keep the remaining calls of the caller's function out of the batch."""
     if (together := _current.get()) is not None:
@@ -73,7 +68,7 @@ class Together:
         self._errors: dict[int, Exception] = {}
         self._interruption: BaseException | None = None
         """The exception that has ended the wait for a batch, or that is no `Exception`."""
-        self.batch = _Batch()
+        self._batch = _Batch()
         self._is_open = False
         """Whether the function that has begun last is running, and has made no call yet."""
 
@@ -99,19 +94,16 @@ class Together:
         if caller_id() == self._caller:
             self._is_open = False
 
-    def call(self, coroutine: Coroutine[Any, Any, T], box: Mailbox | None) -> T:
+    def call(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Like `LoopThread.call`, but run the next functions before the coroutine begins."""
         self._is_open = False
-        batch = self.batch
-        if box is not None and batch.box is not None:
-            batch = _Batch()
-        call = batch.add(coroutine, box)
+        batch = self._batch
+        call = batch.add(coroutine)
         try:
-            while batch is self.batch and self._not_begun and len(batch.calls) < _BATCH_CALLS:
+            while batch is self._batch and self._not_begun and len(batch.calls) < _BATCH_CALLS:
                 self._run_next()
             if not batch.has_ended:
-                if batch is self.batch:
-                    self.batch = _Batch()
+                self._batch = _Batch()
                 batch.run(self._wait)
         except KvorumError as error:  # The event loop has refused the batch.
             batch.fail(error)
@@ -160,27 +152,21 @@ class _Batch:
 
     def __init__(self) -> None:
         self.calls: Final[list[_Call]] = []
-        self.box: Mailbox | None = None
-        """The mailbox of the call that has callbacks."""
-        self._context = copy_context()
-        """The variables of this call's function. The last function runs the callbacks for it."""
         self.has_ended = False
         self.error: BaseException | None = None
         """Why the batch as a whole has failed."""
         self._unclaimed = [self.calls]
         """The event loop takes the calls to start them, or else the caller to close them."""
 
-    def add(self, coroutine: Coroutine[Any, Any, Any], box: Mailbox | None) -> _Call:
+    def add(self, coroutine: Coroutine[Any, Any, Any]) -> _Call:
         self.calls.append(call := _Call(coroutine))
-        if box is not None:
-            self.box, self._context = box, copy_context()
         return call
 
     def run(self, wait: Wait) -> None:
-        box = self.box or mailbox()
+        box = mailbox()
         for call in self.calls:
             call.context.run(waits_at, box)
-        self._context.run(wait, self._gather(), box)
+        wait(self._gather(), box)
         self.has_ended = True
 
     def fail(self, error: BaseException) -> None:

@@ -27,7 +27,8 @@ from kvorum._calls.deadline import Deadline
 from kvorum._platform.greenlets import caller_id, mailbox, starter
 from kvorum._platform.primitives import RLock
 from kvorum._threads.caller import run_for, start_in_caller
-from kvorum._threads.together import has_callbacks
+from kvorum._threads.loop_thread import awaited_by
+from kvorum._threads.together import stay_alone
 from kvorum.kv import KV
 from kvorum.sync import SyncKV
 from kvorum.toolkit.batches import Batch, in_batches
@@ -165,7 +166,7 @@ class CallingThread:
 
     def __init__(self, kv: SyncKV, *variables: ContextVar[Any]) -> None:
         self._kv = kv
-        self._variables = variables
+        self._variables = (*variables, awaited_by)
         self._requested = mailbox()
         self._start = starter("kvorum pattern")
         self._lock = RLock()
@@ -200,7 +201,7 @@ class CallingThread:
     def run(self, work: Callable[[KV], Awaitable[T]], *, start_here: bool = False) -> T:
         """Like `SyncKV.run`, and run the functions that the work requests in this thread."""
         thread = thread_of(self._kv)
-        if start_here and (thread.may_start_here or has_callbacks(thread.call)):
+        if start_here and not thread.is_current:
             return start_in_caller(work(unwrap(self._kv)), lambda rest: self.run(lambda _: rest))
 
         async def begin(kv: KV) -> T:
@@ -208,12 +209,15 @@ class CallingThread:
             try:
                 return await work(kv)
             finally:
-                self._has_left = True  # In `SyncKV.together`, the thread still waits for others.
+                self._has_left = True  # A later function must not delay the calling thread.
 
+        stay_alone()
+        token = awaited_by.set((*awaited_by.get(), thread))
         try:
             running = run_for(caller_id(), partial(begin, unwrap(self._kv)))
             return thread.call(running, self._requested)
         finally:
+            awaited_by.reset(token)
             self._leave()
 
     async def _call(self, function: Callable[[], T], deadline: Deadline) -> T:
