@@ -354,7 +354,7 @@ def test_what_commands_of_the_node_use_from_the_command_line_needs_only_the_base
 
 def test_the_local_cluster_does_not_use_the_terminal() -> None:
     """It also runs inside the tests of users, through the pytest plugin."""
-    paths = sources(CLIENT / "local_cluster", CLIENT / "testing.py")
+    paths = sources(CLIENT / "local_cluster", CLIENT / "testing")
     assert offenders(paths, "rich", "typer", "sys.stdout", "sys.stderr") == []
     printing = [
         f"{path.relative_to(ROOT)}:{node.lineno}"

@@ -8,12 +8,14 @@ has one: the program decides how much disk space its store may use.
 
 import asyncio
 import logging
+import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from pathlib import Path
 
 from kvorum import limits
+from kvorum._platform.system import steady_ns
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum._shared.namespaces import group_reference
 from kvorum.errors import Closed, DataDirectoryMismatch, KvorumError, StorageError
@@ -24,7 +26,7 @@ from kvorum_node.node import Node
 from kvorum_node.observability.clocks import ClockWarning
 from kvorum_node.pacing import Pacer
 from kvorum_node.raft.types import GroupId, NodeId
-from kvorum_node.replica import Replica, format_members
+from kvorum_node.replica import Environment, Replica, format_members
 from kvorum_node.requests.direct_reads import DirectReads
 from kvorum_node.requests.replies import deliver_replies
 from kvorum_node.requests.space import MIN_FREE_BYTES, Bounds
@@ -44,6 +46,17 @@ _DELETING_SECONDS = 10.0
 _LOOK_SECONDS = 0.005
 
 logger = logging.getLogger("kvorum.node")
+
+
+class _WallClock:
+    """The clock of the system, until a test moves the time. Then it counts from the moved time."""
+
+    epoch_ns: int | None = None
+    """The moved time when `steady_ns` was 0."""
+
+    def read_ms(self) -> int:
+        now_ns = time.time_ns() if self.epoch_ns is None else self.epoch_ns + steady_ns()
+        return now_ns // 1_000_000
 
 
 class EmbeddedGroup:
@@ -106,8 +119,9 @@ class EmbeddedGroup:
 class EmbeddedNode(EmbeddedGroup):
     """The node, and its default group. Use `open` and `close` on the same event loop."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, wall_clock: _WallClock) -> None:
         super().__init__(node, node.replica, Pacer())
+        self._wall_clock = wall_clock
         self._closing: asyncio.Task[None] | None = None
         self._leaving = asyncio.create_task(self._leave_if_displaced(), name="kvorum directory")
         self._clock_warning = ClockWarning(node)
@@ -125,7 +139,7 @@ class EmbeddedNode(EmbeddedGroup):
         else:
             storage = Storage.open(directory, None)
         try:
-            alone = {storage.identity.node_id: ""}
+            alone, wall_clock = {storage.identity.node_id: ""}, _WallClock()
             node = Node(
                 storage,
                 alone,
@@ -133,6 +147,7 @@ class EmbeddedNode(EmbeddedGroup):
                 log_max_bytes=_LOG_MAX_BYTES,
                 history_seconds=history_seconds,
                 bounds=Bounds(min_free_bytes=MIN_FREE_BYTES),
+                environment=Environment(wall_ms=wall_clock.read_ms),
             )
             _refuse_members(node, alone)
         except BaseException:
@@ -144,7 +159,7 @@ class EmbeddedNode(EmbeddedGroup):
         except BaseException:  # including CancelledError
             await node.stop()
             raise
-        return cls(node)
+        return cls(node, wall_clock)
 
     async def open_group(self, group_id: int) -> EmbeddedGroup:
         """Wait until this node leads the group. Raises NamespaceNotFound, LimitExceeded, Closed."""
@@ -159,6 +174,21 @@ class EmbeddedNode(EmbeddedGroup):
             await asyncio.sleep(_LOOK_SECONDS)
         self.check_place()
         raise Closed("the store was closed")
+
+    async def advance(self, milliseconds: int) -> int:
+        """Move the log time of all groups forward, and delete what has expired by then.
+
+        Returns the new time, as the nanoseconds that have to be added to `steady_ns`.
+        """
+        replicas = tuple(self._node.replicas.values())
+        for clock in (replica.group.clock for replica in replicas):
+            clock.observe(clock.peek_ms() + milliseconds)
+        # A new group begins with the wall clock, and the others are slewed towards it.
+        epoch_ns = self._replica.group.clock.peek_ms() * 1_000_000 - steady_ns()
+        self._wall_clock.epoch_ns = epoch_ns
+        for replica in replicas:
+            await replica.housekeeper.catch_up()
+        return epoch_ns
 
     async def save_snapshot(
         self, max_format: int, namespace: str = ""

@@ -2,10 +2,10 @@
 
 import asyncio
 from random import SystemRandom
-from time import monotonic
 from typing import Final, Protocol, Self
 
 from kvorum._calls.arguments import check_timeout
+from kvorum._platform.clocks import monotonic
 from kvorum._threads.caller import enter_event_loop
 from kvorum.errors import Conflict, DeadlineExceeded
 from kvorum.limits import DEFAULT_TRANSACTION_ATTEMPTS

@@ -100,6 +100,8 @@ class KeyLease:
         self._held = RenewedLease(self._seconds)
         self._held.count_from(began)
         self._held.renew_with(partial(self._renew, self._held))
+        if self._backend is not None:
+            self._backend.connection.time.add_listener(self._held._renew_early)  # noqa: SLF001 - private
         if self._cancel:
             self._block = self._held.until_lost()
         await self._block.__aenter__()

@@ -2,11 +2,11 @@
 
 import builtins
 import secrets
-import time
 from datetime import timedelta
 
 from kvorum._calls.arguments import check_count, check_history, check_timeout
 from kvorum._calls.namespace_info import NamespaceInfo, Overview, decode_namespace, decode_overview
+from kvorum._platform.clocks import monotonic
 from kvorum._shared.namespaces import DEFAULT, check_limit, check_name
 from kvorum._shared.status import is_unknown_field
 from kvorum._transport.connection import Connection
@@ -137,7 +137,7 @@ class Namespaces:
         is used again. Raises `NamespaceNotFound` if there is no such namespace, or if `if_id` is
         given and is not its `NamespaceInfo.id`.
         """
-        seconds, began = self._seconds(timeout), time.monotonic()
+        seconds, began = self._seconds(timeout), monotonic()
         dropped = await self._look_up(name, seconds, linearizable=True)
         if if_id is not None and check_count("if_id", if_id) != dropped.id:
             raise NamespaceNotFound(
@@ -146,7 +146,7 @@ class Namespaces:
             )
         call = Call()
         call.change_namespaces.drop.name, call.change_namespaces.drop.id = name, dropped.id
-        await self._change(call, remaining_seconds(seconds, time.monotonic() - began))
+        await self._change(call, remaining_seconds(seconds, monotonic() - began))
         await self._forget(name, below=dropped.id + 1)
 
     async def pause_moves(self, *, timeout: float | None = None) -> None:

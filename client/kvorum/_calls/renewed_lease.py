@@ -34,6 +34,8 @@ class RenewedLease:
         # This class uses timers and short tasks. One long task would block the closing of a
         # `SyncKV`, which waits for all tasks.
         self._pending: asyncio.TimerHandle | asyncio.Task[None] | None = None
+        self._waiting: Callable[[float], Awaitable[bool]] | None = None
+        """The function `renew`, while `_pending` is its timer."""
 
     @property
     def is_inherited(self) -> bool:
@@ -63,11 +65,12 @@ class RenewedLease:
         After a `KvorumError`, it is called again as long as the lease lasts. With `after_expiry`,
         it is also called later, and the holder has the lease again if it returns True.
         """
-        self._renews_after_expiry = after_expiry
+        self._waiting, self._renews_after_expiry = renew, after_expiry
         self._pending = self._loop.call_at(self._due, self._begin_renewal, renew)
 
     def stop(self) -> None:
         """Stop renewing the lease."""
+        self._waiting = None
         if self._pending is not None:
             self._pending.cancel()
 
@@ -108,8 +111,16 @@ class RenewedLease:
             self._is_uninterrupted = False
             self._cancel_blocks_at(self._expires)
 
-    def _begin_renewal(self, renew: Callable[[float], Awaitable[bool]]) -> None:
-        self._pending = self._loop.create_task(self._renew_once(renew))
+    def _renew_early(self) -> asyncio.Task[None] | None:
+        """Begin the next renewal now, because a test has moved the time of the store."""
+        if (renew := self._waiting) is None or self._loop is not asyncio.get_running_loop():
+            return None
+        self.stop()
+        return self._begin_renewal(renew)
+
+    def _begin_renewal(self, renew: Callable[[float], Awaitable[bool]]) -> asyncio.Task[None]:
+        self._waiting, self._pending = None, self._loop.create_task(self._renew_once(renew))
+        return self._pending
 
     async def _renew_once(self, renew: Callable[[float], Awaitable[bool]]) -> None:
         sent, left = self._loop.time(), self.seconds_left

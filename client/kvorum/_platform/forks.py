@@ -22,7 +22,6 @@ import asyncio
 import gc
 import os
 import sys
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
@@ -31,6 +30,7 @@ from typing import Final, Protocol
 from weakref import WeakKeyDictionary, WeakSet
 
 from kvorum._platform import descriptors, system
+from kvorum._platform.clocks import monotonic
 from kvorum._platform.os_threads import after_exit_handlers, python_threads
 from kvorum._platform.primitives import Empty, RLock, SimpleQueue, running_loop, sleep, thread_id
 from kvorum._platform.process_stamp import ProcessStamp
@@ -281,8 +281,8 @@ def _has_ended() -> bool:
 
 
 def _wait_until(condition: Callable[[], bool], seconds: float) -> bool:
-    end = time.monotonic() + seconds
-    while not (holds := condition()) and time.monotonic() < end:
+    end = monotonic() + seconds
+    while not (holds := condition()) and monotonic() < end:
         sleep(_LOOK_SECONDS)
     return holds
 

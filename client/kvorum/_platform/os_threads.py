@@ -15,6 +15,7 @@ from functools import cache, partial
 from typing import Any, Final, ParamSpec, TypeVar
 from weakref import WeakSet, ref
 
+from kvorum._platform.clocks import monotonic
 from kvorum._platform.greenlets import active_gevent, original, run_hub_of_thread
 from kvorum._platform.primitives import RLock, SimpleQueue, new_lock
 from kvorum._platform.process_stamp import ProcessStamp
@@ -181,6 +182,8 @@ class _EventLoop(_UsualLoop):  # type: ignore[misc]  # depends on the system
 
     `set_default_executor` accepts only that class.
     """
+
+    time = staticmethod(monotonic)  # The timers also run in a test that has frozen the time.
 
     def run_in_executor(self, executor: Executor | None, *call: Any) -> Any:
         has_pool = active_gevent() is None and threading.main_thread().is_alive()

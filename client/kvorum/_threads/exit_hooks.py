@@ -20,7 +20,6 @@ import faulthandler
 import os
 import signal
 import threading
-import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from signal import SIG_DFL, SIGTERM
@@ -28,6 +27,7 @@ from typing import Any, Final, NoReturn, Self
 from weakref import WeakSet
 
 from kvorum._platform import system
+from kvorum._platform.clocks import monotonic
 from kvorum._platform.os_threads import OSThread, after_exit_handlers
 from kvorum._platform.primitives import Empty, RLock, SimpleQueue
 from kvorum._platform.process_stamp import PerProcess
@@ -121,12 +121,12 @@ def _run_hooks() -> bool:
         return False
     nowhere = os.open(os.devnull, os.O_WRONLY)
     faulthandler.dump_traceback_later(_EXIT_SECONDS, exit=True, file=nowhere)
-    deadline = time.monotonic() + _WAIT_SECONDS
+    deadline = monotonic() + _WAIT_SECONDS
     ended: SimpleQueue[object] = SimpleQueue()
     running = sum(hook._begin(ended.put) for hook in hooks)  # noqa: SLF001 - not for programs
     with suppress(Empty):
         for _ in range(running):
-            ended.get(timeout=max(deadline - time.monotonic(), 0))
+            ended.get(timeout=max(deadline - monotonic(), 0))
     return True
 
 

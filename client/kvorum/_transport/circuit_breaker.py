@@ -24,10 +24,10 @@ from contextvars import Context
 from dataclasses import dataclass
 from functools import partial
 from itertools import count
-from time import monotonic
 from typing import Any, Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
+from kvorum._platform.clocks import monotonic
 from kvorum._platform.forks import may_fork_unannounced
 from kvorum._platform.process_stamp import ProcessStamp
 from kvorum.errors import (

@@ -31,6 +31,7 @@ from kvorum._threads.opening import open_in
 from kvorum._threads.together import joinable
 from kvorum._transport.backend import Backend, RootBackend, Wait
 from kvorum._transport.circuit_breaker import Peers
+from kvorum._transport.moved_time import MovedTime
 from kvorum._transport.pending import check_loop
 from kvorum._transport.resolver import Resolver
 from kvorum.errors import Closed, KvorumError
@@ -61,6 +62,7 @@ class Connection:
         `close`, and after a fork if it is in memory."""
         self._opener = opener
         self.is_in_memory: Final = is_in_memory
+        self.time = MovedTime(can_move=is_in_memory)
         self._thread: LoopThread | None = None
         """The thread of the backend. None if it runs in the event loop of the program."""
         self._owns_thread = False
@@ -107,7 +109,7 @@ class Connection:
         if self._wait is not None:
             return self, thread
         other = Connection(self._opener, is_in_memory=self.is_in_memory, reopen=self.reopen)
-        other._resolver, other.generation = self._resolver, self.generation
+        other._resolver, other.generation, other.time = self._resolver, self.generation, self.time
         other.serve_threads(thread)
         return other, thread
 
@@ -230,6 +232,6 @@ class Connection:
             self._opening, self._lock, self._stamp = None, RLock(), ProcessStamp()
 
     def _forget_backend(self) -> None:
-        self._resolver = self._loop = None
+        self._resolver = self._loop = self.time.epoch_ns = None
         if self._wait is None:  # The thread of a `SyncKV` starts again by itself after a fork.
             self._thread, self._owns_thread = None, False

@@ -17,7 +17,6 @@ Rules:
 
 import asyncio
 import re
-import time
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from typing import Final, TypeVar
 from weakref import WeakSet, finalize
 
 from kvorum._platform import forks
+from kvorum._platform.clocks import monotonic
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum._shared.namespaces import DEFAULT, partition_of, split_reference
 from kvorum._threads.loop_thread import LoopThread
@@ -203,10 +203,10 @@ class NamespaceBackend(Backend):
     ) -> T:
         """Resolve the name, and run `work`. Repeat both if the resolver had a dropped namespace."""
         destination = self._find_known(await self.connection.resolver())
-        began, seconds = time.monotonic(), timeout_seconds
+        began, seconds = monotonic(), timeout_seconds
 
         def remaining() -> float:
-            return remaining_seconds(timeout_seconds, time.monotonic() - began)
+            return remaining_seconds(timeout_seconds, monotonic() - began)
 
         if destination is None:
             destination, seconds = await self._find(seconds), remaining()

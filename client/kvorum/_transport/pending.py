@@ -7,11 +7,11 @@ origin of a write stays the same in all attempts, so that the cluster recognizes
 import asyncio
 import math
 import secrets
-import time
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
 from kvorum import limits
+from kvorum._platform.clocks import monotonic
 from kvorum._shared.namespaces import MAP_REQUESTS
 from kvorum._shared.operations import is_read_only
 from kvorum._shared.outbox import OutgoingCall
@@ -53,7 +53,7 @@ class Attempt(NamedTuple):
     """The first attempt of a call, which a blocking session has made without a final answer."""
 
     began_at: float
-    """When the attempt has begun, by `time.monotonic`."""
+    """When the attempt has begun, by `monotonic`."""
     state: State = State.UNSENT
     window: Window | None = None
     """The window from which a lost write has its origin."""
@@ -120,7 +120,7 @@ class PendingCall(OutgoingCall):
         """Continue the call after an attempt outside the event loop."""
         self.state, self.window = attempt.state, attempt.window
         self.attempts, self.breaks = 1, int(attempt.state is State.LOST)
-        self.deadline -= time.monotonic() - attempt.began_at
+        self.deadline -= monotonic() - attempt.began_at
         if attempt.window is not None:
             self.origin = origin = getattr(self.call, self.request).origin
             self.sequence = origin.sequence

@@ -15,10 +15,10 @@ from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from functools import lru_cache
 from random import SystemRandom
-from time import monotonic
 from typing import Final
 
 from kvorum import keys
+from kvorum._toolkit import monotonic
 from kvorum.durations import Duration, to_milliseconds, to_seconds, window_to_milliseconds
 from kvorum.errors import InvalidArgument
 from kvorum.kv import KV

@@ -9,11 +9,11 @@ A producer fills a batch, and a consumer waits for it. Rules of this file:
 """
 
 import asyncio
-import time
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from typing import Final, Generic, TypeVar
 
+from kvorum._platform.clocks import monotonic
 from kvorum.limits import KIB
 
 T = TypeVar("T")
@@ -31,7 +31,7 @@ class Batch(Generic[T]):
         self._items: deque[T] = deque()
         self._free_items = max_items
         self._free_bytes = MAX_BYTES
-        self._deadline = time.monotonic() + DELAY_SECONDS
+        self._deadline = monotonic() + DELAY_SECONDS
         self._is_closed = False
 
     def add(self, item: T, size_bytes: int = 0) -> bool:
@@ -40,7 +40,7 @@ class Batch(Generic[T]):
         self._free_items -= 1
         self._free_bytes -= size_bytes
         has_room = self._free_items > 0 and self._free_bytes > 0
-        return has_room and not self._is_closed and time.monotonic() < self._deadline
+        return has_room and not self._is_closed and monotonic() < self._deadline
 
     def close(self) -> list[T]:
         """Take the items. A producer that is still running ends after its next item."""

@@ -9,9 +9,9 @@ from collections.abc import Callable, Coroutine, Hashable
 from contextlib import AbstractAsyncContextManager
 from contextvars import Context
 from dataclasses import dataclass
-from time import monotonic
 from typing import Any, Final
 
+from kvorum._platform.clocks import monotonic
 from kvorum._threads.loop_thread import LoopThread
 from kvorum.errors import Closed, InvalidArgument
 from kvorum.kv import KV
@@ -64,8 +64,9 @@ def check_open(kv: KV) -> None:
 
 async def sleep_while_open(kv: KV, seconds: float) -> None:
     """Sleep, but return early if the store is closed. A blocking `close` waits for all calls."""
-    end = monotonic() + seconds
-    while (left := end - monotonic()) > 0:
+    moved = kv._backend.connection.time  # noqa: SLF001 - only patterns need this
+    end = monotonic() + moved.seconds + seconds
+    while (left := end - monotonic() - moved.seconds) > 0:
         await asyncio.sleep(min(left, _LOOK_SECONDS))
         if kv._is_closed():  # noqa: SLF001 - only patterns need this
             return

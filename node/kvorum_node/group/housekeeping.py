@@ -30,6 +30,7 @@ from kvorumpb.v1.command_pb2 import Command, CommandBatch, Compaction, Sweep
 
 SWEEP_RECORDS: Final = 100
 """Expired records deleted by one command, which takes a few milliseconds to apply."""
+_SWEEP: Final = Command(sweep=Sweep(limit=SWEEP_RECORDS))
 COMPACTION_EVENTS: Final = 300
 CATCH_UP_FACTOR: Final = 2
 """How many rows a round may delete for each added row. With 1, a backlog would hardly shrink."""
@@ -154,6 +155,14 @@ class Housekeeper:
             else:
                 await asyncio.sleep(period)
 
+    async def catch_up(self) -> None:
+        """After a jump of log time, log the new time, and do all due work without pauses."""
+        now, self._next_compaction = asyncio.get_running_loop().time, 0.0
+        if self._leads:
+            await _submit(self._group, _SWEEP, SWEEP_RECORDS, now() + COMMAND_SECONDS)
+        while await self._round(now()):
+            pass
+
     def store_clock(self, *, drift_ms: int = 0) -> bool:
         """Store the log clock if the stored one differs by more than `drift_ms`.
 
@@ -211,7 +220,7 @@ class Housekeeper:
     def _sweep(self) -> Command | None:
         if not self._group.machine.has_expired(self._group.now_ms()):
             return None
-        return Command(sweep=Sweep(limit=SWEEP_RECORDS))
+        return _SWEEP
 
     def _compaction(self, now: float) -> Command | None:
         machine = self._group.machine

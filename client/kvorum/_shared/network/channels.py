@@ -6,7 +6,6 @@ Channels          keeps one channel for each address, and replaces it if it has 
 """
 
 import asyncio
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ import grpc.aio
 
 from kvorum import limits
 from kvorum._platform import forks, uninstrumented
+from kvorum._platform.clocks import monotonic
 from kvorum._platform.poller import prepare_poller
 from kvorum._shared.network.token_channel import TokenChannel
 from kvorum.security.connection import Security
@@ -222,7 +222,7 @@ class Channels:
         if self._security is not None and self._security.version != self._version:
             self._version = self._security.version
             self._attempts.clear()
-        last, now = self._attempts.get(address), time.monotonic()
+        last, now = self._attempts.get(address), monotonic()
         if last is None:
             return self._dial(address, now, CONNECT_SECONDS, failing_since=now)
         since = now if last.failing_since is None else last.failing_since
@@ -253,7 +253,7 @@ class Channels:
         gRPC never resolves the name again while this connection works.
         """
         last = self._attempts.get(address)
-        if last is not None and time.monotonic() >= last.began_at + RENEW_SECONDS:
+        if last is not None and monotonic() >= last.began_at + RENEW_SECONDS:
             self.forget(address)
 
     async def finish_connecting(self) -> None:

@@ -6,11 +6,12 @@ loop reports failures.
 """
 
 import math
-import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import IntEnum, auto
 from typing import Final
+
+from kvorum._platform.clocks import monotonic
 
 FIRST_AVOID_SECONDS: Final = 1.0
 AVOID_SECONDS: Final = 10.0
@@ -36,7 +37,7 @@ class Health(IntEnum):
 
 @dataclass(slots=True)
 class Endpoint:
-    """What is known about one address. The times are those of `time.monotonic`."""
+    """What is known about one address. The times are those of `monotonic`."""
 
     is_member: bool = False
     """True if the nodes have ever named the address as that of a member."""
@@ -68,7 +69,7 @@ class Endpoint:
 
     @property
     def health(self) -> Health:
-        now = time.monotonic()
+        now = monotonic()
         if now < self._avoided_until:
             return Health.AVOIDED
         if self.has_failed and now < self._failed_at + SUSPECT_SECONDS:
@@ -76,11 +77,11 @@ class Endpoint:
         return Health.ANSWERING if self.is_proven else Health.UNKNOWN
 
     def note_answer(self) -> None:
-        self.heard_at = time.monotonic()
+        self.heard_at = monotonic()
 
     def note_failure(self) -> None:
         """Record that the node is unreachable or silent, or refuses calls as a follower."""
-        now = self._failed_at = time.monotonic()
+        now = self._failed_at = monotonic()
         if now < self._avoided_until:  # Many streams can report the same failure.
             return
         is_repeated = now < self._avoided_until + AVOID_SECONDS

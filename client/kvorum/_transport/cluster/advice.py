@@ -5,9 +5,9 @@ call goes to the leader, which may repeat it.
 """
 
 import math
-import time
 from typing import Final
 
+from kvorum._platform.clocks import monotonic
 from kvorum._shared.network.cluster_view import ClusterView
 from kvorum._shared.network.endpoint import Health
 
@@ -28,7 +28,7 @@ class Advice:
     def address(self) -> str:
         """Return the address of the follower that should get a call now. Empty: the leader."""
         address, until = self._advised
-        return address if address and time.monotonic() < until and self._may_use(address) else ""
+        return address if address and monotonic() < until and self._may_use(address) else ""
 
     def advise(self, address: str) -> None:
         """Record the follower that a node has named in `Leadership.read_from`, if any.
@@ -36,7 +36,7 @@ class Advice:
         Each session of a store can get another address. The first one stays until it expires.
         """
         if self._may_use(address) and self.address() in ("", address):
-            self._advised = (address, time.monotonic() + ADVICE_SECONDS)
+            self._advised = (address, monotonic() + ADVICE_SECONDS)
 
     def _may_use(self, address: str) -> bool:
         endpoint = self._endpoints.get(address)

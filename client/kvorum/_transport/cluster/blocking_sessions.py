@@ -21,12 +21,12 @@ Rules:
 import asyncio
 import logging
 import math
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, Final
 
 from kvorum import limits
+from kvorum._platform.clocks import monotonic
 from kvorum._platform.primitives import caller_may_block
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum._shared.framing import ReplyAssembly, element_header
@@ -135,10 +135,10 @@ class BlockingSessions:
         if self._timer is not None:
             self._timer.cancel()
         sessions, self._sessions, self._timer = self._sessions, {}, None
-        grace_end = time.monotonic() + grace_seconds
+        grace_end = monotonic() + grace_seconds
         for session in sessions.values():
-            while not session.close_if_free() and time.monotonic() < grace_end + _CLOSING_SECONDS:
-                if not session.is_writing or time.monotonic() >= grace_end:
+            while not session.close_if_free() and monotonic() < grace_end + _CLOSING_SECONDS:
+                if not session.is_writing or monotonic() >= grace_end:
                     session.cancel()
                 await asyncio.sleep(0.001)
 
@@ -146,7 +146,7 @@ class BlockingSessions:
         return way is self._search.leader or way is self._followers.session
 
     def _count_miss(self, way: Session) -> None:
-        now = time.monotonic()
+        now = monotonic()
         shared = self._channels  # The calls of a store can be spread over many partitions.
         if now > shared.counted_since + OPENING_SECONDS:
             shared.misses, shared.counted_since = 0, now
@@ -177,7 +177,7 @@ class BlockingSessions:
         """Close the sessions that are not needed, and end the waits that take too long."""
         # All groups use the same moments, so that they wake the event loop only once.
         delay = 1.5 * PACE_SECONDS - (self._loop.time() + PACE_SECONDS / 2) % PACE_SECONDS
-        now = time.monotonic()
+        now = monotonic()
         for way, session in tuple(self._sessions.items()):
             waited = now - session.began_at
             way.used_at = self._loop.time() - waited
@@ -231,7 +231,7 @@ class _Session:
         session finds out whether the node still answers."""
         self.is_writing = False
         """True while a write waits for its answer."""
-        self.began_at = time.monotonic()
+        self.began_at = monotonic()
         """When the last call began."""
         self.deadline = math.inf
         self._stream: BlockingStream | None = stream
@@ -257,7 +257,7 @@ class _Session:
         """Make the first attempt of a call in this thread."""
         # Unlike `acquire`, `with` releases the lock after any exception of a signal handler.
         with self.lock:
-            began_at = time.monotonic()
+            began_at = monotonic()
             if not self.is_usable:  # Another thread has taken the lock first.
                 return Attempt(began_at)
             return self._attempt(call, began_at, timeout_seconds, writes=writes)
@@ -322,12 +322,12 @@ class _Session:
     def _exchange(self, call: Call) -> Reply | None:
         """Return the reply to the call; None if the stream has ended before."""
         self._last_id = call.id = self._last_id + 1
-        call.timeout_ms = timeout_ms(self.deadline - time.monotonic())
+        call.timeout_ms = timeout_ms(self.deadline - monotonic())
         data = call.SerializeToString()
         response = self._receive(element_header(len(data)) + data)
         while response is not None:
             if replies := self._arriving.replies_of(response):
-                self._on_answer(self._address, time.monotonic() - self.began_at)
+                self._on_answer(self._address, monotonic() - self.began_at)
                 return replies[0]
             response = self._receive(None)
         return None

@@ -7,10 +7,10 @@ cluster have taken. A fixed limit would add work exactly when the cluster is ove
 
 import asyncio
 import math
-import time
 from collections.abc import Callable
 from typing import Final
 
+from kvorum._platform.clocks import monotonic
 from kvorum._transport.cluster.known_node import Session
 
 MIN_PATIENCE_SECONDS: Final = 0.5
@@ -37,7 +37,7 @@ class Patience:
         self._noted_at = -math.inf
 
     def note_answer(self, seconds: float) -> None:
-        now = time.monotonic()
+        now = monotonic()
         weight = _DECAY ** max(1.0, now - self._noted_at)
         self._slowest_seconds, self._noted_at = max(seconds, weight * self._slowest_seconds), now
 

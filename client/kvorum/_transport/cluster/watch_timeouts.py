@@ -2,10 +2,10 @@
 
 import asyncio
 import math
-import time
 from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
+from kvorum._platform.clocks import monotonic
 from kvorum._shared.network.cluster_view import ClusterView
 from kvorum._transport.cluster.patience import SilenceTimer
 
@@ -29,11 +29,11 @@ class WatchTimeouts:
 
     @property
     def waited_seconds(self) -> float:
-        return time.monotonic() - self._waiting_since
+        return monotonic() - self._waiting_since
 
     async def wait(self, operation: Awaitable[T], limit_seconds: float) -> T:
         """Raise TimeoutError after the limit, or earlier if an expected answer does not arrive."""
-        self._waiting_since = time.monotonic()
+        self._waiting_since = monotonic()
         try:
             async with asyncio.timeout(limit_seconds) as self._waiting:
                 return await operation
@@ -42,7 +42,7 @@ class WatchTimeouts:
 
     def expect_answer(self) -> None:
         if self._timer is None:
-            self._asked_at = time.monotonic()
+            self._asked_at = monotonic()
             self._timer = SilenceTimer(self._seconds_left, self._interrupt)
 
     def note_answer(self) -> None:
@@ -59,7 +59,7 @@ class WatchTimeouts:
             return math.inf
         # A node that answers on other streams is only busy.
         silent_since = max(self._asked_at, self._waiting_since, self._endpoint.heard_at)
-        return silent_since + self._patience_seconds() - time.monotonic()
+        return silent_since + self._patience_seconds() - monotonic()
 
     def _interrupt(self) -> None:
         if self._waiting is not None and not self._waiting.expired():

@@ -15,10 +15,11 @@ Each group has a backend of its own. That of `default` owns the node and the oth
 import asyncio
 from collections.abc import Callable, Sequence
 from itertools import count, islice
-from time import perf_counter, sleep
-from typing import TYPE_CHECKING, Final
+from time import sleep
+from typing import TYPE_CHECKING, Final, cast
 
 from kvorum import limits
+from kvorum._platform.clocks import perf_counter
 from kvorum._platform.primitives import caller_may_block
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum._shared.status import from_status
@@ -279,6 +280,11 @@ class EmbeddedBackend(GroupBackend, RootBackend):
         if info.id not in self._groups:
             self._groups[info.id] = GroupBackend(opened)
         return self._groups[info.id]
+
+    async def advance(self, milliseconds: int) -> int:
+        """See `EmbeddedNode.advance`. The node of a store in memory has no thread of its own."""
+        check_loop(self._loop)
+        return await cast("EmbeddedNode", self._whole).advance(milliseconds)
 
     async def close(self) -> None:
         first = not self.is_closed

@@ -2,13 +2,13 @@
 
 import asyncio
 import threading
-import time
 from concurrent.futures import Future
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from types import SimpleNamespace, TracebackType
 from typing import Final, Self
 
+from kvorum._toolkit import monotonic
 from kvorum.durations import to_milliseconds
 from kvorum.errors import InvalidArgument, LockLost, LockTimeout
 from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard_sync
@@ -26,7 +26,7 @@ class _Holding:
     lock: Lock
     held: Held
     ends_at: float = 0.0
-    """When the timer releases the lock, by `time.monotonic`."""
+    """When the timer releases the lock, by `monotonic`."""
     timer: Future[None] | None = None
 
 
@@ -99,7 +99,7 @@ class CacheLock:
         holding = self._holding()
         if holding.timer is None:
             raise InvalidArgument(f"the lock {self.name!r} has no timeout that could be extended")
-        left = 0 if replace_ttl else holding.ends_at - time.monotonic()
+        left = 0 if replace_ttl else holding.ends_at - monotonic()
         seconds = left + additional_time
         holding.timer.cancel()
         # When the event loop answers, the timer has either released the lock or was cancelled.
@@ -140,10 +140,10 @@ class CacheLock:
         if seconds is None:
             self._local.holding = _Holding(lock, held)
             return
-        ends_at = time.monotonic() + seconds
+        ends_at = monotonic() + seconds
 
         async def expire(_: KV) -> None:
-            await asyncio.sleep(ends_at - time.monotonic())
+            await asyncio.sleep(ends_at - monotonic())
             await unwrap(lock).release(held)
 
         self._local.holding = _Holding(lock, held, ends_at, self._store.submit(expire))

@@ -19,10 +19,10 @@ import math
 from collections.abc import Callable, Hashable, Iterable
 from contextlib import nullcontext, suppress
 from copy import copy as copy_of
-from time import monotonic
 from typing import Final
 from weakref import WeakValueDictionary
 
+from kvorum._toolkit import monotonic
 from kvorum.errors import (
     Closed,
     Compacted,

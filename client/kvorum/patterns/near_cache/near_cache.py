@@ -14,6 +14,7 @@ from dataclasses import astuple, dataclass
 from typing import Any, Final, Literal, Self, TypedDict, TypeVar, Unpack, overload
 
 from kvorum import limits
+from kvorum._toolkit import moved_time
 from kvorum.codecs import (
     BYTES,
     Codec,
@@ -141,6 +142,7 @@ class NearCache:
         self._starting = Mutex()
         self._is_closed = False
         self._hits = self._misses = 0
+        moved_time(kv).add_listener(self.forget_all)
 
     @property
     def statistics(self) -> NearCacheStatistics:

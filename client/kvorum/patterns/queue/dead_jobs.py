@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from kvorum import keys, limits
+from kvorum._toolkit import moved_time
 from kvorum.atomic import Atomic
 from kvorum.entry import Entry
 from kvorum.errors import DecodeError, LimitExceeded, RangeTooLarge, UniqueViolation
@@ -28,10 +29,11 @@ _BATCH_JOBS: Final = limits.MAX_TRANSACTION_OPERATIONS // 4
 
 
 def revive(
-    atomic: Atomic, queue_keys: QueueKeys, entry: Entry[bytes], mark: Entry[bytes]
+    kv: KV, atomic: Atomic, queue_keys: QueueKeys, entry: Entry[bytes], mark: Entry[bytes]
 ) -> Atomic:
     """Let a dead job wait again, with its key, if it is still dead. `mark` is its dead record."""
-    job, time = JobRecord.read(entry), keys.time(distinct(datetime.now(UTC)))
+    now = moved_time(kv).ahead() + datetime.now(UTC)
+    job, time = JobRecord.read(entry), keys.time(distinct(now))
     place = replace(job.place, area="ready", time=time, attempts=0)
     atomic.check(mark.key, revision=mark.revision).delete(mark.key)
     write_job(atomic, queue_keys, replace(job, place=place, key=text_in(mark)))
@@ -49,7 +51,7 @@ async def retry_all(
         try:
             retrying = kv.atomic()
             for entry, mark in jobs:
-                revive(retrying, queue_keys, entry, mark)
+                revive(kv, retrying, queue_keys, entry, mark)
             if (await retrying.otherwise().commit()).succeeded:
                 return len(jobs)
         except UniqueViolation:

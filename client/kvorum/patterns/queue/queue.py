@@ -7,6 +7,7 @@ from datetime import UTC, datetime, tzinfo
 from typing import Any, Generic, Literal, TypeVar, overload
 
 from kvorum import keys
+from kvorum._toolkit import moved_time
 from kvorum.atomic import Atomic
 from kvorum.codecs import Codec, Typed, ValueType, codec_of, encode_value
 from kvorum.durations import Duration
@@ -161,8 +162,9 @@ class Queue(Generic[T]):
         check_partition_of_writes(self._kv, check_writes(atomic))
         check_type("priority", priority, int, "an int")
         key = None if key is None else check_key(check_id("key", key))
-        time = distinct(datetime.now(UTC))
-        if wait := delay_of(time, delay, at):
+        ahead = moved_time(self._kv).ahead()
+        time = distinct(datetime.now(UTC) + ahead)
+        if wait := delay_of(time - ahead, delay, at):
             time += wait
         area: Area = "ready" if wait is None else "later"
         place = JobPlace(area, urgency(priority), keys.time(time), 0, new_id())
@@ -414,7 +416,7 @@ class Queue(Generic[T]):
         if entry is None or mark is None:
             return False
         require_revision(entry, revision)
-        retrying = revive(self._kv.atomic(), self._keys, entry, mark)
+        retrying = revive(self._kv, self._kv.atomic(), self._keys, entry, mark)
         try:
             return (await retrying.otherwise().commit(timeout=deadline.left())).succeeded
         except UniqueViolation as error:

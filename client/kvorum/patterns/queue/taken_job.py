@@ -13,6 +13,7 @@ from datetime import datetime, timedelta
 from typing import Final, Self
 
 from kvorum import keys
+from kvorum._toolkit import moved_time
 from kvorum.atomic import Atomic
 from kvorum.entry import Entry
 from kvorum.errors import (
@@ -82,8 +83,8 @@ class TakenJob:
         self._place = place
         """Where the job was taken from."""
         self._loop = asyncio.get_running_loop()
-        self._epoch = at - timedelta(seconds=self._loop.time())
-        """What the store's clock said when that of the event loop was 0."""
+        self._epoch = at - self._elapsed()
+        """What the store's clock said when `_elapsed` was 0."""
         self._planned: tuple[JobPlace, datetime] | None = None
         """The delayed place in the last transaction, and when the TTL of its hold was computed."""
 
@@ -262,7 +263,10 @@ class TakenJob:
 
     def _now(self) -> datetime:
         """Estimate the current time of the store's clock."""
-        return self._epoch + timedelta(seconds=self._loop.time())
+        return self._epoch + self._elapsed()
+
+    def _elapsed(self) -> timedelta:
+        return timedelta(seconds=self._loop.time() + moved_time(self.kv).seconds)
 
     def _delay(self, atomic: AtomicT, job: JobRecord, due: datetime, attempts: int) -> None:
         """Let the job wait for this time, unless it was deleted."""

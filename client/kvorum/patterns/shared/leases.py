@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import Final, TypeVar
 
+from kvorum._toolkit import moved_time
 from kvorum.atomic import Atomic, SyncAtomic
 from kvorum.errors import KvorumError
 from kvorum.kv import KV
@@ -44,6 +45,7 @@ class Lease(RenewedLease):
         self._is_ending = False
         """Whether the holder itself deletes the record, or has deleted it."""
         self._exit_hook: ExitHook | None = None
+        moved_time(kv).add_listener(self._renew_early)
 
     def write_to(self, atomic: Atomic, *, metadata: bytes | None = None) -> None:
         """Write the record in a transaction. Commit it at once: the lease counts from now on."""
