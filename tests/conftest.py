@@ -56,7 +56,7 @@ sys.dont_write_bytecode = False
 prepare_poller()  # Many tests create a gRPC server before kvorum creates a channel.
 
 signal.signal(signal.SIGINT, signal.default_int_handler)
-for ignorable in (signal.SIGHUP, signal.SIGQUIT):
+for ignorable in (one for one in signal.Signals if one.name in ("SIGHUP", "SIGQUIT")):
     if signal.getsignal(ignorable) is signal.SIG_IGN:
         signal.signal(ignorable, lambda *_: None)
 

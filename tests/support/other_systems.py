@@ -15,6 +15,8 @@ import time
 import traceback
 from asyncio import SelectorEventLoop
 from collections.abc import Callable
+from contextlib import nullcontext
+from importlib import import_module
 from pathlib import Path
 from types import ModuleType, SimpleNamespace
 from typing import Any, NoReturn
@@ -76,19 +78,27 @@ def imitate_macos() -> None:
 
 
 def imitate_windows() -> None:
-    def locking(descriptor: int, _mode: int, _bytes: int) -> None:
+    def try_lock(descriptor: int, *, shared: bool) -> bool:
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(descriptor, (fcntl.LOCK_SH if shared else fcntl.LOCK_EX) | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise PermissionError(errno.EACCES, "Permission denied") from None
+            return False
+        return True
 
     def not_implemented(*_: object) -> NoReturn:
         raise NotImplementedError
 
+    import_module("psutil")  # Its part for Linux needs some of the following modules.
     missing = "fcntl resource termios tty pty pwd grp readline uvloop"
     modules: dict[str, Any] = sys.modules
     modules.update(dict.fromkeys(missing.split()))
-    modules["msvcrt"] = SimpleNamespace(locking=locking, LK_NBLCK=2)
+    modules["kvorum._platform.windows"] = SimpleNamespace(  # tests/platforms runs the real one
+        try_lock=try_lock,
+        unlock=lambda descriptor: fcntl.flock(descriptor, fcntl.LOCK_UN),
+        open_directory=lambda path: os.open(path, os.O_RDONLY),
+        on_stop_request=lambda _: nullcontext(),
+        request_stop=lambda _: False,
+    )
     for method in ("add_signal_handler", "add_reader", "add_writer"):
         setattr(SelectorEventLoop, method, not_implemented)
     vars(os).update(replace=_unless_open(os.replace), unlink=_unless_open(os.unlink))

@@ -17,7 +17,6 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
-from kvorum._platform import system
 from kvorum.advice import for_commands
 from kvorum.errors import KvorumError, StorageError, how_to_install
 
@@ -98,14 +97,6 @@ def require_node_extra(doing: str) -> Iterator[None]:
         if (error.name or "").startswith("kvorum"):
             raise
         raise StorageError(f"{doing} needs {error.name}: {how_to_install('node')}") from None
-
-
-@contextmanager
-def require_node(doing: str) -> Iterator[None]:
-    """Like `require_node_extra`, for commands that also need a system on which nodes run."""
-    system.require_unix(doing)
-    with require_node_extra(doing):
-        yield
 
 
 def new_table(*columns: str, numbers: Sequence[str] = (), cut: Sequence[str] = ()) -> Table:

@@ -1,6 +1,7 @@
 """What kvorum has to know about the process and the system in which it runs.
 
     system.py          the differences between Linux, macOS and Windows
+    windows.py         the functions of Windows that Python does not offer
     guard.py           the process that ends a command with all its descendants
     guarded_process.py starts a program below such a guard, for workers
 

@@ -2,7 +2,7 @@
 
     Linux      everything
     macOS      everything except network partitions in local clusters
-    Windows    clients and `memory:`; `require_unix` refuses nodes and data directories
+    Windows    for development: no shared directories, no durable renames, no guarded processes
 
 Rules of this module: other modules use functions that only some systems have through this one. It
 looks for a function instead of the name of the system where possible, so that tests on Linux can
@@ -15,6 +15,8 @@ import os
 import platform
 import re
 import signal
+import socket
+import subprocess
 import sys
 import tempfile
 import time
@@ -22,9 +24,10 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from importlib import import_module
 from pathlib import Path
-from typing import IO, Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from kvorum.errors import StorageError
+if TYPE_CHECKING:
+    import psutil
 
 
 def _optional(module: str) -> Any:
@@ -41,24 +44,38 @@ IS_LINUX = sys.platform == "linux"
 IS_UNIX: Final = _fcntl is not None
 HAS_ORDERED_MEMORY = IS_UNIX and platform.machine() in ("x86_64", "amd64")
 """Whether other processes see the writes to shared memory in their order. On ARM, they may not."""
+CAN_SHARE_DIRECTORIES: Final = IS_UNIX
+"""Sharing needs Unix sockets, which Python does not have on Windows."""
 
-
-def require_unix(what: str) -> None:
-    """Raise StorageError on Windows, where kvorum has no way to make a directory durable."""
-    if not IS_UNIX:
-        raise StorageError(
-            f'{what} needs Linux or macOS. On Windows, use the target "memory:", or run the nodes'
-            " in WSL or in containers and connect to kvorum://host:port"
-        )
-
+if TYPE_CHECKING or not IS_UNIX:
+    from kvorum._platform import windows
 
 # Files.
 
 NO_FOLLOW: Final[int] = getattr(os, "O_NOFOLLOW", 0)
 """The flag of `os.open` that refuses symbolic links. Windows has none."""
+BINARY: Final[int] = getattr(os, "O_BINARY", 0)
+"""Without this flag of `os.open`, Windows changes line breaks, and ends a file at the byte 0x1A."""
 
 _FULL_SYNC: Final[int | None] = getattr(_fcntl, "F_FULLFSYNC", None)
 _UNSUPPORTED: Final = frozenset({errno.ENOTSUP, errno.EOPNOTSUPP, errno.EINVAL, errno.ENOTTY})
+
+
+def read_start(descriptor: int, size: int) -> bytes:
+    """Read the first bytes of the file."""
+    if IS_UNIX:
+        return os.pread(descriptor, size, 0)
+    os.lseek(descriptor, 0, os.SEEK_SET)
+    return os.read(descriptor, size)
+
+
+def write_start(descriptor: int, content: bytes) -> None:
+    """Overwrite the first bytes of the file."""
+    if IS_UNIX:
+        os.pwrite(descriptor, content, 0)
+    else:
+        os.lseek(descriptor, 0, os.SEEK_SET)
+        os.write(descriptor, content)
 
 
 def sync_file(descriptor: int) -> None:
@@ -84,8 +101,14 @@ def sync_data(descriptor: int) -> None:
     getattr(os, "fdatasync", sync_file)(descriptor)
 
 
+def sync_path(path: Path) -> None:
+    """Like `sync_data`, for a file that is not open. Windows only syncs a file that is writable."""
+    with path.open("rb" if IS_UNIX else "r+b") as file:
+        sync_data(file.fileno())
+
+
 def sync_directory(path: Path) -> None:
-    """Make the names in the directory durable. Does nothing on Windows, which cannot open one."""
+    """Make the names in the directory durable. Does nothing on Windows, which has no such call."""
     if not IS_UNIX:
         return
     descriptor = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
@@ -105,6 +128,13 @@ def flush_drive(directory: Path) -> None:
         sync_directory(directory)
 
 
+def open_directory(path: Path, flags: int = 0) -> int:
+    """Return a descriptor. Windows neither moves nor deletes the directory while it is open."""
+    if IS_UNIX:
+        return os.open(path, os.O_RDONLY | os.O_DIRECTORY | flags)
+    return windows.open_directory(path)
+
+
 def path_of_directory(descriptor: int) -> Path | None:
     """Return a path that follows the open directory if it is moved; None if the system has none."""
     status = os.fstat(descriptor)
@@ -116,25 +146,26 @@ def path_of_directory(descriptor: int) -> Path | None:
 
 
 def try_lock(descriptor: int, *, shared: bool = False) -> bool:
-    """Lock the file until it is closed. Returns False if it is locked through another descriptor.
-
-    On Windows, all locks are exclusive.
-    """
+    """Lock the file until it is closed. Returns False if another descriptor has locked it."""
+    if not IS_UNIX:
+        return windows.try_lock(descriptor, shared=shared)
     try:
-        if IS_UNIX:
-            kind = _fcntl.LOCK_SH if shared else _fcntl.LOCK_EX
-            _fcntl.flock(descriptor, kind | _fcntl.LOCK_NB)
-        else:
-            msvcrt = import_module("msvcrt")
-            msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
-    except BlockingIOError if IS_UNIX else PermissionError:  # noqa: B030 - both are classes
+        _fcntl.flock(descriptor, (_fcntl.LOCK_SH if shared else _fcntl.LOCK_EX) | _fcntl.LOCK_NB)
+    except BlockingIOError:
         return False
     return True
 
 
 def unlock(descriptor: int) -> None:
-    """End the lock of `try_lock`, also for all copies of the descriptor. Not for Windows."""
-    _fcntl.flock(descriptor, _fcntl.LOCK_UN)
+    """End the lock of `try_lock`, also for all copies of the descriptor."""
+    if IS_UNIX:
+        _fcntl.flock(descriptor, _fcntl.LOCK_UN)
+    else:
+        windows.unlock(descriptor)
+
+
+def is_root() -> bool:
+    return IS_UNIX and os.geteuid() == 0
 
 
 def set_mode(descriptor: int, mode: int) -> None:
@@ -143,13 +174,13 @@ def set_mode(descriptor: int, mode: int) -> None:
         os.fchmod(descriptor, mode)
 
 
-def allow_renaming(file: IO[bytes]) -> None:
-    """Close the file on Windows, which neither renames nor deletes an open file.
+def allow_removal(close: Callable[[], None]) -> None:
+    """Close a file on Windows, which neither renames nor deletes an open file.
 
     On other systems, the file stays open and keeps its lock.
     """
     if not IS_UNIX:
-        file.close()
+        close()
 
 
 # The limit on open files.
@@ -190,6 +221,26 @@ def raise_open_files_limit(wanted: int = _UNLIMITED) -> None:
     if open_files_limit() < soft:
         _, hard = _resource.getrlimit(_resource.RLIMIT_NOFILE)
         _resource.setrlimit(_resource.RLIMIT_NOFILE, (soft, hard))
+
+
+def count_open_files(process: "psutil.Process") -> int:
+    """Connections count as files. On Windows, so do threads and all other handles."""
+    return int(getattr(process, "num_fds" if IS_UNIX else "num_handles")())
+
+
+# Ports.
+
+PORT_IS_TAKEN: Final = (errno.EADDRINUSE,) if IS_UNIX else (errno.EADDRINUSE, errno.EACCES)
+"""The errors of `bind` for such a port. Windows reserves ranges of ports for virtual machines."""
+
+
+def ignore_closed_connections(listener: socket.socket) -> None:
+    """Let the socket bind a port that only closed connections still use.
+
+    Windows always allows this. There, SO_REUSEADDR would also bind the port of a running server.
+    """
+    if IS_UNIX:
+        listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
 
 
 # Clocks.
@@ -234,6 +285,46 @@ def register_at_fork(**hooks: Callable[[], object]) -> None:
     is_first = _fork_hooks.setdefault(tuple(hooks.values()), hooks) is hooks
     if is_first and hasattr(os, "register_at_fork"):
         os.register_at_fork(**hooks)
+
+
+# Windows lacks these signals, but `send_signal` has their effects.
+SIGKILL: Final[int] = getattr(signal, "SIGKILL", 9)
+SIGCONT: Final[int] = getattr(signal, "SIGCONT", 18)
+SIGSTOP: Final[int] = getattr(signal, "SIGSTOP", 19)
+SIGHUP: Final[signal.Signals | None] = getattr(signal, "SIGHUP", None)
+
+
+def send_signal(process: "psutil.Process", number: int) -> None:
+    """Send SIGTERM, SIGKILL, SIGSTOP or SIGCONT, or on Unix any signal. Raises `psutil.Error`."""
+    if IS_UNIX:
+        process.send_signal(number)
+    elif number == SIGSTOP:
+        process.resume()  # Windows counts the pauses, and one SIGCONT must end them all.
+        process.suspend()
+    elif number == SIGCONT:
+        process.resume()
+    elif number != signal.SIGTERM or not windows.request_stop(process.pid):
+        process.kill()
+
+
+def start_detached(
+    command: Sequence[str], environment: dict[str, str], **streams: Any
+) -> "subprocess.Popen[bytes]":
+    """Start a process that neither Ctrl-C nor the end of the terminal reaches."""
+    program = None
+    if not IS_UNIX and command[0] == sys.executable and sys.prefix != sys.base_prefix:
+        # In a virtual environment, python.exe only starts the real interpreter, whose process ID
+        # the caller needs. `multiprocessing` skips this launcher in the same way.
+        program = vars(sys)["_base_executable"]
+        environment = {**environment, "__PYVENV_LAUNCHER__": sys.executable}
+    return subprocess.Popen(  # noqa: S603 - the command is built by the caller, no shell
+        command,
+        executable=program,
+        env=environment,
+        start_new_session=True,
+        creationflags=getattr(subprocess, "DETACHED_PROCESS", 0),
+        **streams,
+    )
 
 
 def has_handler(number: signal.Signals) -> bool:
@@ -287,6 +378,8 @@ def on_signals(numbers: Sequence[signal.Signals], handle: Callable[[], object]) 
             else:
                 before = signal.signal(number, lambda *_: loop.call_soon_threadsafe(handle))
                 undo.callback(signal.signal, number, before)
+        if not IS_UNIX and signal.SIGTERM in numbers:
+            undo.enter_context(windows.on_stop_request(lambda: loop.call_soon_threadsafe(handle)))
         yield
 
 

@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
-from kvorum._platform.system import allow_renaming, sync_directory, sync_file
+from kvorum._platform.system import allow_removal, sync_directory, sync_file
 
 
 def write_durably(
@@ -43,11 +43,11 @@ def replacing(
         file.flush()
         sync_file(file.fileno())
         check()
-        allow_renaming(file)
+        allow_removal(file.close)
         temporary.replace(path)
     except BaseException:
         with suppress(OSError):  # closing repeats a write that has failed
-            allow_renaming(file)
+            allow_removal(file.close)
         temporary.unlink(missing_ok=True)
         raise
     sync_directory(path.parent)

@@ -27,7 +27,7 @@ from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import Final
+from typing import IO, Final
 
 import kvorum
 from kvorum._platform import system
@@ -104,7 +104,6 @@ class LocalCluster:
         self, directory: Path = DEFAULT_DIRECTORY, *, start_seconds: float = START_SECONDS
     ) -> None:
         """Nodes that are not usable `start_seconds` after their start are killed."""
-        system.require_unix("a local cluster")
         self._start_seconds = start_seconds
         self.directory = directory
         self._lock_path = directory / "lock"
@@ -301,7 +300,7 @@ class LocalCluster:
 
     def kill(self, name: str) -> None:
         """Kill the node with SIGKILL, like a crash, and wait until it is dead."""
-        self._signal(name, signal.SIGKILL)
+        self._signal(name, system.SIGKILL)
         self._await_state([self.node(name)], ProcessState.DEAD)
 
     def kill_all(self) -> None:
@@ -310,12 +309,12 @@ class LocalCluster:
 
     def pause(self, name: str) -> None:
         """Pause the node with SIGSTOP. To the other nodes, this looks like a network failure."""
-        self._signal(name, signal.SIGSTOP)
+        self._signal(name, system.SIGSTOP)
         self._await_state([self.node(name)], ProcessState.PAUSED)
 
     def resume(self, name: str) -> None:
         """Resume a paused node with SIGCONT."""
-        self._signal(name, signal.SIGCONT)
+        self._signal(name, system.SIGCONT)
 
     def partition(self, names: Sequence[str]) -> list[str]:
         """Separate the given nodes from the others. Clients still reach all nodes.
@@ -354,12 +353,12 @@ class LocalCluster:
         Returns:
             The names of the nodes that had to be killed.
         """
-        with self._exclusively():
+        with self._exclusively() as lock:
             nodes = self.nodes
             self._partition.heal()  # first, so that the leader can transfer leadership
             killed = await self._stop(nodes)
             if wipe:
-                self._wipe(nodes)
+                self._wipe(nodes, lock)
         return killed
 
     # Internal steps.
@@ -484,7 +483,7 @@ class LocalCluster:
         """Stop the nodes. Returns the names of the nodes that had to be killed."""
         for node in nodes:
             processes.send(node.process, signal.SIGTERM)
-            processes.send(node.process, signal.SIGCONT)  # a paused process cannot handle SIGTERM
+            processes.send(node.process, system.SIGCONT)  # a paused process cannot handle SIGTERM
 
         def living() -> list[LocalNode]:
             return [
@@ -498,7 +497,7 @@ class LocalCluster:
 
     def _kill_now(self, nodes: Sequence[LocalNode]) -> None:
         for node in nodes:
-            processes.send(node.process, signal.SIGKILL)
+            processes.send(node.process, system.SIGKILL)
         self._await_state(nodes, ProcessState.DEAD)
 
     def _await_state(self, nodes: Sequence[LocalNode], state: ProcessState) -> None:
@@ -506,16 +505,17 @@ class LocalCluster:
             if not processes.wait_for_state(node.process, state, SIGNAL_SECONDS):
                 raise LocalClusterError(f"{node.name} is not {state.value}, despite a signal")
 
-    def _signal(self, name: str, number: signal.Signals) -> None:
+    def _signal(self, name: str, number: int) -> None:
         if not processes.send(self.node(name).process, number):
             raise LocalClusterError(f"{name} is not running: `kvorum cluster restart {name}`")
 
-    def _wipe(self, nodes: Sequence[LocalNode]) -> None:
+    def _wipe(self, nodes: Sequence[LocalNode], lock: IO[str]) -> None:
         """Delete all files of the cluster, and the directory if it is empty then."""
         for node in nodes:
             _delete_files(node)
         ClusterFile.remove(self.directory)
         shutil.rmtree(certificates_of(self.directory), ignore_errors=True)
+        system.allow_removal(lock.close)
         self._lock_path.unlink(missing_ok=True)
         with contextlib.suppress(OSError):
             self.directory.rmdir()
@@ -558,7 +558,7 @@ class LocalCluster:
         )
 
     @contextlib.contextmanager
-    def _exclusively(self, *, create: bool = False) -> Iterator[None]:
+    def _exclusively(self, *, create: bool = False) -> Iterator[IO[str]]:
         """Hold the lock. Two commands that start nodes at the same time would lose processes."""
         if create:
             self.directory.mkdir(parents=True, exist_ok=True)
@@ -570,7 +570,7 @@ class LocalCluster:
                     f"another command is starting or stopping nodes of {self.directory};"
                     " try again when it has finished"
                 )
-            yield
+            yield lock
 
 
 def tail(path: Path, lines: int, *, skip_bytes: int = 0) -> list[str]:

@@ -6,10 +6,8 @@ counts as dead.
 """
 
 import asyncio
-import errno
 import itertools
 import os
-import signal
 import subprocess
 import time
 from collections.abc import Callable, Collection, Sequence
@@ -60,13 +58,8 @@ def start(command: Sequence[str], log_file: Path) -> ProcessIdentity:
         if not name.startswith(client) and name not in place
     }
     with log_file.open("ab") as log:
-        child = subprocess.Popen(  # noqa: S603 - the command is built by the caller, no shell
-            command,
-            env=environment,
-            stdin=subprocess.DEVNULL,
-            stdout=log,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
+        child = system.start_detached(
+            command, environment, stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT
         )
     _children.append(child)
     return _identify(child.pid)
@@ -92,7 +85,7 @@ def state(identity: ProcessIdentity | None) -> ProcessState:
         return ProcessState.DEAD
 
 
-def send(identity: ProcessIdentity | None, number: signal.Signals) -> bool:
+def send(identity: ProcessIdentity | None, number: int) -> bool:
     """Send a signal. Returns False if the process has ended.
 
     Raises:
@@ -102,7 +95,7 @@ def send(identity: ProcessIdentity | None, number: signal.Signals) -> bool:
     if process is None or state(identity) is ProcessState.DEAD:  # for example a zombie process
         return False
     try:
-        process.send_signal(number)
+        system.send_signal(process, number)
     except psutil.NoSuchProcess:
         return False
     except psutil.AccessDenied:
@@ -141,7 +134,7 @@ def is_port_free(host: str, port: int) -> bool:
     try:
         try_to_bind(host, port)
     except OSError as error:
-        if error.errno == errno.EADDRINUSE:
+        if error.errno in system.PORT_IS_TAKEN:
             return False
         raise
     return True

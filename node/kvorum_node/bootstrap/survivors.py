@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvorum._platform.system import sync_data, sync_directory
+from kvorum._platform.system import sync_directory, sync_path
 from kvorum.errors import StorageError
 from kvorum_node.raft.types import GroupId, NodeId, Position, node_of
 from kvorum_node.storage import layout
@@ -95,7 +95,6 @@ def _copy_folder(source: Path, target: Path, reach: Reach) -> None:
             if path.is_dir():
                 sync_directory(path)
             else:
-                with path.open("rb") as file:
-                    sync_data(file.fileno())
+                sync_path(path)
     except OSError as error:
         raise StorageError(f"cannot copy {source} to {target}: {error}") from error

@@ -90,7 +90,7 @@ def check_first_member(doing: str, name: str, advertise: str | None) -> "tuple[A
         StorageError: a required package is not installed.
         InvalidArgument: the name or the address is invalid.
     """
-    with console.require_node(doing):
+    with console.require_node_extra(doing):
         from kvorum_node.bootstrap import new_cluster  # noqa: PLC0415 - imports all of the node
         from kvorum_node.config import check_member_address, parse_name  # noqa: PLC0415 - same
     try:

@@ -15,7 +15,6 @@ from typing import Annotated, Final
 import typer
 
 from kvorum._cli_base import console
-from kvorum._platform import system
 from kvorum.errors import CertificateInvalid, how_to_install
 from kvorum_node.commands import settings
 from kvorum_node.commands.generated.options import OPTIONS
@@ -88,7 +87,6 @@ def node(
 
 
 def _run(given: Given, *, check: bool, show: bool) -> int:
-    system.require_unix("a node")
     try:
         from pydantic import ValidationError  # noqa: PLC0415 - of the extra `node`
 

@@ -128,7 +128,7 @@ def recover(
 
     Use this command if a majority of the voters is permanently lost.
     """
-    with console.require_node("recovering"):
+    with console.require_node_extra("recovering"):
         from kvorum_node.bootstrap import recover as module  # noqa: PLC0415 - imports all of the node
         from kvorum_node.config import check_member_address  # noqa: PLC0415 - of the node, too
     try:

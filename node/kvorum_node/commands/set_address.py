@@ -38,7 +38,7 @@ def set_address(
 
     To move one node of a running cluster, add a new member and remove the old one.
     """
-    with console.require_node("changing addresses"):
+    with console.require_node_extra("changing addresses"):
         from kvorum_node.bootstrap import addresses as module  # noqa: PLC0415 - imports the node
         from kvorum_node.config import check_member_address, parse_name  # noqa: PLC0415 - same
     moved = {}

@@ -16,7 +16,6 @@ from kvorum import limits
 from kvorum._cli_base import console, snapshot_view
 from kvorum._cli_base.options import STDIN, JsonOption
 from kvorum._cli_base.paths import open_source, size_of
-from kvorum._platform import system
 from kvorum.errors import StorageError
 from kvorum.units import format_size
 from kvorum_node.commands.init import (
@@ -192,7 +191,6 @@ async def export_directory(
     from kvorum_node.sharing.guest import join  # noqa: PLC0415 - imports all of the node
     from kvorum_node.storage.data_directory import stored_identity  # noqa: PLC0415 - the same
 
-    system.require_unix("a store in a directory")
     if stored_identity(path) is None:
         raise StorageError(f"{path} does not contain a store")
     node = await join(

@@ -30,4 +30,4 @@ def raise_limit() -> None:
 
 def open_files() -> int:
     """Return how many files the process has open. Connections count as files."""
-    return int(psutil.Process().num_fds())
+    return system.count_open_files(psutil.Process())

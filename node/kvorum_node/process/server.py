@@ -29,6 +29,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final, TypeVar
 
+from kvorum._platform import system
 from kvorum._shared.version import installed_version
 from kvorum.errors import (
     CertificateInvalid,
@@ -308,6 +309,8 @@ def _log_start(config: NodeConfig, node: Node) -> None:
     )
     if not config.fsync:
         logger.warning("%s runs without fsync: a crash may lose acknowledged writes", node)
+    if not system.IS_UNIX:
+        logger.warning("use Windows only for development: a power failure can damage the data")
 
 
 def _refuse_embedded(node: Node, config: NodeConfig) -> None:

@@ -19,8 +19,10 @@ import os
 import signal
 import threading
 from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
 from typing import Final, Self, TypeVar
 
+from kvorum._platform import system
 from kvorum_node.background import cancel_tasks
 
 HANDOVER_SECONDS: Final = 5.0
@@ -52,24 +54,20 @@ class Termination:
         self.stop, self.second_stop = asyncio.Event(), asyncio.Event()
         """Set by the first and by the second signal that tells the process to stop."""
         self._time_limit: threading.Timer | None = None
+        self._handlers = ExitStack()
 
     def __enter__(self) -> Self:
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self._on_signal)
-        if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:  # not started with nohup
-            in_terminal = any(map(os.isatty, range(3)))
-            loop.add_signal_handler(
-                signal.SIGHUP, self._on_signal if in_terminal else self._ignore_hangup
-            )
+        enter, hangup = self._handlers.enter_context, system.SIGHUP
+        enter(system.on_signals((signal.SIGTERM, signal.SIGINT), self._on_signal))
+        if hangup and signal.getsignal(hangup) is not signal.SIG_IGN:  # not started with nohup
+            handle = self._on_signal if any(map(os.isatty, range(3))) else self._ignore_hangup
+            enter(system.on_signals([hangup], handle))
         return self
 
     def __exit__(self, *_: object) -> None:
         if self._time_limit is not None:
             self._time_limit.cancel()
-        loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            loop.remove_signal_handler(number)
+        self._handlers.close()
 
     async def cancel_on_stop(self, work: Awaitable[T]) -> T:
         """Await the work, but cancel it when the process is told to stop.

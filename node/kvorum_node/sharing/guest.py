@@ -2,7 +2,6 @@
 
 import asyncio
 import logging
-import os
 import socket
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
@@ -11,7 +10,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum import limits
-from kvorum._platform import descriptors, forks
+from kvorum._platform import descriptors, forks, system
 from kvorum._platform.os_threads import after_exit_handlers
 from kvorum._platform.primitives import sleep
 from kvorum._platform.process_stamp import PerProcess
@@ -59,7 +58,7 @@ async def join(
     """Open the store as its owner, or as a guest if it has an owner.
 
     With `helper`, this process becomes the owner only if it cannot start a helper, now or later.
-    The timeout also limits the wait for that start.
+    The timeout also limits the wait for that start. Windows has neither guests nor helpers.
 
     Raises:
         DataDirectoryInUse: a process does not share the directory, or is still opening or closing
@@ -73,6 +72,9 @@ async def join(
     start_seconds = max(timeout_seconds, _MIN_START_SECONDS)
     with using(directory):
         make_directory(directory)
+        if not system.CAN_SHARE_DIRECTORIES:
+            await _wait_for_release(directory)
+            return await EmbeddedNode.open(directory, history_seconds=history_seconds)
         while (owner := await guest.try_to_own(start_seconds)) is None:
             if guest.try_to_register():
                 return guest
@@ -144,7 +146,7 @@ class Guest:
         Returns None if another process is the owner, which may be a helper that this call has
         started within `start_seconds`. Raises OSError or StorageError.
         """
-        descriptor = os.open(self.directory, os.O_RDONLY | os.O_DIRECTORY)
+        descriptor = system.open_directory(self.directory)
         try:
             lock = descriptors.FileLock.take(descriptor)
         except OSError:  # NFS does not lock directories
@@ -152,7 +154,7 @@ class Guest:
         if lock is None:
             return None
         try:
-            await self._wait_for_release()
+            await _wait_for_release(self.directory)
             if self.wants_helper or forked_rocksdb.is_inherited():
                 await self._start_helper(lock, start_seconds)
                 lock.release()  # This has no effect if a helper has received the lock.
@@ -269,11 +271,12 @@ class Guest:
                     f"a forked process needs a helper process for {self.directory}: {error}"
                 ) from error
 
-    async def _wait_for_release(self) -> None:
-        with suppress(TimeoutError):
-            async with asyncio.timeout(_RELEASING_SECONDS):
-                while is_open(self.directory):  # noqa: ASYNC110 - has no event
-                    await asyncio.sleep(LOOK_SECONDS)
+
+async def _wait_for_release(directory: Path) -> None:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_RELEASING_SECONDS):
+            while is_open(directory):  # noqa: ASYNC110 - has no event
+                await asyncio.sleep(LOOK_SECONDS)
 
 
 def _leave_at_exit() -> None:

@@ -32,7 +32,6 @@ using the same path.
 """
 
 import json
-import os
 import shutil
 import uuid
 from collections.abc import Callable, Iterator, Mapping
@@ -42,7 +41,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Final, Self
 
-from kvorum._platform.system import require_unix, sync_directory
+from kvorum._platform.system import is_root, sync_directory
 from kvorum._shared.atomic_file import write_durably
 from kvorum.errors import (
     DataDirectoryMismatch,
@@ -230,7 +229,7 @@ class DataDirectory:
 
     def hand_over(self) -> None:
         """In a process of root, give all new files to the user of the store. For any thread."""
-        if os.geteuid() == 0 and self._user.st_uid != 0:
+        if is_root() and self._user.st_uid != 0:
             with suppress(StorageError):
                 hand_over(self.lock.reach(self.path), _OWN, self._user)
 
@@ -410,14 +409,19 @@ class Storage:
 
 
 def require_rocksdb() -> None:
-    """Raise an error without Unix or without RocksDB, which `memory:` does not need."""
-    require_unix("a store in a directory")
+    """Raise an error without RocksDB, which `memory:` does not need."""
     try:
         import_module("kvorum_node.storage.rocks")
     except ModuleNotFoundError as error:
         if error.name != "rocksdict":
             raise
         raise StorageError(f"a store on a disk needs RocksDB: {how_to_install('node')}") from error
+    except ImportError as error:
+        if "DLL load failed" not in str(error):
+            raise
+        raise StorageError(
+            f"cannot load RocksDB ({error}): install the Microsoft Visual C++ Redistributable"
+        ) from error
 
 
 def stored_identity(path: Path) -> Identity | None:

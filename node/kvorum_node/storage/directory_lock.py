@@ -7,6 +7,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from kvorum._platform import system
 from kvorum._platform.descriptors import FileLock
 from kvorum._platform.system import sync_directory, try_lock
 from kvorum.errors import DataDirectoryInUse, StorageError
@@ -83,9 +84,11 @@ class DirectoryLock:
         return self._folder.path / path.relative_to(self.path)
 
     def remove(self, made: Iterable[Path]) -> None:
-        """Delete the lock file, and the empty directories in `made`."""
+        """Delete the lock file, and the empty directories in `made`. Only `release` may follow."""
         with suppress(OSError, StorageError):
-            self.reach(self.path / LOCK).unlink()
+            file = self.reach(self.path / LOCK)
+            system.allow_removal(self.release)
+            file.unlink()
             for directory in made:
                 directory.rmdir()
 
@@ -115,7 +118,7 @@ def displaced(path: Path) -> StorageError:
 def _lock_file(file: Path, path: Path) -> int:
     """Take the lock, which is held until the descriptor is closed. Raises DataDirectoryInUse."""
     try:
-        descriptor = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o644)
+        descriptor = os.open(file, os.O_RDWR | os.O_CREAT | system.NO_FOLLOW, 0o644)
     except OSError as error:
         error.filename = str(path / LOCK)
         raise
@@ -131,7 +134,7 @@ def _lock_file(file: Path, path: Path) -> int:
                 pid=owner,
             )
         os.ftruncate(descriptor, 0)
-        os.pwrite(descriptor, f"{os.getpid()}\n".encode("ascii"), 0)
+        system.write_start(descriptor, f"{os.getpid()}\n".encode("ascii"))
     except BaseException:
         os.close(descriptor)
         raise

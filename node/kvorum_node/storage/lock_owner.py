@@ -6,6 +6,7 @@ from pathlib import Path
 
 import psutil
 
+from kvorum._platform import system
 from kvorum_node.storage.sharing_folder import last_helper
 
 
@@ -21,6 +22,12 @@ def explain_owner(lock: Path, pid: str) -> str:
         return (
             f"the process with pid {pid}, which is this one: use the store that is open already, or"
             " close it first"
+        )
+    if not system.CAN_SHARE_DIRECTORIES:
+        return (
+            f"the process with pid {pid}. On Windows, only one process can open a directory at a"
+            " time. Stop that process first, or start a cluster with `kvorum cluster up`, and use"
+            " its target in all processes"
         )
     if last_helper(lock.parent) is not None:
         return (

@@ -3,7 +3,8 @@
 RocksDB creates and deletes files by path, in its own threads and when it closes. With an ordinary
 path, it would destroy a store that is later put at the same place. It therefore gets a path that
 leads through an open descriptor of its folder. If the folder is moved, RocksDB follows it. If the
-folder is deleted, RocksDB can create no more files.
+folder is deleted, RocksDB can create no more files. On Windows, the open descriptor keeps the
+folder in its place instead.
 """
 
 import os
@@ -26,7 +27,7 @@ class PinnedFolder:
             flags: further flags of `os.open`.
         """
         self._shown = shown or path
-        self.descriptor: Final = os.open(path, os.O_RDONLY | os.O_DIRECTORY | flags)
+        self.descriptor: Final = system.open_directory(path, flags)
         self.path: Final = system.path_of_directory(self.descriptor) or path
         """Valid in this process until `close`. The ordinary path if the system has no other."""
         self.is_open = True

@@ -55,13 +55,13 @@ class SyncMark:
         """
         path = directory / FILE_NAME
         try:
-            descriptor = os.open(path, os.O_RDWR | os.O_CLOEXEC)
+            descriptor = os.open(path, os.O_RDWR | system.BINARY)
         except OSError as error:
             raise StorageError(
                 f"cannot open {path}: {error.strerror}. Without it, the node cannot check"
                 f" whether its log is complete; {REPLACE_NODE}"
             ) from error
-        content = os.pread(descriptor, _NUMBER.size + _CHECKSUM.size + 1, 0)
+        content = system.read_start(descriptor, _NUMBER.size + _CHECKSUM.size + 1)
         number = int.from_bytes(content[: _NUMBER.size], "big")
         if content != _encode(number):
             os.close(descriptor)
@@ -70,7 +70,7 @@ class SyncMark:
 
     def advance(self, number: int) -> None:
         """Record that every write through this one has been synced."""
-        os.pwrite(self._descriptor, _encode(number), 0)
+        system.write_start(self._descriptor, _encode(number))
         self.number = number
         self._until_sync -= 1
         if self._until_sync == 0:

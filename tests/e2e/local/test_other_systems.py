@@ -9,6 +9,7 @@ from pathlib import Path
 import psutil
 import pytest
 
+import kvorum
 from kvorum.local_cluster.cluster import LocalCluster
 from tests.support import other_systems
 from tools.support import shell
@@ -145,10 +146,8 @@ def test_macos_starts_programs_while_connected(macos: Machine, three_nodes: Loca
 
 IMPORT_ALL = """
 import importlib, pkgutil, kvorum
-names = ("cluster", "local_node", "partition", "processes", "replicas", "rolling_restart")
-only_unix = [f"kvorum.local_cluster.{name}" for name in names]
 for module in pkgutil.walk_packages(kvorum.__path__, "kvorum."):
-    if module.name not in only_unix and not module.name.endswith("__main__"):
+    if not module.name.endswith("__main__"):
         importlib.import_module(module.name)
         print(module.name)
 """
@@ -219,16 +218,17 @@ def test_windows_locks_and_deletes_a_partial_file(windows: Machine) -> None:
     assert windows.python(PART_FILE).endswith("is being written by another process []\n")
 
 
-@pytest.mark.parametrize(
-    "line",
-    [
-        "put a 1 --target ./data",
-        "node n1 --data-dir data",
-        "cluster up --dir data",
-        "init --data-dir data --advertise 127.0.0.1:1",
-        "recover --data-dir data",
-    ],
-)
-def test_windows_refuses_nodes_and_directories(windows: Machine, line: str) -> None:
-    assert "needs Linux or macOS" in windows.kvorum(line, status=1)
+def test_windows_opens_a_directory_in_one_process_at_a_time(windows: Machine) -> None:
+    assert windows.python(MANY_WRITES) == "299\n"
+    with kvorum.open_sync(windows.directory / "data") as kv:
+        assert kv.get_value("a") == 299
+        assert "kvorum cluster up" in windows.kvorum("get a --target ./data", status=1)
+    windows.kvorum("snapshot save backup --target ./data")
+    windows.kvorum("recover --data-dir data")
+
+
+def test_windows_names_the_library_that_rocksdb_needs(windows: Machine) -> None:
+    failure = "DLL load failed while importing rocksdict: The specified module could not be found."
+    (windows.directory / "rocksdict.py").write_text(f"raise ImportError({failure!r})")
+    assert "Visual C++ Redistributable" in windows.kvorum("put a 1 --target ./data", status=1)
     assert not (windows.directory / "data").exists()

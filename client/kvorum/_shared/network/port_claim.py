@@ -7,6 +7,8 @@ kernel would give some of the connections to it.
 import errno
 import socket
 
+from kvorum._platform import system
+
 
 def claim_port(host: str, port: int) -> socket.socket:
     """Return a socket that keeps other nodes and gateways from the port until it is closed.
@@ -39,7 +41,7 @@ def try_to_bind(host: str, port: int) -> None:
     ):
         try:
             with socket.socket(family, kind, protocol) as probe:
-                probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                system.ignore_closed_connections(probe)
                 if family == socket.AF_INET6:
                     probe.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
                 probe.bind(address)

@@ -12,7 +12,6 @@ from kvorum._cli_base import console, membership, namespace_view, paths
 from kvorum._cli_base.durations import METAVAR, seconds
 from kvorum._cli_base.options import FAILED, INTERRUPTED, JsonOption
 from kvorum._cli_base.transfer_view import Look, waiting
-from kvorum._platform import system
 from kvorum.cli.cluster import output
 from kvorum.cli.cluster.logs import print_logs
 from kvorum.errors import MembershipChangeRefused, how_to_install
@@ -330,7 +329,6 @@ def logs(
 
 
 def _cluster(directory: Path, start_seconds: float = START_SECONDS) -> "LocalCluster":
-    system.require_unix("a local cluster")  # before any advice to install packages
     try:
         from kvorum.local_cluster.cluster import LocalCluster  # noqa: PLC0415 - psutil and grpc
     except ModuleNotFoundError as error:
