@@ -48,7 +48,102 @@ function random(seed) {
   return (below) => ((seed = (seed * 48_271) % 2_147_483_647) >> 8) % below;
 }
 
+/** Like `fetch`, it refuses an aborted signal at once. The test ends each of the `queries`. */
+function query(signal, queries) {
+  return new Promise((resolve, reject) => {
+    signal.throwIfAborted();
+    signal.addEventListener("abort", () => reject(signal.reason));
+    queries.push({ signal, resolve });
+  });
+}
+
+/**
+ * The visitor who computes leaves, and so do any of those who wait. The model: each visitor gets the
+ * value or its own error. `visit` returns the function for `getOrCompute`.
+ */
+async function leave(visit) {
+  const next = random(7);
+  for (let round = 0; round < 12; round++) {
+    const [queries, visitors, outcomes] = [[], [], []];
+    for (let count = 2 + next(8); count; count--) {
+      const visitor = new AbortController();
+      visitors.push(visitor);
+      const [result] = await visit(visitor.signal, queries, (compute) => miss(1, compute));
+      outcomes.push(result.catch((error) => error));
+      await until(() => queries.length);
+    }
+    const name = ["ResponseAborted", "CanceledError", "Error"][round % 3];
+    for (const visitor of visitors.filter((_, i) => !i || next(3))) {
+      visitor.abort(Object.assign(new Error("left"), { name }));
+    }
+    let isDone = false;
+    const all = Promise.all(outcomes).finally(() => (isDone = true));
+    await until(() => isDone || queries.length > 1);
+    queries[1]?.resolve("value");
+    for (const [i, outcome] of (await all).entries()) {
+      assert.ok(outcome === "value" || outcome === visitors[i].signal.reason, `${round} ${i}`);
+    }
+    assert.ok(queries.length <= 2);
+    await other.delete("a");
+  }
+}
+
 const SCENARIOS = {
+  visitors_leave: () => leave((signal, queries, start) => start(() => query(signal, queries))),
+
+  /** All visitors pass the same function, which finds the signal of the request by itself. */
+  async signal_in_context() {
+    const request = new AsyncLocalStorage();
+    const compute = () => query(...request.getStore());
+    await leave((signal, queries, start) => request.run([signal, queries], start, compute));
+  },
+
+  /** The visitors give up in the order in which they came, as with `AbortSignal.timeout`. */
+  async timeouts() {
+    const [queries, outcomes] = [[], []];
+    const visitors = Array.from({ length: 6 }, () => new AbortController());
+    for (const { signal } of visitors) {
+      const [result] = await miss(1, () => query(signal, queries));
+      outcomes.push(result.catch((error) => error));
+      await until(() => queries.length);
+    }
+    visitors[0].abort("late");
+    await until(() => queries.length > 1);
+    for (const visitor of visitors.slice(1, 4)) visitor.abort("late");
+    queries[1].resolve("value");
+    assert.deepEqual(await Promise.all(outcomes), ["late", ...Array(5).fill("value")]);
+  },
+
+  async failing_query() {
+    for (const delay of [() => {}, () => sleep(5)]) {
+      let runs = 0;
+      const fail = async () => {
+        runs++;
+        await delay();
+        throw new URIError("the database is overloaded");
+      };
+      // The lease of another process lets all callers join before the first one computes.
+      const blocking = computation();
+      const blocked = assert.rejects(other.getOrCompute("a", ["t"], blocking));
+      await until(() => blocking.runs.length);
+      const results = [];
+      for (let i = 0; i < 20; i++) results.push(...(await miss(1, () => fail())));
+      blocking.runs[0].reject(new Error());
+      await Promise.all([blocked, ...results.map((result) => assert.rejects(result, URIError))]);
+      assert.equal(runs, 2);
+    }
+  },
+
+  /** In an outage, a second attempt would double the time until the callers get their error. */
+  async failing_store() {
+    const [send, leasing] = [kv.txn, computation()];
+    kv.txn = (transaction) => (transaction.checks ? leasing() : send(transaction));
+    const results = [];
+    for (let i = 0; i < 5; i++) results.push(...(await miss(1, () => i)));
+    leasing.runs[0].reject(new URIError("the store is down"));
+    await Promise.all(results.map((result) => assert.rejects(result, URIError)));
+  },
+
   async copies() {
     const compute = computation();
     const results = await miss(200, compute);

@@ -8,7 +8,7 @@ import {
 } from "../generated/kvorumpb/v1/command.js";
 import { checkArguments } from "../signatures.js";
 import { sleep } from "../timers.js";
-import { type Flight, Flights, moment, type Result } from "./flights.js";
+import { type Flight, Flights, moment, originOf, type Result } from "./flights.js";
 
 type Metadata = { tags?: Record<string, number> | null; at?: number | null; stale?: boolean };
 
@@ -97,17 +97,18 @@ export class Cache<T> {
 
   /**
    * If several callers miss the entry, one of them computes it, and the others wait. Those in the
-   * same process get a copy of its value, or its error unless that is an AbortError. An entry that
-   * lacks one of the tags counts as missing.
+   * same process get a copy of its value. If `compute` throws, one of them computes again, and the
+   * others share that outcome. An entry that lacks one of the tags counts as missing.
    */
   async getOrCompute(id: string, tags: string[], compute: () => T | Promise<T>): Promise<T> {
     checkArguments("Cache.getOrCompute", arguments);
     const names = [...new Set(listOf(tags, "tag").map(storedTag))];
+    const origin = originOf(compute);
     const seen = await this.read(id, names);
     if (seen.data) return fromJson<T>(seen.data);
     const name = JSON.stringify([this.name, id, names.toSorted()]);
     this.flights.endWithoutLease(name, seen.storeRevision, seen.lease?.revision);
-    return this.flights.share(name, seen.began, (flight) =>
+    return this.flights.share(name, seen.began, origin, (flight) =>
       this.obtain(id, names, compute, seen, flight),
     );
   }
@@ -173,12 +174,7 @@ export class Cache<T> {
   ): Promise<Result<T>> {
     const [entry, lease] = [this.key("e", id), this.key("l", id)];
     const keys = tags.map((tag) => this.key("t", tag));
-    const run = async () => {
-      flight.endAfter(Number(this.leaseMs));
-      const validAt = moment();
-      const value = await compute();
-      return { value, data: toJson(value), validAt };
-    };
+    const run = () => flight.compute(compute, Number(this.leaseMs));
     for (const awaited = new Set<bigint>(); !seen.data; seen = await this.read(id, tags)) {
       if (seen.lease) {
         // If no value can be stored, the processes must not compute one after another.

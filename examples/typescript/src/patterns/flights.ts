@@ -3,22 +3,42 @@
 // A caller that joins a flight may have begun after an invalidation that the flight has not seen.
 // Each result therefore says at which moment its value was still valid, and only callers that began
 // before that moment take it. The others share the next flight, which begins after all of them.
+//
+// The error of a computation may belong to one request, such as the cancellation of a visitor who
+// has left, and nothing in the error shows this. A waiting caller therefore gets only the second
+// error that it sees, so a failing query runs twice. An error of the store is shared at once.
 import { AsyncResource } from "node:async_hooks";
-import { fromJson } from "../json.js";
-import { clearTimeout, setTimeout } from "../timers.js";
+import { fromJson, toJson } from "../json.js";
+import { clearTimeout, setImmediate, setTimeout } from "../timers.js";
 
 let moments = 0;
 
 /** Returns a number that orders the events of this process. */
 export const moment = () => ++moments;
 
+let lastOrigin: { compute: unknown } | undefined;
+
+/** Returns the same object for calls that a program starts together, with the same function. */
+export function originOf(compute: unknown): object {
+  if (!lastOrigin) void Promise.resolve().then(() => (lastOrigin = undefined));
+  if (lastOrigin?.compute !== compute) lastOrigin = { compute };
+  return lastOrigin!;
+}
+
 /** `data` is the JSON of `value`. No invalidation of it had ended before the moment `validAt`. */
 export type Result<T> = { value: T; data: Buffer; validAt: number };
 
 type Work<T> = (flight: Flight) => Promise<Result<T>>;
 
+/** An immediate failure comes before the function could get the answer to a query. */
+type Failure = "immediate" | "late";
+
 interface Caller {
   began: number;
+  /** Callers with the same origin would only repeat the call, so they share the first error. */
+  origin: object;
+  /** The failure of another caller that this one has been spared. */
+  spared?: Failure;
   work: Work<unknown>;
   /** Whether the call has returned or thrown. */
   isDone: boolean;
@@ -33,18 +53,21 @@ export interface Flight {
   lease?: bigint;
   /** It keeps the program running only if callers wait for it. */
   timer?: NodeJS.Timeout;
-  /** A computation that never ends must block its entry no longer than that of another process. */
-  endAfter(ms: number): void;
+  /** Set if the function of the first caller has failed. */
+  failure?: Failure;
+  /** Runs that function. If it never ends, it blocks the entry for `ms`, like another process. */
+  compute<T>(compute: () => T | Promise<T>, ms: number): Promise<Result<T>>;
 }
 
 export class Flights {
   private readonly running = new Map<string, Flight>();
 
   /** The caller whose `work` runs gets the value itself, and others get copies. */
-  share<T>(name: string, began: number, work: Work<T>): Promise<T> {
+  share<T>(name: string, began: number, origin: object, work: Work<T>): Promise<T> {
     return new Promise((resolve, reject) => {
       // The work may start later, but must see the AsyncLocalStorage of its own request.
-      this.join(name, { began, work: AsyncResource.bind(work), isDone: false, resolve, reject });
+      const bound = AsyncResource.bind(work);
+      this.join(name, { began, origin, work: bound, isDone: false, resolve, reject });
     });
   }
 
@@ -64,9 +87,19 @@ export class Flights {
   private async run(name: string, owner: Caller): Promise<void> {
     const flight: Flight = {
       callers: [owner],
-      endAfter: (ms) => {
+      compute: async (compute, ms) => {
         flight.timer = setTimeout(() => this.end(name, flight), ms);
         if (flight.callers.length === 1) flight.timer.unref();
+        let failure: Failure = "immediate";
+        setImmediate(() => (failure = "late"));
+        try {
+          const validAt = moment();
+          const value = await compute();
+          return { value, data: toJson(value), validAt };
+        } catch (error) {
+          flight.failure = failure;
+          throw error;
+        }
       },
     };
     this.running.set(name, flight);
@@ -78,13 +111,10 @@ export class Flights {
         caller.isDone = true;
       }
     } catch (error) {
-      // The callers of a flight that has ended early wait for another one. So do those whose owner
-      // was cancelled, such as by the AbortSignal of its request.
-      const isShared = this.running.get(name) === flight && (error as Error)?.name !== "AbortError";
-      for (const caller of isShared ? flight.callers : [owner]) {
-        caller.reject(error);
-        caller.isDone = true;
-      }
+      owner.reject(error);
+      owner.isDone = true;
+      // The callers of a flight that has ended early wait for another one.
+      if (this.running.get(name) === flight) passOn(error, flight);
     }
     this.end(name, flight);
   }
@@ -96,4 +126,21 @@ export class Flights {
     clearTimeout(flight.timer);
     for (const caller of flight.callers.slice(1)) if (!caller.isDone) this.join(name, caller);
   }
+}
+
+/** Gives the error of a flight to those of its waiting callers that get no further attempt. */
+function passOn(error: unknown, flight: Flight): void {
+  const [owner, ...waiting] = flight.callers;
+  // If a visitor has left during the wait, the aborted signal ends the function before its query.
+  const mayHaveLeft = owner.spared === "late" && flight.failure === "immediate";
+  if (mayHaveLeft || (error as Error)?.name === "AbortError") return;
+  for (const caller of waiting) {
+    if (!flight.failure || caller.spared || caller.origin === owner.origin) {
+      caller.reject(error);
+      caller.isDone = true;
+    }
+    caller.spared = flight.failure;
+  }
+  // The newest caller computes next, because those that have waited longest leave or time out first.
+  flight.callers = [owner, ...waiting.sort((one, other) => other.began - one.began)];
 }
