@@ -72,8 +72,10 @@ class Sessions {
     const [key, ttlMs] = [below(this.prefix, id), this.ttl(cookie)];
     try {
       for (;;) {
-        const operations = [{ touch: { key, ttlMs } }, { get: { key } }];
-        const { record } = (await this.kv.txn({ operations })).results[1].get!;
+        // A write that returns a record could not use the stream. The order of the two calls does
+        // not matter, because the put checks the revision.
+        const touching = this.kv.txn({ operations: [{ touch: { key, ttlMs } }] });
+        const [, record] = await Promise.all([touching, this.kv.get(key)]);
         const stored = record && decode(record.value);
         if (!stored || this.ttl(stored.cookie) === ttlMs) return;
         // express-session does not call `set` if a view has changed only `cookie.maxAge`.

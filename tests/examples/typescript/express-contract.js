@@ -2,7 +2,9 @@
 // No test waits for a session to expire: each one reads the time at which the record will expire.
 import assert from "node:assert/strict";
 import { EventEmitter, once } from "node:events";
+import { createRequire } from "node:module";
 import { after, test } from "node:test";
+import { setImmediate } from "node:timers/promises";
 import { promisify } from "node:util";
 import express from "express";
 import session from "express-session";
@@ -77,6 +79,27 @@ for (const id of ["plain", "a:b%c/ü", "x".repeat(10_000)]) {
     assert.equal(await get(id), undefined);
   });
 }
+
+test("requests that only read their session share the stream", async (context) => {
+  const cookie = cookieOf(HOUR);
+  await set("busy", { cookie, user: "ann" });
+  const { Client } = createRequire(import.meta.resolve("kvorum"))("@grpc/grpc-js");
+  const { mock } = context.mock.method(Client.prototype, "makeUnaryRequest");
+  for (let i = 0; i < 200; i++) await touch("busy", await get("busy"));
+  // The first call after a pause has its own RPC, and a busy machine causes pauses.
+  assert.ok(mock.callCount() < 100, `${mock.callCount()} RPCs`);
+});
+
+test("a touch that overlaps a logout does not restore the session", async () => {
+  for (let i = 0; i < 60; i++) {
+    await set("ending", { cookie: cookieOf(HOUR), user: "ann" });
+    // With another maxAge, the touch also writes the session.
+    const touching = touch("ending", { cookie: cookieOf(2 * HOUR) });
+    for (let turns = i % 6; turns; turns--) await setImmediate();
+    await Promise.all([touching, destroy("ending")]);
+    assert.equal(await get("ending"), undefined);
+  }
+});
 
 test("errors reach the callback", async () => {
   await assert.rejects(set("big", { cookie: cookieOf(HOUR), number: 1n }), TypeError);
