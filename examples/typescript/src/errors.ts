@@ -1,6 +1,7 @@
 // The error of a call that has failed in the cluster, or on its way there.
 import { Metadata, status } from "@grpc/grpc-js";
 import type { ServiceError } from "@grpc/grpc-js";
+import { shareBetweenBundles } from "./bundles.js";
 import { ErrorInfo, RetryInfo } from "./generated/google/rpc/error_details.js";
 import { Status } from "./generated/google/rpc/status.js";
 
@@ -33,6 +34,7 @@ export class KvorumError extends Error {
     if (isUnanswered) this.retryMs = 100;
   }
 }
+shareBetweenBundles(KvorumError, "KvorumError");
 
 export function serviceError(code: status, details: string): ServiceError {
   return Object.assign(new Error(details), { code, details, metadata: new Metadata() });

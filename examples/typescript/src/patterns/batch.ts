@@ -1,6 +1,7 @@
 // Reads, writes or deletes many keys. A batch that fits into one transaction is atomic. A larger
 // one is divided into chunks, which are sent one after the other.
 import { type Items, listOf, pairsOf } from "../arguments.js";
+import { shareBetweenBundles } from "../bundles.js";
 import type { Kvorum } from "../client.js";
 import { type Expiry, expiry, fromJson, toJson, utf8 } from "../encoding.js";
 import { checkArguments } from "../signatures.js";
@@ -26,6 +27,7 @@ export class BatchInterrupted extends Error {
     super(`the batch was interrupted after ${done} items: ${cause}`, { cause });
   }
 }
+shareBetweenBundles(BatchInterrupted, "BatchInterrupted");
 
 /** Returns the values in the order of the keys, with undefined for an absent key. */
 export async function batchGet<T>(kv: Kvorum, keys: string[], options: BatchOptions = {}) {

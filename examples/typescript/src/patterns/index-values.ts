@@ -1,4 +1,5 @@
 // The values of index entries, whose bytes have the order of the values.
+import { shareBetweenBundles } from "../bundles.js";
 import { prefixRange, utf8 } from "../encoding.js";
 import { checkArguments } from "../signatures.js";
 
@@ -10,6 +11,7 @@ export type IndexRange = { start?: IndexValue; end?: IndexValue; prefix?: string
 
 /** Parsed JSON never contains an instance of a class, so a request cannot forge this range. */
 export class ExplicitRange {}
+shareBetweenBundles(ExplicitRange, "ExplicitRange");
 
 /** Returns a range for `Collection.find`. Without bounds, it selects the whole index. */
 export function range(bounds: IndexRange = {}): IndexRange {
