@@ -2,6 +2,7 @@
 import { randomBytes } from "node:crypto";
 import { checkOptions, optionsOf } from "./arguments.js";
 import { type Call, Connection, KvorumError } from "./connection.js";
+import { DerivedCalls } from "./derived-calls.js";
 import {
   checkName,
   type Entry,
@@ -64,7 +65,7 @@ function checksOf(key: Buffer, { ifAbsent, ifRevision }: Condition) {
   return ifRevision === undefined ? [] : [{ key, revision: BigInt(ifRevision) }];
 }
 
-export class Kvorum {
+export class Kvorum extends DerivedCalls {
   private clientId?: Promise<bigint>;
   private sequence = 0n;
   /** The numbers of the writes that are in progress, in ascending order. */
@@ -78,7 +79,9 @@ export class Kvorum {
   private constructor(
     private readonly connection: Connection,
     readonly namespace: string,
-  ) {}
+  ) {
+    super();
+  }
 
   /** Connect once, and share the result in the whole program. */
   // biome-ignore lint/correctness/noUnusedFunctionParameters: `arguments` passes it on.
@@ -246,7 +249,7 @@ export class Kvorum {
     if (steps.some(({ deleteRange }) => deleteRange && !deleteRange.range?.end?.length)) {
       throw new RangeError("deleteRange without an end could delete all keys: use deletePrefix");
     }
-    const isRead = steps.every((step) => step.get || step.list);
+    const isRead = steps.every((step) => step.get || step.list || step.getLease);
     await this.ready();
     if (isRead) return this.send(() => request);
     return this.write(request).catch(async (refusal) => {
@@ -281,6 +284,11 @@ export class Kvorum {
     if (this.evicts && !allowEviction) {
       throw new Error(`"${this.namespace}" evicts records, but "${name}" must not lose any`);
     }
+  }
+
+  protected async askLeader(): Promise<unknown> {
+    await this.ready();
+    return this.probe((...given) => this.connection.call(...given));
   }
 
   private async *entries<T>(prefix?: string, reverse?: boolean): AsyncGenerator<Entry<T>, void> {

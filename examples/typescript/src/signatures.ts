@@ -40,6 +40,13 @@ const only = (fields: Record<string, Rule>) => optional(options(fields, "refused
 /** Another public call gets this argument, and checks it. */
 const PASSED_ON = ANYTHING;
 const KEY = text("a key");
+/** The nodes refuse an empty key, but not a range that begins with it. */
+const LISTED_KEY: Rule = {
+  check(key) {
+    if (key === "") throw new RangeError("a key cannot be empty");
+    return KEY;
+  },
+};
 const ID = text("an ID or a name");
 /** An ID that cannot be empty. */
 const PART = converting(escapePart);
@@ -225,6 +232,7 @@ const SIGNATURES = {
   // Both `Kvorum.connect` and `Kvorum.open`.
   Kvorum: { options: optional(CONNECTION) },
   "Kvorum.ready": {},
+  "Kvorum.ping": {},
   "Kvorum.close": {},
   "Kvorum.get": {
     key: { check: (key) => (ArrayBuffer.isView(key) ? undefined : KEY) },
@@ -237,6 +245,8 @@ const SIGNATURES = {
     key: KEY,
     options: nullable(tolerant(options({ ifRevision: REVISION }, "refused"), isNumber)),
   },
+  "Kvorum.touch": { key: KEY, ttlMs: POSITIVE },
+  "Kvorum.ttl": { key: LISTED_KEY },
   "Kvorum.deletePrefix": { prefix: text("a prefix") },
   "Kvorum.list": {
     options: optional({

@@ -43,7 +43,8 @@ async def run(
 
 def exported_calls(types: Path) -> set[str]:
     """The functions, constructors and public methods that the declarations of the package have."""
-    calls = set()
+    inherited = (types / "derived-calls.d.ts").read_text()
+    calls = {f"Kvorum.{method}" for method in re.findall(r"^    (\w+)[<(]", inherited, re.M)}
     index = (types / "index.d.ts").read_text()
     for names, module in re.findall(r'^export \{(.*?)\} from "(.*?)\.js"', index, re.M | re.S):
         declared = (types / f"{module}.d.ts").read_text()
@@ -245,7 +246,12 @@ async def test_conditions_and_scan(example: Path, node: SecuredNode, partitions:
     [
         *("copies", "error", "wait", "invalidation", "late_answer", "deletion"),
         *("endless_computation", "hit", "generated", "abort", "recursion", "fake_timers"),
+        *("visitors_leave", "signal_in_context", "timeouts", "failing_query", "failing_store"),
     ],
 )
 async def test_the_callers_of_a_cache(example: Path, node: SecuredNode, scenario: str) -> None:
     await run(example, node, "cache-callers.js", scenario)
+
+
+async def test_classes_are_recognized_between_bundles(example: Path, node: SecuredNode) -> None:
+    await run(example, node, "bundles.js")

@@ -16,7 +16,7 @@ from kvorum.local_cluster.cluster import LocalCluster
 from tests.support.cluster import lasting_nodes as shared
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.seeds import seeds
-from tests.support.typescript import connected
+from tests.support.typescript import Thrown, connected
 from tests.support.typescript_calls import ADD, COUNTING, run, until_streaming
 from tools.linearizability.histories import CallOutcome, Record, from_line, operations
 from tools.linearizability.kvorum_model import Kvorum, revisions_out_of_order
@@ -131,6 +131,28 @@ async def test_calls_leave_a_frozen_leader_because_of_the_election(
     frozen = three_nodes.node(leader).address
     [only] = [attempt for attempt in attempts if attempt["address"] == frozen]
     assert "another node is the leader" in only["failure"]
+
+
+async def test_ping_fails_while_a_majority_is_lost(
+    example: Path, three_nodes: LocalCluster
+) -> None:
+    async with connected(example, opening="open", target=three_nodes.target, timeoutMs=1500) as ts:
+
+        async def until_healthy() -> None:
+            async with asyncio.timeout(DEADLINE_SECONDS):
+                while await ts("kv.ping().catch((error) => error.reason)"):  # noqa: ASYNC110 - no event
+                    await asyncio.sleep(0.1)
+
+        await until_healthy()
+        leader = await three_nodes.leader()
+        followers = [node.name for node in three_nodes.nodes if node.name != leader]
+        for name in followers:
+            three_nodes.kill(name)
+        with pytest.raises(Thrown, match=r"mayBeApplied: (true|false)"):
+            await ts("kv.ping()")
+        for name in followers:
+            await three_nodes.restart(name)
+        await until_healthy()
 
 
 async def test_a_client_finds_the_leader_from_a_follower(

@@ -80,6 +80,7 @@ const closing =
 const CALLS = {
   "Kvorum.connect": [closing(K.Kvorum.connect), { options: { target } }],
   "Kvorum.open": [closing(K.Kvorum.open), { options: CONNECTION }],
+  "Kvorum.ping": [method(kv, "ping"), {}],
   "Kvorum.ready": [method(kv, "ready"), {}],
   "Kvorum.close": [(...given) => K.Kvorum.open({ target }).close(...given), {}],
   "Kvorum.get": [method(kv, "get"), { key: "a", options: { type: "json" } }],
@@ -94,6 +95,8 @@ const CALLS = {
   ],
   "Kvorum.putJson": [method(kv, "putJson"), { key: "a", value: 1, options: EXPIRY }],
   "Kvorum.delete": [method(kv, "delete"), { key: "a", options: { ifRevision: undefined } }],
+  "Kvorum.touch": [method(kv, "touch"), { key: "a", ttlMs: 100_000 }],
+  "Kvorum.ttl": [method(kv, "ttl"), { key: "a" }],
   "Kvorum.deletePrefix": [method(kv, "deletePrefix"), { prefix: "gone" }],
   "Kvorum.list": [method(kv, "list"), { options: { prefix: "a", ...PAGING } }],
   "Kvorum.list of bytes": [

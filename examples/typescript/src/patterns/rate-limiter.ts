@@ -11,6 +11,10 @@ const ALGORITHMS = {
   gcra: RateLimit_Algorithm.GCRA,
 };
 
+/** Programs for versions without these fields compare, store and send the whole result of `check`. */
+const HIDDEN = { enumerable: false };
+const ADDED_FIELDS = { limit: HIDDEN, resetAfterMs: HIDDEN, resetAt: HIDDEN };
+
 type Options = {
   limit: number;
   windowMs: number;
@@ -31,11 +35,24 @@ export class RateLimiter {
     checkName(name);
   }
 
-  /** Takes `cost` for the identifier if there is room. */
+  /**
+   * Takes `cost` for the identifier if there is room. `limit`, `resetAfterMs` and `resetAt` of the
+   * result are not enumerable, so JSON and copies such as `{ ...result }` lack them.
+   */
   async check(identifier: string, cost = 1) {
     [, cost = 1] = checkArguments("RateLimiter.check", arguments);
-    const { allowed, remaining, retryAfterMs } = await this.send(identifier, positive(cost));
-    return { allowed, remaining: Number(remaining), retryAfterMs: Number(retryAfterMs) };
+    const state = await this.send(identifier, positive(cost));
+    const decision = {
+      allowed: state.allowed,
+      remaining: Number(state.remaining),
+      retryAfterMs: Number(state.retryAfterMs),
+      limit: this.options.limit,
+      /** The time until the full limit is available, if nothing is taken in the meantime. */
+      resetAfterMs: Number(state.resetAfterMs),
+      /** The same as a time, by the clock of the cluster. */
+      resetAt: new Date(Number(state.logTimeMs) + Number(state.resetAfterMs)),
+    };
+    return Object.defineProperties(decision, ADDED_FIELDS);
   }
 
   /** Takes nothing. The full limit is available after `resetAfterMs`, more after `moreAfterMs`. */
@@ -67,7 +84,7 @@ export class RateLimiter {
       cost,
       reset,
     };
-    const { results } = await this.kv.txn({ operations: [{ rateLimit: { limits: [rule] } }] });
-    return results[0].rateLimit!.states[0];
+    const result = await this.kv.txn({ operations: [{ rateLimit: { limits: [rule] } }] });
+    return { ...result.results[0].rateLimit!.states[0], logTimeMs: result.logTimeMs };
   }
 }
