@@ -1,4 +1,4 @@
-"""The store for express-session, and the application in the README of examples/typescript."""
+"""The store for express-session, and the application and the stores in the package's README."""
 
 import asyncio
 import json
@@ -19,7 +19,10 @@ from tests.support.typescript import README
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
-PACKAGES = "express@5.1.0 express-session@1.19.0 passport@0.7.0 @types/express-session@1.18.2"
+PACKAGES = (
+    "express@5.1.0 express-session@1.19.0 passport@0.7.0 @types/express-session@1.18.2 "
+    "express-rate-limit@8.7.6 keyv@5.6.0 keyv6@npm:keyv@6.2.0 cache-manager@7.2.9"
+)
 
 
 @pytest.fixture(scope="module")
@@ -49,6 +52,20 @@ async def test_the_contract_of_express_session(node: SecuredNode, site: Path) ->
         KVORUM_TLS_CA=str(node.certificates.tls().ca),
         KVORUM_TOKEN=node.tokens["administrator"],
     )
+
+
+async def test_the_stores_for_other_libraries(node: SecuredNode, site: Path) -> None:
+    for name, code in re.findall(r"```javascript\n// (\S+-store.mjs)\n(.*?)```", README, re.S):
+        (site / name).write_text(code)
+    shutil.copy(ROOT / "tests/examples/typescript/recipes.js", site)
+    ended = await run(
+        site,
+        "node recipes.js",
+        KVORUM_TARGET=f"localhost:{node.address.rpartition(':')[2]}",
+        KVORUM_TLS_CA=str(node.certificates.tls().ca),
+        KVORUM_TOKEN=node.tokens["administrator"],
+    )
+    assert "KvorumWarning" not in ended.stderr
 
 
 async def test_the_types_of_express_session_accept_the_store(site: Path) -> None:
