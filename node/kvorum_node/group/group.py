@@ -534,7 +534,10 @@ class Group:
         if leads and self._led_term != self.raft.term:
             # A leader commits its whole log, so its first time must continue that of the log.
             self._led_term = self.raft.term
-            self.clock.observe(last_logged_ms(self.raft.log, self.machine))
+            if (logged_ms := last_logged_ms(self.raft.log, self.machine)) or self._default is self:
+                self.clock.observe(logged_ms)
+            else:  # The namespace is new, and the wall clock of this node may be wrong.
+                self.clock.begin_at(self._default.now_ms())
         return self.clock.now_ms(leads=leads)
 
     def follow_clock(self, leader: NodeId, log_time_ms: int) -> None:

@@ -16,6 +16,7 @@ applied. This clock tells the current log time:
 
 Log time is never behind the last applied entry (`observe`). On the leader, it is not behind any
 entry of the log. A new or restored cluster starts with the wall clock of its first leader.
+A new namespace starts with the log time of the default group (`begin_at`).
 
 Accuracy: a change of leader moves log time by no more than the latency of the fastest message from
 the old leader (some milliseconds) plus the difference between two steady clocks since then. A
@@ -143,6 +144,10 @@ class LogClock:
         if unknown or log_time_ms * _NS > self._reached_ns(self._steady_ns()):
             self._set(log_time_ms)
         self._known = True
+
+    def begin_at(self, log_time_ms: int) -> None:
+        """Replace the time. This is only allowed while no entry of the group has a time."""
+        self._time_ns, self._at_ns = log_time_ms * _NS, self._steady_ns()
 
     def follow(self, log_time_ms: int, *, term: int) -> None:
         """Adopt the log time that the leader of the term has sent.
