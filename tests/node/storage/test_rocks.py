@@ -385,3 +385,21 @@ def test_each_engine_of_a_data_directory_has_its_own_options(tmp_path: Path) -> 
             if isinstance(engine, RocksEngine)
         ]
     assert capacities == [budget.log.cache_bytes, budget.state.cache_bytes]
+
+
+@pytest.mark.parametrize("role", Role)
+@pytest.mark.parametrize("name", ["MANIFEST-*", "CURRENT"])
+@pytest.mark.parametrize("kept_bytes", [None, 0, 10])
+def test_a_torn_or_missing_manifest_is_reported_with_the_remedy(
+    tmp_path: Path, role: Role, name: str, kept_bytes: int | None
+) -> None:
+    with closing(RocksEngine.open(tmp_path, role)) as engine:
+        write(engine, b"key", b"value")
+        engine.sync()
+    [file] = tmp_path.glob(name)
+    if kept_bytes is None:
+        file.unlink()
+    else:
+        os.truncate(file, kept_bytes)
+    with pytest.raises(StorageError, match=r"cannot open .*; replace this node, but keep"):
+        RocksEngine.open(tmp_path, role, create=False)

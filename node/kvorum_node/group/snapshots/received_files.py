@@ -25,8 +25,8 @@ from kvorum_node.machine import Machine
 from kvorum_node.pacing import run_in_slices
 from kvorum_node.raft.types import GroupId
 from kvorum_node.storage.checkpoint import CheckpointDamaged
-from kvorum_node.storage.engine import Engine
-from kvorum_node.storage.state_database import DatabaseId, Databases
+from kvorum_node.storage.engine import REPLACE_NODE, Engine
+from kvorum_node.storage.state_database import DatabaseId, Databases, FileWriter
 
 T = TypeVar("T")
 Arguments = TypeVarTuple("Arguments")
@@ -100,12 +100,12 @@ class ReceivedFiles:
             _adopt(Machine(engine, group.id), group, database.number)
             await run_in_slices(self._read(group, engine))
             await self.in_thread(engine.sync)
-        except StorageError as error:
-            raise FilesRefused(str(error)) from error
+        except StorageError as error:  # The data of this node is intact, so it needs no remedy.
+            raise FilesRefused(str(error).removesuffix(f"; {REPLACE_NODE}")) from error
 
     def _read(self, group: Group, engine: Engine) -> Iterator[None]:
-        for steps, share in enumerate(engine.check_files(), 1):
-            self.reading[group.id] = Reading(steps, share)
+        for steps, _ in enumerate(engine.check_files(), 1):
+            self.reading[group.id] = Reading(steps)
             yield
 
     def _delete(self, database: DatabaseId) -> None:

@@ -78,7 +78,7 @@ from kvorum_node.storage.file_budget import MIN_DATABASE_FILES, FileBudget
 from kvorum_node.storage.memory_budget import MAX_WRITE_BUFFERS, EngineBudget
 from kvorum_node.storage.pinned_folder import PinnedFolder
 from kvorum_node.storage.rocks import copies
-from kvorum_node.storage.rocks.errors import is_of_rocksdb, storage_error
+from kvorum_node.storage.rocks.errors import is_of_rocksdb, opening_error, storage_error
 from kvorum_node.storage.rocks.garbage import (
     Unflushed,
     estimate_garbage,
@@ -260,7 +260,7 @@ class RocksEngine:
                 # unless they are passed for that column family.
                 database = Rdict(str(folder.path), options, column_families={"default": options})
             except Exception as error:  # rocksdict raises nothing more precise
-                raise storage_error(f"cannot open {path}", error, folder) from error
+                raise opening_error(path, error, folder) from error
             undo.pop_all()
         engine = cls(path, role, database, mark, memory, fsync=fsync, folder=folder)
         engine._blob_cutoff = cutoff

@@ -2,12 +2,18 @@
 
 import errno
 import os
+import re
+from pathlib import Path
+from typing import Final
 
 from rocksdict import DbClosedError
 
 from kvorum.errors import DataDirectoryInUse, StorageError
-from kvorum_node.storage.engine import damage_error, unreadable_error
+from kvorum_node.storage.engine import REPLACE_NODE, damage_error, unreadable_error
 from kvorum_node.storage.pinned_folder import PinnedFolder
+
+_LOST_FILES: Final = re.compile(r"^Corruption|/CURRENT: does not exist|/MANIFEST-\d+: No such file")
+"""RocksDB's texts for a database that cannot be opened, because a file is damaged or missing."""
 
 
 def is_of_rocksdb(error: Exception) -> bool:
@@ -27,3 +33,11 @@ def storage_error(what: str, error: Exception, folder: PinnedFolder | None = Non
     if text.startswith("Corruption"):
         return damage_error(f"{what}: {text}")
     return StorageError(f"{what}: {text}")
+
+
+def opening_error(path: Path, error: Exception, folder: PinnedFolder) -> StorageError:
+    """Like `storage_error`, but name the remedy if no further attempt can open the database."""
+    converted = storage_error(f"cannot open {path}", error, folder)
+    if not _LOST_FILES.search(str(error)):
+        return converted
+    return damage_error(f"{str(converted).removesuffix('.')}; {REPLACE_NODE}")
