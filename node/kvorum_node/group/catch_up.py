@@ -160,6 +160,10 @@ class CatchUps:
             if catch_up.needed_after is not None and node in progress
         ]
 
+    def has_running_transfer(self, now: float) -> bool:
+        """Whether a new leader would discard the work of an attempt that may still succeed."""
+        return any(one.idle_seconds(now) < PATIENCE_SECONDS for _, one, _ in self.needs())
+
     def without_log(self) -> list[tuple[NodeId, CatchUp]]:
         """The followers whose snapshot is useless, because the log cannot continue it."""
         progress, start = self._raft.followers, self._log.first_index() - 1

@@ -9,6 +9,8 @@ Rules:
 - No change is forced, so the core refuses one that would leave no majority of running voters.
 - A leader does not remove itself, because the outcome of its last writes would be unknown. It
   transfers its leadership, and the next leader removes it.
+- The preferred leader gets a group back only while no follower is catching up with a snapshot,
+  because a new leader would begin that transfer again.
 
 One task serves all groups. It has no timer while they agree with the namespace map.
 """
@@ -157,7 +159,9 @@ class Mover:
             or not self._reports.is_available(NodeId(entry.preferred_leader))
         ):
             return False
-        elif any(other.handover.is_active for other in self._groups.values()):
+        elif group.catch_ups.has_running_transfer(now) or any(
+            other.handover.is_active for other in self._groups.values()
+        ):
             return True
         else:
             successors, due_at = preferred, times.balance_at

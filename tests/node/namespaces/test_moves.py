@@ -1,11 +1,13 @@
 """Tests that replicas and leaders move between nodes in one process, while clients write."""
 
+import asyncio
 import logging
 import math
+from collections.abc import AsyncIterator
 from functools import partial
 from itertools import product
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 
@@ -13,13 +15,14 @@ from kvorum._calls.namespace_info import decode_overview
 from kvorum.errors import StorageError
 from kvorum_node.group.driver import Driver
 from kvorum_node.group.group import Group
+from kvorum_node.group.snapshots.stream import CannotStore, Chunk, Header, Incomplete
 from kvorum_node.group.timing import Timing
 from kvorum_node.namespaces import balancer, mover, reports
 from kvorum_node.namespaces.nodes import PlacementSettings
 from kvorum_node.namespaces.placement import nodes_of
 from kvorum_node.process import server
 from kvorum_node.raft.messages import Message
-from kvorum_node.raft.types import GroupId, NodeId, member_id
+from kvorum_node.raft.types import GroupId, Index, NodeId, member_id
 from kvorumpb.v1.kv_pb2 import Call, PutRequest
 from kvorumpb.v1.namespace_pb2 import Catalogue, GetNamespacesRequest
 from tests.support.eventually import eventually
@@ -285,3 +288,53 @@ def crash_at(
                 remove()
 
     removers = [one.node.routes.add(check) for one in running(nodes)]
+
+
+@pytest.mark.parametrize("end", ["success", "failure", "stall"])
+async def test_the_preferred_leader_gets_a_group_back_only_after_its_transfer(
+    monkeypatch: pytest.MonkeyPatch, end: str
+) -> None:
+    async def stream(peer: NodeId, header: Header, chunks: AsyncIterator[Chunk]) -> Index:
+        began.set()
+        await may_end.wait()
+        if end == "failure":
+            raise CannotStore("no room")
+        answer = await send(peer, header, chunks)
+        assert not isinstance(answer, Incomplete)
+        return answer
+
+    began, may_end = asyncio.Event(), asyncio.Event()
+    monkeypatch.setattr(mover, "_BALANCING_PAUSE_SECONDS", 0.0)
+    async with NodeGroup(3, report=NEWEST, log_max_bytes=1 << 16) as nodes:
+        shop = GroupId((await nodes.create("shop")).id)
+        await pause_moves(nodes, paused=True)
+        preferred = nodes[namespace_map_of(nodes).groups[shop].entry.preferred_leader]
+        leader, away = (one for one in running(nodes) if one is not preferred)
+        await eventually(
+            lambda: all(
+                one.node.namespace_map.current.message.moves_paused for one in running(nodes)
+            )
+        )
+        if (first := await result_of(lambda: leader_of(nodes, shop))) is not leader:
+            await first.node.replicas[shop].transfer_leadership(leader.id)
+        await eventually(lambda: leader_of(nodes, shop) is leader)
+        await away.stop()
+        group, snapshots = leader.node.replicas[shop].group, leader.node.driver.snapshots
+        applied = group.machine.applied
+        while group.log.first_index() <= applied + 1:
+            call = Call(put=PutRequest(namespace="shop", key=b"key", value=bytes(30_000)))
+            await nodes.call(call)
+        send, snapshots._stream = snapshots._stream, stream
+        await away.start(None)
+        await eventually(began.is_set)
+        await pause_moves(nodes, paused=False)
+        await eventually(lambda: not leader.node.namespace_map.current.message.moves_paused)
+        with patch.object(leader.node.mover, "_pass_on", wraps=leader.node.mover._pass_on) as looks:
+            await eventually(lambda: looks.call_count >= 5 or not group.leads)
+        assert group.leads
+        assert not group.handover.is_active
+        if end == "stall":
+            monkeypatch.setattr("kvorum_node.group.catch_up.PATIENCE_SECONDS", 0.0)
+        else:
+            may_end.set()
+        await eventually(lambda: leader_of(nodes, shop) is preferred)
