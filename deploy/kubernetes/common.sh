@@ -124,7 +124,8 @@ transfers() {
         $2 == "advancing" && $3 ~ /true/ {
             bar = substr("####################", 1, total ? int(20 * done / total) : 0)
             of = total ? sprintf(" of %.0f", total / 1048576) : ""
-            printf "[%-20s] %s to %s: %s, %.0f%s MiB%s\n", bar, group, member, phase, done / 1048576, of, left
+            amount = (done || total) ? sprintf(", %.0f%s MiB", done / 1048576, of) : ""
+            printf "[%-20s] %s to %s: %s%s%s\n", bar, group, member, phase, amount, left
         }
         $2 == "reason" { reason = words($0) }
         $2 == "remedy" { print "!" member " cannot catch up in " group ": " reason ". " words($0) }'

@@ -118,13 +118,25 @@ def test_a_transfer_to_another_member_is_no_progress_of_a_new_node(tmp_path: Pat
     assert run(tmp_path, "scale-up.sh 1", sending(member="n2")).at == 1800
 
 
-def test_a_terminal_gets_a_progress_bar(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    ("transfer", "line"),
+    [
+        (sending(), "[#####               ] shop to n4: sending, 2560 of 10240 MiB, 150 s left"),
+        (
+            TransferStatus(namespace="shop", member="n4", phase="reading", advancing=True),
+            "[                    ] shop to n4: reading",
+        ),
+    ],
+)
+def test_a_terminal_gets_a_progress_bar(
+    tmp_path: Path, transfer: TransferStatus, line: str
+) -> None:
     ours, theirs = pty.openpty()
-    run(tmp_path, "scale-up.sh 1", sending(), stderr=theirs, TIMEOUT_SECONDS="100")
+    run(tmp_path, "scale-up.sh 1", transfer, stderr=theirs, TIMEOUT_SECONDS="100")
     os.close(theirs)
     shown = rest_of_terminal(ours).decode()
     os.close(ours)
-    assert "[#####               ] shop to n4: sending, 2560 of 10240 MiB, 150 s left" in shown
+    assert line in shown.splitlines()
 
 
 @pytest.mark.parametrize(("error_at", "end"), [(0, (1, 0)), (100, (0, 3 * HOUR))])

@@ -90,7 +90,7 @@ class LongTransfers(Simulation):
             mock.patch.object(databases, "CHUNKS", SENDING_STEPS),
             mock.patch.object(databases.StateDisks, "_strikes", return_value=False),
             mock.patch.object(Throttle, "wait", _take_a_step),
-            mock.patch.object(DiskEngine, "check_files", return_value=[0.5] * READING_STEPS),
+            mock.patch.object(DiskEngine, "check_files", return_value=[1] * READING_STEPS),
             mock.patch.object(DiskEngine, "data_bytes", return_value=STATE_BYTES),
             mock.patch.object(received_files, "run_in_slices", _read_slowly),
             mock.patch.object(housekeeping, "PERIOD_SECONDS", IDLE_SECONDS),

@@ -28,7 +28,7 @@ class Obstacle:
     member: str
     groups: list[str]
     reason: str
-    """For the first of the groups."""
+    """The reason that the leader of `groups[0]` reports. Other groups can have other figures."""
     remedy: str
 
     @property

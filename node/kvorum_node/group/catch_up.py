@@ -8,12 +8,17 @@ snapshots/transfer.py reports the first phases, and `CatchUps.observe` follows t
 facts decide whether a follower is stalled (stalled_followers.py), how long the leader keeps its log
 (log_limits.py), and what an operator sees.
 
+One rule decides whether a repeated attempt advances, or whether the follower still cannot catch up:
+the last obstacle remains until the attempt passes the furthest point that two failed attempts have
+reached. A single failure, such as a restart, is therefore no obstacle for the next attempt. A
+follower that fails late in each attempt keeps its obstacle.
+
 Times are on the event loop's clock.
 """
 
 from dataclasses import dataclass
 from enum import Enum
-from typing import Final
+from typing import Final, NamedTuple
 
 from kvorum.limits import MIB
 from kvorum_node.raft.core import Raft
@@ -30,6 +35,10 @@ which it is reported as stalled, because hours of work may be lost."""
 _PROBATION_SECONDS: Final = 10.0
 """After a failure, the next snapshot counts as progress only after this time. The network accepts
 the first chunks even if the follower hangs, or is about to refuse them."""
+
+_ESTIMATE_SECONDS: Final = 1.0
+_ESTIMATE_BYTES: Final = MIB
+"""A phase needs this time and this size before its rate is known. The first chunks are tiny."""
 
 MAX_UNAPPLIED_BYTES: Final = 32 * MIB
 """A follower stores entries much faster than it applies them, and cannot delete them before. The
@@ -71,6 +80,16 @@ class Obstacle:
     """What an operator can do."""
 
 
+class _Point(NamedTuple):
+    """How far an attempt has come. Later points compare as greater."""
+
+    phase_number: int
+    work: int
+
+
+_START: Final = _Point(0, 0)
+
+
 @dataclass(slots=True, eq=False)
 class CatchUp:
     """One follower, from its first snapshot until it has caught up."""
@@ -90,7 +109,12 @@ class CatchUp:
     failures: int = 0
     """The snapshots that have failed or were in vain."""
     obstacle: Obstacle | None = None
-    """The last failure. It remains during further attempts, until one of them gets further."""
+    """The last failure. It remains during further attempts, until one passes `reached_twice`."""
+    reached: _Point = _START
+    """The furthest point of the current attempt."""
+    reached_once: _Point = _START
+    reached_twice: _Point = _START
+    """The furthest points that one failed attempt has reached, and that two have reached."""
     is_reading_until: float = 0.0
     """Versions up to 0.10.0 do not report their reading. It counts as progress until this time."""
     has_warned: bool = False
@@ -102,33 +126,33 @@ class CatchUp:
         if phase is Phase.REPLAYING:
             self.advanced_at = now
 
-    def advance(self, done_bytes: int, now: float) -> None:
+    def advance(self, done_bytes: int, now: float, *, steps: int = 0) -> None:
+        """Note progress. READING has `steps` instead of bytes, and their total is unknown."""
         self.done_bytes = done_bytes
+        self.reached = _Point(list(Phase).index(self.phase), done_bytes + steps)
         is_new = self.phase is Phase.SENDING and now - self.began_at < _PROBATION_SECONDS
         if not (self.failures and is_new):
             self.advanced_at = now
-            if self.obstacle is not None and self.obstacle.cause is not Cause.LOG_GIVEN_UP:
+            if self.reached > self.reached_twice:
                 self.obstacle = None
 
     def fail(self, obstacle: Obstacle, now: float) -> None:
         self.begin(Phase.WAITING, 0, now)
         self.needed_after, self.obstacle = None, obstacle
         self.failures += 1
+        points = sorted((self.reached, self.reached_once, self.reached_twice))
+        self.reached, self.reached_twice, self.reached_once = _START, points[1], points[2]
 
     def idle_seconds(self, now: float) -> float:
         """For how long nothing has advanced."""
         return max(0.0, now - max(self.advanced_at, self.is_reading_until))
 
-    def bytes_per_second(self, now: float) -> float:
-        """The average rate of the phase."""
-        return self.done_bytes / (now - self.began_at) if now > self.began_at else 0.0
-
     def remaining_seconds(self, now: float) -> float | None:
         """How long the phase will last at its average rate. None if that is unknown."""
-        rate = self.bytes_per_second(now)
-        if not (rate and self.total_bytes):
+        seconds = now - self.began_at
+        if not self.total_bytes or seconds < _ESTIMATE_SECONDS or self.done_bytes < _ESTIMATE_BYTES:
             return None
-        return max(0, self.total_bytes - self.done_bytes) / rate
+        return max(0, self.total_bytes - self.done_bytes) * seconds / self.done_bytes
 
 
 class CatchUps:

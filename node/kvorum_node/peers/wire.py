@@ -238,12 +238,12 @@ def encode_answer(answer: Index | Incomplete) -> pb.InstallSnapshotResponse:
         return pb.InstallSnapshotResponse(index=answer)
     wire = pb.InstallSnapshotResponse(offset=answer.offset)
     if (reading := answer.reading) is not None:
-        wire.reading.CopyFrom(pb.SnapshotReading(steps=reading.steps, share=reading.share))
+        wire.reading.CopyFrom(pb.SnapshotReading(steps=reading.steps))
     return wire
 
 
 def decode_answer(wire: pb.InstallSnapshotResponse) -> Index | Incomplete:
     if not wire.HasField("offset"):
         return Index(wire.index)
-    reading = Reading(wire.reading.steps, wire.reading.share) if wire.HasField("reading") else None
+    reading = Reading(wire.reading.steps) if wire.HasField("reading") else None
     return Incomplete(wire.offset, reading)

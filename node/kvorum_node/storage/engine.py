@@ -169,8 +169,8 @@ class Engine(Protocol):
     def hold_files(self) -> FileHold:
         """Call this beside a checkpoint or a scan of the whole state: see rewrites.py."""
 
-    def check_files(self) -> Iterator[float]:
-        """Read all rows, in short steps. Yields about which share of them it has read.
+    def check_files(self) -> Iterator[int]:
+        """Read all rows, in short steps. Yields the number of rows in each step.
 
         Raises StorageError if a checksum does not match.
         """

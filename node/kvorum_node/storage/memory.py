@@ -50,7 +50,7 @@ class MemoryEngine:
     def hold_files(self) -> FileHold:
         return FileHold()
 
-    def check_files(self) -> Iterator[float]:
+    def check_files(self) -> Iterator[int]:
         return iter(())
 
     def write(self, batch: Batch) -> None:

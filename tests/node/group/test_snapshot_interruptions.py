@@ -18,6 +18,7 @@ from kvorum_node.group.feature_level import Report
 from kvorum_node.group.snapshots import received_files, transfer
 from kvorum_node.group.snapshots.stream import Chunk, Header, Incomplete, Interrupted
 from kvorum_node.machine import levels
+from kvorum_node.observability.transfers import transfers_of
 from kvorum_node.raft.types import Index, NodeId
 from kvorum_node.storage.checkpoint import CheckpointWriter
 from kvorum_node.storage.rocks import RocksEngine
@@ -192,21 +193,23 @@ class SlowReading:
         for _ in steps:
             await asyncio.sleep(0.01)
 
-    def _steps(self) -> Iterator[float]:
+    def _steps(self) -> Iterator[int]:
         while not self.may_end:
-            yield 0.5
+            yield 1
         if self.is_damaged:
             raise StorageError("a checksum does not match")
 
     async def begin(self, sending: Transfer) -> None:
-        """Return when the leader knows that the follower has read half of the files."""
+        """Return when the leader knows that the follower is reading the files."""
         sending.pauses = False
         sending.follower.link.heal()
         catch_up = sending.leader.node.replica.group.catch_ups.followers[sending.follower.id]
-        await eventually(lambda: catch_up.phase is Phase.READING and catch_up.done_bytes)
-        assert catch_up.done_bytes == round(catch_up.total_bytes / 2)
-        advanced_at = catch_up.advanced_at
-        await eventually(lambda: catch_up.advanced_at > advanced_at)
+        await eventually(lambda: catch_up.phase is Phase.READING)
+        for _ in range(2):
+            await eventually(lambda before=catch_up.advanced_at: catch_up.advanced_at > before)
+        [shown] = transfers_of(sending.leader.node.replica.group, "default")
+        assert (shown.phase, shown.done_bytes, shown.total_bytes) == ("reading", 0, 0)
+        assert not shown.HasField("remaining_seconds")
 
 
 async def test_the_reading_is_progress_and_outlasts_a_broken_connection(

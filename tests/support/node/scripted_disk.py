@@ -68,7 +68,7 @@ class ScriptedDisk:
     def hold_files(self) -> FileHold:
         return self.engine.hold_files()
 
-    def check_files(self) -> Iterator[float]:
+    def check_files(self) -> Iterator[int]:
         return self.engine.check_files()
 
     def write(self, batch: Batch) -> None:

@@ -21,7 +21,7 @@ def _stuck_after_ten_minutes(followers: StalledFollowers, node: NodeId) -> bool:
     return catch_up is not None and catch_up.advanced_at - catch_up.began_at > _SNAPSHOT_SECONDS
 
 
-def _read_silently(files: ReceivedFiles, group: Group, engine: Engine) -> Iterator[float]:
+def _read_silently(files: ReceivedFiles, group: Group, engine: Engine) -> Iterator[int]:
     del files, group
     return engine.check_files()
 

@@ -140,8 +140,8 @@ class DiskEngine:
     def hold_files(self) -> FileHold:
         return FileHold()
 
-    def check_files(self) -> Iterator[float]:
-        yield 1.0
+    def check_files(self) -> Iterator[int]:
+        yield 1
         if self.disk.is_damaged:
             raise StorageError("simulated: a checksum does not match")
 

@@ -55,9 +55,6 @@ class Reading:
     steps: int = 0
     """Grows as long as the recipient makes progress."""
 
-    share: float = 0.0
-    """An estimate from 0 to 1."""
-
 
 @dataclass(frozen=True, slots=True)
 class Incomplete:

@@ -296,12 +296,12 @@ class Snapshots:
 
     async def _await_reading(self, catch_up: CatchUp, header: Header, reading: Reading) -> None:
         """Wait until the follower has read and installed the files. Raises SnapshotFailed."""
-        catch_up.begin(Phase.READING, header.files_bytes, _now())
+        catch_up.begin(Phase.READING, 0, _now())
         steps = -1
         while True:
             if reading.steps > steps:
                 steps = reading.steps
-                catch_up.advance(round(reading.share * header.files_bytes), _now())
+                catch_up.advance(0, _now(), steps=steps)
             elif catch_up.idle_seconds(_now()) >= PATIENCE_SECONDS:
                 raise SnapshotFailed(f"it has read nothing of the files for {PATIENCE_SECONDS:g} s")
             answer = await self._ask_for_offset(header)

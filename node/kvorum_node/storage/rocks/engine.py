@@ -353,12 +353,9 @@ class RocksEngine:
         """The numbers of the held files, including those that are already replaced."""
         return {number for hold in self._holds for number in hold.files}
 
-    def check_files(self) -> Iterator[float]:
-        read, estimate = 0, self.estimate_rows()
+    def check_files(self) -> Iterator[int]:
         for family in Family:
-            for rows in self.count_rows(family, b"", None):
-                read += rows
-                yield read / max(read, estimate)
+            yield from self.count_rows(family, b"", None)
 
     def count_rows(self, family: Family, start: bytes, end: bytes | None) -> Iterator[int]:
         """Read a range in short steps, and yield the number of rows in each step.

@@ -783,7 +783,7 @@ class SnapshotReading(_message.Message):
     steps: _builtins.int
     """Grows as long as the recipient makes progress."""
     share: _builtins.float
-    """An estimate from 0 to 1."""
+    """An estimate from 0 to 1. Only version 0.11 sets and reads it, because it was often far off."""
     def __init__(
         self,
         *,
