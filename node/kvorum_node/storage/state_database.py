@@ -69,11 +69,11 @@ class Databases(Protocol):
     def checkpoint(self, engine: Engine) -> AbstractAsyncContextManager[Files]:
         """See checkpoint.Checkpoint.take."""
 
-    def receive(self, database: DatabaseId, needed_bytes: int) -> FileWriter:
-        """Start to write the files of a new database.
+    def receive(self, database: DatabaseId, needed_bytes: int, reserved: int = 0) -> FileWriter:
+        """Start to write the files of a new database. Other snapshots still need `reserved` bytes.
 
         Raises:
-            StorageError: less than `needed_bytes` are free, or the disk has failed.
+            StorageError: less than the sum of both is free, or the disk has failed.
             CheckpointDamaged: this node cannot use files.
         """
 
@@ -171,8 +171,8 @@ class MemoryDatabases:
         del engine
         raise CheckpointUnavailable("the state is in memory")
 
-    def receive(self, database: DatabaseId, needed_bytes: int) -> FileWriter:
-        del database, needed_bytes
+    def receive(self, database: DatabaseId, needed_bytes: int, reserved: int = 0) -> FileWriter:
+        del database, needed_bytes, reserved
         raise CheckpointDamaged("a state in memory cannot use files")
 
     def delete(self, database: DatabaseId) -> None:

@@ -77,12 +77,15 @@ class StateFolders:
     def checkpoint(self, engine: Engine) -> AbstractAsyncContextManager[Checkpoint]:
         return Checkpoint.take(engine, self._checkpoints, self._reach)
 
-    def receive(self, database: DatabaseId, needed_bytes: int) -> CheckpointWriter:
+    def receive(
+        self, database: DatabaseId, needed_bytes: int, reserved: int = 0
+    ) -> CheckpointWriter:
         free_bytes = self._make_parent(database)
-        if free_bytes < needed_bytes:
+        if free_bytes < needed_bytes + reserved:
+            others = f". Running snapshots need {reserved:,} more, so it may fit after their end"
             raise StorageError(
                 f"the disk has {free_bytes:,} free bytes, and the snapshot needs {needed_bytes:,}"
-                " including min_free_bytes"
+                f" including min_free_bytes{others if free_bytes >= needed_bytes else ''}"
             )
         return CheckpointWriter(self._path(database), self._reach)
 

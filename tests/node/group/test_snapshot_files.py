@@ -8,15 +8,19 @@ import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, closing
 from pathlib import Path
+from random import Random
 from subprocess import PIPE
+from types import SimpleNamespace
 
 import pytest
 
+from kvorum_node.background import cancel_tasks
 from kvorum_node.group.feature_level import Report
 from kvorum_node.group.snapshots import transfer
 from kvorum_node.group.snapshots.reconciliation import reconcile
 from kvorum_node.group.snapshots.stream import CannotStore, FilesRefused, SnapshotFailed
 from kvorum_node.machine import ContentHash, Machine, levels
+from kvorum_node.raft.types import GroupId
 from kvorum_node.storage import checkpoint
 from kvorum_node.storage.data_directory import Storage
 from kvorum_node.storage.engine import Batch, Family
@@ -24,6 +28,7 @@ from kvorum_node.storage.layout import ClockReading, Space
 from kvorum_node.storage.memory import MemoryEngine
 from kvorum_node.storage.raft_log import RaftLogStore
 from kvorum_node.storage.rocks import RocksEngine
+from kvorum_node.storage.state_database import DatabaseId
 from tests.support.eventually import eventually
 from tests.support.node.driven_node import GROUP, DrivenNode
 from tests.support.node.node_group import Member, NodeGroup
@@ -255,3 +260,64 @@ async def test_a_leader_sends_files_if_it_can_and_otherwise_rows(
         expected = [f"states/1/{number}" if files else "state"]
         await eventually(lambda: databases_in(tmp_path / f"n{follower.id}") == expected)
         await eventually(lambda: not list(tmp_path.glob("*/checkpoints/*")))
+
+
+async def test_damaged_files_of_the_sender_are_no_reason_to_replace_the_receiver(
+    tmp_path: Path,
+) -> None:
+    def tear_manifest(storage: Storage) -> None:
+        def torn(path: Path) -> None:
+            take(path)
+            os.truncate(next(path.glob("MANIFEST-*")), 10)
+
+        assert isinstance(storage.state, RocksEngine)
+        take, storage.state.checkpoint = storage.state.checkpoint, torn
+
+    stream = await files_at(NEW, tmp_path / "n2", tear_manifest)
+    async with running(tmp_path / "n1") as n1:
+        with pytest.raises(FilesRefused, match="MANIFEST") as caught:
+            await receive(n1, NEW, stream)
+    assert "replace this node" not in str(caught.value)
+
+
+@pytest.mark.parametrize("seed", range(6))
+async def test_snapshots_are_received_together_as_far_as_they_fit_together(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    """Each transfer stays open after a part of its data, which the disk has then stored."""
+    random, stream = Random(seed), await files_at(NEW, tmp_path / "n2")
+    part, disk = stream[:3], SimpleNamespace(free=0)
+    sizes = [random.randint(1, 9) * 100_000 for _ in range(6)]
+    room = disk.free = sum(sizes) if seed == 0 else random.randint(max(sizes), sum(sizes) - 1)
+    monkeypatch.setattr("kvorum_node.storage.state_folders.disk_usage", lambda _: disk)
+    accepted = set[int]()
+
+    async def data(number: int) -> AsyncIterator[bytes]:
+        for chunk in part:
+            yield chunk
+        accepted.add(number)
+        await asyncio.Event().wait()
+
+    def begin(number: int, size: int) -> asyncio.Task[None]:
+        database = DatabaseId(GroupId(2 + number), NEW)
+        return asyncio.create_task(n1.driver.files._write(database, size, data(number)))
+
+    async with running(tmp_path / "n1") as n1:
+        tasks = [begin(number, size) for number, size in enumerate(sizes)]
+        await eventually(lambda: len(accepted) + sum(task.done() for task in tasks) == len(sizes))
+        left = room
+        for number, size in enumerate(sizes):
+            assert (number in accepted) == (size <= left)
+            if size <= left:
+                left -= size
+            else:
+                with pytest.raises(CannotStore, match="may fit after their end"):
+                    await tasks[number]
+        # The bytes that the disk has stored are not counted twice.
+        disk.free -= len(accepted) * sum(map(len, part))
+        tasks.append(begin(10, left))
+        await eventually(lambda: 10 in accepted)
+        await cancel_tasks(*(task for task in tasks if not task.done()))
+        last = begin(11, disk.free)
+        await eventually(lambda: 11 in accepted)
+        await cancel_tasks(last)

@@ -146,8 +146,8 @@ class StateDisks:
             del rows[self._random.choice(records)]
         yield Files(pickle.dumps((rows, is_damaged)))
 
-    def receive(self, database: DatabaseId, needed_bytes: int) -> Writer:
-        del needed_bytes
+    def receive(self, database: DatabaseId, needed_bytes: int, reserved: int = 0) -> Writer:
+        del needed_bytes, reserved
         if database in self._disks:
             raise AssertionError(f"{database} was not deleted")
         disk = self._disks[database] = Disk()

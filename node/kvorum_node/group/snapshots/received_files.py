@@ -9,6 +9,7 @@ Rules:
   member.
 - One thread writes and deletes all files, in the order of the requests. A folder is thus deleted
   after the last write of a cancelled transfer, and before the next transfer creates it again.
+- Files are accepted only if they fit beside the rest of all other files that are being received.
 - Only opening the database blocks the event loop while it waits for the disk. The files are synced
   before, so that this takes a few small syncs.
 """
@@ -43,6 +44,9 @@ class ReceivedFiles:
         """How far each group has read the files that it is receiving, or has last received."""
         self._databases = databases
         self._min_free_bytes = min_free_bytes
+        self._missing_bytes: dict[DatabaseId, int] = {}
+        """The space that each accepted snapshot still needs."""
+        self._accepting = asyncio.Lock()
         self._thread = WorkerThread("kvorum-snapshot-files")
 
     def close(self) -> None:
@@ -83,16 +87,26 @@ class ReceivedFiles:
         await self.in_thread(self._databases.delete_group, group)
 
     async def _write(self, database: DatabaseId, size: int, data: AsyncIterator[bytes]) -> None:
-        needed_bytes = size + self._min_free_bytes
         try:
-            writer = await self.in_thread(self._databases.receive, database, needed_bytes)
+            writer = await self._accept(database, size)
             async for chunk in data:
                 await self.in_thread(writer.write, chunk)
+                self._missing_bytes[database] = size = max(0, size - len(chunk))
             await self.in_thread(writer.finish)
         except CheckpointDamaged as error:
             raise FilesRefused(str(error)) from error
         except StorageError as error:
             raise CannotStore(str(error)) from error
+        finally:
+            self._missing_bytes.pop(database, None)
+
+    async def _accept(self, database: DatabaseId, size: int) -> FileWriter:
+        """Reserve the space for the files. Raises like `Databases.receive`."""
+        async with self._accepting:
+            needed, reserved = size + self._min_free_bytes, sum(self._missing_bytes.values())
+            writer = await self.in_thread(self._databases.receive, database, needed, reserved)
+            self._missing_bytes[database] = size
+        return writer
 
     async def _prepare(self, group: Group, database: DatabaseId) -> None:
         try:
