@@ -109,9 +109,9 @@ class Node:
         report = Report.of_this_version(max_feature_level)
         self._transport = self._make_transport(peer_port, report)
         self._throttle = Throttle(snapshot_rate_bytes)
+        self.space_monitor = self._make_space_monitor(bounds)
         self.driver = self._make_driver(timing, log_max_bytes, log_max_entries, bounds)
         self.admission = Admission(message_bytes)
-        self.space_monitor = self._make_space_monitor(bounds)
         self._notices: dict[NodeId, PeerNotice] = {}
         self.change_table: ChangeTable | None = None
         """The owner of a shared directory sets it while it has guests."""
@@ -341,6 +341,7 @@ class Node:
             throttle=self._throttle,
             min_free_bytes=bounds.min_free_bytes,
             spare_bytes=self._bytes_until_alarm,
+            finish_rewrite=self.space_monitor.finish_rewrite,
             stats=self.stats,
         )
 
@@ -352,6 +353,7 @@ class Node:
             changed=self._log_alarms,
             over_quota=self._over_quota,
             complete=self._complete_groups,
+            has_backup=lambda: bool(self._shared.exports),
         )
 
     def _join_heartbeats(self, clock: int) -> None:

@@ -46,7 +46,7 @@ from kvorum_node.group.log_limits import Cut, LogSize, next_cut
 from kvorum_node.group.members import log_diverged, removed_from_cluster
 from kvorum_node.group.snapshots.received_files import ReceivedFiles
 from kvorum_node.group.snapshots.stream import Stream
-from kvorum_node.group.snapshots.transfer import Snapshots
+from kvorum_node.group.snapshots.transfer import FinishRewrite, Snapshots
 from kvorum_node.group.sync_thread import SyncThread
 from kvorum_node.group.sync_timer import Measurement
 from kvorum_node.raft.configuration import Configuration
@@ -101,6 +101,7 @@ class Driver:
         throttle: Throttle | None = None,
         min_free_bytes: int = 0,
         spare_bytes: Callable[[], int | None] = lambda: None,
+        finish_rewrite: FinishRewrite | None = None,
         stats: Stats | None = None,
         flush: Callable[[], None] = lambda: None,
         on_tick: Callable[[int], None] = lambda _: None,
@@ -117,12 +118,15 @@ class Driver:
             throttle: limits the rate at which the files of snapshots are sent.
             min_free_bytes: the disk space that the files of a snapshot must leave free.
             spare_bytes: how much the store may grow until writes are refused; None: no limit.
+            finish_rewrite: waits for the rewrite of a state, before a snapshot is repeated.
         """
         self.groups: dict[GroupId, Group] = {}
         self._stats = stats or Stats()
         self.files = ReceivedFiles(storage.databases, min_free_bytes=min_free_bytes)
         throttle = throttle or Throttle(SNAPSHOT_BYTES_PER_SECOND)
-        self.snapshots = Snapshots(self, stream, self.files, throttle, self._stats)
+        self.snapshots = Snapshots(
+            self, stream, self.files, throttle, self._stats, finish_rewrite=finish_rewrite
+        )
         self._storage = storage
         self._send, self._flush = send, flush
         self._tick_seconds, self._on_tick = tick_seconds, on_tick

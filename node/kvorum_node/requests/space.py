@@ -159,6 +159,7 @@ class SpaceMonitor:
         changed: Callable[[], None],
         over_quota: Callable[[], Sequence[Engine]] = tuple,
         complete: Callable[[], Iterable[int]] = tuple,
+        has_backup: Callable[[], bool] = bool,
     ) -> None:
         """Start without a measurement.
 
@@ -166,7 +167,9 @@ class SpaceMonitor:
             changed: called when alarms have started or ended.
             over_quota: returns the states of the groups that exceed their own quotas.
             complete: returns the groups whose replicas have received all their data.
+            has_backup: returns whether this node is sending a backup.
         """
+        self._has_backup = has_backup
         self._complete = complete
         self._over_quota = over_quota
         self.bounds = bounds
@@ -184,6 +187,8 @@ class SpaceMonitor:
         self._has_rewritten = False
         self._waiting: list[Engine] = []
         """The states whose rewrites wait for the end of a hold."""
+        self._turn_ended: dict[Engine, asyncio.Event] = {}
+        """For each rewrite that runs or waits, the end of its current or next call of `reclaim`."""
         self._pause_end = -math.inf
         """On the clock of the event loop. It is infinite while the rewrite before it runs."""
 
@@ -193,6 +198,7 @@ class SpaceMonitor:
         rewriting: asyncio.Task[None] | None = None
         try:
             while True:
+                self._storage.log.review_garbage()  # Compactions must not copy a long log.
                 groups = frozenset(self._complete())
                 self._update(await loop.run_in_executor(self._thread, self._measure, groups))
                 if rewriting is not None and rewriting.done():
@@ -215,10 +221,23 @@ class SpaceMonitor:
         """
         plan, loop = self._plan(), asyncio.get_running_loop()
         limits = plan.kept_bytes, plan.max_held_bytes(is_early=is_early)
-        has_ended = await loop.run_in_executor(self._reclaiming, engine.reclaim, *limits)
+        turn_ended = self._turn_ended.setdefault(engine, asyncio.Event())
+        try:
+            has_ended = await loop.run_in_executor(self._reclaiming, engine.reclaim, *limits)
+        finally:
+            self._turn_ended.pop(engine, turn_ended).set()
         self._waiting = [other for other in self._waiting if other is not engine]
         if not has_ended:
             self._waiting.append(engine)
+            self._turn_ended[engine] = asyncio.Event()
+
+    async def finish_rewrite(self, engine: Engine) -> None:
+        """Wait until the rewrite of a state has ended, or is stopped by the hold of another reader.
+
+        This waits only for a rewrite that has begun, so further rewrites cannot delay the caller.
+        """
+        if engine in self._turn_ended:
+            await self._turn_ended[engine].wait()
 
     def report(self) -> RoomReport:
         """Report the room for further replicas, which is none before the disk was measured."""
@@ -264,6 +283,8 @@ class SpaceMonitor:
         if self._least_bytes is None or self._state_bytes < self._least_bytes:
             self._least_bytes = self._state_bytes
         self.alarms = self.bounds.alarms(self._node, space, self.alarms)
+        for alarm in self.alarms if self._has_backup() else ():
+            alarm.message += ". A backup is running there, which keeps old files until it ends"
         if before != {alarm.kind for alarm in self.alarms}:
             self._changed()
 

@@ -28,7 +28,8 @@ ends. The rewrite of a state therefore waits, also between two steps, while too 
     EARLY                    none: the growth may be live data, and writes may need the space
     FOR_ALARM and FOR_QUOTA  all, if that fits into the room: quotas do not count held files
 
-A negligible remainder of held data stops no rewrite (`must_wait`).
+A negligible remainder of held data stops no rewrite (`must_wait`). After a snapshot has failed, the
+next one waits for the rewrite of its state (`SpaceMonitor.finish_rewrite`).
 
 This module reads no disk and no clock.
 """
@@ -40,8 +41,8 @@ from typing import Final
 from kvorum.limits import MIB
 
 STEP_BYTES: Final = 128 * MIB
-"""The temporary files of one step of a rewrite: new tables, and copies of some blob files. This
-space is no room for garbage, because the rewrite could then not begin."""
+"""The space for the temporary files of one step of a rewrite: new tables, and copies of some blob
+files. A rewrite cannot begin without this space, so the schedule does not let garbage fill it."""
 NEGLIGIBLE_SHARE: Final = 0.01
 """The waste that a rewrite accepts: garbage as a share of the blob files, and copies of held data
 as a share of the garbage."""

@@ -255,3 +255,62 @@ async def test_a_follower_whose_disk_hangs_after_the_last_chunk_is_found(
         monkeypatch.setattr(transfer, "PATIENCE_SECONDS", DEADLINE_SECONDS)
         released.set()
         await sending.group.same()
+
+
+async def test_a_follower_that_restarts_in_each_attempt_is_reported_until_it_comes_further(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum_node.group.catch_up._PROBATION_SECONDS", 0.0)
+    reading = SlowReading(monkeypatch)
+    async with interrupted(tmp_path) as sending:
+        group, causes = sending.leader.node.replica.group, list[bool]()
+        catch_up, send = group.catch_ups.followers[sending.follower.id], sending._pausing
+
+        async def observed(chunks: AsyncIterator[Chunk]) -> AsyncIterator[Chunk]:
+            async for chunk in send(chunks):
+                causes.append(group.stalled.obstacle(sending.follower.id) is not None)
+                yield chunk
+
+        monkeypatch.setattr(sending, "_pausing", observed)
+        for _ in range(2):
+            await reading.begin(sending)
+            assert catch_up.obstacle is None
+            await sending.follower.stop()
+            causes.clear()
+            await sending.follower.start(None)
+            await eventually(lambda: causes)
+        await eventually(lambda: catch_up.phase is Phase.READING)
+        assert all(causes)
+        await eventually(lambda: catch_up.obstacle is None)
+        reading.may_end = True
+        await sending.finish()
+
+
+async def test_a_repeated_attempt_waits_for_the_rewrite_of_its_state(tmp_path: Path) -> None:
+    began, may_end = threading.Event(), threading.Event()
+
+    def is_held() -> bool:
+        return any(tmp_path.glob("*/checkpoints/*"))
+
+    def reclaim(*_: object) -> bool:
+        if is_held():
+            return False
+        began.set()
+        return may_end.wait(DEADLINE_SECONDS)
+
+    async with interrupted(tmp_path) as sending:
+        node = sending.leader.node
+        group = node.replica.group
+        catch_up = group.catch_ups.followers[sending.follower.id]
+        with mock.patch.object(group.state.engine, "reclaim", reclaim):
+            await node.space_monitor.reclaim(group.state.engine, is_early=True)
+            await sending.follower.stop()
+            await sending.follower.start(None)
+            sending.follower.link.heal()
+            try:
+                await eventually(lambda: began.is_set() and catch_up.phase is Phase.PREPARING)
+                await sending.leader.put(b"writes continue")
+                assert not is_held()
+            finally:
+                may_end.set()
+            assert await sending.finish() == 1

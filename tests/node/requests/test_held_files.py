@@ -3,11 +3,13 @@
 import asyncio
 from contextlib import suppress
 from random import Random
+from typing import cast
 
 import pytest
 
 from kvorum.limits import MIB
 from kvorum_node.requests.space import SpaceMonitor
+from kvorum_node.storage.engine import Engine
 from kvorum_node.storage.rewrites import must_wait
 from tests.support.node.model_disk import MIN_FREE_BYTES, STEP_BYTES, ModelDisk, State, simulate
 
@@ -167,5 +169,36 @@ def test_a_rewrite_of_100_gb_ends_although_holds_keep_interrupting_it() -> None:
                     await asyncio.sleep(5)
             assert state.rewrites == 1
             assert state.copied_bytes <= size
+
+    simulate(scenario())
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_each_repeated_snapshot_follows_at_most_one_rewrite(seed: int) -> None:
+    """Clients overwrite all the time, so that further rewrites are always due."""
+
+    async def scenario() -> None:
+        random, now = Random(seed), asyncio.get_running_loop().time
+        disk = ModelDisk(random, 4 * GIB, [GIB])
+        [state] = disk.states
+
+        async def overwrite() -> None:
+            while True:
+                state.write(min(10 * MIB, max(0, disk.free - MIN_FREE_BYTES)), overwrites=True)
+                await asyncio.sleep(1)
+
+        async with disk.monitored() as monitor:
+            writing = asyncio.create_task(overwrite())
+            for _ in range(6):
+                with state.held():
+                    await asyncio.sleep(random.uniform(170, 200))
+                    began = now()  # This hold stands for a backup, which nobody waits for.
+                    await monitor.finish_rewrite(cast("Engine", state))
+                    assert now() - began <= 2
+                before = state.rewrites
+                await monitor.finish_rewrite(cast("Engine", state))
+                assert state.rewrites == before + 1
+                assert state.garbage_bytes() < GIB // 2
+            writing.cancel()
 
     simulate(scenario())

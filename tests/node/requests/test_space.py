@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import Iterable
+from contextlib import aclosing, closing
 from pathlib import Path
 from random import Random
 
@@ -23,6 +24,7 @@ from kvorum_node.requests.space import (
 )
 from kvorum_node.storage.data_directory import Identity, Storage
 from kvorum_node.storage.engine import Batch, Family
+from kvorum_node.storage.rocks import RocksEngine
 from kvorumpb.v1.cluster_pb2 import Alarm
 from kvorumpb.v1.command_pb2 import (
     Check,
@@ -42,7 +44,7 @@ from kvorumpb.v1.kv_pb2 import (
     RegisterClientRequest,
     TxnRequest,
 )
-from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually
 from tests.support.node.calls import execute
 from tests.support.node.driven_node import DrivenNode
 from tests.support.node.node_group import NodeGroup
@@ -294,3 +296,65 @@ async def test_followers_know_the_leaders_log_time_without_writes() -> None:
         await eventually(
             lambda: all(one.node.replica.group.now_ms() >= ahead for one in group.members.values())
         )
+
+
+@shared_loop
+async def test_a_refusal_names_the_backup_that_runs_on_the_full_node(tmp_path: Path) -> None:
+    async with NodeGroup(3, tmp_path) as group:
+        leader, [follower, _] = await group.leader(), await group.followers()
+        await eventually(lambda: follower.applied)
+
+        def refusal() -> str:
+            shortage = leader.node.replica.shortage()
+            return "" if shortage is None else str(shortage.error)
+
+        async with aclosing(follower.node.replica.backups.save()) as parts:
+            await anext(parts)
+            follower.node.space_monitor.bounds = Bounds(min_free_bytes=1 << 60)
+            await eventually(refusal)
+            assert refusal().startswith(f"the disk of n{follower.id} has")
+            assert "A backup is running there" in refusal()
+        await eventually(lambda: refusal() and "backup" not in refusal())
+
+
+@pytest.mark.slow
+async def test_compactions_do_not_copy_a_long_log_but_free_it_after_its_cut(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def write(batch: Batch) -> None:
+        log.write(batch)
+        before = monitor.space
+        await eventually(lambda: monitor.space is not before)
+        log._database.flush(wait=True)
+        work = ("rocksdb.compaction-pending", "rocksdb.num-running-compactions")
+        await eventually(lambda: not any(map(log._property, work)))
+
+    def blob_files() -> set[Path]:
+        return {*tmp_path.glob("log/*.blob")}
+
+    async def append(first: int, last: int) -> None:
+        for number in range(first, last):
+            batch = Batch()
+            batch.put(Family.LOG, b"entry %03d" % number, Random(number).randbytes(100 * KIB))
+            await write(batch)
+
+    monkeypatch.setattr("kvorum_node.requests.space.PERIOD_SECONDS", 0.001)
+    monkeypatch.setattr("kvorum_node.storage.rocks.garbage.CHEAP_BLOB_BYTES", 200 * KIB)
+    with (
+        closing(Storage.open(tmp_path, Identity("test", NodeId(1)), fsync=False)) as storage,
+        closing(SpaceMonitor("n1", storage, Bounds(), changed=lambda: None)) as monitor,
+    ):
+        log = storage.log
+        assert isinstance(log, RocksEngine)
+        running = asyncio.create_task(monitor.run())
+        try:
+            await append(0, 12)
+            files = blob_files()
+            await append(12, 24)
+            assert files < blob_files()
+            cut = Batch()
+            cut.delete_range(Family.LOG, b"entry 000", b"entry 020")
+            await write(cut)
+            await eventually(lambda: log.data_bytes() < 600 * KIB)
+        finally:
+            await cancel(running)

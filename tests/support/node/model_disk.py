@@ -155,7 +155,8 @@ class ModelDisk:
         storage = SimpleNamespace(
             path=Path(),
             directory=None,
-            log=SimpleNamespace(size_bytes=count().__next__),  # A log in use keeps changing.
+            # A log in use keeps changing.
+            log=SimpleNamespace(size_bytes=count().__next__, review_garbage=bool),
             states={group: SimpleNamespace(engine=one) for group, one in enumerate(self.states)},
         )
         bounds = Bounds(quota_bytes, MIN_FREE_BYTES)

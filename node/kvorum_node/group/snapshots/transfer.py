@@ -22,6 +22,8 @@ Rules:
 - The leader ends a transfer when it has deleted the log that follows the snapshot (log_limits.py).
 - After any other failure, both sides discard the snapshot, and the next one starts from the
   beginning. This includes a broken stream of rows, which cannot be read from an offset.
+- A repeated attempt first waits for the rewrite of the state (storage/rewrites.py). It would
+  otherwise hold the files again at once, and each snapshot would contain more garbage.
 - The host provides the transport (`Stream`): peers/transport.py uses gRPC.
 """
 
@@ -102,6 +104,8 @@ _MAKE_ROOM: Final = (
     " empty data directory: see docs/operations/members.md#the-disk-has-no-room-for-the-snapshot"
 )
 
+FinishRewrite = Callable[[Engine], Awaitable[None]]
+
 
 @dataclass(slots=True, eq=False)
 class _Sending:
@@ -133,8 +137,11 @@ class Snapshots:
         files: ReceivedFiles,
         throttle: Throttle,
         stats: Stats,
+        *,
+        finish_rewrite: FinishRewrite | None,
     ) -> None:
         self._driver = driver
+        self._finish_rewrite = finish_rewrite
         self._throttle = throttle
         self._files = files
         self._stats = stats
@@ -231,6 +238,8 @@ class Snapshots:
 
     async def _send_state(self, sending: _Sending) -> Index:
         group = sending.group
+        if sending.catch_up.failures and self._finish_rewrite is not None:
+            await self._finish_rewrite(group.state.engine)
         if group.feature_level >= levels.FILES:
             try:
                 async with group.state.checkpoint() as files:

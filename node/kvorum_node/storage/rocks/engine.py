@@ -253,7 +253,7 @@ class RocksEngine:
                 undo.callback(mark.close)
             cutoff = BLOB_AGE_CUTOFF
             try:
-                if role is Role.STATE and any(folder.path.glob("*.blob")):
+                if any(folder.path.glob("*.blob")):
                     cutoff = 0.0  # Compactions start before the first `review_garbage`.
                     options.set_blob_gc_age_cutoff(cutoff)
                 # For an existing column family, RocksDB uses the options of its own OPTIONS file,
@@ -618,7 +618,11 @@ class RocksEngine:
             self._set_blob_cutoff(cutoff, free, copies.BACKGROUND_SHARE)
 
     def _should_copy_blobs(self, garbage: int, blobs: int, free: int) -> bool:
-        """Compactions copy the oldest files first, so they free nothing before all held ones."""
+        """Whether compactions should copy blob files in order to free their garbage.
+
+        Compactions copy the oldest files first, and held files are the oldest ones. They reach the
+        garbage of newer files only after they have copied all held files, so these copies must fit.
+        """
         numbers = self._held_files()
         files = copies.blob_files(self._database) if numbers and blobs else {}
         held = [files[number] for number in numbers & files.keys()]
