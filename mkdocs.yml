@@ -164,6 +164,7 @@ nav:
           - reference/partitions.md
           - reference/job-failures.md
           - reference/placement.md
+          - reference/disk-space.md
           - reference/restores.md
           - reference/export-programs.md
           - reference/compatibility.md
