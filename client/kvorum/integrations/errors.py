@@ -1,26 +1,9 @@
 """The errors that all integrations catch or raise."""
 
-from typing import Final
+from kvorum._toolkit.outage import STORE_IS_AWAY
+from kvorum.errors import how_to_install
 
-from kvorum.errors import (
-    Closed,
-    DeadlineExceeded,
-    OutcomeUnknown,
-    QuotaExceeded,
-    StorageError,
-    Unavailable,
-    how_to_install,
-)
-
-STORE_IS_AWAY: Final = (
-    Unavailable,
-    DeadlineExceeded,
-    OutcomeUnknown,
-    QuotaExceeded,
-    StorageError,
-    Closed,
-)
-"""Errors that mean that the store is unavailable. They do not depend on the request."""
+__all__ = ["STORE_IS_AWAY", "missing"]
 
 
 def missing(extra: str, error: ImportError, *, module: str | None = None) -> ImportError:

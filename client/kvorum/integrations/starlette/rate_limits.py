@@ -25,11 +25,11 @@ from starlette.requests import HTTPConnection
 from starlette.responses import JSONResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
+from kvorum._toolkit.outage import QUOTA_WARNING_SECONDS
 from kvorum.codecs import encode_key
 from kvorum.errors import InvalidArgument, KvorumError, QuotaExceeded
 from kvorum.integrations import STORE_IS_AWAY
 from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard, is_partly_away
-from kvorum.integrations.outage import QUOTA_WARNING_SECONDS
 from kvorum.integrations.starlette.responses import (
     TRY_AGAIN_LATER,
     RequestRefused,
