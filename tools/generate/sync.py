@@ -411,10 +411,13 @@ def pattern_method(
 
 
 def pattern_constructor(owner: ast.ClassDef, method: Function) -> str:
+    passed = arguments(method)
+    if "on_unavailable=" in passed:
+        passed = passed.replace("toolkit.async_store(kv)", "threads.store_for(kv, on_unavailable)")
     # Any, because the constructor for threads has the same overloads, which were checked already.
     return (
         f"self._kv = kv\nbuild: Any = asynchronous.{owner.name}\n"
-        f"self._inner: {inner_type(owner)} = build({arguments(method)})"
+        f"self._inner: {inner_type(owner)} = build({passed})"
     )
 
 

@@ -8,10 +8,11 @@ move.
 import asyncio
 from collections.abc import Awaitable, Callable, Generator
 from contextvars import ContextVar
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar, cast
 from weakref import ref
 
 from kvorum._platform.greenlets import Mailbox
+from kvorum.errors import Closed
 
 T = TypeVar("T")
 
@@ -43,7 +44,10 @@ def run_in_caller(function: Callable[[], None]) -> None:
 
 
 def start_in_caller(work: Awaitable[T], run_in_loop: Callable[[Awaitable[T]], T]) -> T:
-    """Run the work in this thread until it awaits `enter_event_loop`, and the rest in the loop."""
+    """Run the work in this thread until it awaits `enter_event_loop`, and the rest in the loop.
+
+    If the event loop has ended, `enter_event_loop` raises `Closed`, and the work continues here.
+    """
     steps, was_in_caller = work.__await__(), _is_in_caller.get()
     try:
         _is_in_caller.set(True)
@@ -53,7 +57,16 @@ def start_in_caller(work: Awaitable[T], run_in_loop: Callable[[Awaitable[T]], T]
         return result
     finally:
         _is_in_caller.set(was_in_caller)
-    return run_in_loop(_Rest(steps))
+    rest = _Rest(steps)
+    try:
+        return run_in_loop(rest)
+    except Closed as error:
+        if not rest.is_awaited:
+            try:
+                steps.throw(error)
+            except StopIteration as end:
+                return cast("T", end.value)
+        raise
 
 
 async def enter_event_loop() -> None:
@@ -67,8 +80,10 @@ class _Rest(Generic[T]):
 
     def __init__(self, steps: Generator[Any, Any, T]) -> None:
         self._steps = steps
+        self.is_awaited = False
 
     def __await__(self) -> Generator[Any, Any, T]:
+        self.is_awaited = True
         return self._steps
 
 

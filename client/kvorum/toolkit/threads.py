@@ -184,6 +184,9 @@ class CallingThread:
             return function
 
         async def call(*args: P.args, **kwargs: P.kwargs) -> T:
+            if not thread_of(self._kv).is_current:  # The work has begun in this thread.
+                stay_alone()
+                return function(*args, **kwargs)
             return await self._run_in_thread(lambda: function(*args, **kwargs))
 
         return call

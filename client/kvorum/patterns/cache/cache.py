@@ -6,17 +6,20 @@ shows that the value is valid.
 """
 
 import asyncio
+import logging
 import pickle
 import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
-from contextlib import suppress
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from itertools import count
+from math import inf
 from typing import Any, Final, Generic, Literal, ParamSpec, Self, TypeVar, cast, overload
 
 from kvorum import keys
+from kvorum._toolkit.fallback import StoreIsAway, guarded
 from kvorum.codecs import Codec, Typed, ValueType, codec_of, decode_value
 from kvorum.durations import Duration, to_milliseconds, to_seconds
 from kvorum.entry import Entry
@@ -43,7 +46,13 @@ from kvorum.patterns.cache.result_types import (
     result_type,
 )
 from kvorum.patterns.near_cache import NearCacheOptions, near_cache_options
-from kvorum.patterns.shared.arguments import Id, check_function, check_type, check_writes
+from kvorum.patterns.shared.arguments import (
+    Id,
+    check_choice,
+    check_function,
+    check_type,
+    check_writes,
+)
 from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.patterns.shared.releasing import NO_ANSWER
 from kvorum.patterns.shared.single_flight import Flight, Flights, Work
@@ -56,6 +65,7 @@ from kvorum.toolkit import (
     check_strong_consistency,
     clean_up,
     enter_event_loop,
+    has_hash_tag,
 )
 
 T = TypeVar("T")
@@ -64,12 +74,17 @@ D = TypeVar("D")
 K = TypeVar("K", bound=Id)
 P = ParamSpec("P")
 
+_logger: Final = logging.getLogger("kvorum.patterns")
+
 DEFAULT_MAX_TTL_SECONDS: Final = MIN_TAG_SECONDS
 """The default of `max_ttl`, unless the `ttl` of the cache is longer."""
 DEFAULT_LEASE_SECONDS: Final = 30
 _MAX_FUTILE_WAITS: Final = 2
 """After so many computations of others that gave it no value, a caller stops waiting for the lease.
 With 1, a single invalidation or crash would let all waiting processes compute at once."""
+_OUTAGE_CHECK_SECONDS: Final = 1.0
+"""With `on_unavailable="compute"`, a caller that waits for another process reads the store this
+often. Its watch would not end in an outage."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,16 +94,17 @@ class CacheStatistics:
 
     hits: int = 0
     stale: int = 0
-    """Calls that returned a value after its TTL, while it was refreshed in the background."""
+    """Calls that found a value after its TTL, but within `stale_while_revalidate`."""
     misses: int = 0
     waits: int = 0
     """Misses that waited for a computation by another caller, in this process or in another one."""
     computations: int = 0
     refused: int = 0
     """Values that were not stored. An invalidation, another write or the end of the lease came
-    first, another caller had the lease, or a hit would have differed from the result."""
+    first, another caller had the lease, a hit would have differed from the result, or the store was
+    unavailable."""
     failed_refreshes: int = 0
-    """Computations in the background that raised an error."""
+    """Refreshes of stale values that raised an error."""
 
 
 @dataclass(slots=True)
@@ -147,6 +163,14 @@ class Cache(Generic[T]):
     with `max_staleness` and `max_bytes`. The guarantee then holds at once only for the writes of
     this object, and after `max_staleness` for those of others and for `invalidate_in`.
 
+    `refresh` says who computes a stale value again. With "caller", the first call after the TTL
+    computes it as for a miss, and the other calls get the old value. If this fails, the call logs
+    the error and returns the old value.
+
+    With `on_unavailable="compute"`, `get_or_compute` and cached functions return the result of the
+    function if the store is unavailable, full or closed. Only the first calls wait for a timeout.
+    The log says when the outage begins and ends. All other methods still raise the error.
+
     `close`, or the end of an `async with`, cancels refreshes in the background, and ends the near
     cache. A cache without them needs neither.
     """
@@ -163,6 +187,8 @@ class Cache(Generic[T]):
         type: Literal["text"],
         consistency: StrongConsistency = "lease",
         near_cache: bool | NearCacheOptions = False,
+        refresh: Literal["background", "caller"] = "background",
+        on_unavailable: Literal["raise", "compute"] = "raise",
     ) -> None: ...
 
     @overload
@@ -177,6 +203,8 @@ class Cache(Generic[T]):
         type: Literal["bytes"],
         consistency: StrongConsistency = "lease",
         near_cache: bool | NearCacheOptions = False,
+        refresh: Literal["background", "caller"] = "background",
+        on_unavailable: Literal["raise", "compute"] = "raise",
     ) -> None: ...
 
     @overload
@@ -191,6 +219,8 @@ class Cache(Generic[T]):
         type: Typed[T],
         consistency: StrongConsistency = "lease",
         near_cache: bool | NearCacheOptions = False,
+        refresh: Literal["background", "caller"] = "background",
+        on_unavailable: Literal["raise", "compute"] = "raise",
     ) -> None: ...
 
     @overload
@@ -205,6 +235,8 @@ class Cache(Generic[T]):
         type: ValueType | None = None,
         consistency: StrongConsistency = "lease",
         near_cache: bool | NearCacheOptions = False,
+        refresh: Literal["background", "caller"] = "background",
+        on_unavailable: Literal["raise", "compute"] = "raise",
     ) -> None: ...
 
     def __init__(
@@ -218,6 +250,8 @@ class Cache(Generic[T]):
         type: ValueType | None = None,
         consistency: StrongConsistency = "lease",
         near_cache: bool | NearCacheOptions = False,
+        refresh: Literal["background", "caller"] = "background",
+        on_unavailable: Literal["raise", "compute"] = "raise",
     ) -> None:
         self._kv = kv
         self._store = check_one_partition(kv, name, "the cache", allow_eviction=True)
@@ -237,6 +271,15 @@ class Cache(Generic[T]):
             consistency=check_strong_consistency(consistency),
             near_cache=near_cache_options(near_cache),
         )
+        self._refresh_in = check_choice("refresh", refresh, "background", "caller")
+        self._guard: Callable[[], AbstractContextManager[None]] = nullcontext
+        """The block around calls of the store that a computation can do without."""
+        self._max_wait_seconds = inf
+        if check_choice("on_unavailable", on_unavailable, "raise", "compute") == "compute":
+            # The caches of a store learn of an outage together, unless a name selects a partition.
+            scope = f"cache {name}" if has_hash_tag(name) else "cache"
+            self._guard = partial(guarded, kv, scope, self._records.entry_key("probe"))
+            self._max_wait_seconds = _OUTAGE_CHECK_SECONDS
         self._flights: Flights[_Computed[T] | None] = Flights()
         self._impatient_flights: Flights[_Computed[T] | None] = Flights()
         """The computations of callers that have stopped waiting for other processes. They are
@@ -380,7 +423,7 @@ class Cache(Generic[T]):
         needs it, because a value of the type JSON is read as a dict.
 
         `stale_while_revalidate` is how long after its `ttl` a value is still returned, while it is
-        computed again in the background. An invalidated value is not returned.
+        computed again as the option `refresh` says. An invalidated value is not returned.
 
         `timeout` applies to each round trip, and not to the computation. Raises `Closed` if the
         value has to be computed and the cache was closed. Raises `InvalidArgument` if `fn` asks for
@@ -394,22 +437,50 @@ class Cache(Generic[T]):
         codec: Codec[T] = self.value_type if type is None else codec_of(type)
         plan = self._plan(key, tags, ttl, stale_while_revalidate, codec)
         check_function("fn", fn)
-        if (near := self._records.near) is not None:
-            entry = await self._records.find(near, key, plan.tags, timeout, plan.codec)
-            if entry is not None:
-                self._counts["hits"] += 1
-                return entry.value
-        began = next(self._order)
-        seen = await self._records.look(key, plan.tags, timeout, plan.codec)
-        if seen.entry is not None and seen.is_fresh:
-            self._counts["hits"] += 1
-            return seen.entry.value
-        await enter_event_loop()
-        if seen.entry is not None and seen.is_valid and plan.stale_ms:
-            self._counts["stale"] += 1
-            self._refresh(plan, seen, fn, timeout)
-            return seen.entry.value
-        self._counts["misses"] += 1
+        try:
+            if (near := self._records.near) is not None:
+                try:  # Outside of the guard, because a copy does not show that the store answers.
+                    entry = self._records.peek(near, key, plan.tags, codec)
+                except KeyError:
+                    with self._guard():
+                        entry = await self._records.find(near, key, plan.tags, timeout, codec)
+                if entry is not None:
+                    self._counts["hits"] += 1
+                    return entry.value
+            began = next(self._order)
+            with self._guard():
+                seen = await self._records.look(key, plan.tags, timeout, codec)
+                if seen.entry is not None and seen.is_fresh:
+                    self._counts["hits"] += 1
+                    return seen.entry.value
+                await enter_event_loop()
+        except StoreIsAway:
+            self._counts["misses"] += 1
+        else:
+            if seen.entry is not None and seen.is_valid and plan.stale_ms:
+                self._counts["stale"] += 1
+                computed = await self._refresh(plan, seen, fn, timeout)
+                return seen.entry.value if computed is None else computed.value
+            self._counts["misses"] += 1
+            with suppress(StoreIsAway):
+                if (value := await self._share(plan, seen, fn, began, timeout)) is not DECLINED:
+                    return value
+        self._counts["refused"] += 1
+        return await self._compute(key, fn)
+
+    async def _share(
+        self,
+        plan: WritePlan,
+        seen: Lookup[T],
+        fn: Callable[[], Awaitable[T]],
+        began: int,
+        timeout: float | None,
+    ) -> T | Declined:
+        """Compute a missing value, or wait for it. Decline if the caller has to compute it alone.
+
+        Once `fn` has run, this neither declines nor raises `StoreIsAway`.
+        """
+        codec: Codec[T] = plan.codec or self.value_type
         self._counts["waits"] += self._is_being_computed(seen, plan)
         # The lease may be that of another function with this name, even of the calling one.
         futile_waits = _MAX_FUTILE_WAITS * any(tag.startswith(FUNCTION_TAG) for tag in plan.tags)
@@ -419,22 +490,24 @@ class Cache(Generic[T]):
             work = self._work(plan, seen, fn, timeout, may_wait=may_wait)
             computed = await flights.share(plan.flight, work)
             if computed is None and not may_wait:
-                break  # Callers with little time left could keep starting doomed computations.
+                return DECLINED  # Callers with little time could keep starting doomed computations.
             if computed is not None and computed.serves(began, plan.tags):
                 if computed.plan is plan:
                     return computed.value
                 with suppress(Exception):
                     if computed.data is None:
                         return cast("T", pickle.loads(computed.pickled))  # noqa: S301 - our own bytes
-                    return decode_value(computed.data, codec, key)
-                break
-            before, seen = seen, await self._records.look(key, plan.tags, timeout, plan.codec)
+                    return decode_value(computed.data, codec, plan.key)
+                return DECLINED
+            with self._guard():
+                before, seen = (
+                    seen,
+                    await self._records.look(plan.key, plan.tags, timeout, codec),
+                )
             if seen.entry is not None and seen.is_fresh:
                 return seen.entry.value
             is_replaced = before.lease_revision not in (0, seen.lease_revision)
             futile_waits += seen.lease_seconds is None or is_replaced
-        self._counts["refused"] += 1
-        return await self._compute(key, fn)
 
     def _get_or_compute_at_once(
         self,
@@ -623,31 +696,47 @@ class Cache(Generic[T]):
         self._counts["computations"] += 1
         return await check_awaitable(key, fn())
 
-    def _refresh(
+    async def _refresh(
         self,
         plan: WritePlan,
         seen: Lookup[T],
         fn: Callable[[], Awaitable[T]],
         timeout: float | None,
-    ) -> None:
-        """Compute a stale value in the background, unless a computation is already running."""
+    ) -> _Computed[T] | None:
+        """Compute a stale value, unless a computation is already running.
+
+        The result is None if the caller gets the old value.
+        """
+        if self._is_being_computed(seen, plan):
+            return None
         work = self._work(plan, seen, fn, timeout)
+        message = f"a refresh of {plan.key!r} in the cache {self._name!r} failed"
 
         async def refresh(flight: Flight[_Computed[T] | None]) -> _Computed[T] | None:
             try:
                 return await work(flight)
+            except StoreIsAway:
+                return None
             except Exception as error:
                 self._counts["failed_refreshes"] += 1
                 # There may be no caller to which the error can be raised, so the event loop reports
                 # it.
-                message = f"a refresh of {plan.key!r} in the cache {self._name!r} failed"
                 asyncio.get_running_loop().call_exception_handler(
                     {"message": message, "exception": error}
                 )
                 raise
 
-        if not self._is_being_computed(seen, plan):
+        if self._refresh_in == "background":
             self._flights.keep(plan.flight, refresh)
+            return None
+        try:
+            return await self._flights.share(plan.flight, work)
+        except StoreIsAway:
+            pass  # The log already shows the outage.
+        except Exception:
+            self._counts["failed_refreshes"] += 1
+            _logger.exception("%s, so the old value is returned", message)
+        return None
 
     def _work(
         self,
@@ -673,8 +762,10 @@ class Cache(Generic[T]):
                     plan, seen, lambda: flight.breakable(self._compute(plan.key, fn)), timeout
                 )
             elif may_wait:
-                waiting = self._records.await_release(plan.key, seen.revision, seen.lease_seconds)
-                await flight.breakable(waiting)
+                seconds = min(seen.lease_seconds, self._max_wait_seconds)
+                with self._guard():
+                    waiting = self._records.await_release(plan.key, seen.revision, seconds)
+                    await flight.breakable(waiting)
             if computed is None and not may_wait:
                 started_at = next(self._order)
                 value = await flight.breakable(self._compute(plan.key, fn))
@@ -697,26 +788,31 @@ class Cache(Generic[T]):
     ) -> _Computed[T] | None:
         """Compute and store the value. Return None if another caller was faster."""
         records, token = self._records, secrets.token_hex(8)
-        try:
-            lease = await records.acquire(plan, seen, token, timeout)
-        except Conflict:
-            return None
-        except NO_ANSWER:
-            records.release_after_outage(plan.key, token)
-            raise
+        with self._guard():
+            try:
+                lease = await records.acquire(plan, seen, token, timeout)
+            except Conflict:
+                return None
+            except NO_ANSWER:
+                records.release_after_outage(plan.key, token)
+                raise
         must_release = True
         try:
             started_at = next(self._order)
             value = await compute()
             computed_at = next(self._order)
             data = encode_result(records.entry_key(plan.key), value, plan.codec or records.codec)
+            stored = False
             try:
-                stored = data is not None and await records.fill(plan, data, lease, timeout)
-            except NO_ANSWER:
+                if data is not None:
+                    with self._guard():
+                        stored = await records.fill(plan, data, lease, timeout)
+                must_release = not stored
+            except (*NO_ANSWER, StoreIsAway) as error:
                 must_release = False  # The caller should not wait for a second timeout.
                 records.release_after_outage(plan.key, token)
-                raise
-            must_release = not stored
+                if not isinstance(error, StoreIsAway):
+                    raise
             self._counts["refused"] += not stored
             return _Computed(plan, value, data, started_at, computed_at if stored else 0)
         finally:

@@ -29,6 +29,12 @@ def check_text(name: str, given: str) -> str:
     return check_type(name, given, str, "str")
 
 
+def check_choice(name: str, given: T, *choices: str) -> T:
+    if given not in choices:
+        raise InvalidArgument(f"{name} must be {' or '.join(map(repr, choices))}, not {given!r}")
+    return given
+
+
 def check_id(name: str, given: Id) -> str:
     """Return the text of an id. A bool is refused, although it is an int."""
     if isinstance(given, str):

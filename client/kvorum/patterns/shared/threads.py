@@ -8,9 +8,10 @@ from contextlib import suppress
 from typing import Any
 
 from kvorum.errors import Closed, InvalidArgument
+from kvorum.kv import KV
 from kvorum.patterns.shared.single_flight import current_flight
 from kvorum.sync import SyncKV
-from kvorum.toolkit import CallingThread
+from kvorum.toolkit import CallingThread, async_store, check_sync_store, unwrap
 
 
 def calling_thread(kv: SyncKV) -> CallingThread:
@@ -25,6 +26,12 @@ def runner(kv: SyncKV, thread: CallingThread, *given: object) -> SyncKV | Callin
     """Return the store if no argument needs a callback, so that the call can join any batch."""
     is_plain = all(isinstance(one, Collection | None) and not callable(one) for one in given)
     return kv if is_plain else thread
+
+
+def store_for(kv: SyncKV, on_unavailable: str) -> KV:
+    """Like `async_store`. A pattern that can do without the store also accepts a closed one."""
+    store: KV = async_store(kv) if on_unavailable == "raise" else unwrap(check_sync_store(kv))
+    return store
 
 
 def same(given: Any) -> Any:

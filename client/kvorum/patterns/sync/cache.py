@@ -69,6 +69,14 @@ class Cache(Generic[T]):
     with `max_staleness` and `max_bytes`. The guarantee then holds at once only for the writes of
     this object, and after `max_staleness` for those of others and for `invalidate_in`.
 
+    `refresh` says who computes a stale value again. With "caller", the first call after the TTL
+    computes it as for a miss, and the other calls get the old value. If this fails, the call logs
+    the error and returns the old value.
+
+    With `on_unavailable="compute"`, `get_or_compute` and cached functions return the result of the
+    function if the store is unavailable, full or closed. Only the first calls wait for a timeout.
+    The log says when the outage begins and ends. All other methods still raise the error.
+
     `close`, or the end of a `with`, cancels refreshes in the background, and ends the near
     cache. A cache without them needs neither.
     """
@@ -85,6 +93,8 @@ class Cache(Generic[T]):
         type: Literal["text"],
         consistency: StrongConsistency = "lease",
         near_cache: bool | NearCacheOptions = False,
+        refresh: Literal["background", "caller"] = "background",
+        on_unavailable: Literal["raise", "compute"] = "raise",
     ) -> None: ...
 
     @overload
@@ -99,6 +109,8 @@ class Cache(Generic[T]):
         type: Literal["bytes"],
         consistency: StrongConsistency = "lease",
         near_cache: bool | NearCacheOptions = False,
+        refresh: Literal["background", "caller"] = "background",
+        on_unavailable: Literal["raise", "compute"] = "raise",
     ) -> None: ...
 
     @overload
@@ -113,6 +125,8 @@ class Cache(Generic[T]):
         type: Typed[T],
         consistency: StrongConsistency = "lease",
         near_cache: bool | NearCacheOptions = False,
+        refresh: Literal["background", "caller"] = "background",
+        on_unavailable: Literal["raise", "compute"] = "raise",
     ) -> None: ...
 
     @overload
@@ -127,6 +141,8 @@ class Cache(Generic[T]):
         type: ValueType | None = None,
         consistency: StrongConsistency = "lease",
         near_cache: bool | NearCacheOptions = False,
+        refresh: Literal["background", "caller"] = "background",
+        on_unavailable: Literal["raise", "compute"] = "raise",
     ) -> None: ...
 
     def __init__(
@@ -140,11 +156,13 @@ class Cache(Generic[T]):
         type: ValueType | None = None,
         consistency: StrongConsistency = "lease",
         near_cache: bool | NearCacheOptions = False,
+        refresh: Literal["background", "caller"] = "background",
+        on_unavailable: Literal["raise", "compute"] = "raise",
     ) -> None:
         self._kv = kv
         build: Any = asynchronous.Cache
         self._inner: asynchronous.Cache[T] = build(
-            toolkit.async_store(kv),
+            threads.store_for(kv, on_unavailable),
             name,
             ttl=ttl,
             max_ttl=max_ttl,
@@ -152,6 +170,8 @@ class Cache(Generic[T]):
             type=type,
             consistency=consistency,
             near_cache=near_cache,
+            refresh=refresh,
+            on_unavailable=on_unavailable,
         )
 
     @property
@@ -255,7 +275,7 @@ class Cache(Generic[T]):
         needs it, because a value of the type JSON is read as a dict.
 
         `stale_while_revalidate` is how long after its `ttl` a value is still returned, while it is
-        computed again in the background. An invalidated value is not returned.
+        computed again as the option `refresh` says. An invalidated value is not returned.
 
         `timeout` applies to each round trip, and not to the computation. Raises `Closed` if the
         value has to be computed and the cache was closed. Raises `InvalidArgument` if `fn` asks for

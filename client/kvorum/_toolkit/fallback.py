@@ -1,0 +1,43 @@
+"""Guards the calls of a pattern that continues without the store in an outage."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from math import inf
+from typing import Final
+from weakref import WeakKeyDictionary
+
+from kvorum._platform.process_stamp import PerProcess
+from kvorum._toolkit.outage import Outage
+from kvorum._transport.circuit_breaker import CircuitBreaker, Guard, Peers
+from kvorum.kv import KV
+from kvorum.toolkit import start_in_background
+
+_known: Final = WeakKeyDictionary[KV, dict[str, PerProcess[tuple[CircuitBreaker, Outage]]]]()
+"""The state for each store and name. A program can create a pattern in each request."""
+
+
+class StoreIsAway(Exception):
+    """It never leaves the pattern, so it cannot be confused with an error of a user's function."""
+
+
+@contextmanager
+def guarded(kv: KV, name: str, key: str) -> Iterator[None]:
+    """Raise `StoreIsAway` instead of an error in `STORE_IS_AWAY`, and log the outage.
+
+    After a timeout, blocks with this name raise it at once, until a read of `key` in the background
+    is answered. The other calls of the store still wait.
+    """
+    known = _known.setdefault(kv, {})
+    state = known.get(name) or known.setdefault(name, PerProcess(partial(_new_state, name)))
+    breaker, outage = state.get()
+    read = partial(kv.exists, key, consistency="linearizable")
+    with outage, Guard([breaker], partial(start_in_background, kv), [breaker], read):
+        yield
+        return
+    raise StoreIsAway
+
+
+def _new_state(name: str) -> tuple[CircuitBreaker, Outage]:
+    breaker = CircuitBreaker(Peers(), inf, None)
+    return breaker, Outage(name, lambda: breaker.outage is not None)

@@ -1,0 +1,242 @@
+"""With `on_unavailable="compute"`, a call returns the result of its function, which runs once."""
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from functools import partial
+from typing import Any
+
+import pytest
+
+import kvorum
+from kvorum import (
+    KV,
+    Closed,
+    DeadlineExceeded,
+    OutcomeUnknown,
+    PermissionDenied,
+    QuotaExceeded,
+    SyncKV,
+    Unavailable,
+)
+from kvorum.patterns import Cache, sync
+from kvorumpb.v1.kv_pb2 import Call, Reply
+from tests.support.client.caches import Source, eventually_true, keys_of
+from tests.support.client.outages import unreachable_target
+from tests.support.eventually import DEADLINE_SECONDS, eventually
+
+OPTIONS: dict[str, Any] = {"ttl": 60, "on_unavailable": "compute"}
+
+
+class Link:
+    """A store whose calls fail after a number of them. The probe waits for the end of this."""
+
+    def __init__(self, kv: KV) -> None:
+        self.kv, self._send = kv.namespace("default"), kv._backend.call
+        self.kv._backend.call = self._call
+        self.good_calls = 0
+        self.failed = 0
+        self.error: Exception = Unavailable("no leader")
+        self.is_up = asyncio.Event()
+
+    async def _call(self, call: Call, *, timeout_seconds: float) -> Reply:
+        if asyncio.current_task().get_name() == "kvorum background":
+            await self.is_up.wait()
+        self.good_calls -= 1
+        if self.good_calls < 0 and not self.is_up.is_set():
+            self.failed += 1
+            raise self.error
+        return await self._send(call, timeout_seconds=timeout_seconds)
+
+
+@pytest.fixture
+async def link(memory: KV) -> AsyncIterator[Link]:
+    await memory.revision()
+    yield (link := Link(memory))
+    link.is_up.set()
+
+
+READ, LEASE, WRITE = range(3)
+"""The round trips of a miss."""
+
+
+@pytest.mark.parametrize(
+    ("refresh", "failing", "result", "computations"),
+    [
+        *((None, failing, 1, 1) for failing in (READ, LEASE, WRITE)),
+        ("caller", READ, 1, 1),
+        ("caller", LEASE, "old", 0),
+        ("caller", WRITE, 1, 1),
+        ("background", LEASE, "old", 0),
+        ("background", WRITE, "old", 1),
+    ],
+)
+@pytest.mark.parametrize(
+    "error",
+    [Unavailable("down"), DeadlineExceeded("late"), OutcomeUnknown("lost"), QuotaExceeded("full")],
+    ids=lambda error: type(error).__name__,
+)
+async def test_the_function_runs_once_wherever_the_store_fails(
+    memory: KV,
+    link: Link,
+    *,
+    error: Exception,
+    refresh: Any,
+    failing: int,
+    result: object,
+    computations: int,
+) -> None:
+    cache, source = Cache(link.kv, "pages", refresh=refresh or "background", **OPTIONS), Source()
+    ask = partial(cache.get_or_compute, "home", stale_while_revalidate=60, tags=["all"])
+    if refresh:
+        link.good_calls = 100
+        await ask(partial(asyncio.sleep, 0, "old"))
+        await cache.get("home")  # From now on, a read needs one round trip.
+        await memory.delete("cache:pages:f:home")
+    link.good_calls, link.error, hits = failing, error, cache.statistics.hits
+    assert await ask(source.compute) == result
+    await eventually(lambda: link.failed)
+    assert (link.failed, cache.statistics.failed_refreshes) == (1, 0)
+    assert source.computations == computations
+
+    async def is_cached() -> bool:
+        await ask(source.compute)
+        return cache.statistics.hits > hits
+
+    link.is_up.set()
+    await eventually_true(is_cached)
+
+
+async def test_only_the_first_call_waits_and_the_log_shows_the_beginning_and_the_end(
+    link: Link, caplog: pytest.LogCaptureFixture
+) -> None:
+    source = Source()
+
+    async def request(name: str = "pages") -> bool:
+        cache = Cache(link.kv, name, **OPTIONS)
+        await cache.cached(key="home")(source.compute)()
+        assert cache.statistics.hits + cache.statistics.misses == 1
+        return cache.statistics.hits == 1
+
+    for outages in (1, 2):
+        caplog.clear()
+        link.is_up.clear()
+        source.computations = 0
+        assert [await request(name) for name in ("pages", "pages", "other")] == [False] * 3
+        assert (link.failed, source.computations) == (outages, 3)
+        link.is_up.set()
+        await eventually_true(request)
+        assert caplog.messages == [
+            "cache: the store is unavailable, errors are ignored: no leader",
+            "cache: the store is available again",
+        ]
+
+
+async def test_all_callers_get_a_result_that_could_not_be_stored(memory: KV, link: Link) -> None:
+    cache, source = Cache(link.kv, "pages", **OPTIONS), Source(open=False)
+    link.good_calls = 4
+    calls = asyncio.gather(*(cache.get_or_compute("home", source.compute) for _ in range(3)))
+    await eventually(lambda: cache.statistics.misses == 3)
+    source.go.set()
+    assert (await calls, link.failed) == ([1, 1, 1], 1)
+
+    async def is_released() -> bool:
+        return not await keys_of(memory)
+
+    link.is_up.set()
+    await eventually_true(is_released)
+
+
+async def test_a_caller_stops_waiting_for_another_process(memory: KV, link: Link) -> None:
+    slow = Source(open=False)
+    other = Cache(memory, "pages", ttl=60, lease=3600).get_or_compute("home", slow.compute)
+    computing = asyncio.create_task(other)
+    await slow.begun.wait()
+    link.good_calls = 1
+    async with asyncio.timeout(DEADLINE_SECONDS):
+        assert await Cache(link.kv, "pages", **OPTIONS).get_or_compute("home", Source().compute)
+    slow.go.set()
+    await computing
+
+
+@pytest.mark.parametrize("is_up", [False, True])
+@pytest.mark.parametrize("error", [Unavailable("of the function"), Closed("too"), KeyError()])
+async def test_an_error_of_the_function_passes_through(
+    link: Link, caplog: pytest.LogCaptureFixture, error: Exception, is_up: bool
+) -> None:
+    cache, link.good_calls = Cache(link.kv, "pages", **OPTIONS), 100 * is_up
+
+    async def fail() -> None:
+        raise error
+
+    with pytest.raises(type(error)) as raised:
+        await cache.get_or_compute("home", fail)
+    assert raised.value is error
+    assert cache.statistics.computations == 1
+    assert bool(caplog.messages) != is_up
+
+
+async def test_other_methods_and_other_errors_are_raised(link: Link) -> None:
+    cache = Cache(link.kv, "pages", **OPTIONS)
+    link.error = PermissionDenied("no role")
+    with pytest.raises(PermissionDenied):
+        await cache.get_or_compute("home", Source().compute)
+    link.error = Unavailable("down")
+    await cache.get_or_compute("home", Source().compute)
+    for call in (cache.invalidate("a"), cache.get("a"), cache.set("a", 1), cache.delete("a")):
+        with pytest.raises(Unavailable, match=r"^down"):
+            await call
+    with pytest.raises(Unavailable):
+        await Cache(link.kv, "pages", ttl=60).get_or_compute("home", Source().compute)
+
+
+async def test_a_closed_async_store_is_an_outage(kv: KV) -> None:
+    await kv.close()
+    for near_cache in (False, True):
+        cache = Cache(kv, "pages", near_cache=near_cache, **OPTIONS)
+        assert await cache.get_or_compute("home", Source().compute) == 1
+
+
+@pytest.mark.parametrize("near_cache", [False, True])
+@pytest.mark.parametrize("moment", ["before the cache", "before the call", "in the function"])
+def test_a_closed_blocking_store_is_an_outage(
+    sync_kv: SyncKV, moment: str, near_cache: bool
+) -> None:
+    def close(now: str) -> None:
+        if now == moment:
+            sync_kv.close()
+
+    close("before the cache")
+    cache, threads = sync.Cache(sync_kv, "pages", near_cache=near_cache, **OPTIONS), []
+
+    @cache.cached()
+    def page(level: int) -> int:
+        threads.append(threading.get_ident())
+        close("in the function")
+        return level and page(level - 1) + 1
+
+    close("before the call")
+    assert page(1) == 1
+    assert sync_kv.together(partial(page, 0), partial(page, 0)) == (0, 0)
+    assert threads == [threading.get_ident()] * 4
+    with pytest.raises(Closed):
+        cache.invalidate("all")
+    with pytest.raises(Closed, match="of the function"):
+        cache.get_or_compute("own", partial(fail_with, Closed("of the function")))
+
+
+def fail_with(error: Exception) -> None:
+    raise error
+
+
+def test_a_store_can_be_closed_between_a_miss_and_its_computation(sync_kv: SyncKV) -> None:
+    cache = sync.Cache(sync_kv, "pages", **OPTIONS)
+    page = partial(cache.get_or_compute, "home", lambda: "text")
+    assert sync_kv.together(page, lambda: (sync_kv.revision(), sync_kv.close()))[0] == "text"
+
+
+def test_a_blocking_cache_works_without_any_node() -> None:
+    with unreachable_target() as target, kvorum.open_sync(target, timeout=0.2) as kv:
+        cache = sync.Cache(kv, "pages", **OPTIONS)
+        for number in range(3):
+            assert cache.get_or_compute("home", partial(int, number)) == number
