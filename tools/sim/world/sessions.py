@@ -62,12 +62,15 @@ def _node_at(address: str) -> NodeId:
 @contextmanager
 def adapted_client(random: Random) -> Iterator[None]:
     """Let the client take its random numbers from the seed, and its time from the event loop."""
-    clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time())
+
+    def clock() -> float:
+        return asyncio.get_running_loop().time()
+
     with (
-        mock.patch.object(advice, "time", clock),
-        mock.patch.object(channels, "time", clock),
-        mock.patch.object(endpoint, "time", clock),
-        mock.patch.object(patience, "time", clock),
+        mock.patch.object(advice, "monotonic", clock),
+        mock.patch.object(channels, "monotonic", clock),
+        mock.patch.object(endpoint, "monotonic", clock),
+        mock.patch.object(patience, "monotonic", clock),
         mock.patch.object(backoff, "_RANDOM", random),
         mock.patch.object(cluster_view, "SystemRandom", return_value=random),
         mock.patch.object(pending, "secrets", SimpleNamespace(randbits=random.getrandbits)),
