@@ -58,6 +58,20 @@ def test_jest_starts_one_node(commonjs: Path, tmp_path: Path) -> None:
     run(commonjs, "node_modules/.bin/jest", TMPDIR=str(tmp_path))
     assert not list(tmp_path.glob("kvorum-*/*"))
 
+    [faking] = re.findall(r"`(jest.useFakeTimers.*?)`", README)
+    (commonjs / "faked.test.js").write_text(f"""
+        const kv = require("kvorum").Kvorum.open();
+        afterAll(() => kv.close());
+        test("calls work with fake timers", async () => {{
+          await kv.ready();
+          {faking};
+          for (let i = 0; i < 5; i++) await kv.put("faked", i);
+          expect(await kv.get("faked")).toBe(4);
+        }}, 60_000);
+    """)
+    # Jest warns if gRPC reads the clock after the end of a test file.
+    run(commonjs, "node_modules/.bin/jest faked", TMPDIR=str(tmp_path), NODE_NO_WARNINGS="1")
+
 
 def test_import_and_require_get_the_same_classes(commonjs: Path) -> None:
     source = ROOT / "examples/typescript/src"
