@@ -30,6 +30,7 @@ Read the modules in this order:
     follower_reads.py how a follower gets a read index from the leader
     batching.py       which work of followers waits for the next tick
     freshness.py      how old the state of a follower can be
+    sole_voter.py     how an old copy of the only voter learns that it is outdated
 
 The core extends figure 2 of the paper:
 

@@ -12,7 +12,7 @@ state. This module has the state that all roles share: the term, the vote and th
 
 from collections.abc import Callable, Mapping, Sequence
 
-from kvorum_node.raft import candidate, follower, follower_reads, leader
+from kvorum_node.raft import candidate, follower, follower_reads, leader, sole_voter
 from kvorum_node.raft.candidate import Candidate
 from kvorum_node.raft.configuration import Change, Configuration
 from kvorum_node.raft.effects import LogWrite, Ready
@@ -231,6 +231,8 @@ class Raft:
         """
         if message.recipient != self.node:
             raise AssertionError(f"{message} has reached n{self.node}")
+        if len(self.log.configuration.voters) == 1:
+            sole_voter.raise_if_outdated(self, message)
         if message.term > self.term:
             if self._ignores(message):
                 return

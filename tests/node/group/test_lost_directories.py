@@ -3,6 +3,7 @@
 Uses real nodes with real gRPC connections, and a scripted peer.
 """
 
+import shutil
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -17,17 +18,19 @@ from kvorum.errors import (
     DataDirectoryLost,
     KvorumError,
     RemovedFromCluster,
+    StateCorrupt,
     StorageError,
 )
 from kvorum_node.group.snapshots.stream import Header
 from kvorum_node.peers import transport, wire
 from kvorum_node.peers.transport import SNAPSHOT_METHOD, STREAM_METHOD
 from kvorum_node.raft.configuration import Configuration
-from kvorum_node.raft.types import GroupId, Index, NodeId, Position, Term
+from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, Index, NodeId, Position, Term
 from kvorum_node.storage.known_peers import KnownPeers
 from kvorumpb.v1 import raft_pb2
 from tests.support.eventually import eventually
-from tests.support.node.node_group import Member, NodeGroup, until_accepted
+from tests.support.node.moves import holders, join, leader_of, result_of, set_replicas
+from tests.support.node.node_group import NEWEST, Member, NodeGroup, until_accepted
 from tests.support.raft.raft_messages import heartbeat
 
 # grpc.aio has one poller per process, which is not reliable after its event loop was closed.
@@ -111,6 +114,58 @@ async def test_a_member_without_its_directory_stops_and_can_be_replaced() -> Non
         assert isinstance(await loser.failure(), RemovedFromCluster)
 
 
+async def start_old_copy(member: Member, directory: Path) -> None:
+    """Start a stopped member with the directory `copy`, and expect that it refuses to serve."""
+    member.lose_disk()
+    (directory / "copy").rename(directory / f"n{member.id}")
+    await member.start(None)
+    error = await member.failure()
+    assert isinstance(error, StateCorrupt)
+    assert f"n{member.id} is the only voter according to its log" in str(error)
+    assert "restored from an older copy" in str(error)
+    await member.stop()
+    with pytest.raises(StateCorrupt):
+        await member.start(None)
+
+
+@pytest.mark.parametrize("size", [2, 3])
+async def test_a_copy_from_before_the_cluster_grew_stops(tmp_path: Path, size: int) -> None:
+    """The real cluster has a leader only if it has three nodes."""
+    async with NodeGroup(1, tmp_path) as group:
+        await (await group.leader()).put(b"k", b"old")
+        await group[1].stop()
+        shutil.copytree(tmp_path / "n1", tmp_path / "copy")
+        await group[1].start(None)
+        for number in range(2, size + 1):
+            raft = (await join(group, number)).node.replica.group.raft
+            await eventually(lambda: raft.node in raft.committed_configuration.voters)  # noqa: B023 - it is awaited here
+            await eventually(lambda: not group[1].node.replica.group.raft.members_are_changing)
+        await group[1].stop()
+        if size == 3:
+            await (await group.leader()).put(b"k", b"new")
+        await start_old_copy(group[1], tmp_path)
+        if size == 3:
+            await (await group.leader()).put(b"k", b"newer")
+
+
+async def test_a_copy_from_before_a_namespace_got_further_replicas_stops(tmp_path: Path) -> None:
+    async with NodeGroup(3, tmp_path, report=NEWEST) as group:
+        solo = (await group.create("solo", replicas=1)).id
+        [number] = await result_of(lambda: holders(group, solo))
+        await group[number].stop()
+        shutil.copytree(tmp_path / f"n{number}", tmp_path / "copy")
+        await group[number].start(None)
+        await set_replicas(group, "solo", 3)
+        await eventually(lambda: len(holders(group, solo)) == 3)
+        # New leaders do not know what the node has acknowledged, so `default` reveals nothing.
+        for member in group.members.values():
+            await member.stop()
+        for other in group.members.keys() - {number}:
+            await group[other].start(None)
+        await eventually(lambda: leader_of(group, DEFAULT_GROUP) and leader_of(group, solo))
+        await start_old_copy(group[number], tmp_path)
+
+
 async def test_an_initial_member_can_start_late() -> None:
     async with NodeGroup(0) as group:
         members = [await group.make(number) for number in (1, 2, 3)]
@@ -166,6 +221,10 @@ class Peer:
             recipient_directory_id=ids.get("recipient_directory_id", ""),
         )
 
+    async def connects(self, **hello: str) -> KvorumError | None:
+        message = raft_pb2.PeerMessage(hello=self._hello(hello))
+        return await self._call(STREAM_METHOD, raft_pb2.PeerStreamClosed, message)
+
     async def wants_to_lead(self, term: int, **hello: str) -> KvorumError | None:
         """Send a heartbeat as the leader. Returns the error of n1, if there is one."""
         message = raft_pb2.PeerMessage(
@@ -203,9 +262,10 @@ async def test_a_snapshot_that_ends_before_its_header_is_refused() -> None:
 
 
 async def test_a_peer_with_another_directory_than_before_is_refused() -> None:
-    async with NodeGroup(1) as group:
-        n1, n2 = group[1], Peer(group[1])
-        await group.leader()
+    async with NodeGroup(0) as group:
+        n1 = await group.make(1)
+        await n1.start({N1: n1.address, N2: "127.0.0.1:1"})
+        n2 = Peer(n1)
         assert await n2.wants_to_lead(50, directory_id="d2") is None
         await eventually(lambda: n1.node.replica.group.raft.term >= 50)
         assert n1.node.storage.known_peers.directory_of(N2) == "d2"
@@ -262,7 +322,7 @@ async def test_a_peer_with_a_skipped_id_gets_no_messages() -> None:
     """A peer whose ID is too low was removed earlier, even if n1 has never known it as a member."""
     async with NodeGroup(1) as group:
         leader = await group.leader()
-        await Peer(leader).wants_to_lead(0, directory_id="d2")
+        await Peer(leader).connects(directory_id="d2")
         lanes = leader.node._transport._lanes
         assert {node for node, _ in lanes} == {N2}
         await leader.node.replica.member_changes.add("127.0.0.1:2", NodeId(3), learner=True)

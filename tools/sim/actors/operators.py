@@ -123,6 +123,8 @@ def new_learner(configuration: Configuration, *, join: bool) -> AddLearner:
     return AddLearner(node, address_of(node), join=join)
 
 
-def _as_voter(configuration: Configuration) -> AddVoter:
+def _as_voter(configuration: Configuration) -> Change:
+    if len(configuration.voters) == 1:  # raft/sole_voter.py relies on the rule of the API
+        return new_learner(configuration, join=True)
     node = NodeId(configuration.last_id + 1)
     return AddVoter(node, address_of(node))
