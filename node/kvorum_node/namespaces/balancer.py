@@ -121,9 +121,10 @@ class Balancer:
         plan = Plan([], {})
         arrived: list[tuple[GroupId, NodeId]] = []
         failed: list[tuple[GroupId, NodeId]] = []
+        retries_soon = False
 
         def change(namespace_map: Catalogue) -> None:
-            nonlocal plan
+            nonlocal plan, retries_soon
             leading = map(self._reports.leader_of, self._map.current.groups)
             reports = {GroupId(one.report.id): one.report for one in leading if one is not None}
             failed[:] = abandon_failed(
@@ -132,6 +133,10 @@ class Balancer:
             for _, node in failed:
                 self._pause(node)
             nodes = self._nodes(namespace_map)
+            retries_soon = any(
+                nodes[node].room.has_failed_copy and retry.after_seconds == RETRY_SECONDS[0]
+                for node, retry in self._retries.items()
+            )
             self._store_nodes(namespace_map, nodes)
             entries = [
                 entry for namespace in namespace_map.namespaces for entry in namespace.groups
@@ -156,10 +161,11 @@ class Balancer:
                 logger.warning("could not copy %s to %s", name_of(group), node_name(node))
             for move in plan.moves:
                 self._log(move)
-            self._reports.announce_waiting(
+            waiting = (
                 WaitingMoves(groups=sorted(groups), reason=reason)
                 for reason, groups in plan.waiting.items()
             )
+            self._reports.announce_waiting(waiting, retries_soon=retries_soon)
             return
         self._planned_for = None
 

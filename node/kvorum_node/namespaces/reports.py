@@ -15,6 +15,7 @@ from typing import Final, NamedTuple, Protocol
 from kvorum_node.group.group import Group
 from kvorum_node.listeners import Listeners
 from kvorum_node.machine import levels
+from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_of
 from kvorum_node.requests.bulk import BulkQueue
 from kvorumpb.v1.namespace_pb2 import (
@@ -176,6 +177,11 @@ class Reports:
         leading = self.leader_of(DEFAULT_GROUP)
         return () if leading is None else self.heard[leading.node].report.waiting_moves
 
+    def retries_soon(self) -> bool:
+        """Whether some of the waiting moves have failed only once, and are repeated soon."""
+        leading = self.leader_of(DEFAULT_GROUP)
+        return leading is not None and self.heard[leading.node].report.retries_soon
+
     def keep_sizes(self, groups: Container[GroupId]) -> None:
         """Keep only the sizes of these groups."""
         self.sizes = {group: size for group, size in self.sizes.items() if group in groups}
@@ -207,10 +213,13 @@ class Reports:
             own.complete_restores[:], own.abandoned_restores[:] = complete, abandoned
             self.send_soon()
 
-    def announce_waiting(self, moves: Iterable[WaitingMoves]) -> None:
+    def announce_waiting(
+        self, moves: Iterable[WaitingMoves], *, retries_soon: bool = False
+    ) -> None:
         """Add the moves that wait for room to the next reports (balancer.py)."""
         del self._own.waiting_moves[:]
         self._own.waiting_moves.extend(moves)
+        self._own.retries_soon = retries_soon
 
     def join_heartbeats(self) -> None:
         """If a report is nearly due, send it now, so that it shares a message with heartbeats."""
@@ -314,7 +323,23 @@ def _report_of(group: Group) -> GroupReport:
         log_bytes=group.log.log_bytes(),
         stuck_learners=group.stalled.stuck_learners(),
         evicted_records=group.evicted,
+        awaited_members=_awaited_members(group),
     )
+
+
+def _awaited_members(group: Group) -> Iterator[NodeId]:
+    """The members for which maintenance should wait: see GroupReport.awaited_members."""
+    raft, role = group.raft, group.raft.role
+    if not isinstance(role, Leader):
+        return
+    for member, peer in role.progress.items():
+        if member in raft.configuration.joining:
+            if not (peer.is_alive and member in group.stalled.stuck_learners()):
+                yield member
+        elif member in raft.configuration.all_voters:
+            needs_snapshot = member in group.catch_ups.followers or peer.next < raft.log.first_index
+            if needs_snapshot or not peer.is_alive or peer.match < role.log_ends[0]:
+                yield member
 
 
 def _standing(report: NodeReport) -> tuple[object, ...]:

@@ -9,7 +9,10 @@ Rules:
 - After its start, a node is not ready until it is connected to all running voters in both
   directions. A follower may still have its old IP address, and the two could not elect a leader.
 - A node that has just joined may replace one whose disk is lost. It is not ready until the replicas
-  of removed nodes are rebuilt, because their groups could not spare another node.
+  of removed nodes are rebuilt, because their groups could not spare another node. After a restart,
+  each node in the newer half of the voters may be such a replacement, and waits too. The older half
+  does not wait, so that clients reach the cluster after a restart of all nodes.
+- Nothing waits for a rebuild that is blocked, because an update may be needed to make room.
 - If several nodes create their cluster themselves, it begins with one voter. They are not ready
   until a second node has a copy, because one lost disk would lose acknowledged writes.
 - A group without a leader cannot catch up, and has no majority to lose. It delays readiness only
@@ -22,6 +25,8 @@ from typing import Final
 
 from kvorum.errors import KvorumError
 from kvorum_node.machine import levels
+from kvorum_node.namespaces.nodes import node_states
+from kvorum_node.namespaces.placement import wanted_replicas
 from kvorum_node.node import Node
 from kvorum_node.raft.leader import Leader
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_name, node_of
@@ -56,8 +61,9 @@ class Readiness:
         """When missing connections stop to count. 0 once the node has been ready."""
         self._is_new = False
         """The node has joined since its start, and has not been ready yet."""
+        self._was_ready = False
         self._damaged: dict[GroupId, float] = {}
-        """The groups with a removed node, and since when each one is without a known leader."""
+        """The groups that await a rebuild, and since when each one is without a known leader."""
 
     def why_not(self, node: Node) -> list[str]:
         """Return the reasons why a running node is not ready."""
@@ -78,11 +84,13 @@ class Readiness:
             late = [group for group in late if group != DEFAULT_GROUP]
         if late:
             why.append(f"{node} has not caught up since its start in {_names(node, late)}")
-        if self._is_new and (damaged := self._rebuilding(node)):
+        if damaged := self._rebuilding(node):
             why.append(f"the replicas of a removed node are not rebuilt in {_names(node, damaged)}")
         why = why or self._why_unconnected(node)
-        self._is_new &= bool(why)
+        if self._is_new and not why:
+            self._is_new, self._damaged = False, {}
         self._awaits_copies &= bool(why)
+        self._was_ready |= not why
         return why
 
     def _why_unconnected(self, node: Node) -> list[str]:
@@ -119,12 +127,18 @@ class Readiness:
 
     def _rebuilding(self, node: Node) -> list[GroupId]:
         """The groups that have lost a replica with a removed node, and that may have a leader."""
-        now = asyncio.get_running_loop().time()
+        now, groups = asyncio.get_running_loop().time(), node.namespace_map.current.groups
+        if self._was_ready:  # later removals are not part of the start
+            candidates = groups.keys() & self._damaged.keys()
+        else:
+            candidates = {*groups} if self._is_new or _may_be_replacement(node) else set()
+        leader_of = node.reports.any_leader_of
         self._damaged = {
-            group: now if node.reports.leader_of(group) else self._damaged.get(group, now)
-            for group, placed in node.namespace_map.current.groups.items()
-            if any(node.has_removed(node_of(member)) for member in placed.members)
-            or _awaits_replica_on(node, group)
+            group: now
+            if leader_of(group) and leader_of(DEFAULT_GROUP)  # the latter runs the balancer
+            else self._damaged.get(group, now)
+            for group in candidates
+            if _awaits_rebuild(node, group, is_new=self._is_new)
         }
         return self._possibly_led(self._damaged, now)
 
@@ -160,22 +174,49 @@ def _awaits_second_voter(node: Node) -> bool:
     return len(configuration.voters) == 1 and is_growing
 
 
-def _awaits_replica_on(node: Node, group: GroupId) -> bool:
-    """Whether the group lacks a replica after a removal, and can get it on this node.
+def _may_be_replacement(node: Node) -> bool:
+    """Whether a node was removed, and this one is in the newer half of the voters."""
+    configuration = node.replica.group.raft.configuration
+    newer = sorted(configuration.voters)[(len(configuration.voters) + 1) // 2 :]
+    return configuration.last_id > len(configuration.members) and node.id in newer
 
-    A group of three nodes forgets the removed one if no other node can take the replica yet. A
-    learner never gets replicas.
+
+def _awaits_rebuild(node: Node, group: GroupId, *, is_new: bool) -> bool:
+    """Whether the group has lost a replica with a removed node, and can get another one.
+
+    A group of three nodes forgets the removed one if no other node can take the replica yet. It
+    then waits for this node, unless this is a learner, which never gets replicas.
     """
     view, configuration = node.namespace_map.current, node.replica.group.raft.configuration
-    namespace, _, entry = view.groups[group]
+    placed = view.groups[group]
+    if any(node.has_removed(node_of(member)) for member in placed.members):
+        # A node that has just joined also waits until an operator resumes the moves.
+        return (is_new and view.message.moves_paused) or not _is_blocked(node, group)
     return (
         node.id in configuration.voters
         and configuration.last_id > len(configuration.members)
-        and len(entry.active) < namespace.settings.replicas
-        and all(node_of(NodeId(member)) != node.id for member in entry.active)
-        and not view.message.moves_paused
-        and all(group not in moves.groups for moves in node.reports.waiting_moves())
+        and len(placed.entry.active) < placed.namespace.settings.replicas
+        and all(node_of(NodeId(member)) != node.id for member in placed.entry.active)
+        and len(placed.entry.active) < _wanted_replicas(node, group)  # there may be too few nodes
+        and not _is_blocked(node, group)
     )
+
+
+def _wanted_replicas(node: Node, group: GroupId) -> int:
+    view = node.namespace_map.current
+    nodes = node_states(view.message, node.replica.group, node.reports)
+    return wanted_replicas(view.groups[group].namespace.settings.replicas, nodes)
+
+
+def _is_blocked(node: Node, group: GroupId) -> bool:
+    """Whether no copy of the group can begin: moves are paused, room is missing, or copies fail.
+
+    One failure does not count. It is usual while the leader has the old IP address of a new pod.
+    """
+    view, reports = node.namespace_map.current, node.reports
+    waits = any(group in moves.groups for moves in reports.waiting_moves())
+    is_stopped = view.message.moves_paused or (waits and not reports.retries_soon())
+    return is_stopped and not view.groups[group].entry.joining
 
 
 def _with_one_copy(node: Node) -> list[GroupId]:
@@ -208,20 +249,34 @@ def _names(node: Node, groups: list[GroupId]) -> str:
 def why_not_stoppable(node: Node) -> list[str]:
     """Return a line for each group that would have no majority without this node.
 
-    Groups with one or two voters are left out, because waiting would not help them.
+    A voter that cannot store new entries is absent. Only the leader of its group knows that. Groups
+    with one or two voters are left out, unless they are about to get a third one.
     """
     why = []
     for group, replica in sorted(node.replicas.items()):
-        raft = replica.group.raft
+        raft, leading = replica.group.raft, node.reports.any_leader_of(group)
+        awaited = {*map(NodeId, leading.report.awaited_members)} if leading else set[NodeId]()
+        name = node.namespace_map.current.name_of(group)
         for voters in (raft.configuration.voters, raft.configuration.outgoing):
-            others = sorted(map(node_of, voters - {raft.node}))
-            absent = [node_name(other) for other in others if not _stays_up(node, other)]
-            needed = raft.node in voters and len(others) - len(absent) <= len(voters) // 2
-            if needed and len(voters) > 2:
-                name = node.namespace_map.current.name_of(group)
-                why.append(f"{name} needs {node} for its majority, without {', '.join(absent)}")
+            if raft.node not in voters or (len(voters) < 3 and not _grows(node, group, awaited)):
+                continue
+            others = sorted(voters - {raft.node}, key=node_of)
+            absent = [one for one in others if one in awaited or not _stays_up(node, node_of(one))]
+            if len(others) - len(absent) <= len(voters) // 2:
+                missing = ", ".join(map(node_name, absent)) or "a third voter"
+                why.append(f"{name} needs {node} for its majority, without {missing}")
+                break
+            if leading is None and node.replica.group.feature_level >= levels.NAMESPACES:
+                why.append(f"{name} has no leader, which would know whether it can spare {node}")
                 break
     return why
+
+
+def _grows(node: Node, group: GroupId, awaited: set[NodeId]) -> bool:
+    """Whether a group with fewer voters is about to have three."""
+    if group not in node.namespace_map.current.groups:
+        return len(node.replicas[group].group.raft.configuration.voters | awaited) > 2
+    return _wanted_replicas(node, group) > 2 and not _is_blocked(node, group)
 
 
 def _stays_up(node: Node, peer: NodeId) -> bool:

@@ -38,6 +38,9 @@ from kvorum_node.raft.types import (
 if TYPE_CHECKING:
     from kvorum_node.raft.core import Raft
 
+_ORDINARY_LAG_CHECKS = 5
+"""A follower under load may lag by this many quorum checks, which are election timeouts."""
+
 
 @dataclass(slots=True)
 class Transfer:
@@ -54,6 +57,10 @@ class Leader:
     """The state of each other member, ordered by id."""
 
     race: Race
+
+    log_ends: list[Index]
+    """The last log index at the election and at the recent quorum checks, oldest first. A follower
+    that lacks the first one has more than the ordinary lag."""
 
     elapsed: int = 0
     """Ticks since the last quorum check."""
@@ -90,7 +97,7 @@ def become_leader(raft: Raft) -> None:
 
     The leader does not know the logs of the other members yet.
     """
-    raft.role = role = Leader({}, Race(raft.log.last_index))
+    raft.role = role = Leader({}, Race(raft.log.last_index), [raft.log.last_index])
     _update_progress(raft, role)
     _append(raft, role, b"", EntryKind.NOOP)
     _send_heartbeats(raft, role)
@@ -110,6 +117,7 @@ def tick(raft: Raft, role: Leader) -> None:
             raft.become_follower(raft.term, None)
             return
         role.log_end_before, role.log_end = role.log_end, raft.log.last_index
+        role.log_ends = [*role.log_ends[-_ORDINARY_LAG_CHECKS:], role.log_end]
     _promote_learners(raft, role)
     # A read round may have asked a member that does not answer, so ask all members.
     if role.reads.is_asking:

@@ -724,6 +724,7 @@ class NodeReport(_message.Message):
     FORWARDED_FIELD_NUMBER: _builtins.int
     HAS_SINGLE_CALLS_FIELD_NUMBER: _builtins.int
     LOAD_FIELD_NUMBER: _builtins.int
+    RETRIES_SOON_FIELD_NUMBER: _builtins.int
     host: _builtins.str
     zone: _builtins.str
     stopping: _builtins.bool
@@ -736,6 +737,8 @@ class NodeReport(_message.Message):
     """
     load: _builtins.float
     """The used part of the CPU time that the node can get, from 0 to 1. Older versions send 0."""
+    retries_soon: _builtins.bool
+    """Some of `waiting_moves` have failed only once, and are repeated soon."""
     @_builtins.property
     def groups(self) -> _containers.RepeatedCompositeFieldContainer[Global___GroupReport]:
         """The groups that it leads."""
@@ -785,10 +788,11 @@ class NodeReport(_message.Message):
         forwarded: _abc.Iterable[Global___ForwardedReport] | None = ...,
         has_single_calls: _builtins.bool = ...,
         load: _builtins.float = ...,
+        retries_soon: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "room", b"room"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_restores", b"abandoned_restores", "complete_restores", b"complete_restores", "disk", b"disk", "forwarded", b"forwarded", "groups", b"groups", "has_single_calls", b"has_single_calls", "host", b"host", "load", b"load", "room", b"room", "rules_version", b"rules_version", "stopping", b"stopping", "unheard", b"unheard", "waiting_moves", b"waiting_moves", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abandoned_restores", b"abandoned_restores", "complete_restores", b"complete_restores", "disk", b"disk", "forwarded", b"forwarded", "groups", b"groups", "has_single_calls", b"has_single_calls", "host", b"host", "load", b"load", "retries_soon", b"retries_soon", "room", b"room", "rules_version", b"rules_version", "stopping", b"stopping", "unheard", b"unheard", "waiting_moves", b"waiting_moves", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -932,6 +936,7 @@ class GroupReport(_message.Message):
     LOG_BYTES_FIELD_NUMBER: _builtins.int
     STUCK_LEARNERS_FIELD_NUMBER: _builtins.int
     EVICTED_RECORDS_FIELD_NUMBER: _builtins.int
+    AWAITED_MEMBERS_FIELD_NUMBER: _builtins.int
     id: _builtins.int
     term: _builtins.int
     last_member: _builtins.int
@@ -954,6 +959,12 @@ class GroupReport(_message.Message):
     def stuck_learners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The learners that do not answer, or do not store what the leader sends."""
 
+    @_builtins.property
+    def awaited_members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """The voters that cannot store new entries now, and the learners that will become voters, unless
+        their copy fails. Absent in the reports of older versions.
+        """
+
     def __init__(
         self,
         *,
@@ -968,10 +979,11 @@ class GroupReport(_message.Message):
         log_bytes: _builtins.int = ...,
         stuck_learners: _abc.Iterable[_builtins.int] | None = ...,
         evicted_records: _builtins.int = ...,
+        awaited_members: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["evicted_records", b"evicted_records", "id", b"id", "last_member", b"last_member", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "members", b"members", "revision", b"revision", "size_bytes", b"size_bytes", "stuck_learners", b"stuck_learners", "term", b"term", "voters", b"voters"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["awaited_members", b"awaited_members", "evicted_records", b"evicted_records", "id", b"id", "last_member", b"last_member", "log_bytes", b"log_bytes", "log_time_ms", b"log_time_ms", "members", b"members", "revision", b"revision", "size_bytes", b"size_bytes", "stuck_learners", b"stuck_learners", "term", b"term", "voters", b"voters"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
