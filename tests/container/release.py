@@ -73,6 +73,17 @@ class Release:
         [status] = self.pods().get(ordinal, {}).get("status", {}).get("containerStatuses", [{}])
         return dict(status)
 
+    def running_uids(self) -> dict[int, str]:
+        """The IDs of the pods that are not being deleted, by ordinal."""
+        found = {ordinal: pod["metadata"] for ordinal, pod in self.pods().items()}
+        return {at: one["uid"] for at, one in found.items() if "deletionTimestamp" not in one}
+
+    def replicas(self, namespace: str, ordinal: int) -> dict[str, str]:
+        """Ask a pod for the state of each replica of a namespace, by the name of its node."""
+        listed = json.loads(self.execute("kvorum namespace list --json --timeout 2m", ordinal))
+        [[group]] = [one["groups"] for one in listed["namespaces"] if one["name"] == namespace]
+        return {replica["node"]: replica["state"] for replica in group["replicas"]}
+
     def evict(self, ordinal: int) -> bool:
         """Evict a pod as `kubectl drain` does. Returns False if the disruption budget refuses."""
         pod = f"{self.name}-{ordinal}"

@@ -28,6 +28,15 @@ from tests.support.releases import PREVIOUS, extract
 
 pytestmark = pytest.mark.timeout(3600)
 
+FILL = """
+import os, kvorum
+with kvorum.open_sync(os.environ["KVORUM_TARGET"], timeout=120) as kv:
+    shop = kv.namespace("shop")
+    for number in range(200):
+        if shop.get(f"filler:{number}", type="bytes") is None:
+            shop.put(f"filler:{number}", os.urandom(250_000), type="bytes")
+"""
+
 
 @pytest.fixture(scope="module")
 def release(plane: ControlPlane) -> Release:
@@ -233,6 +242,34 @@ def test_the_first_pod_loses_its_volume(plane: ControlPlane, release: Release) -
     after = release.until_complete()
     assert after[0] not in before.values()
     assert after == before | {0: after[0]}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lost", [2, 0])
+def test_an_update_waits_for_the_rebuild_of_a_lost_volume(
+    plane: ControlPlane, release: Release, lost: int
+) -> None:
+    """An update begins with the last pod. It restarts the replacement, or must not begin yet."""
+    settings = "--set settings.snapshot_rate_bytes={},settings.log_max_bytes={}".format
+    release.upgrade(f"{settings('1MiB', '1MiB')} {WAIT}")
+    plane.must("kubectl exec kvorum-1 -c kvorum --stdin -- python -", FILL)
+    before, pods = release.until_complete(), release.running_uids()
+    del pods[lost]
+    plane.must(f"kubectl delete pvc/data-kvorum-{lost} pod/kvorum-{lost} --wait=false")
+    wait_for(lambda: "joining" in release.replicas("shop", 1).values(), seconds=600)
+
+    # The check of the chart refuses if the rebuild takes longer than it waits.
+    upgrade = f"helm upgrade kvorum {CHART} --reuse-values {settings('100MiB', '256MiB')}"
+    wait_for(lambda: plane.run(upgrade).returncode == 0, seconds=600)
+    wait_for(lambda: not pods.items() <= release.running_uids().items(), seconds=600)
+    # The long timeout of the application would hide a short time without a majority.
+    replicas = release.replicas("shop", lost)
+    assert before[lost] not in replicas
+    assert [*replicas.values()] == ["active"] * 3
+
+    plane.must("kubectl rollout status statefulset/kvorum --timeout 15m")
+    assert set(release.uids()).isdisjoint(pods.values())
+    assert {*release.until_complete().values()} == replicas.keys()
 
 
 @pytest.mark.slow

@@ -39,6 +39,28 @@ def test_a_change_must_keep_the_members_and_the_majority(
 
 
 @pytest.mark.parametrize(
+    ("ready", "told"),
+    [
+        ({0, 1, 2}, ""),
+        ({0, 1}, ""),
+        ({1, 2}, "a-0 is not ready yet, so a restart of a-2"),
+        ({2}, "a-0, a-1 is not ready yet"),
+        (set(), ""),
+    ],
+)
+def test_a_voter_that_is_not_ready_counts_as_down(
+    monkeypatch: pytest.MonkeyPatch, ready: set[int], told: str
+) -> None:
+    addresses = {"ready": ready} | {f"a-{ordinal}.peers": {ordinal} for ordinal in range(3)}
+    monkeypatch.setattr(check, "read_members", lambda: {"a-0": True, "a-1": True, "a-2": True})
+    monkeypatch.setattr(check, "resolves", addresses.get)
+    monkeypatch.setattr(check, "WAIT_SECONDS", 0)
+    with pytest.raises(SystemExit, match=told) if told else nullcontext():
+        check.check_members("ready", 3, restarts=True, peers="peers")
+    check.check_members("ready", 3, restarts=False, peers="peers")
+
+
+@pytest.mark.parametrize(
     ("names", "wait", "told"),
     [
         (["kubernetes.default.svc"], 0, ""),

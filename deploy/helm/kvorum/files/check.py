@@ -3,7 +3,8 @@
 It runs with the new image and the new settings, before Helm changes anything. Kubernetes replaces
 the pods from the last to the first, even if an earlier pod is down. So only the last members may
 be down, as after a failed upgrade. A cluster without a majority may need the change as a repair.
-The name READY exists while a node is ready. Only without it may the members remain unknown.
+The name READY has the addresses of the ready nodes. Only without it may the members remain unknown.
+A node that is not ready counts as down, because it may still be receiving its replicas.
 
 The variables NEW_* describe the change, and CURRENT_* the release before it. The latter are missing
 before the installation, and with the chart 0.4.0.
@@ -66,23 +67,30 @@ def read_members() -> dict[str, bool]:
     }
 
 
-def resolves(name: str) -> bool:
+def resolves(name: str) -> set[str | int]:
+    """Return the IP addresses of the name."""
     try:
-        return bool(socket.getaddrinfo(name, None))
+        return {address[0] for *_, address in socket.getaddrinfo(name, None)}
     except OSError:
-        return False
+        return set()
+
+
+def unready_pods(pods: list[str], ready: str, peers: str) -> list[str]:
+    """Return nothing if READY does not exist, because early versions of the chart lack it."""
+    addresses = resolves(ready) if peers else None
+    return [pod for pod in pods if addresses and not addresses & resolves(f"{pod}.{peers}")]
 
 
 def no_node_is_ready(ready: str) -> bool:
     """A missing name and a broken DNS can give the same error, so try a name that always exists."""
-    return resolves("kubernetes.default.svc") and not resolves(ready)
+    return bool(resolves("kubernetes.default.svc")) and not resolves(ready)
 
 
 def ordinal(pod: str) -> int:
     return int(pod.rpartition("-")[2])
 
 
-def check_members(ready: str, replicas: int, *, restarts: bool) -> None:
+def check_members(ready: str, replicas: int, *, restarts: bool, peers: str = "") -> None:
     deadline = time.monotonic() + WAIT_SECONDS
     while True:
         answers = read_members()
@@ -92,16 +100,19 @@ def check_members(ready: str, replicas: int, *, restarts: bool) -> None:
                 f"replicas={replicas} would stop members: {', '.join(stopped)}."
                 f" First run `deploy/kubernetes/scale-down.sh {replicas} --release NAME`."
             )
-        working = [pod for pod in pods if answers[pod]]
+        voting = [pod for pod in pods if answers[pod]]
+        unready = unready_pods(voting, ready, peers)
+        working = [pod for pod in voting if pod not in unready]
         if not pods:
             if no_node_is_ready(ready):
                 return
             danger = "the members are unknown: check DNS, network policies and the values `tls`"
-        elif not restarts or working == pods[: len(working)] or 2 * len(working) <= len(pods):
+        elif not restarts or working == pods[: len(working)] or 2 * len(voting) <= len(pods):
             return
         else:
             down = ", ".join(pod for pod in pods if not answers[pod])
-            danger = f"{down} cannot vote, so a restart of {working[-1]} could cost the majority"
+            cause = f"{down} cannot vote" if down else f"{', '.join(unready)} is not ready yet"
+            danger = f"{cause}, so a restart of {working[-1]} could cost the majority"
         if time.monotonic() >= deadline:
             refuse(f"{danger}. To accept an interruption, use --no-hooks.")
         time.sleep(PAUSE_SECONDS)
@@ -112,4 +123,4 @@ if __name__ == "__main__":
     restore = os.environ["NEW_RESTORE"]
     check_restore(restore, os.environ.get("CURRENT_RESTORE", restore))
     restarts = os.environ["NEW_CHECKSUM"] != os.environ.get("CURRENT_CHECKSUM")
-    check_members(sys.argv[2], int(sys.argv[3]), restarts=restarts)
+    check_members(sys.argv[2], int(sys.argv[3]), restarts=restarts, peers=sys.argv[1])
