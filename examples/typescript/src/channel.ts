@@ -2,7 +2,7 @@
 //
 // A unary RPC works with every node and every proxy, but costs the node several times as much as a
 // call on a session. An attempt therefore uses the session if it can, and never waits for one.
-import { status } from "@grpc/grpc-js";
+import { connectivityState, status } from "@grpc/grpc-js";
 import type { Client, MethodDefinition, ServiceError } from "@grpc/grpc-js";
 import { type Dialer, metadataOf } from "./dialer.js";
 import { isFromNode, KvorumError, serviceError } from "./errors.js";
@@ -67,6 +67,7 @@ export class Channel implements SessionOwner {
   leadership?: Leadership;
   connectedAt = -Infinity;
   private client?: Client;
+  private connectingTimer?: NodeJS.Timeout;
   /** When the node has last refused a write on the session, which a follower always does. */
   private refusedAt = -Infinity;
   private usedAt = -Infinity;
@@ -179,7 +180,8 @@ export class Channel implements SessionOwner {
   /** The next use connects again. Attempts that were sent still get their answers. */
   disconnect(): void {
     if (this.state.name !== "paused") this.endSession();
-    this.client?.close();
+    if (this.client) this.owner.dialer.hangUp(this.client, this.attempts.size > 0);
+    clearTimeout(this.connectingTimer);
     this.client = this.leadership = undefined;
   }
 
@@ -223,8 +225,20 @@ export class Channel implements SessionOwner {
   }
 
   private connect(): Client {
-    if (!this.client) this.connectedAt = performance.now();
-    return (this.client ??= this.owner.dialer.dial(this.address));
+    if (!this.client) {
+      this.client = this.owner.dialer.dial(this.address);
+      this.connectedAt = performance.now();
+      this.connectingTimer = setTimeout(() => this.stopConnecting(), OPENING_MS).unref();
+    }
+    this.connectingTimer?.refresh(); // After a lost connection, each use lets gRPC connect again.
+    return this.client;
+  }
+
+  /** A socket that is still connecting would keep the program running, even if it is unused. */
+  private stopConnecting(): void {
+    const state = this.client?.getChannel().getConnectivityState(false);
+    if (this.session || this.attempts.size) this.connectingTimer?.refresh();
+    else if (state !== connectivityState.READY) this.disconnect();
   }
 
   private openSession(): void {
@@ -266,8 +280,11 @@ export class Channel implements SessionOwner {
     const { client, silentSince } = this;
     if (!client || !this.attempts.size) return;
     this.isChecking = true;
-    const dialNext = () => (client === this.client ? this.owner.dialNext(this) : undefined);
+    let next: Client | undefined;
+    const dialNext = () =>
+      client === this.client ? (next = this.owner.dialNext(this)) : undefined;
     const problem = await whyLeave(client, dialNext, ms);
+    if (next) this.owner.dialer.hangUp(next);
     [this.isChecking, this.checkedAt] = [false, performance.now()];
     if (!problem || silentSince !== this.silentSince) return;
     for (const end of this.attempts) end({ failure: this.silence(problem) });

@@ -2,7 +2,8 @@
 import { readFileSync } from "node:fs";
 import { connect, isIP, type Socket } from "node:net";
 import { checkServerIdentity, connect as connectWithTls } from "node:tls";
-import { Client, credentials, Metadata } from "@grpc/grpc-js";
+import { type ChannelCredentials, Client, credentials, Metadata } from "@grpc/grpc-js";
+import { Sockets } from "./abortable.js";
 import type { ConnectionOptions } from "./connection.js";
 import { clearTimeout, performance, setTimeout } from "./timers.js";
 
@@ -20,11 +21,15 @@ const CHANNEL_OPTIONS = {
   "grpc.max_receive_message_length": 40 << 20,
 };
 const TEST_MS = 1_000;
+/** The time after which the sockets of a closed client are destroyed, without and with calls. */
+const GOODBYE_MS = 200;
+const DRAINING_MS = 6_500; // longer than an attempt
 const HOST_AND_PORT = /^(?:\[([^\]]+)\]|([^:/]+)):(\d+)$/;
 
 export class Dialer {
   /** The sockets of the tests that are in progress. */
   private readonly sockets = new Set<Socket>();
+  private readonly clients = new Map<Client, Sockets>();
   private advice = "";
   private nextTlsTestAt = 0;
 
@@ -43,7 +48,7 @@ export class Dialer {
   /** The client connects at its first call. */
   dial(address: string): Client {
     const { tls, serverName } = this.options;
-    if (!tls) return new Client(address, credentials.createInsecure(), CHANNEL_OPTIONS);
+    if (!tls) return this.create(address, credentials.createInsecure());
     const target = this.withPeerPort(address);
     const host = endpointOf(target)?.host ?? "";
     // grpc-js sends the host as the name of the server, and Node.js refuses an IP address there.
@@ -54,12 +59,22 @@ export class Dialer {
     });
     const name = needsName ? "kvorum" : serverName;
     const naming = name ? { "grpc.ssl_target_name_override": name } : {};
-    return new Client(target, security, { ...CHANNEL_OPTIONS, ...naming });
+    return this.create(target, security, naming);
+  }
+
+  /** Closes a client from `dial`. With `hasCalls`, its calls can still get their answers. */
+  hangUp(client: Client, hasCalls = false): void {
+    client.close();
+    const destroy = () => {
+      this.clients.get(client)?.destroy();
+      this.clients.delete(client);
+    };
+    setTimeout(destroy, hasCalls ? DRAINING_MS : GOODBYE_MS).unref();
   }
 
   /**
-   * Whether the address accepts connections. grpc-js cannot give up connecting, so an address
-   * behind a firewall would keep the program from ending for minutes.
+   * Whether the address accepts connections. gRPC would wait for minutes at an address behind a
+   * firewall, and would meanwhile not notice that the name of the member has a new address.
    */
   async isReachable(address: string): Promise<boolean> {
     const endpoint = endpointOf(this.withPeerPort(address));
@@ -86,6 +101,15 @@ export class Dialer {
 
   close(): void {
     for (const socket of this.sockets) socket.destroy();
+    for (const client of this.clients.keys()) this.hangUp(client);
+  }
+
+  private create(address: string, security: ChannelCredentials, naming = {}): Client {
+    const sockets = new Sockets();
+    const [target, options] = endpointOf(address) ? sockets.targetOf(address) : [address];
+    const client = new Client(target, security, { ...CHANNEL_OPTIONS, ...naming, ...options });
+    this.clients.set(client, sockets);
+    return client;
   }
 
   private withPeerPort(address: string): string {

@@ -15,7 +15,7 @@ const NOT_SERVING = Buffer.from([0x08, 0x02]);
 
 const same = (bytes: Buffer) => bytes;
 
-/** Returns undefined if the calls should stay. Each check may take `ms`. */
+/** Returns undefined if the calls should stay. Each check may take `ms`. It closes no client. */
 export async function whyLeave(client: Client, dialNext: () => Client | undefined, ms: number) {
   const state = client.getChannel().getConnectivityState(false);
   const health = state === connectivityState.READY ? await checkHealth(client, ms) : NOT_SERVING;
@@ -23,9 +23,7 @@ export async function whyLeave(client: Client, dialNext: () => Client | undefine
   // Behind a Service, only a new connection leads elsewhere.
   const next = health.equals(NOT_SERVING) ? dialNext() : undefined;
   if (!next) return undefined;
-  const healthOfNext = await checkHealth(next, ms);
-  next.close();
-  return healthOfNext?.equals(SERVING) ? "is not ready" : undefined;
+  return (await checkHealth(next, ms))?.equals(SERVING) ? "is not ready" : undefined;
 }
 
 /** Returns undefined after a silence. An error is an empty answer: busy nodes refuse checks. */

@@ -48,7 +48,8 @@ export class Nodes implements ChannelOwner {
     const all = this.hasOneAddress ? [...addresses, ...addresses] : addresses;
     this.given = all.map((address) => new Channel(address.trim(), true, this));
     this.current = this.given[randomInt(all.length)];
-    dialer.dial(this.current.address).close(); // Unusable settings fail now, and not in a call.
+    // Unusable settings fail now, and not in a call.
+    dialer.hangUp(dialer.dial(this.current.address));
   }
 
   /** A session has the token with which it was opened, so a new token needs new sessions. */
