@@ -8,7 +8,7 @@ import { type Dialer, metadataOf } from "./dialer.js";
 import { isFromNode, KvorumError, serviceError } from "./errors.js";
 import type { Leadership, TxnRequest } from "./generated/kvorumpb/v1/kv.js";
 import { pause, whyLeave } from "./health.js";
-import { fieldOf, IDLE_MS, Session, type SessionOwner } from "./session.js";
+import { type Field, fieldOf, IDLE_MS, Session, type SessionOwner } from "./session.js";
 import { clearTimeout, performance, setTimeout } from "./timers.js";
 
 /** The pauses before the next session: after a failure, and if a node or a proxy has refused it. */
@@ -25,6 +25,14 @@ export interface Outcome<Out> {
   response?: Out;
   /** "reply": a session has answered. "end": the session or the node was lost before that. */
   by?: "reply" | "end";
+}
+
+/** A serialized request, and its way to the node. */
+export interface Route {
+  bytes: Buffer;
+  isWrite: boolean;
+  /** Undefined for a unary RPC. */
+  stream?: { session: Session; field: Field };
 }
 
 export interface ChannelOwner {
@@ -95,7 +103,7 @@ export class Channel implements SessionOwner {
     return this.session?.isOpen ? this.leadership : undefined;
   }
 
-  attempt<In, Out>(method: MethodDefinition<In, Out>, request: In, ms: number, mayStream: boolean) {
+  route<In>(method: MethodDefinition<In, any>, request: In, mayStream: boolean): Route {
     // gRPC would report an integer that is out of range as INTERNAL, which is retried.
     const bytes = method.requestSerialize(request);
     const now = performance.now();
@@ -109,7 +117,11 @@ export class Channel implements SessionOwner {
     const canStream = mayStream && this.leadership && !isRefused;
     const session = canStream ? this.session : undefined;
     const field = session && fieldOf(method.path, request, bytes.length);
+    return { bytes, isWrite, stream: field && { session, field } };
+  }
 
+  /** `route` must be from the same turn of the event loop, because its session can end. */
+  attempt<Out>(method: MethodDefinition<any, Out>, { bytes, isWrite, stream }: Route, ms: number) {
     return new Promise<Outcome<Out>>((resolve) => {
       let cancel: () => void;
       let timer: NodeJS.Timeout | undefined;
@@ -127,7 +139,8 @@ export class Channel implements SessionOwner {
         if (failure?.code !== status.DEADLINE_EXCEEDED) this.silentSince = performance.now();
         settle({ failure, response: response as Out, by });
       };
-      if (session && field) {
+      if (stream) {
+        const { session, field } = stream;
         cancel = session.send(field, bytes, isWrite, ms, (failure, response, isEnd) => {
           if (isWrite && failure?.code === status.UNAVAILABLE) this.refusedAt = performance.now();
           answer(failure, response, isEnd ? "end" : "reply");
@@ -146,7 +159,7 @@ export class Channel implements SessionOwner {
         );
         cancel = () => call.cancel();
       }
-      if (!this.attempts.size) this.silentSince = now;
+      if (!this.attempts.size) this.silentSince = this.usedAt;
       this.attempts.add(end);
       if (!this.isWatched) void this.watch();
     });

@@ -30,7 +30,8 @@ import {
   TxnRequest,
 } from "./generated/kvorumpb/v1/kv.js";
 import { complete, type Options } from "./options.js";
-import { checkArguments, isListOptions } from "./signatures.js";
+import { checkArguments, isListOptions, isTimeLimit } from "./signatures.js";
+import { type Turn, WriteOrder } from "./write-order.js";
 
 /** Forbids fields that the message lacks. TypeScript itself does this only in object literals. */
 type Known<T, Message> = T extends Buffer | string | number | bigint | boolean | undefined
@@ -70,6 +71,7 @@ export class Kvorum extends DerivedCalls {
   private sequence = 0n;
   /** The numbers of the writes that are in progress, in ascending order. */
   private readonly pending = new Set<bigint>();
+  private readonly order = new WriteOrder();
   /** The kind of the namespace. Undefined until a node has told it. */
   private kind?: { isPartitioned: boolean; evicts: boolean };
   private lookup?: Promise<void>;
@@ -127,10 +129,13 @@ export class Kvorum extends DerivedCalls {
     return this.kind?.evicts ?? false;
   }
 
+  /** After `timeoutMs`, the calls that have not finished throw an error with the reason CLOSED. */
+  close(options: { timeoutMs?: number }): Promise<void>;
   /** Refuses new calls, lets the started ones finish, and then disconnects. It never fails. */
-  close(): Promise<void> {
+  close(): Promise<void>;
+  close(options?: { timeoutMs?: number }): Promise<void> {
     checkArguments("Kvorum.close", arguments);
-    return this.connection.close();
+    return this.connection.close(isTimeLimit(options?.timeoutMs) ? options?.timeoutMs : undefined);
   }
 
   /** Returns the stored text without parsing it. */
@@ -250,15 +255,9 @@ export class Kvorum extends DerivedCalls {
       throw new RangeError("deleteRange without an end could delete all keys: use deletePrefix");
     }
     const isRead = steps.every((step) => step.get || step.list || step.getLease);
+    if (!isRead) return this.writeInOrder(request, useHeadroom);
     await this.ready();
-    if (isRead) return this.send(() => request);
-    return this.write(request).catch(async (refusal) => {
-      if (!useHeadroom || !isRefusal(refusal, "QUOTA_EXCEEDED")) throw refusal;
-      // The first request lacks the field, because nodes up to 0.7.0 refuse it.
-      return this.write({ ...request, useHeadroom }).catch((error) => {
-        throw isRefusal(error, "INVALID_ARGUMENT") ? refusal : error;
-      });
-    });
+    return this.send(() => request);
   }
 
   /** Deletes the keys with the prefix, up to 1,000 in each transaction. Returns their number. */
@@ -319,7 +318,23 @@ export class Kvorum extends DerivedCalls {
     return call(KVService.list, () => ListRequest.create({ namespace: this.namespace, range }));
   }
 
-  private async write(request: TxnRequest): Promise<TransactionResult> {
+  private async writeInOrder(request: TxnRequest, useHeadroom: boolean) {
+    const turn = this.order.begin(request.transaction!);
+    try {
+      await this.ready();
+      return await this.write(request, turn);
+    } catch (refusal) {
+      if (!useHeadroom || !isRefusal(refusal, "QUOTA_EXCEEDED")) throw refusal;
+      // The first request lacks the field, because nodes up to 0.7.0 refuse it.
+      return await this.write({ ...request, useHeadroom }, turn).catch((error) => {
+        throw isRefusal(error, "INVALID_ARGUMENT") ? refusal : error;
+      });
+    } finally {
+      this.order.end(turn);
+    }
+  }
+
+  private async write(request: TxnRequest, turn: Turn): Promise<TransactionResult> {
     for (;;) {
       const registration = (this.clientId ??= this.register());
       const clientId = await registration;
@@ -332,7 +347,7 @@ export class Kvorum extends DerivedCalls {
           // A node refuses an acknowledged write. `sequence - 1` may still be on its way.
           const [oldest] = this.pending.add(sequence);
           return { ...request, origin: { clientId, sequence, acknowledged: oldest - 1n } };
-        });
+        }, turn);
       } catch (error) {
         if (!(error instanceof KvorumError && error.reason === "CLIENT_FORGOTTEN")) throw error;
         if (this.clientId === registration) this.clientId = undefined;
@@ -357,8 +372,8 @@ export class Kvorum extends DerivedCalls {
     }
   }
 
-  private async send(request: () => TxnRequest): Promise<TransactionResult> {
-    return (await this.connection.call(KVService.txn, request)).result!;
+  private async send(request: () => TxnRequest, turn?: Turn): Promise<TransactionResult> {
+    return (await this.connection.call(KVService.txn, request, turn)).result!;
   }
 }
 

@@ -3,15 +3,16 @@
 // nodes.ts chooses the node, channel.ts makes an attempt, and transitions.ts decides what follows.
 import { randomInt } from "node:crypto";
 import { type MethodDefinition, status } from "@grpc/grpc-js";
-import type { Outcome } from "./channel.js";
+import type { Channel, Outcome, Route } from "./channel.js";
 import { CircuitBreaker } from "./circuit-breaker.js";
 import { Dialer } from "./dialer.js";
 import { isFromNode, KvorumError, refusal } from "./errors.js";
 import type { TxnRequest } from "./generated/kvorumpb/v1/kv.js";
 import { Nodes } from "./nodes.js";
 import { Semaphore } from "./semaphore.js";
-import { nextTurn, performance, sleep } from "./timers.js";
+import { nextTurn, performance, setTimeout, sleep } from "./timers.js";
 import { decide, type Event, eventOf } from "./transitions.js";
+import type { Turn } from "./write-order.js";
 
 export { KvorumError, refusal };
 
@@ -47,10 +48,12 @@ const MAX_WAITING_SHARE = 0.8;
 /** While the nodes elect a leader, a retry waits up to this time, and looks this often. */
 const ELECTION_WAIT_MS = 2_000;
 const ELECTION_LOOK_MS = 50;
+/** A timer with a longer time would fire at once. */
+const MAX_TIMER_MS = 2 ** 31 - 1;
 
-function closed(): KvorumError {
+function closed(mayBeApplied = false): KvorumError {
   const error = refusal(status.FAILED_PRECONDITION, "the client is closed");
-  return Object.assign(error, { reason: "CLOSED" });
+  return Object.assign(error, { reason: "CLOSED", mayBeApplied });
 }
 
 /** The error of a call that was never sent, because too many calls were ahead of it. */
@@ -95,7 +98,11 @@ export class Connection {
   }
 
   /** `request` runs for each attempt. A write needs an origin, or it could be applied twice. */
-  async call<In, Out>(method: MethodDefinition<In, Out>, request: () => In): Promise<Out> {
+  async call<In, Out>(
+    method: MethodDefinition<In, Out>,
+    request: () => In,
+    turn?: Turn,
+  ): Promise<Out> {
     const began = performance.now();
     if (this.breaker) await this.admit();
     // Waiting needs no timer, because all calls ahead of this one have earlier deadlines.
@@ -103,7 +110,7 @@ export class Connection {
       if (this.breaker) await this.admit(); // It may have opened while this call was waiting.
       if (performance.now() - began > this.timeoutMs * MAX_WAITING_SHARE) throw notSent();
       try {
-        return await this.send(method, request, began + this.timeoutMs);
+        return await this.send(method, request, began + this.timeoutMs, turn);
       } catch (error) {
         if (isTimeout(error)) void this.breaker?.onTimeout(error, began);
         throw error;
@@ -116,15 +123,29 @@ export class Connection {
     if (this.closing) throw closed();
   }
 
-  /** Disconnects as soon as the calls in progress have ended. */
-  close(): Promise<void> {
+  /** Disconnects as soon as the calls in progress have ended, or ends them after `timeoutMs`. */
+  close(timeoutMs = Infinity): Promise<void> {
+    // The calls keep the program running, so this timer need not.
+    if (timeoutMs <= MAX_TIMER_MS) setTimeout(() => this.disconnect(), timeoutMs).unref();
     return (this.closing ??= (async () => {
       // The next call of a started write follows its last one in the same turn of the event loop.
       do await this.calls.idle().then(() => nextTurn());
       while (!this.calls.isIdle);
-      this.isClosed = true;
-      this.nodes.close();
+      this.disconnect();
     })());
+  }
+
+  private disconnect(): void {
+    this.isClosed = true;
+    this.nodes.close();
+  }
+
+  /** Waits for an earlier write to the same key. Calls for other keys go on meanwhile. */
+  private async waitForTurn(turn: Turn, end: number, error?: KvorumError): Promise<void> {
+    await this.calls.outside(turn.change());
+    if (this.breaker && !error) await this.admit();
+    const neededMs = error ? 0 : this.timeoutMs * (1 - MAX_WAITING_SHARE);
+    if (performance.now() > end - neededMs) throw error ?? notSent();
   }
 
   private async admit(): Promise<void> {
@@ -134,23 +155,39 @@ export class Connection {
     throw Object.assign(refusal(status.UNAVAILABLE, details), { mayBeApplied: false });
   }
 
-  private async send<In, Out>(method: MethodDefinition<In, Out>, request: () => In, end: number) {
+  private async send<In, Out>(
+    method: MethodDefinition<In, Out>,
+    request: () => In,
+    end: number,
+    turn?: Turn,
+  ) {
     this.nodes.useToken(this.dialer.readToken());
     let error: KvorumError | undefined;
     let [mayStream, lostStreams, needsHeadroom, problem] = [true, 0, false, ""];
     for (;;) {
-      if (this.isClosed) throw closed();
+      if (this.isClosed) throw closed(error?.mayBeApplied);
+      // This check precedes `request`, because the cluster limits the open numbers of a client.
+      if (turn && !turn.isNext) {
+        await this.waitForTurn(turn, end, error);
+        continue;
+      }
       const channel = this.nodes.choose();
       const ms = Math.min(ATTEMPT_MS, end - performance.now());
       const fields = needsHeadroom ? { ...request(), useHeadroom: true } : request();
-      const outcome = await channel.attempt(method, fields, ms, mayStream);
+      const route = channel.route(method, fields, mayStream);
+      if (turn && !turn.enter(laneOf(channel, route, turn))) {
+        await this.waitForTurn(turn, end, error);
+        continue;
+      }
+      const outcome = await channel.attempt(method, route, ms);
+      turn?.exit();
       const { failure, by } = outcome;
       if (!failure) {
         this.hasAnswered = true;
         this.breaker?.onAnswer();
         return outcome.response!;
       }
-      if (this.isClosed) throw closed();
+      if (this.isClosed) throw closed(new KvorumError(failure, error).mayBeApplied);
       const { origin, useHeadroom = false } = fields as Partial<TxnRequest>;
       const event = eventOfOutcome(outcome, useHeadroom);
       if (event === "ENDED") lostStreams += 1;
@@ -211,6 +248,14 @@ export class Connection {
     }
     return true;
   }
+}
+
+/** Returns the lane of an attempt (write-order.ts). A new object is a lane of its own. */
+function laneOf(channel: Channel, { stream }: Route, { replaces }: Turn): object {
+  if (stream) return stream.session.keepsOrder ? stream.session : {};
+  // A node occasionally swaps unary RPCs. Counters and rate limits accept this, because a round
+  // trip for each of their writes would be too slow for a busy key.
+  return replaces ? {} : channel;
 }
 
 function eventOfOutcome({ failure, by }: Outcome<unknown>, usesHeadroom: boolean): Event {

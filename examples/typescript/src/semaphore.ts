@@ -1,13 +1,16 @@
 /** Limits how many functions run at a time. The others wait in the order of their arrival. */
 export class Semaphore {
   private readonly waiters: (() => void)[] = [];
+  /** The functions that return from `outside`. They have arrived before all other waiters. */
+  private readonly returning: (() => void)[] = [];
   private readonly idleWaiters: (() => void)[] = [];
   private running = 0;
+  private unfinished = 0;
 
   constructor(private readonly limit: number) {}
 
   get isIdle(): boolean {
-    return this.running === 0;
+    return this.unfinished === 0;
   }
 
   /** Waits until no function runs or waits. */
@@ -16,14 +19,28 @@ export class Semaphore {
   }
 
   async run<T>(work: () => Promise<T>): Promise<T> {
+    this.unfinished++;
     if (this.running < this.limit) this.running++;
     else await new Promise<void>((resolve) => this.waiters.push(resolve));
     try {
       return await work();
     } finally {
-      const next = this.waiters.shift();
-      if (next) next();
-      else if (--this.running === 0) for (const wake of this.idleWaiters.splice(0)) wake();
+      this.release();
+      if (--this.unfinished === 0) for (const wake of this.idleWaiters.splice(0)) wake();
     }
+  }
+
+  /** Lets another function run in the place of the caller, until `event` has happened. */
+  async outside(event: Promise<void>): Promise<void> {
+    this.release();
+    await event;
+    if (this.running < this.limit) this.running++;
+    else await new Promise<void>((resolve) => this.returning.push(resolve));
+  }
+
+  private release(): void {
+    const next = this.returning.shift() ?? this.waiters.shift();
+    if (next) next();
+    else this.running--;
   }
 }

@@ -23,7 +23,7 @@ const MAX_MESSAGE_BYTES = 512 << 10;
 const MAX_OPERATIONS = 128;
 
 /** The name of a method's field in Reply, and its number there and in Call. */
-type Field = readonly ["get" | "list" | "txn" | "registerClient", number];
+export type Field = readonly ["get" | "list" | "txn" | "registerClient", number];
 const FIELDS = new Map<string, Field>([
   [KVService.get.path, ["get", 3]],
   [KVService.list.path, ["list", 4]],
@@ -59,6 +59,11 @@ export class Session {
   readonly startedAt = performance.now();
   /** True after the first message of the node. */
   isOpen = false;
+  /**
+   * Whether the node has accepted its last write, and has reported no election since. Otherwise,
+   * it could refuse one write, become the leader, and apply the next one.
+   */
+  keepsOrder = false;
   private readonly stream: ClientDuplexStream<Buffer, SessionResponse>;
   private readonly calls = new Map<number, { field: Field; isWrite: boolean; answer: Answer }>();
   private readonly batching = { all: new Batching(), reads: new Batching() };
@@ -151,6 +156,7 @@ export class Session {
   }
 
   private receive({ leadership, replies, part }: SessionResponse): void {
+    const hasNewLeader = leadership && this.isOpen;
     this.isOpen = true;
     if (leadership && this.isActive) this.owner.onLeadership(this, leadership);
     const [whole, now] = [part && this.assemble(part), performance.now()];
@@ -159,10 +165,12 @@ export class Session {
       const call = this.calls.get(id);
       if (!call) continue;
       this.batching.all.noteAnswer(id, now);
-      if (!call.isWrite) this.batching.reads.noteAnswer(id, now);
+      if (call.isWrite) this.keepsOrder = !reply.error;
+      else this.batching.reads.noteAnswer(id, now);
       this.forget(id);
       call.answer(reply.error ? errorOfReply(reply.error) : null, reply[call.field[0]]);
     }
+    if (hasNewLeader) this.keepsOrder = false;
     this.planFlush();
   }
 

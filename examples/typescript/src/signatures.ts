@@ -98,7 +98,11 @@ const CONNECTION = options({
   circuitBreaker: optional(BOOLEAN),
 });
 
-/** These samples name the fields that a new message leaves undefined. */
+export const isTimeLimit = (ms: unknown) => typeof ms === "number" && ms >= 0;
+const TIME_LIMIT = nullable(tolerant(expecting("a number from 0", isTimeLimit)));
+
+// `message` learns the type of each field from a sample. `create` gives most fields a default, but
+// leaves optional fields undefined and lists empty. The samples below therefore set those fields.
 const [bytes, range] = [Buffer.of(), {}];
 const OPERATIONS = [
   {
@@ -233,7 +237,7 @@ const SIGNATURES = {
   Kvorum: { options: optional(CONNECTION) },
   "Kvorum.ready": {},
   "Kvorum.ping": {},
-  "Kvorum.close": {},
+  "Kvorum.close": { options: nullable(tolerant(options({ timeoutMs: TIME_LIMIT }, "ignored"))) },
   "Kvorum.get": {
     key: { check: (key) => (ArrayBuffer.isView(key) ? undefined : KEY) },
     options: nullable({ check: (given) => (typeof given === "string" ? VALUE_TYPE : GET_OPTIONS) }),

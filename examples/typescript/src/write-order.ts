@@ -1,0 +1,99 @@
+// Keeps the writes to one key in the order of their calls. This module does no I/O.
+//
+// An attempt travels in a *lane*, in which the node executes calls in the order of their sending.
+// A write may be sent if the unfinished write before it, for each of its keys, is in the same lane.
+// Otherwise it waits. Retries follow the same rule, so the order also holds through a failover.
+import type { Transaction } from "./generated/kvorumpb/v1/command.js";
+
+/** An element of the list of the unfinished writes to one key. */
+type Link = { key: string; turn: Turn; before?: Link; after?: Link };
+
+/** Text with one character for each byte has the order of the bytes. */
+const textOf = (key: Buffer) => Buffer.from(key).toString("latin1");
+
+/** The place of one write among the unfinished ones. */
+export class Turn {
+  readonly links: Link[] = [];
+  /** False if the write only adds, touches or counts toward a rate limit. */
+  replaces = false;
+  /** Deletions of ranges do not wait for each other, so no write may follow one in its lane. */
+  hasRange = false;
+  /** Undefined unless an attempt is in progress. */
+  private lane?: object;
+  wake?: () => void;
+
+  /** Whether each write before this one is being sent, or has ended. */
+  get isNext(): boolean {
+    return this.links.every(({ before }) => !before || before.turn.lane);
+  }
+
+  /** Returns false if an attempt in this lane could overtake an earlier write. */
+  enter(lane: object): boolean {
+    if (this.links.some(({ before }) => before && before.turn.lane !== lane)) return false;
+    this.lane = this.hasRange ? {} : lane;
+    for (const { after } of this.links) after?.turn.wake?.();
+    return true;
+  }
+
+  exit(): void {
+    this.lane = undefined;
+  }
+
+  /** Waits until a write before this one is sent, or ends. */
+  change(): Promise<void> {
+    return new Promise((resolve) => (this.wake = resolve));
+  }
+}
+
+export class WriteOrder {
+  private readonly newest = new Map<string, Link>();
+  /** The unfinished deletions of ranges. Each one is in the lists of all keys in its range. */
+  private ranges: { turn: Turn; has(key: string): boolean }[] = [];
+
+  begin({ operations, otherwise }: Transaction): Turn {
+    const turn = new Turn();
+    for (const step of [...operations, ...otherwise]) {
+      const single = step.put ?? step.delete ?? step.add ?? step.touch;
+      for (const { key } of single ? [single] : (step.rateLimit?.limits ?? [])) {
+        this.join(textOf(key), turn);
+      }
+      const range = step.deleteRange?.range;
+      if (range) {
+        const [start, end] = [textOf(range.start), textOf(range.end)];
+        const has = (key: string) => start <= key && key < end;
+        for (const key of this.newest.keys()) if (has(key)) this.append(key, turn);
+        this.ranges.push({ turn, has });
+        turn.hasRange = true;
+      }
+      if (step.put || step.delete || range) turn.replaces = true;
+    }
+    return turn;
+  }
+
+  end(turn: Turn): void {
+    if (this.ranges.length) this.ranges = this.ranges.filter((range) => range.turn !== turn);
+    for (const { key, before, after } of turn.links) {
+      if (before) before.after = after;
+      if (after) after.before = before;
+      else if (before) this.newest.set(key, before);
+      else this.newest.delete(key);
+      after?.turn.wake?.();
+    }
+  }
+
+  private join(key: string, turn: Turn): void {
+    if (!this.newest.has(key)) {
+      for (const range of this.ranges) if (range.has(key)) this.append(key, range.turn);
+    }
+    this.append(key, turn);
+  }
+
+  private append(key: string, turn: Turn): void {
+    const before = this.newest.get(key);
+    if (before?.turn === turn) return;
+    const link = { key, turn, before };
+    if (before) before.after = link;
+    this.newest.set(key, link);
+    turn.links.push(link);
+  }
+}

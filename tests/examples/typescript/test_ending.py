@@ -1,0 +1,92 @@
+"""A program with the client in TypeScript ends, also if a node is lost or calls are waiting."""
+
+import json
+import socket
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.support.node.secured import SecuredNode
+from tests.support.typescript import both
+from tests.support.typescript_calls import run
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+
+@contextmanager
+def silent_port(*, accepts: bool) -> Iterator[str]:
+    """A frozen node accepts connections. With a full queue, a port is like a lost machine."""
+    with ExitStack() as stack:
+        port = stack.enter_context(socket.create_server(("127.0.0.1", 0), backlog=16 * accepts))
+        if not accepts:
+            stack.enter_context(socket.create_connection(port.getsockname()))
+        yield f"127.0.0.1:{port.getsockname()[1]}"
+
+
+@pytest.mark.parametrize("ending", ["await kv.close()", ""], ids=["close", "no close"])
+async def test_a_program_ends_while_other_nodes_are_lost_and_frozen(
+    example: Path, node: SecuredNode, ending: str
+) -> None:
+    """The client connects to all nodes, as it does after a slow call."""
+    with silent_port(accepts=False) as lost, silent_port(accepts=True) as frozen:
+        program = f"""
+            const kv = Kvorum.open(), {{ nodes }} = kv.connection;
+            nodes.current = nodes.given[0];
+            await kv.put("job", "begun");
+            nodes.listen();
+            await kv.put("job", "done");
+            console.log(await kv.get("job"));
+            {ending};
+        """
+        printed = await run(
+            example,
+            program,
+            KVORUM_TARGET=f"{node.address},{lost},{frozen}",
+            KVORUM_TLS_CA=str(node.certificates.tls().ca),
+            KVORUM_TOKEN=node.tokens["administrator"],
+        )
+    assert printed == "done\n"
+
+
+@pytest.mark.parametrize("tls", [False, True], ids=["plain", "TLS"])
+@pytest.mark.parametrize("accepts", [False, True], ids=["lost", "frozen"])
+async def test_the_time_limit_of_close_ends_the_calls_and_the_program(
+    example: Path, accepts: bool, tls: bool
+) -> None:
+    with silent_port(accepts=accepts) as address:
+        options = {"addresses": [address], "timeoutMs": 3_600_000} | ({"tls": {}} if tls else {})
+        program = f"""
+            const kv = Kvorum.open({json.dumps(options)});
+            const calls = [kv.get("a"), kv.put("a", 1)].map((call) => call.catch((e) => e.reason));
+            await Promise.all([kv.close(), kv.close({{ timeoutMs: 100 }})]);
+            console.log(...(await Promise.all(calls)));
+        """
+        assert await run(example, program) == "CLOSED CLOSED\n"
+
+
+async def test_close_says_which_of_the_ended_writes_may_be_applied(
+    example: Path, node: SecuredNode
+) -> None:
+    """The stream drops all calls. The large put waits for the small one, and is never sent."""
+    async with both(example, node) as (_, ts):
+        outcomes = await ts("""(async () => {
+            const { Session } = await import("../session.js");
+            do await kv.put("a", 1); while (!kv.connection.nodes.current.report);
+            Session.prototype.send = () => () => {};
+            const writes = [kv.put("a", 2), kv.put("a", "x".repeat(1e5))];
+            const errors = writes.map((write) => write.catch((e) => [e.reason, e.mayBeApplied]));
+            await kv.close({ timeoutMs: 0 });
+            return Promise.all(errors);
+        })()""")
+    assert outcomes == [["CLOSED", True], ["CLOSED", False]]
+
+
+async def test_close_works_as_a_listener(example: Path, node: SecuredNode) -> None:
+    """Wrong arguments cause a warning, and do not end a started write."""
+    async with both(example, node) as (kv, ts):
+        wrong = "['SIGTERM', 0, null, {timeoutMs: -1}, {timeoutMs: '0'}, {timeoutMs: NaN}]"
+        await ts(f"Promise.all([kv.put('a', 1), ...{wrong}.map((given) => kv.close(given))])")
+        assert await kv.get_value("a") == 1
+        assert any("timeoutMs" in warning for warning in await ts("warnings"))

@@ -1,0 +1,114 @@
+"""The client in TypeScript applies overlapping writes to one key in the order of their calls."""
+
+import asyncio
+import random
+from pathlib import Path
+
+import pytest
+
+from kvorum.local_cluster.cluster import LocalCluster
+from tests.support.cluster import lasting_nodes as shared
+from tests.support.eventually import DEADLINE_SECONDS
+from tests.support.node.secured import SecuredNode
+from tests.support.seeds import seeds
+from tests.support.typescript import TypeScript, both, connected
+from tests.support.typescript_calls import COUNTING, until_streaming
+from tools.support.port_forwards import forwarding
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
+
+lasting_nodes = shared.lasting_nodes
+three_nodes = shared.three_nodes
+
+ROUND = "(await import('./overlapping-writes.js')).round(kv, seed)"
+
+HOLDING = """(async () => {
+    const { Channel } = await import("../channel.js"), { attempt } = Channel.prototype;
+    const held = new Promise((resolve) => (globalThis.release = resolve));
+    Channel.prototype.attempt = async function (method, route, ms) {
+        if (route.bytes.length > 1e5) await held;
+        return attempt.call(this, method, route, ms);
+    };
+})()"""
+"""Large values are on their way until `release` is called."""
+
+
+async def rounds(ts: TypeScript, chance: random.Random, count: int) -> None:
+    for _ in range(count):
+        await ts(ROUND, seed=chance.getrandbits(32))
+
+
+@seeds(1)
+@pytest.mark.cluster
+async def test_generated_writes_through_a_follower(
+    example: Path, three_nodes: LocalCluster, seed: int
+) -> None:
+    leader = await three_nodes.leader()
+    follower = next(node.address for node in three_nodes.nodes if node.name != leader)
+    async with forwarding(follower) as service, connected(example, addresses=[service]) as ts:
+        await ts("void (kv.connection.nodes.dialer.isReachable = async () => false)")
+        await ts("void kv.connection.nodes.members.forEach((channel) => channel.disconnect())")
+        await ts("void (kv.connection.nodes.current = kv.connection.nodes.given[0])")
+        await ts(COUNTING)
+        await rounds(ts, random.Random(seed), 4)
+        assert set(await ts("attempts.map(({address}) => address)")) == {service}
+
+
+@seeds(1)
+@pytest.mark.cluster
+async def test_generated_writes_through_the_leader_and_failovers(
+    example: Path, three_nodes: LocalCluster, seed: int
+) -> None:
+    chance, cluster = random.Random(seed), three_nodes
+    async with connected(example, target=cluster.target) as ts:
+        await ts(COUNTING)
+        await rounds(ts, chance, 4)
+        for is_frozen in (False, True):
+            leader = await until_streaming(ts, cluster)
+            await ts("void (attempts.length = 0)")
+            writing = asyncio.create_task(rounds(ts, chance, 4))
+            async with asyncio.timeout(DEADLINE_SECONDS):
+                while await ts("attempts.length") < 5:
+                    pass
+            (cluster.pause if is_frozen else cluster.kill)(leader)
+            await writing
+            if is_frozen:
+                cluster.resume(leader)
+            else:
+                await cluster.restart(leader)
+
+
+async def test_other_keys_do_not_wait_for_a_large_value(example: Path, node: SecuredNode) -> None:
+    """More writes wait for the large value than a client sends at a time."""
+    async with both(example, node) as (kv, ts):
+        await ts(HOLDING)
+        await ts("""void (globalThis.writes = Promise.all([
+            kv.put('page', 'x'.repeat(2e5)),
+            ...Array.from({length: 200}, (_, n) => kv.put('page', n)),
+        ]))""")
+        assert await ts(
+            "(await kv.put('other', 1), [await kv.get('other'), await kv.get('page')])"
+        ) == [1, None]
+        revisions = [int(one) for one in await ts("(release(), writes)")]
+        assert (revisions, await kv.get_value("page")) == (sorted(revisions), 199)
+        assert await ts("kv.order.newest.size") == 0
+
+
+async def test_small_writes_to_one_key_share_a_message(example: Path, node: SecuredNode) -> None:
+    async with both(example, node) as (kv, ts):
+        await ts(COUNTING)
+        await until_streaming(ts)
+        puts = "Promise.all(Array.from({length: 50}, (_, n) => kv.put('key', n)))"
+        assert await ts(f"(messages = 0, await {puts}, messages)") == 1
+        assert await kv.get_value("key") == 49
+
+
+async def test_the_order_holds_if_the_cluster_has_forgotten_the_client(
+    example: Path, node: SecuredNode
+) -> None:
+    async with both(example, node) as (_, ts), node.store("administrator") as kv:
+        await ts("kv.put('key', 1)")
+        await kv.namespaces.drop("shop")
+        await kv.namespaces.create("shop")
+        writes = "Promise.all([kv.put('key', 'x'.repeat(1e5)), kv.delete('key')])"
+        assert await ts(f"[(await {writes})[1], await kv.get('key')]") == [True, None]
