@@ -31,6 +31,7 @@ import {
 } from "./generated/kvorumpb/v1/kv.js";
 import { complete, type Options } from "./options.js";
 import { checkArguments, isListOptions, isTimeLimit } from "./signatures.js";
+import { traced } from "./tracing.js";
 import { type Turn, WriteOrder } from "./write-order.js";
 
 /** Forbids fields that the message lacks. TypeScript itself does this only in object literals. */
@@ -156,8 +157,10 @@ export class Kvorum extends DerivedCalls {
     }
     checkOptions(options, []);
     const request = GetRequest.create({ namespace: this.namespace, key });
-    await this.ready();
-    return (await this.connection.call(KVService.get, () => request)).record;
+    return traced("get", this.namespace, async () => {
+      await this.ready();
+      return (await this.connection.call(KVService.get, () => request)).record;
+    });
   }
 
   /** Creates or replaces a record, and returns its revision. */
@@ -205,8 +208,10 @@ export class Kvorum extends DerivedCalls {
     if (!isListOptions(given)) {
       const fields = given as DeepPartial<ListRequest>;
       const request = ListRequest.create({ ...fields, namespace: this.namespace });
-      await this.ready();
-      return this.connection.call(KVService.list, () => request);
+      return traced("list", this.namespace, async () => {
+        await this.ready();
+        return this.connection.call(KVService.list, () => request);
+      });
     }
     const options = given as ListOptions;
     const prefix = utf8(options.prefix ?? "");
@@ -255,9 +260,11 @@ export class Kvorum extends DerivedCalls {
       throw new RangeError("deleteRange without an end could delete all keys: use deletePrefix");
     }
     const isRead = steps.every((step) => step.get || step.list || step.getLease);
-    if (!isRead) return this.writeInOrder(request, useHeadroom);
-    await this.ready();
-    return this.send(() => request);
+    return traced(request.transaction!, this.namespace, async () => {
+      if (!isRead) return this.writeInOrder(request, useHeadroom);
+      await this.ready();
+      return this.send(() => request);
+    });
   }
 
   /** Deletes the keys with the prefix, up to 1,000 in each transaction. Returns their number. */

@@ -10,6 +10,7 @@ import { errorOfReply, serviceError } from "./errors.js";
 import { KVService, Reply, type SessionResponse } from "./generated/kvorumpb/v1/kv.js";
 import type { Leadership, ReplyPart, TxnRequest } from "./generated/kvorumpb/v1/kv.js";
 import { clearTimeout, performance, setImmediate, setTimeout } from "./timers.js";
+import { untraced } from "./tracing.js";
 
 /** A session ends after this time without use. */
 export const IDLE_MS = 1_000;
@@ -86,7 +87,9 @@ export class Session {
   ) {
     const { path, responseDeserialize } = KVService.session;
     const same = (bytes: Buffer) => bytes;
-    this.stream = client.makeBidiStreamRequest(path, same, responseDeserialize, metadata);
+    this.stream = untraced(() =>
+      client.makeBidiStreamRequest(path, same, responseDeserialize, metadata),
+    );
     this.stream.on("data", (response: SessionResponse) => this.receive(response));
     // Replies that have arrived before the error may still be on their way to `receive`.
     this.stream.on("error", (failure: ServiceError) => setImmediate(() => this.end(failure)));
