@@ -1,4 +1,5 @@
-// The public names of the package.
+// The public names of the package. The other modules can still be imported, as "kvorum/client.js",
+// but only their names that are listed here are public.
 export { Kvorum, type ListOptions, type Page } from "./client.js";
 export { KvorumError } from "./connection.js";
 export { fromJson, prefixRange, toJson, utf8 } from "./conversions.js";
