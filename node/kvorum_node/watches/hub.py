@@ -41,8 +41,7 @@ PATIENCE_SECONDS: Final = 1.0
 
 LEADER_CHECK_SECONDS: Final = limits.DEFAULT_PROGRESS_INTERVAL_MS / 1000
 _LEADER_CHECKS: Final = 3
-"""A client leaves a silent node after three progress intervals. With a longer interval than the
-default, it would stay too long, so the node ends the watch after this many failed checks."""
+"""After this many failed checks in a row, a node without a leader begins to end its watches."""
 
 _POSTPONE_SECONDS: Final = 0.1
 """How often a node without a leader checks whether it can answer the requests for progress."""
@@ -96,9 +95,8 @@ class WatchHub:
         self._asking: dict[Watch, int] = {}
         """The revision that a client waits for. Until then, each advance is reported."""
         self._postponed: asyncio.TimerHandle | None = None
-        self._patient: dict[Watch, None] = {}
-        """The watches with a longer progress interval than the default."""
         self._leader_check: asyncio.TimerHandle | None = None
+        """Runs while there are watches."""
         self._streams: dict[WatchStream, None] = {}
         self._active_streams: OrderedDict[WatchStream, float] = OrderedDict()
         """The streams that have sent a message recently, and when. The latest is the last."""
@@ -227,10 +225,8 @@ class WatchHub:
             raise compacted(after, self._machine.oldest_revision)
         watch = Watch(begin, stream, scanned=after, budget=self._budget)
         self._watches[watch] = None
-        if watch.interval_ms > limits.DEFAULT_PROGRESS_INTERVAL_MS:
-            self._patient[watch] = None
-            if self._leader_check is None:
-                self._check_leader(0)
+        if self._leader_check is None:
+            self._check_leader(0)
         if after > newest:
             watch.state = State.EARLY
             self._early[watch] = asyncio.get_running_loop().call_later(
@@ -244,8 +240,7 @@ class WatchHub:
         """Remove a watch that has ended."""
         self._watches.pop(watch, None)
         self._asking.pop(watch, None)
-        self._patient.pop(watch, None)
-        if not self._patient and self._leader_check is not None:
+        if not self._watches and self._leader_check is not None:
             self._leader_check.cancel()
             self._leader_check = None
         watch.forget()
@@ -400,7 +395,8 @@ class WatchHub:
             LEADER_CHECK_SECONDS, self._check_leader, failures
         )
         if failures >= _LEADER_CHECKS:
-            self.sending.run(self._end_all(self._patient, _no_leader()))
+            leaving = [watch for watch in self._watches if _must_leave(watch, failures)]
+            self.sending.run(self._end_all(leaving, _no_leader()))
 
     def _end_all(self, watches: Collection[Watch], error: KvorumError) -> Steps[None]:
         status = to_status(error)
@@ -417,6 +413,20 @@ class WatchHub:
             newest_revision=self._revision,
         )
         watch.owner.end(watch, to_status(error))
+
+
+def _must_leave(watch: Watch, failures: int) -> bool:
+    """Whether the node ends the watch after this many checks in a row have found no leader.
+
+    A client should leave a silent node after three progress intervals. With a long interval, that
+    would be too late. Other watches end one check later, for the clients that have no timer. Python
+    clients must have left by then: behind a load balancer, versions up to 0.3.0 open a new
+    connection only after silence. These watches also send their remaining changes first, because
+    no node may be able to begin them again until an outage is over.
+    """
+    if watch.interval_ms > limits.DEFAULT_PROGRESS_INTERVAL_MS:
+        return failures >= _LEADER_CHECKS
+    return failures > _LEADER_CHECKS and watch.state is State.LIVE and not watch.pending
 
 
 def _no_leader() -> NoLeader:

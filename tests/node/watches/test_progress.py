@@ -1,11 +1,14 @@
 """Progress on request: it comes without waiting for the interval, and never before the changes."""
 
+import itertools
+
 import pytest
 
 from kvorum import limits
 from kvorum_node.machine import Machine
 from kvorum_node.watches import WatchHub
 from kvorumpb.v1.watch_pb2 import RequestProgress, WatchRequest
+from tests.support.eventually import eventually
 from tests.support.node.watch_client import Client
 from tests.support.node.watched_machine import Vouching, compact
 from tools.support.commands import put, run, run_one, transaction
@@ -77,13 +80,48 @@ async def test_a_request_during_an_election_is_answered_after_it(
     assert client.heard[1].progress == [0]
 
 
-async def test_a_node_without_a_leader_ends_the_watches_that_would_not_notice_its_silence(
-    hub: WatchHub, node: Vouching, monkeypatch: pytest.MonkeyPatch
+def check_leader(hub: WatchHub) -> None:
+    """Run the next periodic check now."""
+    timer = hub._leader_check
+    assert timer is not None
+    timer._run()
+    timer.cancel()
+
+
+@pytest.mark.parametrize(("interval_ms", "checks"), [(0, 4), (100, 4), (5_001, 3), (NEVER_MS, 3)])
+async def test_a_node_ends_a_watch_only_after_it_has_had_no_leader_for_long(
+    hub: WatchHub, node: Vouching, interval_ms: int, checks: int
 ) -> None:
-    monkeypatch.setattr("kvorum_node.watches.hub.LEADER_CHECK_SECONDS", 0.001)
+    for outage in itertools.product([True, False], repeat=6):
+        node.hears_leader = True
+        client = Client(hub)
+        await client.begin(progress_interval_ms=interval_ms)
+        seen = ""
+        for node.hears_leader in (*outage, *[False] * checks):
+            if hub.count:
+                check_leader(hub)
+            seen += "+" if node.hears_leader else "-"
+            await eventually(lambda: hub.sending.is_idle)
+            assert hub.count == ("-" * checks not in seen), seen
+        assert (await client.read_until(1)).ended == "NO_LEADER"
+        assert hub._leader_check is None
+
+
+@pytest.mark.parametrize("is_live", [True, False], ids=["live", "from the history"])
+async def test_a_slow_client_gets_the_changes_from_before_an_outage(
+    machine: Machine, hub: WatchHub, node: Vouching, is_live: bool
+) -> None:
     client = Client(hub)
-    await client.begin(1, progress_interval_ms=NEVER_MS)
-    await client.begin(2)
+    if is_live:
+        await client.begin()
+    run(machine, *[transaction(put(b"a"))] * 600)
+    if not is_live:
+        await client.begin(after_revision=0)
+    await eventually(lambda: hub._noting.is_idle)
     node.hears_leader = False
-    assert (await client.read_until(1)).ended == "NO_LEADER"
-    assert (client.heard[2].ended, hub.count) == (None, 1)
+    for _ in range(10):
+        check_leader(hub)
+    assert len((await client.read_until(600)).revisions) == 600
+    await client.read_all()
+    check_leader(hub)
+    assert (await client.read_until(601)).ended == "NO_LEADER"

@@ -9,8 +9,8 @@ errors.
 
 Every node serves watches from its own state, which can be behind that of the leader. A node
 that has lost its leader reports nothing, not even `Progress`, and does not begin a watch: the
-error is NO_LEADER. After 15 s, it ends the watches whose progress interval is above 5 s with
-the same error.
+error is NO_LEADER. After 15 to 20 s, it ends its watches with the same error, or 5 s earlier if
+their progress interval is above 5 s. Versions up to 0.11.0 end only the latter.
 
 If a stream has the metadata `kvorum-redirect: true`, a follower that stays far behind or has
 damaged data ends and refuses its watches with NOT_LEADER. Begin them again on another node.
