@@ -215,21 +215,34 @@ func details(err error) (info *errdetails.ErrorInfo, delay time.Duration) {
 	return info, delay
 }
 
-// watch prints all changes after a revision. When a stream is lost, the next one continues there.
-// After an error with the reason COMPACTED, changes were missed: list the records again.
+// watch prints all changes after a revision. When a stream is lost or silent, the next one
+// continues there. After an error with the reason COMPACTED, changes were missed: list the records
+// again.
 func watch(client pb.WatchClient, prefix string, revision int64) error {
-	for ; ; time.Sleep(100 * time.Millisecond) {
+	for lags := 0; ; time.Sleep(100 * time.Millisecond) {
 		err := follow(client, prefix, &revision)
-		if _, delay := details(err); delay == 0 && err != io.EOF && !isLost(err) {
+		info, delay := details(err)
+		if info.GetReason() == "FUTURE_REVISION" && lags < 30 {
+			lags++ // The node lags. If this lasts, the cluster was created again.
+			continue
+		}
+		if delay == 0 && err != io.EOF && !isLost(err) {
 			return err
 		}
+		lags = 0
 	}
 }
+
+// maxSilence is three progress intervals. A node that sends nothing for this long has lost its
+// leader, or hangs. Its connection can still work, so gRPC reports no error.
+const maxSilence = 15 * time.Second
 
 // follow prints the changes of one stream, and advances the revision. It returns why it has ended.
 func follow(client pb.WatchClient, prefix string, revision *int64) error {
 	ctx, cancel := context.WithCancel(context.Background())
 	defer cancel()
+	silence := time.AfterFunc(maxSilence, cancel)
+	defer silence.Stop()
 	// A node that lags may end the watch, because the next stream goes to another node.
 	stream, err := client.Watch(metadata.AppendToOutgoingContext(ctx, "kvorum-redirect", "true"))
 	if err != nil {
@@ -242,7 +255,9 @@ func follow(client pb.WatchClient, prefix string, revision *int64) error {
 	}}})
 	var changes []*pb.Change
 	for {
+		silence.Reset(maxSilence)
 		response, err := stream.Recv()
+		silence.Stop() // the time for handling the changes does not count
 		if err != nil {
 			return err
 		}
