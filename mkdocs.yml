@@ -77,6 +77,7 @@ nav:
       - Other clients:
           - other-languages.md
           - writing-a-client.md
+          - java.md
           - patterns/protocol.md
           - etcd.md
   - Patterns:

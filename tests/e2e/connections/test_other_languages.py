@@ -3,15 +3,8 @@
 The tests download the modules of Go, and buf from npm.
 """
 
-import asyncio
-import os
 import re
 import shutil
-import signal
-import subprocess
-import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -26,6 +19,7 @@ from tests.support.cluster.clusters import LASTING_LEADER
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import secured_node
 from tests.support.page_commands import commands_below
+from tests.support.shell import BUILD_SECONDS, lines, running, shell
 from tools.support.wire_client import WireClient
 
 pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(900)]
@@ -33,12 +27,6 @@ pytestmark = [pytest.mark.cluster, pytest.mark.slow, pytest.mark.timeout(900)]
 ROOT = Path(__file__).parents[3]
 README = (ROOT / "examples/go/README.md").read_text()
 PAGE = "docs/writing-a-client.md"
-BUILD_SECONDS = 600
-
-
-def environment() -> dict[str, str]:
-    """Environment variables in which `python` is the interpreter of these tests."""
-    return os.environ | {"PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
 
 
 def prepare(directory: Path, readme: str) -> str:
@@ -48,45 +36,6 @@ def prepare(directory: Path, readme: str) -> str:
     *setup, run = commands[begin:]
     shell("\n".join(setup[1:]), directory)
     return str(run)
-
-
-def shell(script: str, directory: Path) -> None:
-    done = subprocess.run(
-        ["bash", "-ec", script],
-        cwd=directory,
-        env=environment() | {"KVORUM": str(ROOT)},
-        capture_output=True,
-        text=True,
-        timeout=BUILD_SECONDS,
-        check=False,
-    )
-    assert done.returncode == 0, done.stderr
-
-
-@asynccontextmanager
-async def running(command: str, directory: Path) -> AsyncIterator[asyncio.StreamReader]:
-    """Run the command, and yield its output. Kill all its processes at the end."""
-    process = await asyncio.create_subprocess_shell(
-        command,
-        cwd=directory,
-        env=environment(),
-        stdout=asyncio.subprocess.PIPE,
-        limit=4 << 20,
-        start_new_session=True,
-    )
-    assert process.stdout is not None
-    try:
-        yield process.stdout
-    finally:
-        os.killpg(process.pid, signal.SIGKILL)
-        await process.wait()
-
-
-async def lines(
-    output: asyncio.StreamReader, count: int, seconds: float = DEADLINE_SECONDS
-) -> list[str]:
-    async with asyncio.timeout(seconds):
-        return [(await output.readline()).decode().rstrip("\n") for _ in range(count)]
 
 
 @pytest.mark.skipif(not (shutil.which("go") and shutil.which("npm")), reason="needs go and npm")
