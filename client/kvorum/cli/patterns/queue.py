@@ -350,7 +350,8 @@ def cancel(
         return f"the job {job!r} was not cancelled: a worker has taken it, or it is dead or gone"
 
     async def work(queue: Queue[object]) -> tuple[int, list[str]]:
-        return await _each(ids, queue.cancel, missing)
+        with console.without_warnings("kvorum.patterns"):  # The advice of `cancel` is for programs.
+            return await _each(ids, queue.cancel, missing)
 
     _change(
         name,

@@ -1,16 +1,18 @@
 """`Queue`: puts jobs, takes them, and reports about them."""
 
 import asyncio
+import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import Any, Final, Generic, Literal, TypeVar, overload
 
 from kvorum import keys
 from kvorum._toolkit import moved_time
 from kvorum.atomic import Atomic
 from kvorum.codecs import Codec, Typed, ValueType, codec_of, encode_value
 from kvorum.durations import Duration
+from kvorum.entry import Entry
 from kvorum.errors import (
     Conflict,
     InvalidArgument,
@@ -36,6 +38,7 @@ from kvorum.patterns.queue.records import (
     delete_job,
     distinct,
     free_key,
+    is_id,
     key_in_use,
     locate,
     new_id,
@@ -57,11 +60,14 @@ from kvorum.patterns.queue.search import Search
 from kvorum.patterns.queue.worker.runners import Handler, runner_factory
 from kvorum.patterns.queue.worker.worker import Worker
 from kvorum.patterns.shared.arguments import Id, check_id, check_text, check_type, check_writes
+from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.patterns.shared.stopping import StopFlag, check_stop, stop_or_signals, unless_stopped
 from kvorum.toolkit import Deadline, check_one_partition, check_partition_of_writes
 from kvorum.transaction import Transaction
 
 T = TypeVar("T")
+
+_logger: Final = logging.getLogger("kvorum.patterns")
 
 
 class Queue(Generic[T]):
@@ -366,20 +372,27 @@ class Queue(Generic[T]):
             await deadline.back_off()
 
     async def cancel(
-        self, id: str, *, revision: int | None = None, timeout: float | None = None
+        self,
+        id: str | None = None,
+        *,
+        key: Id | None = None,
+        revision: int | None = None,
+        timeout: float | None = None,
     ) -> bool:
         """Delete a job if it waits for a worker or for its time. True means that it will not run.
+
+        Pass either the `id` that `put` has returned, or the `key` that it was given.
 
         False if the job is dead, is gone, or was taken by a worker that has not reported an
         outcome. Raises `InvalidArgument` for a scheduled job. `revision` works as in `delete`.
         """
-        job = self._keys.jobs + check_text("the ID of a job", id)
         deadline = Deadline.of(self._kv, timeout)
-        while entry := await self._kv.get(job, type="bytes", timeout=deadline.left()):
+        while entry := await self._find(id, key, deadline):
             require_revision(entry, revision)
             if (record := JobRecord.read(entry)).schedule is not None:
                 raise InvalidArgument(
-                    f"the job {id} has a schedule: use unschedule with its key {record.key!r}"
+                    f"the job {record.place.job} has a schedule: use unschedule with its key"
+                    f" {record.key!r}"
                 )
             with suppress(Conflict):
                 found = await locate(self._kv, self._keys, entry, deadline.left())
@@ -390,7 +403,22 @@ class Queue(Generic[T]):
                 await deleting.commit(timeout=deadline.left())
                 return True
             await deadline.back_off()
+        if id is not None and not is_id(id):
+            message = "cancel in %r got text that is not the ID of a job: for a key, pass key="
+            warn_once(_logger, message, self._keys.prefix)
         return False
+
+    async def _find(
+        self, id: str | None, key: Id | None, deadline: Deadline
+    ) -> Entry[bytes] | None:
+        """Return the record of the job that the arguments of `cancel` name."""
+        if id is not None and key is None:
+            job = self._keys.jobs + check_text("the ID of a job", id)
+            return await self._kv.get(job, type="bytes", timeout=deadline.left())
+        if key is not None and id is None:
+            scheduled = ScheduledJobs(self._kv, self._keys, deadline)
+            return (await scheduled.with_key(check_key(check_id("key", key))))[0]
+        raise InvalidArgument("cancel takes either the ID of a job, or key=")
 
     async def dead(self) -> AsyncIterator[DeadJob[T]]:
         """Iterate over the jobs that have failed too often."""

@@ -8,6 +8,7 @@ out only a few of those at a time.
 import hashlib
 import json
 import math
+import re
 import secrets
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime, timedelta
@@ -196,6 +197,11 @@ def key_in_use(queue_keys: QueueKeys, key: str, record: str, consequence: str) -
 
 def new_id() -> str:
     return secrets.token_hex(8)
+
+
+def is_id(text: str) -> bool:
+    """Whether `new_id` can return the text."""
+    return re.fullmatch("[0-9a-f]{16}", text) is not None
 
 
 def distinct(now: datetime) -> datetime:

@@ -354,13 +354,24 @@ class Queue(Generic[T]):
         """
         return self._kv.run(lambda _: self._inner.delete(id, revision=revision, timeout=timeout))
 
-    def cancel(self, id: str, *, revision: int | None = None, timeout: float | None = None) -> bool:
+    def cancel(
+        self,
+        id: str | None = None,
+        *,
+        key: Id | None = None,
+        revision: int | None = None,
+        timeout: float | None = None,
+    ) -> bool:
         """Delete a job if it waits for a worker or for its time. True means that it will not run.
+
+        Pass either the `id` that `put` has returned, or the `key` that it was given.
 
         False if the job is dead, is gone, or was taken by a worker that has not reported an
         outcome. Raises `InvalidArgument` for a scheduled job. `revision` works as in `delete`.
         """
-        return self._kv.run(lambda _: self._inner.cancel(id, revision=revision, timeout=timeout))
+        return self._kv.run(
+            lambda _: self._inner.cancel(id, key=key, revision=revision, timeout=timeout)
+        )
 
     def dead(self) -> Iterator[DeadJob[T]]:
         """Iterate over the jobs that have failed too often."""

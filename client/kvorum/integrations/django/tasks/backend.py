@@ -30,6 +30,7 @@ from kvorum.integrations.django.tasks.schedules import PeriodicTask, read_schedu
 from kvorum.integrations.prefix_option import choose_prefix
 from kvorum.integrations.shared_store import is_same_store
 from kvorum.kv import KV
+from kvorum.patterns.queue.records import is_id
 from kvorum.patterns.shared.arguments import check_type
 from kvorum.patterns.sync import JobInfo, Queue
 from kvorum.toolkit import require_one_partition
@@ -179,7 +180,7 @@ class KvorumBackend(BaseTaskBackend):  # type: ignore[misc]  # Django has no typ
         Returns False if the task is running or finished, or if there is no task with this ID.
         """
         queue, _, job_id = str(result_id).partition(":")
-        if not self._is_id(queue, job_id):
+        if not (self._is_id(queue, job_id) and is_id(job_id)):  # The queue would log a warning.
             return False
         with self._guard(self.run_key(queue, job_id)):
             return self.queue(queue).cancel(job_id, timeout=FAILOVER_SECONDS)
