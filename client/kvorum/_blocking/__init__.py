@@ -9,7 +9,8 @@ The classes contain no logic of the store, so every call has one implementation.
 generated/ from `KV` and the classes that it returns. The event loop is in _threads/.
 
 The methods of `KV` and `Atomic` run in the calling thread (`LoopThread.run_here`). They must
-therefore await only calls of the backend, and change no state that threads share.
+therefore await only calls of the backend, and change no state that threads share, unless they move
+to the event loop first.
 
 This package is internal. Programs use `kvorum.open_sync`.
 """

@@ -6,6 +6,7 @@ from typing import Any, Self
 from kvorum._calls import checks, operations
 from kvorum._calls.arguments import StrongConsistency, check_strong_consistency, check_timeout
 from kvorum._calls.deadline import Deadline
+from kvorum._calls.guards import Guard, send_guarded
 from kvorum._calls.headroom import send_with_headroom
 from kvorum._calls.ranges import encode_range
 from kvorum._shared.operations import is_read_only
@@ -15,7 +16,7 @@ from kvorum.entry import IndexEntry, instant
 from kvorum.errors import InvalidArgument, QuotaExceeded
 from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 from kvorum.model import AtomicResult, Comparison, LeaseOrId, RateLimit
-from kvorumpb.v1.command_pb2 import Operation, TransactionResult
+from kvorumpb.v1.command_pb2 import Check, Operation, TransactionResult
 from kvorumpb.v1.kv_pb2 import LEASE, Call
 
 
@@ -31,6 +32,7 @@ class Atomic:
     _before_commit: tuple[Callable[[float | None], Awaitable[None]], ...] = ()
     """Lets a pattern that has added operations refuse an unsuitable namespace before the commit.
     The function gets the timeout."""
+    _guards: tuple[Guard, ...] = ()
     _may_use_headroom = False
     _was_refused = False
 
@@ -321,26 +323,49 @@ class Atomic:
         for check in self._before_commit:
             await check(timeout)
         call = self._finish()
-        if not self._may_use_headroom:
+        if not (self._may_use_headroom or self._guards):
             return self._read(await self._carry_out(call, timeout))
         deadline = Deadline(self._default_timeout if timeout is None else check_timeout(timeout))
+
+        def send(one: Call) -> Awaitable[TransactionResult]:
+            if self._may_use_headroom:
+                return send_with_headroom(lambda it: self._carry_out(it, deadline.left()), one)
+            return self._carry_out(one, deadline.left())
+
         if self._was_refused:  # The backend has added its own fields to the first call.
             call = Call()
             call.txn.transaction.CopyFrom(self._transaction)
         try:
-            result = await send_with_headroom(
-                lambda one: self._carry_out(one, deadline.left()), call
-            )
+            if self._guards:
+                result = await send_guarded(send, self._transaction, self._guards, deadline)
+            else:
+                result = await send(call)
         except QuotaExceeded:
-            self._committed, self._was_refused = False, True
+            self._committed, self._was_refused = not self._may_use_headroom, True
             raise
         return self._read(result)
 
     def _append_check(self, check: Any) -> Self:
-        if self._codecs_before_otherwise is not None:
-            raise InvalidArgument("checks must be added before otherwise() is called")
+        self._require_first_branch()
         self._transaction.checks.add().CopyFrom(check)
         return self
+
+    def _append_guarded(
+        self,
+        put: Operation,
+        check: Check,
+        renew: Callable[[Deadline], Awaitable[tuple[int, Operation]]],
+    ) -> None:
+        """Add a put with its guard, or neither of them."""
+        self._require_first_branch()
+        guard = Guard(len(self._transaction.checks), len(self._branch), renew)
+        self._append(put)
+        self._append_check(check)
+        self._guards = (*self._guards, guard)
+
+    def _require_first_branch(self) -> None:
+        if self._codecs_before_otherwise is not None:
+            raise InvalidArgument("checks must be added before otherwise() is called")
 
     def _append(self, operation: Operation, type: ValueType | None = None) -> Self:
         codec = self._codec_for(type)

@@ -14,7 +14,7 @@ from kvorum._platform.os_threads import OSThread, new_event_loop
 from kvorum._platform.poller import log_unless_spurious
 from kvorum._platform.primitives import RLock, running_loop
 from kvorum._platform.process_stamp import ProcessStamp
-from kvorum._threads.caller import waits_at
+from kvorum._threads.caller import resume, waits_at
 from kvorum._threads.together import joinable
 from kvorum.errors import Closed, InvalidArgument
 
@@ -61,16 +61,19 @@ class LoopThread:
     def run_here(self, coroutine: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine in the calling thread, and return or raise its result.
 
-        The coroutine must not suspend. The calls of a store for threads do not: outside of the
-        event loop, they block instead (_transport/connection.py). Raises like `submit`.
+        The calls of a store for threads do not suspend it: outside of the event loop, they block
+        instead (_transport/connection.py). Before it awaits anything else, it must move to the
+        event loop with `asyncio.sleep(0)`. Raises like `submit`.
         """
         if not self.may_start_here:
             return self.call(coroutine)
         try:
-            coroutine.send(None)
+            awaited = coroutine.send(None)
         except StopIteration as end:
             result: T = end.value
             return result
+        if awaited is None:
+            return self.call(resume(coroutine))
         coroutine.close()
         raise AssertionError("a coroutine has suspended outside of an event loop")
 

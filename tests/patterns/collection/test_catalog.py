@@ -183,8 +183,8 @@ async def test_own_transactions_check_the_catalog(kv: KV) -> None:
     script, cities = users(kv), users(kv, {"city": Index("city")})
     await script.put_to(atomic := kv.atomic(), "ann", ANN)
     await users(kv, EMAIL).reindex()
-    with pytest.raises(Conflict):
-        await atomic.commit()
+    await atomic.commit()
+    assert await ids(users(kv, EMAIL), "email") == ["ann"]
     async for attempt in kv.transaction():
         async with attempt as txn:
             await script.put_to(txn, "ann", ANN, ttl=600)

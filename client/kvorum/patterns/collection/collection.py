@@ -12,6 +12,7 @@ from functools import partial
 from types import EllipsisType
 from typing import Any, Generic, Literal, TypeVar, overload
 
+from kvorum._toolkit.guarded_puts import Indexed, put_guarded
 from kvorum.atomic import Atomic
 from kvorum.codecs import JSON, Typed, codec_of, decode_value, encode_value
 from kvorum.durations import Duration
@@ -171,8 +172,13 @@ class Collection(Generic[T]):
         """Write a record in your own transaction, with its entries and a check of the catalog.
 
         This reads the catalog. If it changes before the commit, `KV.transaction` runs its body
-        again, and `Atomic.commit` raises `Conflict`. A `UniqueViolation` of the commit has the
-        names of the store. If the value depends on a record, read that with `get_from`.
+        again. `Atomic.commit` computes the entries again and continues, so it can raise the errors
+        of `put`. A `Conflict` or a run of `otherwise` always means that another check has failed.
+        If `otherwise` writes, it needs a second round trip, during which later calls can overtake
+        it. The check of the catalog has a position, which counts for `Conflict.check`.
+
+        A `UniqueViolation` of the commit has the names of the store. If the value depends on a
+        record, read that with `get_from`.
         """
         check_partition_of_writes(self._kv, check_writes(atomic))
         record, catalog = self._value(self.key(id), value), self._catalog
@@ -185,11 +191,26 @@ class Collection(Generic[T]):
             else:
                 await catalog.open(deadline, record.kind)
         version, computed = await catalog.prepare(record, deadline)
-        if isinstance(atomic, Atomic):
-            atomic.check(catalog.key, revision=version.revision)
-        entries = self._schema.entries_of(computed)
-        atomic.put(
-            record.key, record.data, ttl=ttl, keep_ttl=keep_ttl, index_entries=entries, type="bytes"
+        key, data, entries = record.key, record.data, self._schema.entries_of(computed)
+        if isinstance(atomic, Transaction):
+            atomic.put(key, data, ttl=ttl, keep_ttl=keep_ttl, index_entries=entries, type="bytes")
+            return
+
+        async def index_again(deadline: Deadline) -> Indexed:
+            nonlocal version
+            catalog.forget(version)
+            version, computed = await catalog.prepare(record.as_encoded(), deadline)
+            return Indexed(self._schema.entries_of(computed), version.revision)
+
+        put_guarded(
+            atomic,
+            key,
+            data,
+            ttl=ttl,
+            keep_ttl=keep_ttl,
+            catalog=catalog.key,
+            indexed=Indexed(entries, version.revision),
+            index_again=index_again,
         )
 
     async def create(

@@ -11,7 +11,7 @@ from enum import Enum, auto
 from functools import cached_property
 from typing import Any, Final
 
-from kvorum.codecs import JSON, Codec, decode_value, is_model
+from kvorum.codecs import JSON, Codec, decode_value, encode_value, is_model
 from kvorum.entry import IndexEntry
 from kvorum.errors import DecodeError, IndexRequired, InvalidArgument
 from kvorum.patterns.collection.definitions import Definition, Source, Unchecked
@@ -45,6 +45,13 @@ class Value:
     @cached_property
     def document(self) -> Any:
         return self.decoded if self.codec is JSON else decode_value(self.data, JSON, self.key)
+
+    def as_encoded(self) -> "Value":
+        """Return the value that `data` has, even if the program has changed its object since."""
+        with suppress(InvalidArgument):
+            if encode_value(self.given, self.codec, self.key) == self.data:
+                return self
+        return Value(self.key, self.data, self.codec, decode_value(self.data, self.codec, self.key))
 
 
 class Role(Enum):

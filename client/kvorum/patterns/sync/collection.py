@@ -122,8 +122,13 @@ class Collection(Generic[T]):
         """Write a record in your own transaction, with its entries and a check of the catalog.
 
         This reads the catalog. If it changes before the commit, `KV.transaction` runs its body
-        again, and `Atomic.commit` raises `Conflict`. A `UniqueViolation` of the commit has the
-        names of the store. If the value depends on a record, read that with `get_from`.
+        again. `Atomic.commit` computes the entries again and continues, so it can raise the errors
+        of `put`. A `Conflict` or a run of `otherwise` always means that another check has failed.
+        If `otherwise` writes, it needs a second round trip, during which later calls can overtake
+        it. The check of the catalog has a position, which counts for `Conflict.check`.
+
+        A `UniqueViolation` of the commit has the names of the store. If the value depends on a
+        record, read that with `get_from`.
         """
         self._kv.run(
             lambda _: self._inner.put_to(
