@@ -74,7 +74,8 @@ spec:
 
 {{- define "kvorum.saveBackup" -}}
 - name: backup
-  command: [sh, -c, {{ include "kvorum.literal" (.Files.Get "generated/backup.sh") }}]
+  {{- /* An older checkout on Windows has line breaks that sh does not accept. */}}
+  command: [sh, -c, {{ include "kvorum.literal" (.Files.Get "generated/backup.sh" | replace "\r" "") }}]
   env:
     {{- include "kvorum.access" . | nindent 4 }}
     - {name: DIRECTORY, value: /backups}
