@@ -8,6 +8,7 @@ import asyncio
 import atexit
 import selectors
 import threading
+from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from contextlib import ExitStack
@@ -197,16 +198,29 @@ def new_event_loop() -> asyncio.AbstractEventLoop:
     if active_gevent() is None:
         return _EventLoop()
 
-    # gevent's selector belongs to one thread, but gRPC unregisters its socket from any thread.
-    class Selector(selectors.PollSelector):
-        _selector_cls = original("select", "poll")
-
-        def select(self, timeout: float | None = None) -> list[tuple[selectors.SelectorKey, int]]:
+    class Selector(_selector_without_gevent()):  # type: ignore[misc]  # depends on the system
+        def select(self, timeout: float | None = None) -> Any:
             if run_hub_of_thread() and (timeout is None or timeout > _HUB_SECONDS):
                 timeout = _HUB_SECONDS
             return super().select(timeout)
 
     return _EventLoop(Selector())
+
+
+def loops_watch_sockets() -> bool:
+    """Return False on Windows, whose usual event loop has no `add_reader`."""
+    return _UsualLoop.add_reader is BaseSelectorEventLoop.add_reader
+
+
+def _selector_without_gevent() -> Any:
+    """gevent's selector belongs to one thread, but gRPC unregisters its socket from any thread."""
+    if hasattr(selectors, "PollSelector"):
+
+        class PollSelector(selectors.PollSelector):
+            _selector_cls = original("select", "poll")
+
+        return PollSelector
+    return getattr(asyncio, "IocpProactor", selectors.SelectSelector)  # gevent leaves the first
 
 
 class _ThreadPerFunction(Executor):

@@ -16,6 +16,8 @@ thread or the socket, so this module replaces two functions in gRPC's extension 
 - Under gevent, a `threading.Thread` is a greenlet, and the poller would never yield. gevent's
   sockets belong to the thread that has created them. gRPC's own support for gevent covers only its
   blocking API. Other threads of gRPC stay greenlets.
+- On Windows, event loops cannot watch the socket, so the poller passes each event to its loop. It
+  must survive an event whose loop is closed, or no call of the process would be answered again.
 
 If a version of gRPC lacks the module or does not use these functions, its poller stays as it is.
 """
@@ -26,13 +28,15 @@ import socket
 import sys
 import threading
 import traceback
+from collections.abc import Callable
+from functools import partial
 from types import SimpleNamespace
 from typing import Any
 
 from kvorum._platform.fork_handlers import initialize_grpc
 from kvorum._platform.forks import POLLER
 from kvorum._platform.greenlets import active_gevent
-from kvorum._platform.os_threads import OSThread
+from kvorum._platform.os_threads import OSThread, loops_watch_sockets
 
 
 def prepare_poller() -> None:
@@ -40,7 +44,7 @@ def prepare_poller() -> None:
     initialize_grpc()
     extension = getattr(sys.modules.get("grpc._cython.cygrpc"), "__dict__", {})
     extension["socket"] = SimpleNamespace(**vars(socket) | {"socketpair": _create_sockets})
-    if active_gevent() is not None:
+    if active_gevent() is not None or not loops_watch_sockets():
         extension["threading"] = SimpleNamespace(**vars(threading) | {"Thread": _create_thread})
 
 
@@ -55,14 +59,17 @@ def log_unless_spurious(loop: asyncio.AbstractEventLoop, context: dict[str, Any]
     loop then fails to deliver it, but nobody waits for it.
     """
     error: Any = context.get("exception")
-    is_late = isinstance(error, RuntimeError) and str(error) == "Event loop is closed"
     # The message does not name the callback if another thread has cancelled it in the meantime.
-    is_spurious = (is_late or isinstance(error, BlockingIOError)) and any(
+    is_spurious = (_is_late(error) or isinstance(error, BlockingIOError)) and any(
         frame.f_code.co_name.endswith("PollerCompletionQueue._handle_events")
         for frame, _ in traceback.walk_tb(error.__traceback__)
     )
     if not is_spurious:
         loop.default_exception_handler(context)
+
+
+def _is_late(error: object) -> bool:
+    return isinstance(error, RuntimeError) and str(error) == "Event loop is closed"
 
 
 class _Reader(_socket.socket):
@@ -74,7 +81,11 @@ class _Reader(_socket.socket):
 
 
 def _create_sockets() -> tuple[_socket.socket, _socket.socket]:
-    reader, writer = socket.socketpair() if active_gevent() is None else _socket.socketpair()
+    if active_gevent() is not None and hasattr(_socket, "socketpair"):
+        reader, writer = _socket.socketpair()
+    else:
+        reader, writer = socket.socketpair()
+        writer = _socket.socket(fileno=writer.detach())  # gevent's own socket on Windows
     writer.setblocking(False)
     return _Reader(fileno=reader.detach()), writer
 
@@ -82,5 +93,15 @@ def _create_sockets() -> tuple[_socket.socket, _socket.socket]:
 def _create_thread(*args: Any, **kwargs: Any) -> object:
     target: Any = kwargs.get("target")
     if getattr(target, "__name__", "") == POLLER:
-        return OSThread(target, f"gRPC ({POLLER})")
+        poll = target if loops_watch_sockets() else partial(_poll_despite_late_events, target)
+        return OSThread(poll, f"gRPC ({POLLER})")
     return threading.Thread(*args, **kwargs)
+
+
+def _poll_despite_late_events(poll: Callable[[], None]) -> None:
+    while True:
+        try:
+            return poll()
+        except RuntimeError as error:
+            if not _is_late(error):
+                raise

@@ -26,6 +26,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from kvorum._platform.clocks import monotonic_ns
+
 if TYPE_CHECKING:
     import psutil
 
@@ -254,7 +256,7 @@ _CLOCK_WITH_SLEEP: Final[int | None] = getattr(
 def steady_ns() -> int:
     """Read a clock that is never set, and that also counts while the machine sleeps."""
     if _CLOCK_WITH_SLEEP is None:
-        return time.monotonic_ns()
+        return monotonic_ns()
     return time.clock_gettime_ns(_CLOCK_WITH_SLEEP)
 
 

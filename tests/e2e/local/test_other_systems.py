@@ -1,5 +1,6 @@
 """Runs programs and commands in processes that resemble those on macOS and on Windows."""
 
+import os
 import signal
 import subprocess
 import sys
@@ -201,6 +202,62 @@ def test_windows_runs_the_commands_of_a_client(windows: Machine, three_nodes: Lo
                 assert process.wait(shell.END_SECONDS) == status
             finally:
                 process.kill()
+
+
+MANY_LOOPS = """
+import asyncio, os, sys, kvorum
+settings = kvorum.open_sync(sys.argv[1], timeout=20)
+settings.put("steps", 0)
+
+async def step():
+    kv = await kvorum.open(sys.argv[1], timeout=20)  # Its stream ends after its event loop.
+    await kv.add("steps")
+
+for _ in range(40):
+    asyncio.run(step())
+print(settings.get_value("steps"), flush=True)
+os._exit(0)
+"""
+
+
+def test_windows_survives_events_for_closed_loops(
+    windows: Machine, three_nodes: LocalCluster
+) -> None:
+    assert windows.python(MANY_LOOPS, three_nodes.target) == "40\n"
+
+
+GEVENT_WITHOUT_POLL = """
+import _socket, select, sys
+del select.poll, select.epoll, _socket.socketpair
+from gevent import monkey
+monkey.patch_all()
+import gevent, kvorum
+for target in sys.argv[1:]:
+    with kvorum.open_sync(target, timeout=30) as kv:
+        gevent.joinall([gevent.spawn(kv.add, "count") for _ in range(10)], raise_error=True)
+        print(kv.get_value("count"))
+"""
+
+
+def test_windows_opens_stores_under_gevent(tmp_path: Path, three_nodes: LocalCluster) -> None:
+    """The fixture `windows` would import `selectors` before the program removes its functions."""
+    output = Machine(dict(os.environ), tmp_path).python(
+        GEVENT_WITHOUT_POLL, "memory:", three_nodes.target
+    )
+    assert output.split() == ["10", "10"]
+
+
+FROZEN = """
+import kvorum, freezegun
+with kvorum.open_sync("memory:") as kv:
+    kv.put("a", 1, ttl=600)
+    with freezegun.freeze_time("2040-01-01"):
+        print(kv.get_value("a"))
+"""
+
+
+def test_windows_keeps_the_time_of_a_store_under_freezegun(windows: Machine) -> None:
+    assert windows.python(FROZEN) == "1\n"
 
 
 PART_FILE = """
