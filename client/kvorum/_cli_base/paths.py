@@ -1,16 +1,21 @@
 """Options and arguments that name a directory (`--data-dir`, `--dir`) or a file to read."""
 
+import glob
 import os
 import stat
 import sys
 from io import BufferedReader
 from pathlib import Path
+from typing import Any, Final
 
 import typer
 
 from kvorum._cli_base.options import STDIN
 
 METAVAR = "DIRECTORY"
+
+_OF_FILES: Final = frozenset({"config", "data_dir", "directory", "file", "target"})
+"""The names and the metavars of the parameters that can name a file or a directory."""
 
 
 def directory(text: str | Path) -> Path:
@@ -25,6 +30,34 @@ def directory(text: str | Path) -> Path:
         return Path(text).expanduser()
     except RuntimeError as error:
         raise typer.BadParameter(f"{text}: {error}") from None
+
+
+def expand_if_file(parameter: Any) -> None:
+    """Let a parameter that names a file expand `~`, variables and wildcards, as a shell would.
+
+    The shells of Windows leave this to the program. Values of environment variables and defaults
+    stay as they are.
+    """
+
+    def consume_value(ctx: Any, given: dict[str, Any]) -> Any:
+        if parameter.name in given:
+            given = given | {parameter.name: _expand(given[parameter.name])}
+        return type(parameter).consume_value(parameter, ctx, given)
+
+    if _OF_FILES & {parameter.name, (parameter.metavar or "").lower()}:
+        parameter.consume_value = consume_value
+
+
+def _expand(value: object) -> object:
+    if isinstance(value, list):
+        return list(map(_expand, value))
+    if not isinstance(value, str):
+        return value
+    name = os.path.expandvars(os.path.expanduser(value))  # noqa: PTH111 - Path would change slashes
+    first, *others = glob.glob(name, recursive=True) or [name]  # noqa: PTH207 - as above
+    if others:
+        raise typer.BadParameter(f"{value} matches {1 + len(others)} files, but one is needed")
+    return first
 
 
 def open_source(name: str) -> BufferedReader:

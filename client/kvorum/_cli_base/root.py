@@ -1,12 +1,14 @@
 """The root command `kvorum`: version, help and error messages."""
 
+from collections.abc import Iterator
 from typing import Annotated, Any
 
 import typer
 from typer.core import TyperGroup
 
-from kvorum._cli_base import console
+from kvorum._cli_base import console, paths
 from kvorum._cli_base.options import FAILED
+from kvorum._platform import system
 from kvorum._shared.version import installed_version
 from kvorum.errors import KvorumError
 
@@ -15,7 +17,12 @@ class KvorumGroup(TyperGroup):
     """Prints expected errors as one line on stderr, without a traceback."""
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        _hide_types_of_flags(self, ctx)
+        for parameter in _parameters(self, ctx):
+            # The help of typer shows <bool> after a flag, although a flag takes no value.
+            if getattr(parameter, "is_flag", False):
+                parameter.metavar = ""
+            elif not system.IS_UNIX:
+                paths.expand_if_file(parameter)
         return super().parse_args(ctx, args)
 
     def invoke(self, ctx: Any) -> Any:
@@ -28,13 +35,10 @@ class KvorumGroup(TyperGroup):
         raise typer.Exit(FAILED)
 
 
-def _hide_types_of_flags(command: Any, ctx: Any) -> None:
-    """The help of typer shows <bool> after a flag, although a flag takes no value."""
-    for parameter in command.get_params(ctx):
-        if getattr(parameter, "is_flag", False):
-            parameter.metavar = ""
+def _parameters(command: Any, ctx: Any) -> Iterator[Any]:
+    yield from command.get_params(ctx)
     for subcommand in getattr(command, "commands", {}).values():
-        _hide_types_of_flags(subcommand, ctx)
+        yield from _parameters(subcommand, ctx)
 
 
 def _print_version(wanted: bool) -> None:

@@ -2,6 +2,8 @@
 
     system.py          the differences between Linux, macOS and Windows
     windows.py         the functions of Windows that Python does not offer
+    pipes.py           the same error for a closed pipe on all systems
+    clocks.py          clocks that keep running in tests that freeze the time
     guard.py           the process that ends a command with all its descendants
     guarded_process.py starts a program below such a guard, for workers
 

@@ -8,6 +8,7 @@ A helper that needs only the public API belongs to patterns/shared/ instead.
 
 from kvorum._calls.target import Cluster, Directory, Memory, parse_target, split_namespace
 from kvorum._platform.clocks import monotonic
+from kvorum._platform.pipes import writing_output
 from kvorum._threads.together import stay_alone
 from kvorum._toolkit.moved_time import moved_time
 from kvorum.codecs.annotations import types_at
@@ -15,4 +16,4 @@ from kvorum.codecs.equality import differences, field_names
 
 __all__ = ["Cluster", "Directory", "Memory", "parse_target", "split_namespace", "stay_alone"]
 __all__ += ["differences", "field_names", "types_at"]
-__all__ += ["monotonic", "moved_time"]
+__all__ += ["monotonic", "moved_time", "writing_output"]

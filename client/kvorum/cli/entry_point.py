@@ -36,6 +36,9 @@ def main() -> None:
         sys.stdout.reconfigure(errors="backslashreplace")
     try:
         # The imports are inside the `try` block because the user can press Ctrl-C during them.
+        from kvorum._platform.pipes import convert_output_errors  # noqa: PLC0415 - see above
+
+        convert_output_errors()
         if sys.argv[1:2] == ["get"]:
             # This command is short. Collections, also those at the exit, would only slow it down.
             gc.disable()
@@ -49,7 +52,9 @@ def main() -> None:
 
         app = app_for(sys.argv[1:])
         with _completion():
-            app(prog_name="kvorum")  # also for `python -m kvorum`: completion needs this name
+            # Completion needs this name, also for `python -m kvorum`. typer's expansion would
+            # change keys and values, so `KvorumGroup` expands only the names of files.
+            app(prog_name="kvorum", windows_expand_args=False)
     except KeyboardInterrupt:
         sys.exit(TERMINATED if signals else 130)
     except SystemExit:

@@ -10,6 +10,7 @@ from argparse import ArgumentError, ArgumentParser
 from collections.abc import Sequence
 
 from kvorum._cli_base.store import NAMESPACE_VARIABLE, TARGET_VARIABLE, with_store
+from kvorum._platform.pipes import writing_output
 from kvorum.errors import KvorumError
 from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 
@@ -34,7 +35,7 @@ def run(arguments: Sequence[str]) -> int | None:
             lambda kv: kv.get(given.key, type="bytes"),
         )
         if entry is not None:
-            with open(sys.stdout.fileno(), "wb", closefd=False) as output:
+            with writing_output(), open(sys.stdout.fileno(), "wb", closefd=False) as output:
                 output.write(entry.value)
             return 0
         print(f"no key {given.key!r}", file=sys.stderr)

@@ -4,13 +4,15 @@ The shell uses readline, which is part of Python on most systems. Without readli
 history and no completion.
 """
 
+import codecs
 import contextlib
 import os
 import re
 import shlex
 import sys
 from collections.abc import Iterable, Iterator
-from io import StringIO
+from io import StringIO, TextIOWrapper
+from itertools import chain
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -22,6 +24,7 @@ from kvorum._cli_base import console
 from kvorum._cli_base.namespace_option import NamespaceOption
 from kvorum._cli_base.options import INTERRUPTED, TargetOption, TimeoutOption
 from kvorum._cli_base.store import OpenStore, choose_namespace, choose_target
+from kvorum._platform import system
 from kvorum.errors import KvorumError
 from kvorum.json_lines import json_text
 
@@ -39,6 +42,10 @@ _OF_KEYS: Final = frozenset({"key", "keys", "prefix"})
 """Names of arguments that are keys or prefixes of keys."""
 _QUOTED_JSON: Final = re.compile(r"""[{\[]\s*[^\s"']*["']""")
 _VALUE_LIKE_JSON: Final = re.compile(r"""[{\[]\s*[^\s"',]*["',]""")
+_BACKSLASH: Final = re.compile(r"""(\\[\\"' \t])|\\""")
+"""An escape, or else a backslash that separates the parts of a path on Windows."""
+_SEPARATOR: Final = "\ud800"
+"""Hides such a backslash from shlex. No input contains this character."""
 
 
 def shell(
@@ -55,15 +62,17 @@ def shell(
     commands. `exit` or Ctrl-D ends the shell. A command with --namespace uses this namespace
     instead of that of the shell.
 
-    If the input is a pipe, its commands run one after the other, until one fails.
+    If the input is a pipe, its commands run one after the other, until one fails. It is read as
+    UTF-8, or else in the encoding of the system. On Windows, a backslash is an escape only before a
+    quote, a space or another backslash.
     """
     commands = ctx.find_root().command
     chosen = choose_target(target)
     name = choose_namespace(chosen, namespace)
     with OpenStore(chosen, timeout, name) as store:
         if not sys.stdin.isatty():
-            for line in sys.stdin:
-                if status := run_line(commands, line):
+            for line in _piped_lines():
+                if status := run_line(commands, line.removeprefix("\N{BYTE ORDER MARK}")):
                     raise typer.Exit(status)
             return
         console.err().print(
@@ -112,10 +121,12 @@ def split(line: str) -> list[str]:
             words.append(rest[:end])
             position += end
             continue
+        if not system.IS_UNIX:
+            rest = _BACKSLASH.sub(lambda found: found[1] or _SEPARATOR, rest)
         stream = StringIO(rest)
         lexer = shlex.shlex(stream, posix=True)
         lexer.whitespace_split, lexer.commenters = True, ""
-        words.append(lexer.get_token() or "")
+        words.append((lexer.get_token() or "").replace(_SEPARATOR, "\\"))
         position += stream.tell()
     return words
 
@@ -137,6 +148,22 @@ def _end_of_json(text: str, *, may_be_value: bool) -> int:
     if (_VALUE_LIKE_JSON if may_be_value else _QUOTED_JSON).match(text):
         raise ValueError(f"{text[:60].strip()} is not valid JSON ({reason})")
     return 0
+
+
+def _piped_lines() -> Iterator[str]:
+    """Read UTF-8. From the first line that is not valid, read the encoding of the system."""
+    stdin, encoding, errors = sys.stdin, sys.stdin.encoding, sys.stdin.errors or "strict"
+    is_chosen = bool(os.environ.get("PYTHONIOENCODING", "").partition(":")[0])
+    if is_chosen or codecs.lookup(encoding).name == "utf-8" or not isinstance(stdin, TextIOWrapper):
+        yield from stdin
+        return
+    stdin.reconfigure(encoding="latin-1")  # One character for each byte.
+    lines = (line.encode("latin-1") for line in stdin)
+    for line in lines:
+        try:
+            yield line.decode()
+        except UnicodeDecodeError:
+            yield from (other.decode(encoding, errors) for other in chain([line], lines))
 
 
 def _typed_lines(prompt: str) -> Iterator[str]:

@@ -14,6 +14,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 
+from kvorum._toolkit import writing_output
 from kvorum.errors import DecodeError, KvorumError
 from kvorum.integrations.django.tasks.backend import KvorumBackend
 from kvorum.integrations.django.tasks.framework import InvalidTask, signals, task_backends
@@ -104,8 +105,9 @@ class Command(BaseCommand):  # type: ignore[misc]  # Django has no types
 
     def _print(self, line: str) -> None:
         try:
-            self.stdout.write(line)
-            self.stdout.flush()
+            with writing_output():
+                self.stdout.write(line)
+                self.stdout.flush()
         except BrokenPipeError:  # Ctrl-C also ends `tee`, and tasks still have to finish.
             os.dup2(os.open(os.devnull, os.O_WRONLY), self.stdout.fileno())
 
