@@ -13,6 +13,7 @@ import kvorum
 from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns import Queue, RateLimiter
 from kvorum_node.bootstrap import clock_reset
+from kvorum_node.group.log_clock import LogClock
 from kvorum_node.machine import Machine
 from kvorum_node.observability import clocks
 from kvorum_node.raft.types import DEFAULT_GROUP
@@ -54,6 +55,8 @@ async def test_a_namespace_returns_to_the_real_time(
         assert "log time" not in await run("status", *target)
         with monkeypatch.context() as patch:
             patch.setattr(time, "time_ns", lambda: real_ns() + days * (DAY + 1) * 10**9)
+            # Up to version 0.11.0, a namespace began with the system clock of its first leader.
+            patch.setattr(LogClock, "begin_at", lambda *_: None)
             await default.namespaces.create("shop")
             kv = default.namespace("shop")
             await kv.put("plain", 1)
