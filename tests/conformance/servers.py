@@ -50,7 +50,7 @@ class Servers:
 
     @cached_property
     def _cluster(self) -> LocalCluster:
-        cluster = LocalCluster(self._directory / "cluster")
+        cluster = LocalCluster(self._directory / "cluster", start_seconds=300)  # for emulators
         self._resources.callback(cluster.kill_all)
         asyncio.run(cluster.up(nodes=3, base_port=0))
         return cluster

@@ -18,6 +18,7 @@ from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.node.metrics import Reading, exposed_names
 from tests.support.node.node_group import LOG_MAX_BYTES, Member, NodeGroup
 from tests.support.node.served import config_at, failure, put_call, serving
+from tests.support.platforms import needs_linux
 from tools.support.wire_client import WireClient
 
 # grpc.aio has one poller per process, which does not work with a second event loop.
@@ -34,6 +35,7 @@ def reading(member: Member) -> Reading:
     return Reading(render(member.node))
 
 
+@needs_linux("the metrics process_*")
 async def test_the_page_about_monitoring_names_only_metrics_that_exist() -> None:
     async with NodeGroup(1) as group:
         names = exposed_names(render((await group.leader()).node).decode())
@@ -92,6 +94,7 @@ async def use(client: WireClient) -> list[Any]:
     return [session, watching]
 
 
+@needs_linux("the metrics process_*")
 async def test_the_calls_of_clients_are_counted(tmp_path: Path) -> None:
     """Reads the admin port, like Prometheus."""
     port, admin = free_ports(2)

@@ -6,6 +6,7 @@ import pytest
 
 from kvorum._shared.network.port_claim import claim_port
 from kvorum.local_cluster.processes import free_ports
+from tests.support.platforms import needs_linux
 
 
 @pytest.fixture
@@ -14,6 +15,7 @@ def port() -> int:
     return port
 
 
+@needs_linux("abstract sockets")
 def test_a_port_with_a_listener_is_taken(port: int) -> None:
     """Even if the listener uses SO_REUSEPORT."""
     with socket.create_server(("127.0.0.1", port), reuse_port=True):
@@ -23,6 +25,7 @@ def test_a_port_with_a_listener_is_taken(port: int) -> None:
     claim_port("127.0.0.1", port).close()
 
 
+@needs_linux("abstract sockets")
 def test_two_nodes_that_start_at_the_same_time_do_not_share_a_port(port: int) -> None:
     """Neither node listens yet when the other one checks the port."""
     with claim_port("127.0.0.1", port), pytest.raises(OSError, match="in use"):

@@ -22,6 +22,7 @@ from kvorum_node.storage.engine import Batch, Engine, Family
 from kvorum_node.storage.memory import MemoryEngine
 from kvorum_node.storage.rocks import RocksEngine, Role
 from tests.support.node.snapshot_files import stream_of
+from tests.support.platforms import IS_WINDOWS
 
 LARGE = os.urandom(limits.MAX_SNAPSHOT_CHUNK_BYTES + 1)
 
@@ -50,6 +51,14 @@ def check(stream: bytes) -> None:
     decoder.finish()
 
 
+def remains(checkpoints: Path, engine: RocksEngine) -> list[Path]:
+    """On Windows, a deleted hard link can stay while its file is open. Its folder then remains."""
+    if not IS_WINDOWS:
+        return list(checkpoints.iterdir())
+    engine.close()
+    return [path for path in checkpoints.rglob("*") if path.is_file()]
+
+
 async def test_the_copy_has_the_state_at_the_start_of_the_block(
     engine: RocksEngine, tmp_path: Path
 ) -> None:
@@ -72,7 +81,7 @@ async def test_the_copy_has_the_state_at_the_start_of_the_block(
     counting.cancel()
     assert not (writer.path / "CURRENT").exists()
     writer.finish()
-    assert list((tmp_path / "checkpoints").iterdir()) == []
+    assert remains(tmp_path / "checkpoints", engine) == []
     assert list(writer.path.glob("OPTIONS*")) == []
     with closing(RocksEngine.open(writer.path, Role.STATE, create=False)) as copy:
         assert list(copy.scan(Family.DATA, b"", None)) == expected
@@ -105,7 +114,7 @@ async def test_the_rate_is_limited_and_a_cancelled_checkpoint_is_deleted(
 
     with pytest.raises(TimeoutError):
         await read_briefly()
-    assert list((tmp_path / "checkpoints").iterdir()) == []
+    assert remains(tmp_path / "checkpoints", engine) == []
 
 
 async def test_a_checkpoint_needs_files_and_hard_links(

@@ -17,6 +17,7 @@ from pathlib import Path
 
 import pytest
 
+from kvorum._platform import system
 from kvorum.errors import DataDirectoryInUse, DataDirectoryMismatch, StateCorrupt, StorageError
 from kvorum_node.raft.types import NodeId
 from kvorum_node.storage import data_directory
@@ -28,6 +29,7 @@ from kvorum_node.storage.data_directory import (
 )
 from kvorum_node.storage.engine import Batch, Engine, Family
 from kvorum_node.storage.lock_owner import explain_owner
+from tests.support.platforms import needs_unix
 
 pytestmark = pytest.mark.slow
 
@@ -241,6 +243,7 @@ HOLD = """
 """
 
 
+@needs_unix("command in this message")
 def test_the_command_of_an_unrelated_process_is_not_named(tmp_path: Path) -> None:
     """The pid may come from another container."""
     (tmp_path / "LOCK").touch()
@@ -254,7 +257,7 @@ def test_a_killed_process_releases_the_lock(tmp_path: Path) -> None:
     command = [sys.executable, str(program), str(tmp_path / "data"), "-psecret"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as owner:
         assert owner.stdout is not None
-        assert owner.stdout.readline() == b"open\n"
+        assert owner.stdout.readline().strip() == b"open"
         with pytest.raises(DataDirectoryInUse) as refused:
             Storage.open(tmp_path / "data", None)
         assert f"with pid {owner.pid} (python" in str(refused.value)
@@ -304,7 +307,7 @@ def test_a_file_is_not_a_directory(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("")
     with pytest.raises(StorageError, match="is a file"):
         Storage.open(tmp_path / "data", MINE)
-    with pytest.raises(StorageError, match="cannot be used: Not a directory"):
+    with pytest.raises(StorageError, match=r"cannot be used: (Not a directory|.*already exists)"):
         Storage.open(tmp_path / "data" / "below", MINE)
 
 
@@ -325,6 +328,7 @@ WITHOUT_RIGHTS = """
 
 
 @pytest.mark.parametrize("exists", [False, True])
+@needs_unix("modes of files")
 def test_a_directory_that_cannot_be_written(tmp_path: Path, exists: bool) -> None:
     path = tmp_path / "data"
     if exists:
@@ -392,6 +396,7 @@ CREATE_AND_DIE = """
 
 
 @pytest.mark.slow
+@needs_unix("fork")
 def test_a_creation_can_continue_after_a_crash_at_any_call(tmp_path: Path) -> None:
     command = [sys.executable, "-c", textwrap.dedent(CREATE_AND_DIE), str(tmp_path)]
     died = int(subprocess.check_output(command, timeout=100))
@@ -468,6 +473,7 @@ def test_without_rocksdb_only_stores_in_memory_work(tmp_path: Path) -> None:
     assert not (tmp_path / "data").exists()
 
 
+@needs_unix("symbolic links without privileges")
 def test_a_link_to_a_disk_that_is_not_mounted_is_explained(tmp_path: Path) -> None:
     (tmp_path / "data").symlink_to(tmp_path / "disk")
     with pytest.raises(StorageError, match=r"data is a symbolic link to .*disk, which does not"):
@@ -478,6 +484,6 @@ def test_a_full_disk_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     def write(*_: object) -> int:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr(os, "pwrite", write)
+    monkeypatch.setattr(system, "write_start", write)
     with pytest.raises(StorageError, match=r"cannot be used: No space left on device$"):
         Storage.open(tmp_path, MINE)

@@ -6,10 +6,11 @@ from pathlib import Path
 import pytest
 
 import kvorum
+from kvorum._platform.system import is_root
 from tests.support.polling import wait_for
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can create files of another user")
+@pytest.mark.skipif(not is_root(), reason="only root can create files of another user")
 def test_root_gives_its_files_to_the_user_of_the_store(tmp_path: Path) -> None:
     def of_root() -> list[Path]:
         files = [path for name in ("log", "state*") for path in data.glob(f"{name}/**/*")]

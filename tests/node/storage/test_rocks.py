@@ -20,6 +20,7 @@ from kvorum_node.storage.engine import Batch, Family
 from kvorum_node.storage.file_budget import MIN_DATABASE_FILES
 from kvorum_node.storage.memory_budget import MIN_MEMORY_BYTES, EngineBudget, MemoryBudget
 from kvorum_node.storage.rocks import MIN_BLOB_BYTES, RocksEngine, Role, SharedMemory
+from tests.support.platforms import needs_unix
 
 pytestmark = pytest.mark.slow
 
@@ -257,6 +258,7 @@ def test_idle_engines_do_not_make_a_busy_one_flush(tmp_path: Path, idle_bytes: i
         assert buffered < 4 * buffer_bytes
 
 
+@needs_unix("limit on open files")
 def test_an_engine_keeps_only_its_share_of_files_open(tmp_path: Path) -> None:
     before = psutil.Process().num_fds()
     with closing(RocksEngine.open(tmp_path, Role.STATE, max_files=MIN_DATABASE_FILES)) as engine:

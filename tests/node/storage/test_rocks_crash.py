@@ -5,7 +5,6 @@ A real process that died by SIGKILL has written each directory.
 
 import random
 import shutil
-import signal
 import subprocess
 import sys
 import time
@@ -20,6 +19,7 @@ from kvorum_node.storage.engine import Batch, Family
 from kvorum_node.storage.raft_log import RaftLogStore
 from kvorum_node.storage.rocks import RocksEngine, Role
 from tests.node.storage.writer import GROUP, record
+from tests.support.platforms import KILLED, needs_unix
 
 pytestmark = pytest.mark.slow
 
@@ -33,7 +33,7 @@ def run_writer(*arguments: object) -> None:
     process = subprocess.run(
         [sys.executable, str(WRITER), *map(str, arguments)], timeout=60, check=False
     )
-    assert process.returncode == -signal.SIGKILL
+    assert process.returncode == KILLED
 
 
 def kill_writer_after(seconds: float, *arguments: object) -> int:
@@ -237,6 +237,7 @@ def test_a_raft_log_keeps_synced_entries(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("role", list(Role))
+@needs_unix("limit on the size of files")
 def test_a_full_disk_stops_the_engine_for_good(tmp_path: Path, role: Role) -> None:
     """RLIMIT_FSIZE simulates a full disk. It is removed after the first error."""
     output = subprocess.run(

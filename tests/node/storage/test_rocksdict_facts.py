@@ -4,7 +4,6 @@ If a test fails after an upgrade, rocksdict has changed: the engine may become s
 change.
 """
 
-import signal
 import subprocess
 import sys
 import textwrap
@@ -13,6 +12,8 @@ from pathlib import Path
 
 import pytest
 from rocksdict import Options, Rdict, ReadOptions
+
+from tests.support.platforms import KILLED
 
 
 @pytest.fixture
@@ -56,7 +57,7 @@ def test_a_live_iterator_keeps_the_lock_after_close(database: Rdict) -> None:
     path, options = database.path(), Options(raw_mode=True)
     iterator = database.iter()
     database.close()
-    with pytest.raises(Exception, match="lock hold by current process"):
+    with pytest.raises(Exception, match=r"lock hold by current process|Failed to create lock file"):
         Rdict(path, options)
     del iterator
     Rdict(path, options).close()
@@ -113,7 +114,7 @@ def test_no_call_flushes_all_column_families_as_one(tmp_path: Path, flushed: str
         timeout=60,
         check=False,
     )
-    assert killed.returncode == -signal.SIGKILL
+    assert killed.returncode == KILLED
     options = Options(raw_mode=True)
     options.create_missing_column_families(True)
     database = Rdict(path, options, column_families={"data": options, "meta": options})

@@ -34,6 +34,7 @@ from tests.node.storage.receiver import (
     open_receiver,
 )
 from tests.support.node.snapshots import hash_of, snapshot_of, stage
+from tests.support.platforms import needs_unix
 
 pytestmark = pytest.mark.slow
 
@@ -137,6 +138,7 @@ def test_the_staged_state_must_be_synced_before_the_log_begins_after_it() -> Non
     assert lost > 5
 
 
+@needs_unix("fork")
 def test_the_state_is_complete_after_a_kill_at_each_step(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "tests.node.storage.receiver", str(tmp_path)]
     subprocess.run(command, cwd=ROOT, timeout=60, check=True)

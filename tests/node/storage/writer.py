@@ -9,12 +9,11 @@ It prints the number of each synced write on a separate line.
 """
 
 import os
-import resource
-import signal
 import sys
 import threading
 from pathlib import Path
 
+from kvorum._platform.system import SIGKILL
 from kvorum.errors import StorageError
 from kvorum_node.raft.types import Entry, EntryKind, GroupId, HardState, Index, NodeId, Term
 from kvorum_node.storage.engine import Batch, Family
@@ -36,7 +35,7 @@ def write_log(path: Path, writes: int, synced: int) -> None:
         engine.write(batch)
         if number == synced:
             engine.sync()
-    os.kill(os.getpid(), signal.SIGKILL)
+    os.kill(os.getpid(), SIGKILL)
 
 
 def write_state(path: Path, first: int) -> None:
@@ -80,6 +79,8 @@ def write_raft(path: Path, first: int) -> None:
 
 
 def fill_the_disk(role: Role, path: Path) -> None:
+    import resource  # noqa: PLC0415 - Windows does not have it
+
     engine = RocksEngine.open(path, role)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (256 * 1024, limits[1]))
