@@ -11,7 +11,7 @@ SOURCES := client node tests tools deploy examples
 TYPED := client node deploy examples tests/typing
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo diagrams demo-picture console-picture performance-chart shop test test-slow test-release test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 test-python-3-15 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry drill docs surface release lock clean
+.PHONY: help setup demo diagrams demo-picture console-picture performance-chart shop test test-slow test-serial test-release test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 test-python-3-15 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry drill docs surface release lock clean
 
 # `make help` prints each line that begins with "##@" as a heading, and each target with "##".
 ##@ Getting started
@@ -102,8 +102,11 @@ RELEASE_TESTS := tests/sim/test_mutants.py tests/bench/test_benchmarks.py \
 	tests/kubernetes/test_operations.py tests/e2e/local/test_install.py \
 	tests/e2e/web/test_web_servers.py tests/e2e/failures/test_large_values.py
 
-test-slow: $(call with,test-all)  ## Run the tests that are marked as slow, except those of test-release
-	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --durations=20 -m slow $(RELEASE_TESTS:%=--ignore %)
+test-slow: $(call with,test-all)  ## Run the tests that are marked as slow, except those of test-release [ONLY=tests/node]
+	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --durations=20 -m slow $(RELEASE_TESTS:%=--ignore %) $(ONLY)
+	$(if $(ONLY),,@$(MAKE) --no-print-directory test-serial)
+
+test-serial: $(call with,test-all)
 	$(BIN)/python -m pytest $(SERIAL_TEST)
 
 # The seeds are fixed, so that a commit always has the same result. `make sim` alone tries new ones.
@@ -324,5 +327,5 @@ lock: ## Update constraints.txt to the newest allowed versions; use Python 3.11
 	rm -rf .venv-lock
 
 clean:  ## Remove environments and caches
-	rm -rf .venv .venv-newest .venv-lock .site .site-changelog.md dist .mypy_cache .ruff_cache .pytest_cache .coverage*
+	rm -rf .venv .venv-* .reports .site .site-changelog.md dist .mypy_cache .ruff_cache .pytest_cache .coverage*
 	find client node proto tests tools examples -name __pycache__ -prune -exec rm -rf {} +

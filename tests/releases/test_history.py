@@ -25,7 +25,7 @@ def test_a_shallow_clone_is_refused_at_once(shallow_clone: Path) -> None:
     ran = subprocess.run([shallow_clone / ".ci/require-history"], capture_output=True, check=False)
     assert (ran.returncode, b"git fetch --unshallow" in ran.stderr) == (1, True)
     script = (history.ROOT / ".ci/run").read_text()
-    assert "\n.ci/require-history\nexport REQUIRE_HISTORY=1" in script.partition("install")[0]
+    assert "\n.ci/require-history\nexport REQUIRE_HISTORY=1" in script.partition("run_job")[0]
 
 
 def test_a_missing_release_fails_a_test_only_if_history_is_required(
