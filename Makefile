@@ -88,7 +88,9 @@ format: setup $(WITH_BIOME)  ## Format the sources
 # One worker runs all tests of a file, because they may share a cluster. The tests often wait, so
 # three workers are needed to use two cores. The fast tests wait even more, so they get four.
 WORKERS := 3
-PYTEST_OPTIONS = --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder --deselect $(SERIAL_TEST)
+PYTEST_OPTIONS = --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder --deselect $(SERIAL_TEST) $(REPORT)
+# .ci/run passes the options for its JUnit reports.
+REPORT :=
 
 # This test needs more than one core (tools/README.md), so it runs alone, after the others.
 SERIAL_TEST := tests/chaos/test_chaos_run.py::test_faults_leave_every_promise_standing
@@ -107,7 +109,7 @@ test-slow: $(call with,test-all)  ## Run the tests that are marked as slow, exce
 	$(if $(ONLY),,@$(MAKE) --no-print-directory test-serial)
 
 test-serial: $(call with,test-all)
-	$(BIN)/python -m pytest $(SERIAL_TEST)
+	$(BIN)/python -m pytest $(REPORT) $(SERIAL_TEST)
 
 # The seeds are fixed, so that a commit always has the same result. `make sim` alone tries new ones.
 test-release: PROGRAMS = $(or $(KUBERNETES_PROGRAMS),$(VENV)/kubernetes/bin)
@@ -132,7 +134,7 @@ coverage: setup  ## Measure the branch coverage of the client library, and fail 
 ##@ Tests with other programs and versions
 
 test-container: $(call with,test)  ## Build the image and run it with podman (root on Debian)
-	$(BIN)/python -m pytest tests/container/test_image.py
+	$(BIN)/python -m pytest $(REPORT) tests/container/test_image.py
 
 $(VENV)/kubernetes/bin: tests/kubernetes/programs.txt | $(BIN)/python
 	micromamba create --quiet --yes --prefix $(abspath $(@D)) --channel conda-forge --file $<
@@ -141,7 +143,7 @@ test-kubelet: PROGRAMS = $(or $(KUBERNETES_PROGRAMS),$(VENV)/kubernetes/bin)
 test-kubelet: $(call with,test)  ## Also run the Helm chart under a real kubelet; with QUICK=1 only an installation and an upgrade
 	@tests/container/machine.sh check
 	@$(MAKE) --silent $(PROGRAMS)
-	KUBERNETES_PROGRAMS=$(abspath $(PROGRAMS)) $(BIN)/python -m pytest tests/container --exitfirst --verbose --durations=12 \
+	KUBERNETES_PROGRAMS=$(abspath $(PROGRAMS)) $(BIN)/python -m pytest $(REPORT) tests/container --exitfirst --verbose --durations=12 \
 		$(if $(QUICK),-m 'not slow')
 
 # Programs of etcd, which are newer than those of Debian and conda-forge.
