@@ -9,6 +9,7 @@ import xml.etree.ElementTree as ET
 from pathlib import Path
 
 import pytest
+import yaml
 
 from tools.releases.history import ROOT
 
@@ -108,3 +109,13 @@ def test_an_unknown_job_is_refused(copy: Path) -> None:
     ran = run(copy, "check", "slow")
     assert (ran.returncode, ran.stdout) == (2, "")
     assert "there is no job slow. The jobs are: check test" in ran.stderr
+
+
+def test_the_hosted_workflow_is_valid_and_calls_jobs_that_exist(copy: Path) -> None:
+    github = ROOT / ".github"
+    workflow = github / "workflows/checks.yml"
+    for schema, file in ("workflows", workflow), ("issue-forms", github / "ISSUE_TEMPLATE/bug.yml"):
+        options = ["--builtin-schema", f"vendor.github-{schema}", file]
+        subprocess.run([sys.executable, "-m", "check_jsonschema", *options], check=True)
+    called = yaml.safe_load(workflow.read_text())["jobs"]["job"]["strategy"]["matrix"]["job"]
+    assert set(called) <= set(run(copy, "--list").stdout.split())

@@ -1,0 +1,36 @@
+# Runs the jobs of .ci/run that need no special machine. The others need root on Debian.
+# This file is validated against its schema, but it has not run on GitHub yet.
+name: Checks
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+jobs:
+  job:
+    name: ${{ matrix.job }}
+    runs-on: ubuntu-latest
+    timeout-minutes: 30
+    strategy:
+      fail-fast: false
+      matrix:
+        job: [check, test, newest-grpc, django-6, newcomer]
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0 # The tests of compatibility run earlier releases.
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+        with:
+          init-shell: none
+      - run: .ci/run ${{ matrix.job }}
+      - uses: actions/upload-artifact@v4
+        if: ${{ !cancelled() }}
+        with:
+          name: ${{ matrix.job }}
+          path: .reports/*.xml
+          include-hidden-files: true
