@@ -108,7 +108,7 @@ test-slow: $(call with,test-all)  ## Run the tests that are marked as slow, exce
 	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --durations=20 -m slow $(RELEASE_TESTS:%=--ignore %) $(ONLY)
 	$(if $(ONLY),,@$(MAKE) --no-print-directory test-serial)
 
-test-serial: $(call with,test-all)
+test-serial: $(call with,test-all)  ## Run only the last test of test-slow, which needs the machine for itself
 	$(BIN)/python -m pytest $(REPORT) $(SERIAL_TEST)
 
 # The seeds are fixed, so that a commit always has the same result. `make sim` alone tries new ones.
