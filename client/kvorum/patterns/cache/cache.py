@@ -753,8 +753,6 @@ class Cache(Generic[T]):
         is also computed if another caller has the lease. It is not stored then.
         """
 
-        entry_key, codec = self._records.entry_key(plan.key), plan.codec or self.value_type
-
         async def work(flight: Flight[_Computed[T] | None]) -> _Computed[T] | None:
             computed = None
             if seen.lease_seconds is None:
@@ -770,7 +768,8 @@ class Cache(Generic[T]):
                 started_at = next(self._order)
                 value = await flight.breakable(self._compute(plan.key, fn))
                 self._counts["refused"] += 1
-                data = encode_result(entry_key, value, codec)
+                codec = plan.codec or self.value_type
+                data = encode_result(self._records.entry_key(plan.key), value, codec)
                 computed = _Computed(plan, value, data, started_at)
             if computed is not None and computed.data is None and flight.is_shared:
                 with suppress(Exception):  # Each call then runs its own function.

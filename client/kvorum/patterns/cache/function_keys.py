@@ -46,6 +46,9 @@ _ADVICE: Final = "pass a function of the arguments, such as key=lambda user: f'p
 _CALL_ADVICE: Final = _ADVICE + ". If the result does not depend on it, pass ignore=['NAME']"
 _FORGET_ADVICE: Final = "give forget the value that the function has received, as in NAME=..."
 
+_JSON: Final = json.JSONEncoder(sort_keys=True)
+"""With options, `json.dumps` would create an encoder for each call of a cached function."""
+
 _Orders: TypeAlias = list[list[object]]
 """The descriptions of the keys of each dict, in their order."""
 
@@ -201,7 +204,7 @@ def _mark_of(code: CodeType) -> bytes:
 
 
 def _hash(described: object) -> str:
-    return sha256(json.dumps(described, sort_keys=True).encode()).hexdigest()
+    return sha256(_JSON.encode(described).encode()).hexdigest()
 
 
 def _sorted(described: list[object]) -> list[object]:
