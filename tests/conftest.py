@@ -2,11 +2,6 @@
 
 A shell that runs the tests in the background lets them ignore SIGINT and SIGQUIT, and `nohup` adds
 SIGHUP. The processes that the tests start would inherit this, but they do not inherit a handler.
-
-`make test` has several workers. If a worker has chosen a port but does not use it yet, or if the
-node of the port is down, the port is free for the system. Other workers must not choose it, and
-neither must commands that a test runs in a separate process. Each worker therefore has its own
-range of ports.
 """
 
 import gc
@@ -24,16 +19,15 @@ import pytest
 from hypothesis import settings
 
 from kvorum._platform.poller import prepare_poller
-from kvorum.local_cluster import processes
+from tests.support import ports
 from tests.support.cluster import clusters
 
+port_owner = ports.port_owner
+release_ports = ports.release_ports
 reused_cluster = clusters.reused_cluster
 end_idle_cluster = clusters.end_idle_cluster
 three_nodes = clusters.three_nodes
 empty_cluster = clusters.empty_cluster
-
-WORKERS_PORTS = range(10_000, processes.FREE_PORTS.start)
-"""These ports are divided among the workers. Commands that the tests run choose other ports."""
 
 TESTS = Path(__file__).parent
 
@@ -64,16 +58,6 @@ for ignorable in (one for one in signal.Signals if one.name in ("SIGHUP", "SIGQU
 # Hypothesis also takes constants from imported modules, so a few examples depend on earlier tests.
 settings.register_profile("seeded", derandomize=True, deadline=None)
 settings.load_profile("seeded")
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    worker: dict[str, object] | None = getattr(config, "workerinput", None)
-    if worker is None:
-        return  # there is only one worker
-    number = int(str(worker["workerid"]).removeprefix("gw"))
-    size = len(WORKERS_PORTS) // int(str(worker["workercount"]))
-    share = WORKERS_PORTS[number * size : (number + 1) * size]
-    pytest.MonkeyPatch().setattr(processes, "FREE_PORTS", share)
 
 
 @pytest.fixture

@@ -7,6 +7,7 @@ import sys
 from functools import partial
 from pathlib import Path
 
+from tests.support import ports
 from tests.support.cluster.node_processes import nodes_of
 
 ROOT = Path(__file__).parents[2]
@@ -36,6 +37,7 @@ def run_commands(commands: str, directory: Path, environment: Path = Path(sys.pr
             "PATH": f"{environment / 'bin'}:{os.defpath}",
             "KVORUM_CLUSTER_BASE_PORT": "0",
             "LANG": "C.UTF-8",
+            **ports.inherited(),
         },
     )
     try:

@@ -7,6 +7,7 @@
     local_node.py        the files, ports and status of a node
     local_tls.py         the certificates of the cluster
     processes.py         starts and finds processes, and detects reused process IDs
+    _port_reservation.py keeps concurrent tests from choosing the same port
     cluster_file.py      cluster.json, through which later commands find the nodes
 
 Rules of this package: it is a library. It neither prints nor parses arguments, and imports nothing

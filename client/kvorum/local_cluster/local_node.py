@@ -175,7 +175,7 @@ def choose_admin_addresses(ports: Sequence[int], known: Sequence[LocalNode] = ()
     addresses = []
     for port in ports:
         admin = port + ADMIN_OFFSET
-        if admin > MAX_PORT or admin in taken or not processes.is_port_free(HOST, admin):
+        if admin > MAX_PORT or admin in taken or not processes.try_to_choose(admin):
             [admin] = processes.free_ports(1, besides=taken)
         taken.add(admin)
         addresses.append(f"{HOST}:{admin}")
@@ -185,7 +185,7 @@ def choose_admin_addresses(ports: Sequence[int], known: Sequence[LocalNode] = ()
 def choose_port(known: Sequence[LocalNode]) -> int:
     """Choose a port for an additional node: the next port if it is free, or else any free port."""
     following = max(node.port for node in known) + 1
-    if following < processes.FREE_PORTS.stop and processes.is_port_free(HOST, following):
+    if following < processes.FREE_PORTS.stop and processes.try_to_choose(following):
         return following
     [port] = processes.free_ports(1)
     return port

@@ -20,6 +20,7 @@ import psutil
 
 from kvorum._platform import system
 from kvorum._shared.network.port_claim import try_to_bind
+from kvorum.local_cluster._port_reservation import owner_ports, reserve
 from kvorum.local_cluster.cluster_file import ProcessIdentity
 
 CREATED_TOLERANCE_SECONDS: Final = 1.0
@@ -140,6 +141,12 @@ def is_port_free(host: str, port: int) -> bool:
     return True
 
 
+def try_to_choose(port: int) -> bool:
+    """Return whether a new server may get this port of 127.0.0.1. In tests, this reserves it."""
+    # The check binds the port for a moment, so it must not touch the port of another test.
+    return reserve(port) and is_port_free("127.0.0.1", port)
+
+
 def port_holder(port: int) -> str | None:
     """Return the process that uses the port as `name (pid 123)`, or None if it is unknown."""
     try:
@@ -158,10 +165,9 @@ def free_ports(count: int, *, besides: Collection[int] = ()) -> list[int]:
     Ports that the system uses for outgoing connections are excluded: such a connection could take
     the port of a node while the node is stopped.
     """
-    candidates = set(FREE_PORTS).difference(besides)
+    candidates = set(owner_ports() or FREE_PORTS).difference(besides)
     shuffled = SystemRandom().sample(sorted(candidates), len(candidates))
-    free = (port for port in shuffled if is_port_free("127.0.0.1", port))
-    return list(itertools.islice(free, count))
+    return list(itertools.islice(filter(try_to_choose, shuffled), count))
 
 
 def _identify(pid: int) -> ProcessIdentity:

@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvorum.local_cluster import processes
+from kvorum.local_cluster import _port_reservation, processes
 from kvorum.local_cluster.cluster_file import LocalClusterError
 from kvorum.local_cluster.local_node import choose_admin_addresses, choose_ports
 
@@ -13,6 +13,7 @@ def admin_ports(base_port: int) -> list[int]:
 
 
 def test_the_base_port_determines_the_admin_ports(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(_port_reservation.VARIABLE, raising=False)
     monkeypatch.setattr(processes, "is_port_free", lambda _, port: port != 7282)
     assert admin_ports(7101) == [7181, 7182, 7183]
     first, taken, third = admin_ports(7201)

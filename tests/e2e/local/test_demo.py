@@ -15,6 +15,7 @@ from rich.console import Console
 
 import kvorum
 from examples import demo
+from tests.support import ports
 from tests.support.cluster.node_processes import nodes_of
 from tests.support.eventually import eventually
 
@@ -30,7 +31,7 @@ def start(directory: Path, *arguments: str) -> "subprocess.Popen[str]":
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        env={"PATH": "", "TMPDIR": str(directory)},
+        env={"PATH": "", "TMPDIR": str(directory)} | ports.inherited(),
     )
 
 

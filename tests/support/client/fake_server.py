@@ -12,7 +12,6 @@
 """
 
 import asyncio
-from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
 from typing import Self
 
@@ -91,13 +90,9 @@ def first(script: Script, *, then: Script = succeed, times: int = 1) -> Script:
     return run
 
 
-_recent_ports: deque[int] = deque(maxlen=100)
-
-
 def _new_address() -> str:
     """With port 0, a node of another test could get the port of a stopped node, and its calls."""
-    [port] = free_ports(1, besides=_recent_ports)
-    _recent_ports.append(port)
+    [port] = free_ports(1)
     return f"127.0.0.1:{port}"
 
 

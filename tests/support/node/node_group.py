@@ -230,8 +230,6 @@ class NodeGroup:
         self.members: dict[int, Member] = {}
         self._has_hastened = False
         self._has_started = False
-        self._ports: list[int] = []
-        """The ports of all members. For the system, the port of a stopped member is free."""
 
     def __getitem__(self, number: int) -> Member:
         return self.members[number]
@@ -250,12 +248,10 @@ class NodeGroup:
 
     async def make(self, number: int) -> Member:
         """Create a node that is not started and that no other node knows."""
-        ports = free_ports(2, besides=self._ports)
-        self._ports += ports
         member = self.members[number] = Member(
             number,
             self._directory,
-            ports=ports,
+            ports=free_ports(2),
             log_max_bytes=self._log_max_bytes,
             timing=self._timing,
         )
