@@ -94,6 +94,8 @@ class Reports:
         self._room = room
         self._bulk = bulk or BulkQueue()
         self._leaders: dict[GroupId, Leading] = {}
+        self._awaited: dict[GroupId, list[int]] = {}
+        """The last known `awaited_members` of each group. They remain during an election."""
         self._due = Listeners()
         self._is_changed = True
         self._reported_at = 0.0
@@ -183,8 +185,11 @@ class Reports:
         return leading is not None and self.heard[leading.node].report.retries_soon
 
     def keep_sizes(self, groups: Container[GroupId]) -> None:
-        """Keep only the sizes of these groups."""
+        """Keep only the sizes of these groups, and forget other facts about closed replicas."""
         self.sizes = {group: size for group, size in self.sizes.items() if group in groups}
+        self._awaited = {
+            group: ids for group, ids in self._awaited.items() if group in self._groups
+        }
 
     def send_soon(self) -> None:
         """Report a change without waiting for the regular time."""
@@ -256,6 +261,7 @@ class Reports:
             if known is None or known.report.term <= led.term or not self.is_up(known.node):
                 self._leaders[group] = Leading(node, led)
                 self.sizes[group] = led.size_bytes + led.log_bytes
+                self._awaited[group] = led.awaited_members[:]
             if group != DEFAULT_GROUP and group in self._groups:
                 self._groups[group].follow_clock(node, led.log_time_ms)
         has_started = not was_up or (
@@ -292,7 +298,8 @@ class Reports:
 
     def _report(self, *, hold: bool = False) -> None:
         self._is_changed, self._reported_at = False, asyncio.get_running_loop().time()
-        report = NodeReport(groups=[_report_of(one) for one in self._groups.values() if one.leads])
+        led = [one for one in self._groups.values() if one.leads]
+        report = NodeReport(groups=[_report_of(one, self._awaited.get(one.id)) for one in led])
         report.MergeFrom(self._own)
         if not report.HasField("disk"):  # Damage is known before the first check of the disk.
             damaged = [one.id for one in self._groups.values() if one.state.is_damaged]
@@ -309,7 +316,7 @@ class Reports:
             self._send(report, hold=hold)
 
 
-def _report_of(group: Group) -> GroupReport:
+def _report_of(group: Group, awaited_before: list[int] | None) -> GroupReport:
     committed = group.raft.committed_configuration
     return GroupReport(
         id=group.id,
@@ -323,12 +330,15 @@ def _report_of(group: Group) -> GroupReport:
         log_bytes=group.log.log_bytes(),
         stuck_learners=group.stalled.stuck_learners(),
         evicted_records=group.evicted,
-        awaited_members=_awaited_members(group),
+        awaited_members=_awaited_members(group, awaited_before),
     )
 
 
-def _awaited_members(group: Group) -> Iterator[NodeId]:
-    """The members for which maintenance should wait: see GroupReport.awaited_members."""
+def _awaited_members(group: Group, before: list[int] | None) -> Iterator[NodeId]:
+    """The members for which maintenance should wait: see GroupReport.awaited_members.
+
+    A new leader does not know the logs of its followers yet, so it relies on the report `before`.
+    """
     raft, role = group.raft, group.raft.role
     if not isinstance(role, Leader):
         return
@@ -338,7 +348,9 @@ def _awaited_members(group: Group) -> Iterator[NodeId]:
                 yield member
         elif member in raft.configuration.all_voters:
             needs_snapshot = member in group.catch_ups.followers or peer.next < raft.log.first_index
-            if needs_snapshot or not peer.is_alive or peer.match < role.log_ends[0]:
+            lags = not peer.is_alive or peer.match < role.log_ends[0]
+            is_trusted = role.log_end is None and before is not None and member not in before
+            if needs_snapshot or (lags and not is_trusted):
                 yield member
 
 

@@ -276,3 +276,24 @@ async def test_only_a_long_lag_makes_a_voter_absent() -> None:
         assert why_not_stoppable(slow.node) == []
         raft.hold_back(slow.id, is_held=False)
         await eventually(lambda: not why_not_stoppable(other.node))
+
+
+@pytest.mark.parametrize("is_one_absent", [False, True])
+async def test_the_first_report_of_a_leader_continues_the_last_one(is_one_absent: bool) -> None:
+    """Otherwise, each handover would make all nodes unstoppable for a second, or all stoppable."""
+    async with NodeGroup(3, report=NEWEST) as nodes:
+        leader, (successor, third) = await nodes.leader(), await nodes.followers()
+        reports, expected = successor.node.reports, [third.id] if is_one_absent else []
+        if is_one_absent:
+            await third.stop()
+
+        def awaited(by: Member) -> list[int] | None:
+            leading = reports.leader_of(DEFAULT_GROUP)
+            return leading.report.awaited_members[:] if leading and leading.node == by.id else None
+
+        await eventually(lambda: awaited(leader) == expected)
+        seen: list[list[int] | None] = []
+        reports.changes.add(lambda: seen.append(awaited(successor)))
+        leader.node.replica.group.handover.begin([successor.id])
+        await eventually(lambda: awaited(successor) is not None)
+        assert next(one for one in seen if one is not None) == expected
