@@ -89,6 +89,15 @@ async def test_counters_and_caches_expire(kv: KV) -> None:
             assert (await counter.get(), await cache.get("home")) == expected
 
 
+async def test_a_near_copy_is_not_older_than_its_max_staleness(kv: KV) -> None:
+    await kv.put("config:theme", "dark", ttl=9 * DAY)
+    async with patterns.NearCache(kv, "config:", max_staleness=HOUR) as near:
+        await near.get("config:theme")
+        await kv.touch("config:theme", 5 * DAY)  # No watch reports this.
+        await advance(kv, HOUR)
+        assert await near.get("config:theme") == await kv.get("config:theme")
+
+
 async def test_all_namespaces_move_and_other_stores_do_not(kv: KV) -> None:
     await kv.namespaces.create("early", partitions=2)
     async with kvorum.open("memory:") as other:
@@ -164,12 +173,14 @@ async def test_a_key_lease_survives_short_steps_and_is_lost_in_a_long_one(kv: KV
             await kv.put("service", 1, lease=lease)
             for _ in range(5):
                 await advance(kv, HOUR / 2)
-            assert await kv.exists("service")
+            steps.append(await kv.exists("service"))
             await advance(kv, HOUR)
-            pytest.fail("the block was not cancelled")
+            steps.append("not cancelled")
 
+    steps: list[object] = []
     with pytest.raises(kvorum.LeaseLost):
         await hold()
+    assert steps == [True]
     assert not await kv.exists("service")
 
 
