@@ -30,6 +30,7 @@ import {
   TxnRequest,
 } from "./generated/kvorumpb/v1/kv.js";
 import { complete, type Options } from "./options.js";
+import { isObject } from "./rules.js";
 import { checkArguments, isListOptions, isTimeLimit } from "./signatures.js";
 import { traced } from "./tracing.js";
 import { type Turn, WriteOrder } from "./write-order.js";
@@ -135,8 +136,8 @@ export class Kvorum extends DerivedCalls {
   /** Refuses new calls, lets the started ones finish, and then disconnects. It never fails. */
   close(): Promise<void>;
   close(options?: { timeoutMs?: number }): Promise<void> {
-    checkArguments("Kvorum.close", arguments);
-    return this.connection.close(isTimeLimit(options?.timeoutMs) ? options?.timeoutMs : undefined);
+    const [given] = checkArguments(isObject(options) ? "close" : "Kvorum.close", arguments);
+    return this.connection.close(isTimeLimit(given?.timeoutMs) ? given.timeoutMs : undefined);
   }
 
   /** Returns the stored text without parsing it. */

@@ -237,7 +237,9 @@ const SIGNATURES = {
   Kvorum: { options: optional(CONNECTION) },
   "Kvorum.ready": {},
   "Kvorum.ping": {},
-  "Kvorum.close": { options: nullable(tolerant(options({ timeoutMs: TIME_LIMIT }, "ignored"))) },
+  // Without options, `close` can be the callback of `forEach`, and then ignores the element.
+  "Kvorum.close": {},
+  close: { options: options({ timeoutMs: TIME_LIMIT }, "ignored") },
   "Kvorum.get": {
     key: { check: (key) => (ArrayBuffer.isView(key) ? undefined : KEY) },
     options: nullable({ check: (given) => (typeof given === "string" ? VALUE_TYPE : GET_OPTIONS) }),
