@@ -8,8 +8,8 @@ import type { Transaction } from "./generated/kvorumpb/v1/command.js";
 /** An element of the list of the unfinished writes to one key. */
 type Link = { key: string; turn: Turn; before?: Link; after?: Link };
 
-/** Text with one character for each byte has the order of the bytes. */
-const textOf = (key: Buffer) => Buffer.from(key).toString("latin1");
+/** One character for each byte keeps their order. Any value of length 0 counts as empty bytes. */
+const textOf = (key: Buffer) => (key.length === 0 ? "" : Buffer.from(key).toString("latin1"));
 
 /** The place of one write among the unfinished ones. */
 export class Turn {
