@@ -305,7 +305,6 @@ def root_command() -> Any:
 
 @pytest.mark.parametrize("page", [page for page in PAGES if commands_of(page)])
 def test_the_commands_of_a_page_exist_with_their_options(page: str) -> None:
-    """The examples contain one command in each line."""
     commands: dict[str, set[str]] = {}
     for line in commands_of(page):
         [command] = re.findall(

@@ -1,6 +1,7 @@
 """Tests what readers of the built manual get: its procedures, its diagrams, and links to it."""
 
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -55,15 +56,34 @@ def test_the_diagrams_are_current_pictures() -> None:
     assert [page for page in DOCS.rglob("*.md") if "```mermaid" in page.read_text("utf-8")] == []
 
 
-def test_lines_of_python_fit_the_column() -> None:
+def lines_of_code(page: str) -> Iterator[str]:
+    """The lines of all fenced and indented blocks, as wide as a browser shows them."""
+    fenced = re.compile(r"(?ms)^( *)```.*?$(.*?)^\1```")
+    for indentation, block in fenced.findall(page):
+        yield from (line.removeprefix(indentation).expandtabs() for line in block.splitlines())
+    margin = " " * 4
+    for paragraph in re.split(r"\n{2,}", fenced.sub(r"\1code", page)):
+        if paragraph.startswith(margin):
+            yield from (line.removeprefix(margin).expandtabs() for line in paragraph.splitlines())
+        elif not paragraph.startswith(" "):
+            is_in_list = re.search(r"(?m)^(\d+\.|[*-]) ", paragraph)
+            margin = " " * (8 if is_in_list else 4)
+
+
+def test_code_is_told_from_prose() -> None:
+    page = (
+        f"Run:\n\n    a \\\n        b\n\n{PROCEDURE}\n    ```go\n    \tc\n    ```\n\nOr:\n\n    d\n"
+    )
+    lines = [line for line in lines_of_code(page) if line]
+    assert lines == ["        c", "a \\", "    b", "kvorum cluster kill n1", "d"]
+
+
+def test_lines_of_code_fit_the_column() -> None:
     too_long = [
         f"{page.name}: {line}"
-        for page in DOCS.rglob("*.md")
-        for indentation, block in re.findall(
-            r"(?ms)^( *)```python.*?$(.*?)^\1```", page.read_text("utf-8")
-        )
-        for line in block.splitlines()
-        if len(line.removeprefix(indentation)) > 88
+        for page in [ROOT / "README.md", *DOCS.rglob("*.md")]
+        for line in lines_of_code(page.read_text("utf-8"))
+        if len(line) > 88
     ]
     assert too_long == []
 

@@ -13,6 +13,7 @@ import yaml
 from tests.support.deploy import manifests
 from tests.support.deploy.alerts import rules
 from tests.support.deploy.manifests import Object
+from tests.support.pages import joined
 
 pytestmark = pytest.mark.slow
 
@@ -68,7 +69,7 @@ def test_each_alert_is_explained_with_its_delay() -> None:
 
 
 def test_the_documented_command_creates_a_rule_file_for_prometheus(tmp_path: Path) -> None:
-    [command] = re.findall(r"^ +(sed .*) > kvorum-alerts\.yml$", PAGE.read_text(), re.M)
+    [command] = re.findall(r"^ +(sed .*) > kvorum-alerts\.yml$", joined(PAGE.read_text()), re.M)
     file = subprocess.run(
         ["sh", "-c", command], cwd=ROOT, capture_output=True, text=True, check=True
     ).stdout

@@ -9,15 +9,15 @@ from pathlib import Path
 
 from tests.support import ports
 from tests.support.cluster.node_processes import nodes_of
+from tests.support.pages import joined
 
 ROOT = Path(__file__).parents[2]
 
 
 def commands_below(heading: str, page: str) -> str:
-    """The first indented block after a heading."""
-    [block] = re.findall(
-        rf"^## {heading}\n.*?\n\n((?:    \S[^\n]*\n)+)", (ROOT / page).read_text(), re.M | re.S
-    )
+    """The first indented block after a heading, with each command in one line."""
+    text = joined((ROOT / page).read_text())
+    [block] = re.findall(rf"^## {heading}\n.*?\n\n((?:    \S[^\n]*\n)+)", text, re.M | re.S)
     return str(block)
 
 

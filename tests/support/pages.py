@@ -21,8 +21,13 @@ def anchors_of(page: Path) -> set[str]:
     return {re.sub(r"[^\w -]", "", heading).lower().replace(" ", "-") for heading in headings}
 
 
+def joined(text: str) -> str:
+    """The text with each command in one line. A page breaks long commands with a backslash."""
+    return re.sub(r" \\\n +", " ", text)
+
+
 def commands_of(page: str) -> list[str]:
-    return re.findall(r"^ {4,}kvorum ([^#\n]+)", (ROOT / page).read_text(), re.M)
+    return re.findall(r"^ {4,}kvorum ([^#\n]+)", joined((ROOT / page).read_text()), re.M)
 
 
 def programs_of(page: str) -> list[str]:

@@ -43,6 +43,7 @@ A `TIME` is a number of seconds, or has a unit: `500ms`, `90`, `5m`, `1h30m`, `7
 
 COMMON: Final = ("--target", "--namespace", "--timeout", "--json")
 """The usual form of these options is described once. A command describes any other form itself."""
+COLUMNS: Final = 88
 TABLE: Final = "| argument or option | default | description |\n|---|---|---|"
 CLUSTER_TARGET: Final = "host:port,... of any nodes."
 """The beginning of the help of `--target` in the commands that accept no directory."""
@@ -80,9 +81,21 @@ def _describe(path: str, command: Any, common: Collection[str]) -> Iterator[str]
     arguments = [_argument(param) for param in own if param.param_type_name == "argument"]
     options = ["[OPTIONS]"] if len(own) > len(arguments) else []
     options += [f"[{_usage(param)}]" for param in rows if param not in own]
-    yield f"    {' '.join([path, *options, *arguments])}\n"
+    yield _code_block([path, *options, *arguments])
     if own:
         yield from (TABLE, *(rows[param] for param in own), "")
+
+
+def _code_block(parts: list[str]) -> str:
+    """A command, which continues in further lines if it is wider than the column of the site."""
+    lines = [parts[0]]
+    for part in parts[1:]:
+        if len(f"{lines[-1]} {part} \\") <= COLUMNS:
+            lines[-1] += f" {part}"
+        else:
+            lines[-1] += " \\"
+            lines.append(f"    {part}")
+    return "".join(f"    {line}\n" for line in lines)
 
 
 def _usage(option: Any) -> str:

@@ -7,7 +7,7 @@
     releases.py    gives a lease back, also after a cancellation and during an outage
     threads.py     asynchronous iterators for threads; callbacks that run in the calling thread
     batches.py     passes the items of iterators between threads in batches
-    blocks.py      `with` blocks of threads, which also end after an exception of a signal handler
+    blocks.py      `with` blocks of threads, which also end if a signal handler raises
 
 `ExitHook` runs a coroutine when the process ends. `RenewedLease` renews something with a TTL.
 `GuardedProcess` runs a program that leaves no processes behind. `Deadline` gives all round trips of

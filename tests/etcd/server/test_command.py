@@ -20,6 +20,7 @@ from kvorum.local_cluster.processes import free_ports
 from tests.support.command_line import kvorum
 from tests.support.etcd.gateways import b64, gateway, gateway_process
 from tests.support.node.served import config_at, serving
+from tests.support.pages import joined
 from tests.support.sources import ROOT
 
 FREE = ("--listen=127.0.0.1:0", "--http-listen=127.0.0.1:0")
@@ -115,13 +116,13 @@ def test_the_command_of_the_unit_serves_the_example_of_the_documentation() -> No
     unit, variables = settings_of(UNIT), settings_of(UNIT.with_suffix(".env"))
     assert unit["ExecStart"] == "/opt/kvorum/bin/kvorum etcd $OPTIONS"
     options = re.sub(r":\d+", ":0", variables["OPTIONS"]).split()
-    page = (ROOT / "docs/other-languages.md").read_text()
+    page = joined((ROOT / "docs/other-languages.md").read_text())
     with gateway_process("memory:", *options) as running:
         *_, last = (
             httpx.post(f"{running.http}{path}", content=body, trust_env=False).raise_for_status()
             for path, body in re.findall(r"curl http://127.0.0.1:2381(/v3/kv/\w+) -d '(.*)'", page)
         )
-        [record] = re.findall(r'^    ("kvs".*)', page, re.M)
-        assert record in last.text
+        [record] = re.findall(r'^    ("kvs".*)\n    (.*)', page, re.M)
+        assert "".join(record) in last.text
         running.process.send_signal(getattr(signal, unit["KillSignal"]))
         assert running.process.wait() == 0

@@ -13,6 +13,8 @@ from typing import Any, Final, NoReturn, TypeAlias
 import pytest
 import yaml
 
+from tests.support.pages import joined
+
 Object: TypeAlias = dict[str, Any]
 """A Kubernetes object, as read from YAML."""
 
@@ -99,7 +101,7 @@ def pod_specs(objects: list[Object]) -> Iterator[tuple[str, Object, Object]]:
 
 def documented(words: str) -> str:
     """The first indented block of commands with these words in PAGE, CHART_PAGE or RUNBOOKS."""
-    text = "".join(page.read_text("utf-8") for page in (PAGE, CHART_PAGE, RUNBOOKS))
+    text = joined("".join(page.read_text("utf-8") for page in (PAGE, CHART_PAGE, RUNBOOKS)))
     blocks: list[str] = re.findall(r"(?<=\n\n)(?: {4}.*\n)+", text)
     return next(block for block in blocks if words in block)
 
