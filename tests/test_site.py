@@ -88,6 +88,14 @@ def test_lines_of_code_fit_the_column() -> None:
     assert too_long == []
 
 
+def test_each_table_of_measurements_names_its_version() -> None:
+    readme = (ROOT / "README.md").read_text("utf-8").split("## Performance")[1].split("\n## ")[0]
+    text = readme + (DOCS / "performance.md").read_text("utf-8")
+    headers = re.findall(r"(?m)^(\|.*)\n\|-", text)
+    assert headers
+    assert [header for header in headers if not re.search(r"\b\d+\.\d+\.\d+\b", header)] == []
+
+
 PRODUCT = ("client", "node", "proto", "deploy")
 SUFFIXES = (".py", ".proto", ".sh", ".yaml", ".yml", ".toml", ".txt", ".tpl", ".service", ".env")
 
