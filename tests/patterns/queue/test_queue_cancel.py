@@ -39,7 +39,7 @@ async def test_other_jobs_with_a_key_are_not_cancelled(memory: KV) -> None:
             await wrong
 
 
-async def test_a_key_in_place_of_an_id_warns_once(
+async def test_text_that_cannot_be_an_id_warns_once(
     memory: KV, caplog: pytest.LogCaptureFixture
 ) -> None:
     warn_once.cache_clear()
@@ -53,14 +53,3 @@ async def test_a_key_in_place_of_an_id_warns_once(
     [warning] = caplog.messages
     assert "pass key=" in warning
     assert await finish(queue, 1) == ["b"]
-
-
-@pytest.mark.parametrize("unknown", ["typed-into-a-url", "", "x" * 500])
-async def test_an_unknown_id_that_is_no_key_does_not_warn(
-    memory: KV, caplog: pytest.LogCaptureFixture, unknown: str
-) -> None:
-    warn_once.cache_clear()
-    queue = Queue(memory, "mails")
-    await queue.put("a", key="trial-ends/7")
-    assert not await queue.cancel(unknown)
-    assert caplog.messages == []

@@ -16,7 +16,6 @@ from kvorum.entry import Entry
 from kvorum.errors import (
     Conflict,
     InvalidArgument,
-    KvorumError,
     UniqueViolation,
 )
 from kvorum.kv import KV
@@ -405,10 +404,8 @@ class Queue(Generic[T]):
                 return True
             await deadline.back_off()
         if id is not None and not is_id(id):
-            with suppress(KvorumError):  # A hint must not change the result.
-                if await self._find(None, id, deadline):
-                    message = "cancel in %r got the key of a job instead of its ID: pass key="
-                    warn_once(_logger, message, self._keys.prefix)
+            message = "cancel in %r got text that is not the ID of a job: for a key, pass key="
+            warn_once(_logger, message, self._keys.prefix)
         return False
 
     async def _find(
