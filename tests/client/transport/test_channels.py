@@ -54,7 +54,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
         clock.attempts[clock.now] = options["attempt_seconds"]
         return connect(*arguments, **options)
 
-    monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(module, "monotonic", lambda: clock.now)
     monkeypatch.setattr(module, "connect", record)
     return clock
 

@@ -1,7 +1,6 @@
 """The client sends calls to the follower that a busy leader names, and returns to the leader."""
 
 import asyncio
-from types import SimpleNamespace
 
 import pytest
 
@@ -220,7 +219,7 @@ async def test_a_follower_renews_the_advice(
 ) -> None:
     n1, n2, _ = nodes
     now = 0
-    monkeypatch.setattr(advice, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(advice, "monotonic", lambda: now)
     monkeypatch.setattr(patience, "MIN_PATIENCE_SECONDS", 3600)
     await spread(kv, n1, n2)
     now += advice.ADVICE_SECONDS - 1

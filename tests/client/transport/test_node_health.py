@@ -2,7 +2,6 @@
 
 import asyncio
 from collections import Counter
-from types import SimpleNamespace
 
 import pytest
 
@@ -21,7 +20,7 @@ from tests.support.eventually import DEADLINE_SECONDS, eventually
 
 
 def test_the_states_of_a_node(monkeypatch):
-    monkeypatch.setattr(endpoint, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(endpoint, "monotonic", lambda: now)
     node, now = Endpoint(), 0
     assert node.health is Health.UNKNOWN
     node.note_answer()
@@ -39,7 +38,7 @@ def test_the_states_of_a_node(monkeypatch):
 
 
 def test_the_patience_follows_the_answers_and_leaves_time_for_a_retry(monkeypatch):
-    monkeypatch.setattr(patience, "time", SimpleNamespace(monotonic=lambda: now))
+    monkeypatch.setattr(patience, "monotonic", lambda: now)
     measured, now = patience.Patience(), 0
     assert measured.seconds(30) == 3, "the cluster may be far away"
     measured.note_answer(1.0)
