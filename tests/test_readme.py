@@ -36,6 +36,7 @@ PAGES = ["README.md", *sorted(str(page.relative_to(ROOT)) for page in ROOT.glob(
 PAGES_FOR_DEVELOPERS = [
     "ARCHITECTURE.md",
     "CONTRIBUTING.md",
+    "releases/formats.md",
     *(f"{folder}/README.md" for folder in ("releases", "tests", "tools")),
 ]
 EXAMPLES = sorted(str(page.relative_to(ROOT)) for page in ROOT.glob("examples/*/README.md"))

@@ -117,5 +117,5 @@ def test_a_wrong_command_line_is_refused(arguments: list[str], message: str) -> 
 
 
 def test_the_guide_names_every_fault() -> None:
-    guide = (Path(__file__).parents[2] / "docs/chaos.md").read_text()
+    guide = (Path(__file__).parents[2] / "tools/README.md").read_text()
     assert [name for name in ALL_FAULTS if f"`{name}`" not in guide] == []
