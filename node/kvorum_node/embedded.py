@@ -187,7 +187,12 @@ class EmbeddedNode(EmbeddedGroup):
         epoch_ns = self._replica.group.clock.peek_ms() * 1_000_000 - steady_ns()
         self._wall_clock.epoch_ns = epoch_ns
         for replica in replicas:
-            await replica.housekeeper.catch_up()
+            try:
+                await replica.housekeeper.catch_up()
+            except KvorumError:
+                # The replicas of a dropped namespace are closed in the background.
+                if replica.group.id in self._node.replicas:
+                    raise
         return epoch_ns
 
     async def save_snapshot(

@@ -113,6 +113,15 @@ async def test_all_namespaces_move_and_other_stores_do_not(kv: KV) -> None:
         assert round(ahead.total_seconds() / HOUR) == 24
 
 
+async def test_a_namespace_that_was_just_dropped_is_no_obstacle(kv: KV) -> None:
+    for name in "dropped", "kept":
+        await kv.namespaces.create(name, partitions=3)
+        await kv.namespace(name).put("code", 1, ttl=HOUR)
+    await kv.namespaces.drop("dropped")
+    await advance(kv, DAY)
+    assert not await kv.namespace("kept").exists("code")
+
+
 async def test_a_store_that_is_opened_again_has_the_real_time() -> None:
     opening = kvorum.open("memory:")
     async with opening as kv:
