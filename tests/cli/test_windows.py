@@ -85,16 +85,24 @@ def test_quoted_words_stay_as_they_are() -> None:
         assert split(shlex.join(words)) == words
 
 
+@pytest.mark.usefixtures("windows")
 @pytest.mark.parametrize("charset", ["utf-8", "cp1252"])
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_the_shell_reads_utf_8(charset: str, encoding: str) -> None:
     assert run_script("put a Müller日本\r\nget a\r\n".encode(encoding), charset) == '"Müller日本"'
 
 
+@pytest.mark.usefixtures("windows")
 def test_the_shell_reads_the_code_page_of_the_system() -> None:
     """The second value would also be valid UTF-8."""
     script = "put a Müller€\r\nget a\r\nput b Ã¼\r\nget b\r\n".encode("cp1252")
     assert run_script(script, "cp1252") == '"Müller€""Ã¼"'
+
+
+def test_other_systems_trust_the_locale(monkeypatch: pytest.MonkeyPatch) -> None:
+    """In GBK, this word is also valid UTF-8."""
+    monkeypatch.setattr(system, "IS_UNIX", True)
+    assert run_script("put a 小说\nget a\n".encode("gbk"), "gbk") == '"小说"'
 
 
 def run_script(script: bytes, charset: str) -> str:

@@ -62,9 +62,9 @@ def shell(
     commands. `exit` or Ctrl-D ends the shell. A command with --namespace uses this namespace
     instead of that of the shell.
 
-    If the input is a pipe, its commands run one after the other, until one fails. It is read as
-    UTF-8, or else in the encoding of the system. On Windows, a backslash is an escape only before a
-    quote, a space or another backslash.
+    If the input is a pipe, its commands run one after the other, until one fails. On Windows, it is
+    read as UTF-8, or else in the code page of the system, and a backslash is an escape only before
+    a quote, a space or another backslash.
     """
     commands = ctx.find_root().command
     chosen = choose_target(target)
@@ -151,9 +151,9 @@ def _end_of_json(text: str, *, may_be_value: bool) -> int:
 
 
 def _piped_lines() -> Iterator[str]:
-    """Read UTF-8. From the first line that is not valid, read the encoding of the system."""
+    """On Windows, read UTF-8, and the code page from the first line that is not valid."""
     stdin, encoding, errors = sys.stdin, sys.stdin.encoding, sys.stdin.errors or "strict"
-    is_chosen = bool(os.environ.get("PYTHONIOENCODING", "").partition(":")[0])
+    is_chosen = system.IS_UNIX or bool(os.environ.get("PYTHONIOENCODING", "").partition(":")[0])
     if is_chosen or codecs.lookup(encoding).name == "utf-8" or not isinstance(stdin, TextIOWrapper):
         yield from stdin
         return
