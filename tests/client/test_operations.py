@@ -215,14 +215,16 @@ async def test_conditions(offline: KV) -> None:
 
 
 async def test_ranges(offline: KV) -> None:
+    listing = offline.atomic().list  # Only a list takes a prefix together with a range.
     for use in (
         offline.delete_range,
         offline.atomic().delete_range,
-        lambda *a, **k: offline.atomic().list(*a, **k),
+        listing,
         lambda *a, **k: offline.atomic().check_range(*a, **k, exists=True),
     ):
         take: Any = use
-        await refused(partial(take, "a", start="a"), InvalidArgument)
+        if use is not listing:
+            await refused(partial(take, "a", start="a"), InvalidArgument)
         await refused(partial(take, start="b", end="a"), InvalidArgument)
         await refused(partial(take, start="a", end="a"), InvalidArgument)
         await refused(partial(take, 5), InvalidArgument)
