@@ -11,7 +11,7 @@ SOURCES := client node tests tools deploy examples
 TYPED := client node deploy examples tests/typing
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo diagrams demo-picture console-picture performance-chart shop test test-slow test-serial test-release test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 test-python-3-15 chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry drill docs surface release lock clean
+.PHONY: help setup demo diagrams demo-picture console-picture performance-chart shop test test-slow test-serial test-release test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 test-python-3-15 test-wheels test-windows test-arm chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry drill docs surface release lock clean
 
 # `make help` prints each line that begins with "##@" as a heading, and each target with "##".
 ##@ Getting started
@@ -118,6 +118,9 @@ test-release: $(call with,test-all)  ## Run the long checks that continuous inte
 	KUBERNETES_PROGRAMS=$(abspath $(PROGRAMS)) $(BIN)/python -m pytest $(PYTEST_OPTIONS) $(RELEASE_TESTS)
 	$(MAKE) test-lowest
 	$(MAKE) test-python-3-15
+	$(MAKE) test-wheels
+	$(MAKE) test-windows
+	$(MAKE) test-arm
 	$(MAKE) sim SEEDS=1000:1200 BUDGET=5400
 
 test-all: $(call with,test-all)  ## Run all tests
@@ -218,6 +221,40 @@ $(PYTHON_3_15): | $(BIN)/python
 test-python-3-15: $(call with,test) $(PYTHON_3_15)  ## Run the programs of the manual with the client on Python 3.15
 	$(PYTHON_3_15) -m pip install --quiet --prefer-binary --editable . django fastapi
 	PYTHON_3_15=$(abspath $(PYTHON_3_15)) $(BIN)/python -m pytest tests/e2e/local/test_python_3_15.py
+
+##@ Tests of other platforms
+
+# Unlike pip, uv can select the packages for another platform.
+$(BIN)/uv: | $(BIN)/python
+	$(BIN)/python -m pip install --quiet uv
+
+WHEEL_PLATFORMS := aarch64-manylinux_2_28 x86_64-unknown-linux-musl aarch64-unknown-linux-musl \
+	aarch64-apple-darwin x86_64-apple-darwin x86_64-pc-windows-msvc
+
+test-wheels: $(BIN)/uv  ## Check that constraints.txt has wheels for ARM, Alpine, macOS and Windows
+	@for platform in $(WHEEL_PLATFORMS); do for version in 3.11 3.12 3.13 3.14; do \
+		echo "$$platform, Python $$version"; \
+		$(BIN)/uv pip compile --quiet --system-certs --python-platform $$platform --python-version $$version --only-binary :all: \
+			--constraint constraints.txt --extra test --extra reload pyproject.toml >/dev/null || exit 1; \
+	done; done
+
+# Arguments: the platform, and the tests that run in its emulator.
+define emulate
+	UV=$(abspath $(BIN)/uv) tests/platforms/install.sh $(1) $(VENV)/$(1)
+	OTHER_PYTHON=$(abspath $(VENV)/$(1)/python) $(BIN)/python -m pytest tests/platforms/test_exchange.py
+	$(VENV)/$(1)/python -m pytest $(PYTEST_OPTIONS) --timeout 600 $(2)
+endef
+
+README_TESTS := $(patsubst %,tests/test_readme.py::test_the_%,first_program_runs_as_it_stands code_in_the_table_of_the_patterns_runs)
+
+# All scenarios run with these combinations. Windows has no guests and no heirs.
+WINDOWS_STORES := owner-default-blocking or owner-partitioned-async or cluster-named-async or follower-default-blocking
+
+test-windows: $(call with,test) $(BIN)/uv  ## Run the quick start, the conformance suite and the tests of storage under Wine; needs Debian
+	$(call emulate,windows,$(README_TESTS) tests/platforms tests/conformance tests/node/storage -k 'not test_scenario or $(WINDOWS_STORES)')
+
+test-arm: $(call with,test) $(BIN)/uv  ## Run the program of the README, and some tests of the store on ARM under qemu; needs Debian
+	$(call emulate,arm,$(README_TESTS) tests/conformance tests/node/storage/test_rocks_crash.py -k 'not test_scenario or default-blocking-records.')
 
 ##@ Fault injection and random tests
 

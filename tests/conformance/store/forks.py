@@ -4,6 +4,7 @@ import pytest
 
 from tests.conformance.helpers import A, value_of
 from tests.conformance.stores import Store
+from tests.support.platforms import needs_unix
 from tests.support.programs import run_program
 
 PROGRAM = """
@@ -38,6 +39,7 @@ run(root.close())
 
 
 @pytest.mark.slow
+@needs_unix("fork")
 async def test_parent_and_child_continue(store: Store) -> None:
     """The program has its own process, because gRPC does not survive a fork of pytest."""
     kind, namespace, _ = store.combination

@@ -6,10 +6,12 @@ from functools import partial
 import pytest
 
 from kvorum import KV, Closed, InvalidArgument, NamespaceNotFound
+from kvorum.errors import DataDirectoryInUse
 from kvorum.patterns import Lock
 from tests.conformance.helpers import HOUR, SPREAD, A, T, present, value_of
 from tests.conformance.stores import TIMEOUT_SECONDS, Store
 from tests.conformance.with_tasks import IS_BLOCKING, meanwhile, open_store
+from tests.support.platforms import IS_WINDOWS
 
 
 def all_routes(kv: KV) -> list[Callable[[], Awaitable[object]]]:
@@ -32,6 +34,10 @@ def all_routes(kv: KV) -> list[Callable[[], Awaitable[object]]]:
 async def test_another_store_of_the_target_has_the_same_data(kv: KV, store: Store) -> None:
     await kv.put("a", "first", type="text")
     name = kv.namespace_name
+    if IS_WINDOWS and store.combination.kind == "owner":
+        with pytest.raises(DataDirectoryInUse, match="use the store that is open already"):
+            await open_store(store.target)
+        return
     async with open_store(store.target, namespace=name, type="text", timeout=30) as other:
         assert (other.namespace_name, other.timeout) == (name, TIMEOUT_SECONDS)
         found = await value_of(other, "a")
