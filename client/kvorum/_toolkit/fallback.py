@@ -9,7 +9,8 @@ from weakref import WeakKeyDictionary
 
 from kvorum._platform.process_stamp import PerProcess
 from kvorum._toolkit.outage import Outage
-from kvorum._transport.circuit_breaker import CircuitBreaker, Guard, Peers
+from kvorum._transport.circuit_breaker import CircuitBreaker, Peers, now
+from kvorum.errors import KvorumError
 from kvorum.kv import KV
 from kvorum.toolkit import start_in_background
 
@@ -27,13 +28,22 @@ def guarded(kv: KV, name: str, key: str) -> Iterator[None]:
 
     After a timeout, blocks with this name raise it at once, until a read of `key` in the background
     is answered. The other calls of the store still wait.
+
+    The end of a block does not count as an answer. The block may have waited for another process,
+    or for the later functions of `together`, while the store has failed.
     """
     known = _known.setdefault(kv, {})
     state = known.get(name) or known.setdefault(name, PerProcess(partial(_new_state, name)))
     breaker, outage = state.get()
-    read = partial(kv.exists, key, consistency="linearizable")
-    with outage, Guard([breaker], partial(start_in_background, kv), [breaker], read):
-        yield
+    with outage:
+        breaker.refuse()
+        began = now()
+        try:
+            yield
+        except KvorumError as error:
+            read = partial(kv.exists, key, consistency="linearizable")
+            breaker.on_error(error, began, partial(start_in_background, kv), read)
+            raise
         return
     raise StoreIsAway
 

@@ -68,10 +68,10 @@ class Outage:
         is_full = isinstance(error, QuotaExceeded)
         if isinstance(error, STORE_IS_AWAY) and not is_full:
             if not self.has_begun:
+                self.has_begun = True  # Other threads can fail while this one logs.
                 self.log.warning(
                     "%s: the store is unavailable, errors are ignored: %s", self._name, error
                 )
-            self.has_begun = True
             return True
         if (error is None or is_full) and self.has_begun and not self._lasts():
             self.has_begun = False

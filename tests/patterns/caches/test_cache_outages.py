@@ -19,6 +19,8 @@ from kvorum import (
     SyncKV,
     Unavailable,
 )
+from kvorum._toolkit.fallback import StoreIsAway, guarded
+from kvorum._toolkit.outage import Outage
 from kvorum.patterns import Cache, sync
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.client.caches import Source, eventually_true, keys_of
@@ -157,6 +159,42 @@ async def test_a_caller_stops_waiting_for_another_process(memory: KV, link: Link
         assert await Cache(link.kv, "pages", **OPTIONS).get_or_compute("home", Source().compute)
     slow.go.set()
     await computing
+
+
+async def test_a_block_that_ends_late_does_not_show_that_the_store_answers(
+    link: Link, caplog: pytest.LogCaptureFixture
+) -> None:
+    """Such a block has waited for another process, or for the later functions of `together`."""
+    guard = partial(guarded, link.kv, "cache", "probe")
+    with guard():
+        late = guard()
+        late.__enter__()
+        with pytest.raises(StoreIsAway), guard():  # noqa: PT012 - the blocks overlap
+            late.__exit__(None, None, None)
+            raise link.error
+    assert caplog.messages == ["cache: the store is unavailable, errors are ignored: no leader"]
+    cache = Cache(link.kv, "pages", **OPTIONS)
+    assert (await cache.get_or_compute("home", Source().compute), link.failed) == (1, 0)
+
+
+def test_a_thread_that_fails_while_another_one_logs_the_outage_is_silent(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    outage, lines = Outage("cache"), []
+
+    def fail() -> None:
+        with outage:
+            raise Unavailable("down")
+
+    def log_slowly(*line: object) -> None:
+        lines.append(line)
+        if len(lines) == 1:
+            (other := threading.Thread(target=fail)).start()
+            other.join()
+
+    monkeypatch.setattr(outage.log, "warning", log_slowly)
+    fail()
+    assert len(lines) == 1
 
 
 @pytest.mark.parametrize("is_up", [False, True])
