@@ -189,6 +189,16 @@ def test_the_development_server_of_django_reloads(tmp_path: Path) -> None:
         assert answer(browser, "/") == {"visits": 2, "price": 4}
 
 
+UVICORN = """
+import ctypes, os, uvicorn
+# uvicorn sends Ctrl-C to its worker, but Wine only delivers it to the ID 0, the whole console.
+ctypes.windll.kernel32.SetConsoleCtrlHandler(None, False)
+send = os.kill
+os.kill = lambda pid, number: send(0, number)
+uvicorn.main()
+"""
+
+
 def test_uvicorn_reloads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     [example] = [
         block for block in blocks_of("docs/integrations.md") if "# Instead of a server" in block
@@ -200,7 +210,7 @@ def test_uvicorn_reloads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Non
     # uvicorn ends its worker with Ctrl-C, which reaches all processes of a console.
     console = subprocess.CREATE_NO_WINDOW
     with (
-        python("-m", "uvicorn", "main:app", "--reload", f"--port={port}", creationflags=console),
+        python("-c", UVICORN, "main:app", "--reload", f"--port={port}", creationflags=console),
         httpx.Client(base_url=f"http://127.0.0.1:{port}", timeout=60) as browser,
     ):
         assert wait_for(lambda: answer(browser, "/account")) == [None, False]

@@ -63,7 +63,7 @@ from kvorum.local_cluster.local_node import (
     refuse_taken_ports,
 )
 from kvorum.local_cluster.local_tls import certificates_of, tls_of
-from kvorum.local_cluster.partition import Partition
+from kvorum.local_cluster.partition import Partition, require_linux
 from kvorum.local_cluster.processes import ProcessState
 from kvorum.security.connection import Security
 from kvorumpb.v1 import cluster_pb2
@@ -327,6 +327,7 @@ class LocalCluster:
         Raises:
             CannotPartition: the system or the permissions do not allow it. There is no partition.
         """
+        require_linux()
         with self._exclusively():
             cut_off = [self.node(name) for name in dict.fromkeys(names)]
             others = [node for node in self.nodes if node not in cut_off]

@@ -194,12 +194,16 @@ class Partition:
         return _table(self._id, outputs, inputs)
 
 
-def _check_requirements() -> Path:
-    """Check the requirements, and return the mount point of cgroup2."""
+def require_linux() -> None:
     if not system.IS_LINUX:
         raise CannotPartition(
             "a partition needs Linux; `kvorum cluster pause` works on all systems"
         )
+
+
+def _check_requirements() -> Path:
+    """Check the requirements, and return the mount point of cgroup2."""
+    require_linux()
     _require_root("start a partition")
     if shutil.which("nft") is None:
         raise CannotPartition("a partition needs `nft`: install nftables")
