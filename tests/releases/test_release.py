@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import releases
-from tools.releases import history, release
+from tools.releases import behavior, history, release
 
 pytestmark = pytest.mark.slow
 
@@ -18,6 +18,13 @@ NEW = "99.1.0"
 def git(root: Path, *arguments: str) -> str:
     identity = ("-c", "user.name=Test", "-c", "user.email=test@example.org")
     return subprocess.check_output(["git", *identity, *arguments], cwd=root, text=True)
+
+
+@pytest.fixture(autouse=True)
+def observed(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    lines = {*behavior.released(), "json kvorum status .color"}
+    monkeypatch.setattr(behavior, "observed", lambda: lines)
+    return lines
 
 
 @pytest.fixture
@@ -47,6 +54,7 @@ def test_a_release_sets_the_version_and_records_its_promise(
 
     assert announced.read_text() == ""
     assert (clone / "releases" / NEW / "surface.txt").read_text() == "chart color\n"
+    assert (clone / "releases" / NEW / behavior.FILE).read_text() == "json kvorum status .color\n"
     assert (clone / "releases" / NEW / "data.tar.xz").read_bytes() == b"data"
     assert re.search(rf"\n## {NEW} \(\d{{4}}-\d\d-\d\d\)\n", (clone / "CHANGELOG.md").read_text())
     lock = json.loads((clone / "examples/typescript/package-lock.json").read_text())
@@ -65,6 +73,16 @@ def test_a_failed_build_leaves_no_changes(clone: Path, monkeypatch: pytest.Monke
     monkeypatch.setattr(release, "check_repository", lambda _: None)
     monkeypatch.setattr(release, "build", lambda *_: 1 / 0)
     with pytest.raises(ZeroDivisionError):
+        release.release(clone, NEW)
+    assert git(clone, "status", "--porcelain") == ""
+
+
+def test_a_release_that_lacks_promised_behavior_is_refused(
+    clone: Path, observed: set[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(release, "check_repository", lambda _: None)
+    observed.remove("json kvorum ttl .ttl")
+    with pytest.raises(release.Refused, match=r"json kvorum ttl \.ttl"):
         release.release(clone, NEW)
     assert git(clone, "status", "--porcelain") == ""
 

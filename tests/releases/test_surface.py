@@ -12,15 +12,17 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 from kvorumpb.v1 import kv_pb2
 from tests.support import releases
-from tools.releases import surface
+from tools.releases import history, surface
 from tools.releases.history import ROOT
 
 pytestmark = pytest.mark.slow
 
+TYPESCRIPT = "examples/typescript/src"
+
 
 @pytest.fixture
 def copy(tmp_path: Path) -> Path:
-    for name in ("client", "deploy", "docs", "node", "proto", "releases", "tools"):
+    for name in ("client", "deploy", "docs", "node", "proto", "releases", "tools", TYPESCRIPT):
         shutil.copytree(ROOT / name, tmp_path / name, symlinks=True)
     shutil.copy(ROOT / "README.md", tmp_path)
     return tmp_path
@@ -63,7 +65,15 @@ def test_each_planted_break_is_found(copy: Path) -> None:
     replace(copy, "deploy/helm/kvorum/values.yaml", r"\noneNodePerMachine: .*", "")
     replace(copy, "client/kvorum/patterns/lock.py", r"def seconds_left\(", "def remaining(")
     replace(copy, "client/kvorum/patterns/counter.py", r"\bshards: int = \w+", "shards: int")
+    replace(copy, "client/kvorum/patterns/cache/cache.py", r"(?<=\blease: Duration = )\w+", "99")
+    replace(copy, "client/kvorum/integrations/starlette/*.py", r'(?<=cookie: str = )"\w+"', '"sid"')
+    replace(copy, "client/kvorum/cli/patterns/lock.py", "BUSY: Final = 75", "BUSY: Final = 74")
+    replace(copy, "node/kvorum_node/config.py", '"info"', '"warning"')
+    replace(copy, "deploy/helm/kvorum/values.yaml", r"\nreplicas: 3", "\nreplicas: 5")
+    replace(copy, f"{TYPESCRIPT}/**/*.ts", "BatchInterrupted", "BatchStopped")
+    replace(copy, f"{TYPESCRIPT}/index.ts", r"\{ Counter \}", "{ type Counter }")
     renumber_the_key_of_a_put(copy)
+    cookie = "kvorum.integrations.starlette SessionMiddleware(cookie)"
     announced = (copy / "releases/next/surface.txt").read_text()
 
     for arguments in (["--check"], []):
@@ -79,6 +89,13 @@ def test_each_planted_break_is_found(copy: Path) -> None:
             "missing: python kvorum.patterns Held.seconds_left",
             "missing: python kvorum.patterns ShardedCounter(shards) keyword optional",
             "missing: field kvorumpb.v1.PutRequest.key = 2 bytes",
+            "missing: default python kvorum.patterns Cache(lease) = 30",
+            f"missing: default python {cookie} = 'session'",
+            "missing: default command kvorum lock run (--busy-status) = 75",
+            "missing: default setting log_level = 'info'",
+            "missing: default chart replicas = 3",
+            "missing: typescript BatchInterrupted",
+            "missing: typescript Counter value",
         }
     assert (copy / "releases/next/surface.txt").read_text() == announced
 
@@ -121,8 +138,9 @@ def test_a_command_may_not_require_a_new_option() -> None:
 
 def test_no_line_of_the_previous_release_was_deleted_from_the_lists(tmp_path: Path) -> None:
     """Otherwise a break could be hidden by editing a list."""
-    python = releases.python_of(releases.PREVIOUS, tmp_path, "deploy", "docs", "tools", "README.md")
+    paths = ("deploy", "docs", "tools", "README.md", TYPESCRIPT)
+    python = releases.python_of(releases.PREVIOUS, tmp_path, *paths)
     command = [python, "-m", "tools.releases.surface", "--print", Path(python).parent]
     lines = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
     assert len(lines) > 5000
-    assert set(lines) - surface.released() == set()
+    assert set(lines) - surface.released() - history.corrected() == set()

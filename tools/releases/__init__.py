@@ -2,6 +2,8 @@
 
 history.py      the releases, their commits and their sources
 surface.py      compares the product with the lists; python_names.py and interfaces.py describe it
+defaults.py     describes default values for these two
+behavior.py     observed_commands.py and observed_integrations.py describe the running product
 stored_data.py  lets a release run sample_program.py, and packs the data
 release.py      `make release`
 """

@@ -14,10 +14,12 @@ from pathlib import Path
 from typing import Any, Final
 
 import typer.main
+import yaml
 from google.protobuf.descriptor_pb2 import FieldDescriptorProto, FileDescriptorProto
 
 from kvorum.cli.app import app
 from kvorum_node.config import NodeConfig
+from tools.releases.defaults import default
 
 VARIABLE: Final = re.compile(r"\bKVORUM_[A-Z_]*[A-Z]\b")
 
@@ -41,10 +43,14 @@ def commands(*, everything: bool) -> Iterator[str]:
                 yield f"command {path} ({position}) {need}"
                 if one.nargs == -1:
                     yield f"command {path} (*)"
+                if not one.required:
+                    yield from default(f"command {path} ({position})", one.default)
             elif everything or not one.hidden:
                 kind = "flag" if one.is_flag else "value"
                 for name in one.opts + one.secondary_opts:
                     yield f"command {path} ({name}) {kind} {need}"
+                for name in () if one.required else one.opts:
+                    yield from default(f"command {path} ({name})", one.default)
         for name, inner in getattr(command, "commands", {}).items():
             if everything or not inner.hidden:
                 yield from describe(f"{path} {name}", inner)
@@ -53,7 +59,10 @@ def commands(*, everything: bool) -> Iterator[str]:
 
 
 def settings() -> Iterator[str]:
-    return (f"setting {name}" for name in NodeConfig.model_fields)
+    for name, field in NodeConfig.model_fields.items():
+        yield f"setting {name}"
+        if not field.is_required():
+            yield from default(f"setting {name}", field.default)
 
 
 def variables(root: Path, manual: str, *, everything: bool) -> Iterator[str]:
@@ -123,6 +132,32 @@ def chart(root: Path) -> Iterator[str]:
 
     render = _generator(root, "chart", "render_schema")
     return describe("", json.loads(render()) if render else None)
+
+
+def chart_defaults(root: Path) -> Iterator[str]:
+    def describe(path: str, value: Any) -> Iterator[str]:
+        if isinstance(value, dict):
+            for name, inner in value.items():
+                yield from describe(f"{path}.{name}" if path else name, inner)
+        else:
+            yield f"default chart {path} = {json.dumps(value)}"
+
+    for path in root.glob("deploy/helm/kvorum/values.yaml"):
+        yield from describe("", yaml.safe_load(path.read_text("utf-8")))
+
+
+def typescript(root: Path) -> Iterator[str]:
+    """The exports of index.ts. A class is a value and a type, so it must not become a mere type."""
+    for path in root.glob("examples/typescript/src/index.ts"):
+        text = re.sub(r"//.*", "", path.read_text("utf-8"))
+        lists = re.findall(r"\bexport (type )?\{(.*?)\}", text, re.S)
+        if len(lists) != len(re.findall(r"\bexport\b", text)):
+            raise ValueError(f"{path} must list its names, in the form `export {{ ... }} from`")
+        for only_types, names in lists:
+            for words in filter(None, map(str.split, names.split(","))):
+                yield f"typescript {words[-1]}"
+                if not only_types and words[0] != "type":
+                    yield f"typescript {words[-1]} value"
 
 
 def _generator(root: Path, name: str, function: str) -> Any:

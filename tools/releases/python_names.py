@@ -5,6 +5,7 @@
     python MODULE CLASS is BASE               a public base class, or a built-in exception
     python MODULE FUNCTION()                  a function or a constructor, perhaps with `async`
     python MODULE FUNCTION(PARAMETER) HOW     one of its parameters
+    default python MODULE FUNCTION(PARAMETER) = VALUE
 
 HOW is the position of the parameter or `keyword`, and then `required` or `optional`. A parameter
 that has only a position is named `_`. CONTRIBUTING.md says which names are public.
@@ -20,6 +21,8 @@ from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 from typing import Any, Final, ParamSpec, TypeVar
+
+from tools.releases.defaults import default
 
 Name = tuple[str, str]
 """A module, and a name in it."""
@@ -127,6 +130,8 @@ def _call(path: str, function: Any, *, skipped: int) -> Iterator[str]:
         elif not one.name.startswith("_"):
             place = "keyword" if one.kind is one.KEYWORD_ONLY else position
             yield f"{path}({one.name}) {place} {need}"
+            if one.default is not one.empty:
+                yield from default(f"{path}({one.name})", one.default)
 
 
 @cache

@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from tools.releases import history, stored_data
+from tools.releases import behavior, history, stored_data
 
 TYPESCRIPT: Final = "examples/typescript"
 
@@ -90,6 +90,14 @@ def check_repository(root: Path) -> None:
         raise Refused("the product differs from the lists in releases/")
 
 
+def observe() -> str:
+    """Return the lines of behavior that this release adds."""
+    promised, found = behavior.released(), behavior.observed()
+    if missing := sorted(promised - found):
+        raise Refused("the product lacks these lines of releases/:\n" + "\n".join(missing))
+    return "".join(f"{line}\n" for line in sorted(found - promised))
+
+
 def build(root: Path, version: str, scratch: Path) -> Path:
     """Build both packages in dist/. Return the archive with the data that the wheel has written."""
     (dist := root / "dist").mkdir(exist_ok=True)
@@ -106,6 +114,7 @@ def build(root: Path, version: str, scratch: Path) -> Path:
 def release(root: Path, version: str) -> None:
     texts = changed_texts(root, version)
     check_repository(root)
+    observed = observe()
     originals = {path: path.read_bytes() for path in texts}
     with tempfile.TemporaryDirectory() as scratch:
         try:
@@ -118,6 +127,7 @@ def release(root: Path, version: str) -> None:
             raise
         folder = (root / "releases/next").rename(root / "releases" / version)
         shutil.copy(archive, folder)
+    (folder / behavior.FILE).write_text(observed, "utf-8")
     (root / "releases/next").mkdir()
     (root / "releases/next/surface.txt").touch()
     print(f"Set the version in {len(texts)} files, and wrote releases/{version}/ and dist/.")

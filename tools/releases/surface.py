@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from tools.releases import interfaces, python_names
+from tools.releases import history, interfaces, python_names
 from tools.releases.history import RELEASES, ROOT
 
 NEXT: Final = RELEASES / "next/surface.txt"
@@ -51,6 +51,8 @@ def _interfaces(root: Path, *, everything: bool) -> Iterator[str]:
     yield from interfaces.routes(root)
     yield from interfaces.protocol(root)
     yield from interfaces.chart(root)
+    yield from interfaces.chart_defaults(root)
+    yield from interfaces.typescript(root)
 
 
 def implied_by(line: str) -> set[str]:
@@ -79,8 +81,7 @@ def broken(promised: Collection[str], true: Collection[str]) -> list[str]:
 
 
 def released() -> set[str]:
-    paths = (path for path in RELEASES.glob("*/surface.txt") if path != NEXT)
-    return {line for path in paths for line in path.read_text("utf-8").splitlines()}
+    return history.promised("surface*.txt")
 
 
 def text_of(lines: Iterable[str]) -> str:
