@@ -1,6 +1,7 @@
 """The current version opens the data that each release has written with its own packages."""
 
 import asyncio
+import hashlib
 import json
 import tarfile
 from contextlib import AsyncExitStack
@@ -117,6 +118,16 @@ async def test_a_changed_key_prefix_is_found(
     expected = unpack(PREVIOUS, tmp_path)["directory"]
     async with kvorum.open(tmp_path / "directory", timeout=DEADLINE_SECONDS) as kv:
         assert await differences(kv, expected) == {"lock": "[] instead of ['ann']"}
+
+
+async def test_a_changed_hash_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    expected = unpack("0.11.0", tmp_path)["directory"]
+    async with kvorum.open(tmp_path / "directory", timeout=DEADLINE_SECONDS) as kv:
+        monkeypatch.setattr("kvorum.patterns.flags.rules.sha256", hashlib.sha512)
+        assert list(await differences(kv, expected)) == ["flag"]
+        monkeypatch.setattr("kvorum._shared.namespaces.sha256", hashlib.sha512)
+        with pytest.raises(kvorum.CrossPartition):
+            await differences(kv, expected)
 
 
 def test_the_sample_has_every_pattern() -> None:
