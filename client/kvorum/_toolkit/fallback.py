@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, TypeAlias
 from weakref import WeakKeyDictionary
 
 from kvorum._platform.process_stamp import PerProcess
@@ -14,8 +14,12 @@ from kvorum.errors import KvorumError
 from kvorum.kv import KV
 from kvorum.toolkit import start_in_background
 
-_known: Final = WeakKeyDictionary[KV, dict[str, PerProcess[tuple[CircuitBreaker, Outage]]]]()
-"""The state for each store and name. A program can create a pattern in each request."""
+_State: TypeAlias = PerProcess[tuple[CircuitBreaker, Outage]]
+
+_known: Final = WeakKeyDictionary[KV, dict[tuple[str, str], _State]]()
+"""The state for each opened store, namespace and name. A program can create a pattern, and the
+store for its namespace, in each request. A result of `partition` has its own state, because there
+can be any number of keys."""
 
 
 class StoreIsAway(Exception):
@@ -32,8 +36,9 @@ def guarded(kv: KV, name: str, key: str) -> Iterator[None]:
     The end of a block does not count as an answer. The block may have waited for another process,
     or for the later functions of `together`, while the store has failed.
     """
-    known = _known.setdefault(kv, {})
-    state = known.get(name) or known.setdefault(name, PerProcess(partial(_new_state, name)))
+    opened = kv._owner if kv._backend.partition_key is None else None  # noqa: SLF001 - only patterns need this
+    known, scope = _known.setdefault(opened or kv, {}), (kv.namespace_name, name)
+    state = known.get(scope) or known.setdefault(scope, PerProcess(partial(_new_state, name)))
     breaker, outage = state.get()
     with outage:
         breaker.refuse()

@@ -134,6 +134,30 @@ async def test_only_the_first_call_waits_and_the_log_shows_the_beginning_and_the
         ]
 
 
+async def test_a_store_that_each_request_creates_for_its_namespace_knows_of_the_outage(
+    memory: KV, link: Link, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def hits(kv: KV) -> int:
+        cache = Cache(kv, "pages", **OPTIONS)
+        for _ in range(2):
+            await cache.get_or_compute("home", Source().compute)
+        return cache.statistics.hits
+
+    await memory.namespaces.create("other")
+    stores = link.kv, memory.namespace("default"), memory.namespace("other"), memory.partition("a")
+    assert [await hits(kv) for kv in stores] == [0, 0, 1, 1]
+    link.is_up.set()
+
+    async def is_cached() -> bool:
+        return await hits(memory.namespace("default")) > 0
+
+    await eventually_true(is_cached)
+    assert caplog.messages == [
+        "cache: the store is unavailable, errors are ignored: no leader",
+        "cache: the store is available again",
+    ]
+
+
 async def test_all_callers_get_a_result_that_could_not_be_stored(memory: KV, link: Link) -> None:
     cache, source = Cache(link.kv, "pages", **OPTIONS), Source(open=False)
     link.good_calls = 4

@@ -76,6 +76,7 @@ class Cache(Generic[T]):
     With `on_unavailable="compute"`, `get_or_compute` and cached functions return the result of the
     function if the store is unavailable, full or closed. Only the first calls wait for a timeout.
     The log says when the outage begins and ends. All other methods still raise the error.
+    Each result of `KV.partition` finds an outage separately, so keep it between requests.
 
     `close`, or the end of a `with`, cancels refreshes in the background, and ends the near
     cache. A cache without them needs neither.
