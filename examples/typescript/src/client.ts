@@ -135,7 +135,8 @@ export class Kvorum extends DerivedCalls {
   close(options: { timeoutMs?: number }): Promise<void>;
   /** Refuses new calls, lets the started ones finish, and then disconnects. It never fails. */
   close(): Promise<void>;
-  close(options?: { timeoutMs?: number }): Promise<void> {
+  // The default keeps `length` at 0. Jest and Mocha wait for a callback if a hook has a parameter.
+  close(options: unknown = undefined): Promise<void> {
     const [given] = checkArguments(isObject(options) ? "close" : "Kvorum.close", arguments);
     return this.connection.close(isTimeLimit(given?.timeoutMs) ? given.timeoutMs : undefined);
   }

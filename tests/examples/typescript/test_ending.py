@@ -83,6 +83,11 @@ async def test_close_says_which_of_the_ended_writes_may_be_applied(
     assert outcomes == [["CLOSED", True], ["CLOSED", False]]
 
 
+async def test_close_declares_no_parameter(example: Path) -> None:
+    """With `afterAll(kv.close.bind(kv))`, Jest and Mocha would otherwise wait for a callback."""
+    assert await run(example, "console.log(Kvorum.prototype.close.length)") == "0\n"
+
+
 async def test_close_works_as_a_listener(example: Path, node: SecuredNode) -> None:
     """Wrong arguments cause a warning, and do not end a started write."""
     async with both(example, node) as (kv, ts):
