@@ -1,5 +1,6 @@
 // The build fails if the compiler accepts one of these calls. They never run.
 import type { Kvorum } from "../client.js";
+import type { RateLimiter } from "../patterns/rate-limiter.js";
 
 declare const kv: Kvorum;
 declare const key: Buffer;
@@ -29,3 +30,9 @@ kv.list({ reverse: true }).then(({ nextPageToken }) => nextPageToken);
 kv.get("a", "text").then((text) => text?.length);
 kv.get<number>("a", { type: "json" }).then((number) => number?.toFixed());
 [key].map(kv.get.bind(kv));
+
+// A call returns all fields, but the mock of a program may have only the first three.
+declare const limiter: RateLimiter;
+declare function mock(result: Awaited<ReturnType<RateLimiter["check"]>>): void;
+limiter.check("a").then(({ resetAt }) => resetAt.getTime());
+mock({ allowed: true, remaining: 0, retryAfterMs: 0 });

@@ -15,6 +15,15 @@ const ALGORITHMS = {
 const HIDDEN = { enumerable: false };
 const ADDED_FIELDS = { limit: HIDDEN, resetAfterMs: HIDDEN, resetAt: HIDDEN };
 
+type Decision = { allowed: boolean; remaining: number; retryAfterMs: number };
+type AddedFields = {
+  limit: number;
+  /** The time until the full limit is available, if nothing is taken in the meantime. */
+  resetAfterMs: number;
+  /** The same as a time, by the clock of the cluster. */
+  resetAt: Date;
+};
+
 type Options = {
   limit: number;
   windowMs: number;
@@ -39,6 +48,9 @@ export class RateLimiter {
    * Takes `cost` for the identifier if there is room. `limit`, `resetAfterMs` and `resetAt` of the
    * result are not enumerable, so JSON and copies such as `{ ...result }` lack them.
    */
+  check(identifier: string, cost?: number): Promise<Decision & AddedFields>;
+  /** Mocks and `ReturnType` use this last signature, so they can leave out the three fields. */
+  check(identifier: string, cost?: number): Promise<Decision & Partial<AddedFields>>;
   async check(identifier: string, cost = 1) {
     [, cost = 1] = checkArguments("RateLimiter.check", arguments);
     const state = await this.send(identifier, positive(cost));
@@ -47,9 +59,7 @@ export class RateLimiter {
       remaining: Number(state.remaining),
       retryAfterMs: Number(state.retryAfterMs),
       limit: this.options.limit,
-      /** The time until the full limit is available, if nothing is taken in the meantime. */
       resetAfterMs: Number(state.resetAfterMs),
-      /** The same as a time, by the clock of the cluster. */
       resetAt: new Date(Number(state.logTimeMs) + Number(state.resetAfterMs)),
     };
     return Object.defineProperties(decision, ADDED_FIELDS);
