@@ -142,10 +142,11 @@ export class Connection {
 
   /** Waits for an earlier write to the same key. Calls for other keys go on meanwhile. */
   private async waitForTurn(turn: Turn, end: number, error?: KvorumError): Promise<void> {
-    await this.calls.outside(turn.change());
-    if (this.breaker && !error) await this.admit();
     const neededMs = error ? 0 : this.timeoutMs * (1 - MAX_WAITING_SHARE);
-    if (performance.now() > end - neededMs) throw error ?? notSent();
+    const deadline = Math.min(end - neededMs, performance.now() + MAX_TIMER_MS);
+    const isInTime = await this.calls.outside(turn.change(), deadline);
+    if (this.breaker && !error) await this.admit();
+    if (!isInTime) throw error ?? notSent();
   }
 
   private async admit(): Promise<void> {
@@ -175,7 +176,7 @@ export class Connection {
       const ms = Math.min(ATTEMPT_MS, end - performance.now());
       const fields = needsHeadroom ? { ...request(), useHeadroom: true } : request();
       const route = channel.route(method, fields, mayStream);
-      if (turn && !turn.enter(laneOf(channel, route, turn))) {
+      if (turn && !turn.enter(laneOf(channel, route), !!route.stream)) {
         await this.waitForTurn(turn, end, error);
         continue;
       }
@@ -251,11 +252,9 @@ export class Connection {
 }
 
 /** Returns the lane of an attempt (write-order.ts). A new object is a lane of its own. */
-function laneOf(channel: Channel, { stream }: Route, { replaces }: Turn): object {
-  if (stream) return stream.session.keepsOrder ? stream.session : {};
-  // A node occasionally swaps unary RPCs. Counters and rate limits accept this, because a round
-  // trip for each of their writes would be too slow for a busy key.
-  return replaces ? {} : channel;
+function laneOf(channel: Channel, { stream }: Route): object {
+  if (!stream) return channel;
+  return stream.session.keepsOrder ? stream.session : {};
 }
 
 function eventOfOutcome({ failure, by }: Outcome<unknown>, usesHeadroom: boolean): Event {

@@ -1,8 +1,10 @@
+import { clearTimeout, performance, setTimeout } from "./timers.js";
+
 /** Limits how many functions run at a time. The others wait in the order of their arrival. */
 export class Semaphore {
   private readonly waiters: (() => void)[] = [];
   /** The functions that return from `outside`. They have arrived before all other waiters. */
-  private readonly returning: (() => void)[] = [];
+  private readonly returning = new Set<() => void>();
   private readonly idleWaiters: (() => void)[] = [];
   private running = 0;
   private unfinished = 0;
@@ -30,16 +32,36 @@ export class Semaphore {
     }
   }
 
-  /** Lets another function run in the place of the caller, until `event` has happened. */
-  async outside(event: Promise<void>): Promise<void> {
+  /**
+   * Lets another function run in the place of the caller, until `event` has happened. Returns false
+   * if the caller has no place again at `deadline`. It then exceeds the limit, and must end.
+   */
+  async outside(event: Promise<void>, deadline: number): Promise<boolean> {
     this.release();
     await event;
-    if (this.running < this.limit) this.running++;
-    else await new Promise<void>((resolve) => this.returning.push(resolve));
+    const ms = deadline - performance.now();
+    if (this.running < this.limit || ms < 0) {
+      this.running++;
+      return ms >= 0;
+    }
+    return new Promise((resolve) => {
+      const resume = () => {
+        clearTimeout(timer);
+        this.returning.delete(resume);
+        resolve(true);
+      };
+      const timer = setTimeout(() => {
+        this.running++;
+        this.returning.delete(resume);
+        resolve(false);
+      }, ms);
+      this.returning.add(resume);
+    });
   }
 
   private release(): void {
-    const next = this.returning.shift() ?? this.waiters.shift();
+    const [first] = this.returning;
+    const next = this.running <= this.limit && (first ?? this.waiters.shift());
     if (next) next();
     else this.running--;
   }

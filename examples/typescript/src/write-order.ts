@@ -3,10 +3,19 @@
 // An attempt travels in a *lane*, in which the node executes calls in the order of their sending.
 // A write may be sent if the unfinished write before it, for each of its keys, is in the same lane.
 // Otherwise it waits. Retries follow the same rule, so the order also holds through a failover.
+//
+// A node occasionally swaps unary RPCs. They overlap only if they have the same effect on each key
+// that they share, because a round trip for each write would be too slow for a counter or a tag.
+import { isDeepStrictEqual } from "node:util";
 import type { Transaction } from "./generated/kvorumpb/v1/command.js";
 
 /** An element of the list of the unfinished writes to one key. */
-type Link = { key: string; turn: Turn; before?: Link; after?: Link };
+type Link = { key: string; turn: Turn; effect: Effect; before?: Link; after?: Link };
+
+/** What a write does to a key: a put, or only adding, touching and counting toward a rate limit. */
+type Effect = object | "counts" | "other";
+
+const isSame = (one: Effect, other: Effect) => one !== "other" && isDeepStrictEqual(one, other);
 
 /** One character for each byte keeps their order. Any value of length 0 counts as empty bytes. */
 const textOf = (key: Buffer) => (key.length === 0 ? "" : Buffer.from(key).toString("latin1"));
@@ -14,8 +23,6 @@ const textOf = (key: Buffer) => (key.length === 0 ? "" : Buffer.from(key).toStri
 /** The place of one write among the unfinished ones. */
 export class Turn {
   readonly links: Link[] = [];
-  /** False if the write only adds, touches or counts toward a rate limit. */
-  replaces = false;
   /** Deletions of ranges do not wait for each other, so no write may follow one in its lane. */
   hasRange = false;
   /** Undefined unless an attempt is in progress. */
@@ -28,8 +35,11 @@ export class Turn {
   }
 
   /** Returns false if an attempt in this lane could overtake an earlier write. */
-  enter(lane: object): boolean {
-    if (this.links.some(({ before }) => before && before.turn.lane !== lane)) return false;
+  enter(lane: object, isStream: boolean): boolean {
+    for (const { before, effect } of this.links) {
+      if (!before) continue;
+      if (before.turn.lane !== lane || !(isStream || isSame(before.effect, effect))) return false;
+    }
     this.lane = this.hasRange ? {} : lane;
     for (const { after } of this.links) after?.turn.wake?.();
     return true;
@@ -54,8 +64,9 @@ export class WriteOrder {
     const turn = new Turn();
     for (const step of [...operations, ...otherwise]) {
       const single = step.put ?? step.delete ?? step.add ?? step.touch;
+      const effect = step.put ?? (step.delete ? "other" : "counts");
       for (const { key } of single ? [single] : (step.rateLimit?.limits ?? [])) {
-        this.join(textOf(key), turn);
+        this.join(textOf(key), turn, effect);
       }
       const range = step.deleteRange?.range;
       if (range) {
@@ -65,7 +76,6 @@ export class WriteOrder {
         this.ranges.push({ turn, has });
         turn.hasRange = true;
       }
-      if (step.put || step.delete || range) turn.replaces = true;
     }
     return turn;
   }
@@ -81,17 +91,20 @@ export class WriteOrder {
     }
   }
 
-  private join(key: string, turn: Turn): void {
+  private join(key: string, turn: Turn, effect: Effect): void {
     if (!this.newest.has(key)) {
       for (const range of this.ranges) if (range.has(key)) this.append(key, range.turn);
     }
-    this.append(key, turn);
+    this.append(key, turn, effect);
   }
 
-  private append(key: string, turn: Turn): void {
+  private append(key: string, turn: Turn, effect: Effect = "other"): void {
     const before = this.newest.get(key);
-    if (before?.turn === turn) return;
-    const link = { key, turn, before };
+    if (before?.turn === turn) {
+      if (!isSame(before.effect, effect)) before.effect = "other";
+      return;
+    }
+    const link = { key, turn, effect, before };
     if (before) before.after = link;
     this.newest.set(key, link);
     turn.links.push(link);

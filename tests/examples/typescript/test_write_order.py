@@ -103,6 +103,68 @@ async def test_small_writes_to_one_key_share_a_message(example: Path, node: Secu
         assert await kv.get_value("key") == 49
 
 
+async def test_unary_writes_overlap_only_with_the_same_effect_on_their_common_keys(
+    example: Path, node: SecuredNode
+) -> None:
+    """With partitions, each write has an RPC of its own."""
+    async with both(example, node, partitions=2) as (_, ts):
+        overlaps = await ts("""(async () => {
+            const { Channel } = await import("../channel.js"), { attempt } = Channel.prototype;
+            let [open, most] = [0, 0];
+            Channel.prototype.attempt = function (...given) {
+                most = Math.max(most, ++open);
+                return attempt.apply(this, given).finally(() => open--);
+            };
+            const put = (key, n) => ({put: {key: Buffer.from(`{a}${key}`), value: Buffer.of(n)}});
+            const add = {add: {key: Buffer.from("{a}count"), amount: 1n}};
+            const checks = [{key: add.add.key, exists: false}];
+            const txn = (...operations) => kv.txn({operations});
+            const cache = new Cache(kv, "{a}", {ttlMs: 60_000}), overlaps = {};
+            await txn(add);
+            for (const [name, write] of Object.entries({
+                counter: (n) => txn(put(n, n), add),
+                tag: () => cache.invalidate("tag"),
+                values: (n) => txn(put("key", n), add),
+                both: (n) => kv.txn({checks, operations: [put("k", 0)], otherwise: [put("k", n)]}),
+                deletions: () => kv.delete("key"),
+            })) {
+                most = 0;
+                await Promise.all([1, 2, 3, 4, 5].map(write));
+                overlaps[name] = most;
+            }
+            return overlaps;
+        })()""")
+    assert overlaps == {"counter": 5, "tag": 5, "values": 1, "both": 1, "deletions": 1}
+
+
+async def test_a_waiting_write_does_not_wait_for_the_timeouts_of_later_calls(
+    example: Path, node: SecuredNode
+) -> None:
+    """Reads take all places while the second put waits, and do not end before it has failed."""
+    tls, token = {"ca": node.certificates.tls().ca}, node.tokens["administrator"]
+    async with connected(example, addresses=[node.address], tls=tls, token=token) as ts:
+        outcomes = await ts("""(async () => {
+            const { Channel } = await import("../channel.js"), answers = [];
+            const turn = () => new Promise((resolve) => setImmediate(resolve));
+            const succeed = (answer) => answer({response: {result: {revision: 1n}}});
+            await kv.put("key", 0);
+            kv.connection.timeoutMs = 1000;
+            Channel.prototype.attempt = () => new Promise((resolve) => answers.push(resolve));
+            const writes = [1, 2].map((n) => kv.put("key", `${n}`.repeat(1e5)));
+            await turn();
+            kv.connection.timeoutMs = 3_600_000;
+            const reads = Array.from({length: 100}, () => kv.get("other"));
+            await turn();
+            succeed(answers.shift());
+            const [first, second] = await Promise.allSettled(writes);
+            const places = answers.length;
+            for (; answers.length; await turn()) succeed(answers.shift());
+            await Promise.all(reads);
+            return [first.status, second.reason.reason, places, kv.connection.calls.running];
+        })()""")
+    assert outcomes == ["fulfilled", "RESOURCE_EXHAUSTED", 64, 0]
+
+
 async def test_the_order_holds_if_the_cluster_has_forgotten_the_client(
     example: Path, node: SecuredNode
 ) -> None:
