@@ -81,11 +81,15 @@ class _Reader(_socket.socket):
 
 
 def _create_sockets() -> tuple[_socket.socket, _socket.socket]:
-    if active_gevent() is not None and hasattr(_socket, "socketpair"):
-        reader, writer = _socket.socketpair()
-    else:
+    reader: _socket.socket
+    writer: _socket.socket
+    if active_gevent() is None:
         reader, writer = socket.socketpair()
-        writer = _socket.socket(fileno=writer.detach())  # gevent's own socket on Windows
+    elif hasattr(_socket, "socketpair"):
+        reader, writer = _socket.socketpair()
+    else:  # Windows has only the pair of gevent, whose sockets belong to one thread.
+        reader, patched = socket.socketpair()
+        writer = _socket.socket(fileno=patched.detach())
     writer.setblocking(False)
     return _Reader(fileno=reader.detach()), writer
 
