@@ -251,6 +251,7 @@ def test_the_command_of_an_unrelated_process_is_not_named(tmp_path: Path) -> Non
     assert explained.startswith(f"the process with pid {os.getppid()}. Stop that process")
 
 
+@needs_unix("command in this message")
 def test_a_killed_process_releases_the_lock(tmp_path: Path) -> None:
     program = tmp_path / "lock_owner.py"
     program.write_text(textwrap.dedent(HOLD))
