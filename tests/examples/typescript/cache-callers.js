@@ -98,6 +98,21 @@ const SCENARIOS = {
     await leave((signal, queries, start) => request.run([signal, queries], start, compute));
   },
 
+  /** One message of the store can resume several requests in the same turn of the event loop. */
+  async simultaneous_visitors() {
+    const [request, queries] = [new AsyncLocalStorage(), []];
+    const compute = () => query(request.getStore(), queries);
+    const visitors = Array.from({ length: 5 }, () => new AbortController());
+    const started = visitors.map(({ signal }) => request.run(signal, miss, 1, compute));
+    const settled = Promise.allSettled((await Promise.all(started)).flat());
+    await until(() => queries.length);
+    visitors.find(({ signal }) => signal === queries[0].signal).abort("left");
+    await Promise.race([settled, until(() => queries.length > 1)]);
+    queries[1]?.resolve("value");
+    const outcomes = (await settled).map(({ value, reason }) => value ?? reason);
+    assert.deepEqual(outcomes.toSorted(), ["left", ...Array(4).fill("value")]);
+  },
+
   /** The visitors give up in the order in which they came, as with `AbortSignal.timeout`. */
   async timeouts() {
     const [queries, outcomes] = [[], []];
@@ -160,8 +175,11 @@ const SCENARIOS = {
     const [compute, error] = [computation(), new Error("the database is overloaded")];
     const results = await miss(40, compute);
     await until(() => compute.runs.length);
+    const settled = Promise.allSettled(results);
     compute.runs[0].reject(error);
-    for (const { reason } of await Promise.allSettled(results)) assert.equal(reason, error);
+    await until(() => compute.runs.length === 2);
+    compute.runs[1].reject(error);
+    for (const { reason } of await settled) assert.equal(reason, error);
     assert.equal(await cache.getOrCompute("a", ["t"], () => 2), 2);
   },
 

@@ -8,7 +8,7 @@ import {
 } from "../generated/kvorumpb/v1/command.js";
 import { checkArguments } from "../signatures.js";
 import { sleep } from "../timers.js";
-import { type Flight, Flights, moment, originOf, type Result } from "./flights.js";
+import { type Flight, Flights, moment, type Result } from "./flights.js";
 
 type Metadata = { tags?: Record<string, number> | null; at?: number | null; stale?: boolean };
 
@@ -103,12 +103,11 @@ export class Cache<T> {
   async getOrCompute(id: string, tags: string[], compute: () => T | Promise<T>): Promise<T> {
     checkArguments("Cache.getOrCompute", arguments);
     const names = [...new Set(listOf(tags, "tag").map(storedTag))];
-    const origin = originOf(compute);
     const seen = await this.read(id, names);
     if (seen.data) return fromJson<T>(seen.data);
     const name = JSON.stringify([this.name, id, names.toSorted()]);
     this.flights.endWithoutLease(name, seen.storeRevision, seen.lease?.revision);
-    return this.flights.share(name, seen.began, origin, (flight) =>
+    return this.flights.share(name, seen.began, (flight) =>
       this.obtain(id, names, compute, seen, flight),
     );
   }

@@ -16,15 +16,6 @@ let moments = 0;
 /** Returns a number that orders the events of this process. */
 export const moment = () => ++moments;
 
-let lastOrigin: { compute: unknown } | undefined;
-
-/** Returns the same object for calls that a program starts together, with the same function. */
-export function originOf(compute: unknown): object {
-  if (!lastOrigin) void Promise.resolve().then(() => (lastOrigin = undefined));
-  if (lastOrigin?.compute !== compute) lastOrigin = { compute };
-  return lastOrigin!;
-}
-
 /** `data` is the JSON of `value`. No invalidation of it had ended before the moment `validAt`. */
 export type Result<T> = { value: T; data: Buffer; validAt: number };
 
@@ -35,8 +26,6 @@ type Failure = "immediate" | "late";
 
 interface Caller {
   began: number;
-  /** Callers with the same origin would only repeat the call, so they share the first error. */
-  origin: object;
   /** The failure of another caller that this one has been spared. */
   spared?: Failure;
   work: Work<unknown>;
@@ -63,11 +52,11 @@ export class Flights {
   private readonly running = new Map<string, Flight>();
 
   /** The caller whose `work` runs gets the value itself, and others get copies. */
-  share<T>(name: string, began: number, origin: object, work: Work<T>): Promise<T> {
+  share<T>(name: string, began: number, work: Work<T>): Promise<T> {
     return new Promise((resolve, reject) => {
       // The work may start later, but must see the AsyncLocalStorage of its own request.
       const bound = AsyncResource.bind(work);
-      this.join(name, { began, origin, work: bound, isDone: false, resolve, reject });
+      this.join(name, { began, work: bound, isDone: false, resolve, reject });
     });
   }
 
@@ -135,7 +124,7 @@ function passOn(error: unknown, flight: Flight): void {
   const mayHaveLeft = owner.spared === "late" && flight.failure === "immediate";
   if (mayHaveLeft || (error as Error)?.name === "AbortError") return;
   for (const caller of waiting) {
-    if (!flight.failure || caller.spared || caller.origin === owner.origin) {
+    if (!flight.failure || caller.spared) {
       caller.reject(error);
       caller.isDone = true;
     }
