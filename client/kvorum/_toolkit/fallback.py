@@ -46,7 +46,9 @@ def guarded(kv: KV, name: str, key: str) -> Iterator[None]:
         try:
             yield
         except KvorumError as error:
-            read = partial(kv.exists, key, consistency="linearizable")
+            # The request may close its store, which would end the probe for all other requests.
+            probed = kv if opened is None else kv.namespace(kv.namespace_name)
+            read = partial(probed.exists, key, consistency="linearizable")
             breaker.on_error(error, began, partial(start_in_background, kv), read)
             raise
         return

@@ -36,6 +36,7 @@ class Link:
     def __init__(self, kv: KV) -> None:
         self.kv, self._send = kv.namespace("default"), kv._backend.call
         self.kv._backend.call = self._call
+        self.kv.namespace = lambda _: self.kv  # The probe also uses this link.
         self.good_calls = 0
         self.failed = 0
         self.error: Exception = Unavailable("no leader")
@@ -156,6 +157,16 @@ async def test_a_store_that_each_request_creates_for_its_namespace_knows_of_the_
         "cache: the store is unavailable, errors are ignored: no leader",
         "cache: the store is available again",
     ]
+
+
+async def test_an_outage_is_still_known_after_a_request_has_closed_its_store() -> None:
+    with unreachable_target() as target:
+        async with kvorum.open(target, timeout=0.05) as kv:
+            async with kv.namespace("shop") as store:
+                await Cache(store, "pages", **OPTIONS).get_or_compute("home", Source().compute)
+            await asyncio.sleep(0.05)  # A probe of the closed store would end now.
+            with pytest.raises(StoreIsAway), guarded(kv.namespace("shop"), "cache", "probe"):
+                pass
 
 
 async def test_all_callers_get_a_result_that_could_not_be_stored(memory: KV, link: Link) -> None:
