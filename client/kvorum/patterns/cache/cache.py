@@ -171,6 +171,7 @@ class Cache(Generic[T]):
     function if the store is unavailable, full or closed. Only the first calls wait for a timeout.
     The log says when the outage begins and ends. All other methods still raise the error.
     Each result of `KV.partition` finds an outage separately, so keep it between requests.
+    If calls use a closed store, the log can wrongly report that it is available again.
 
     `close`, or the end of an `async with`, cancels refreshes in the background, and ends the near
     cache. A cache without them needs neither.
