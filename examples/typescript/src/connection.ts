@@ -2,7 +2,7 @@
 //
 // nodes.ts chooses the node, channel.ts makes an attempt, and transitions.ts decides what follows.
 import { randomInt } from "node:crypto";
-import { type MethodDefinition, status } from "@grpc/grpc-js";
+import { type MethodDefinition, type ServiceError, status } from "@grpc/grpc-js";
 import type { Channel, Outcome, Route } from "./channel.js";
 import { CircuitBreaker } from "./circuit-breaker.js";
 import { Dialer } from "./dialer.js";
@@ -75,6 +75,9 @@ export class Connection {
   private readonly timeoutMs: number;
   private breaker?: CircuitBreaker;
   private hasAnswered = false;
+  /** The newest failure of the kind that calls retry, and the time of the newest retry. */
+  private setback?: { failure: ServiceError; at: number };
+  private retriedAt = -Infinity;
   private closing?: Promise<void>;
   private isClosed = false;
 
@@ -88,7 +91,7 @@ export class Connection {
 
   /** Adds a circuit breaker. Its probe is `read`, whose calls are never refused. */
   guard(read: (call: Call) => Promise<unknown>): void {
-    const call: Call = (...given) => this.send(...given, performance.now() + this.timeoutMs);
+    const call: Call = (...given) => this.send(...given, performance.now());
     this.breaker = new CircuitBreaker(() =>
       read(call).then(
         () => true,
@@ -110,7 +113,7 @@ export class Connection {
       if (this.breaker) await this.admit(); // It may have opened while this call was waiting.
       if (performance.now() - began > this.timeoutMs * MAX_WAITING_SHARE) throw notSent();
       try {
-        return await this.send(method, request, began + this.timeoutMs, turn);
+        return await this.send(method, request, began, turn);
       } catch (error) {
         if (isTimeout(error)) void this.breaker?.onTimeout(error, began);
         throw error;
@@ -141,12 +144,18 @@ export class Connection {
   }
 
   /** Waits for an earlier write to the same key. Calls for other keys go on meanwhile. */
-  private async waitForTurn(turn: Turn, end: number, error?: KvorumError): Promise<void> {
-    const neededMs = error ? 0 : this.timeoutMs * (1 - MAX_WAITING_SHARE);
-    const deadline = Math.min(end - neededMs, performance.now() + MAX_TIMER_MS);
+  private async waitForTurn(turn: Turn, began: number, error?: KvorumError): Promise<void> {
+    const { timeoutMs } = this;
+    // In an outage, the write gets the time and the error that its own attempts would have had.
+    const deadline = () => {
+      const share = error || this.retriedAt > began ? 1 : MAX_WAITING_SHARE;
+      return Math.min(began + timeoutMs * share, performance.now() + MAX_TIMER_MS);
+    };
     const isInTime = await this.calls.outside(turn.change(), deadline);
     if (this.breaker && !error) await this.admit();
-    if (!isInTime) throw error ?? notSent();
+    if (isInTime) return;
+    if (error || !this.setback || this.setback.at < began) throw error ?? notSent();
+    throw Object.assign(new KvorumError(this.setback.failure), { mayBeApplied: false });
   }
 
   private async admit(): Promise<void> {
@@ -159,9 +168,10 @@ export class Connection {
   private async send<In, Out>(
     method: MethodDefinition<In, Out>,
     request: () => In,
-    end: number,
+    began: number,
     turn?: Turn,
   ) {
+    const end = began + this.timeoutMs;
     this.nodes.useToken(this.dialer.readToken());
     let error: KvorumError | undefined;
     let [mayStream, lostStreams, needsHeadroom, problem] = [true, 0, false, ""];
@@ -169,7 +179,7 @@ export class Connection {
       if (this.isClosed) throw closed(error?.mayBeApplied);
       // This check precedes `request`, because the cluster limits the open numbers of a client.
       if (turn && !turn.isNext) {
-        await this.waitForTurn(turn, end, error);
+        await this.waitForTurn(turn, began, error);
         continue;
       }
       const channel = this.nodes.choose();
@@ -177,7 +187,7 @@ export class Connection {
       const fields = needsHeadroom ? { ...request(), useHeadroom: true } : request();
       const route = channel.route(method, fields, mayStream);
       if (turn && !turn.enter(laneOf(channel, route), !!route.stream)) {
-        await this.waitForTurn(turn, end, error);
+        await this.waitForTurn(turn, began, error);
         continue;
       }
       const outcome = await channel.attempt(method, route, ms);
@@ -195,6 +205,7 @@ export class Connection {
       // A registration is never in doubt, because each of its attempts has a new ID.
       const isInDoubt = error?.mayBeApplied && (origin !== undefined || event === "ENDED");
       error = new KvorumError(failure, error);
+      if (error.retryMs !== undefined) this.setback = { failure, at: performance.now() };
       // The last attempt may be too short to run into the problem of the others.
       if (failure.code !== status.DEADLINE_EXCEEDED) problem = failure.message;
       else if (problem) error.message += ` (before that: ${problem})`;
@@ -233,6 +244,7 @@ export class Connection {
         error.message += this.dialer.adviceOnTls(channel.address);
       }
       if (!(await this.pause(error.retryMs ?? 100, end))) throw error;
+      this.retriedAt = performance.now();
       mayStream = lostStreams < 2; // A proxy may end every stream before the answer.
     }
   }

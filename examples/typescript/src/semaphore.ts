@@ -34,12 +34,12 @@ export class Semaphore {
 
   /**
    * Lets another function run in the place of the caller, until `event` has happened. Returns false
-   * if the caller has no place again at `deadline`. It then exceeds the limit, and must end.
+   * if the caller has no place again at `deadline()`. It then exceeds the limit, and must end.
    */
-  async outside(event: Promise<void>, deadline: number): Promise<boolean> {
+  async outside(event: Promise<void>, deadline: () => number): Promise<boolean> {
     this.release();
     await event;
-    const ms = deadline - performance.now();
+    const ms = deadline() - performance.now();
     if (this.running < this.limit || ms < 0) {
       this.running++;
       return ms >= 0;

@@ -165,6 +165,63 @@ async def test_a_waiting_write_does_not_wait_for_the_timeouts_of_later_calls(
     assert outcomes == ["fulfilled", "RESOURCE_EXHAUSTED", 64, 0]
 
 
+@pytest.mark.parametrize("reason", ["UNAVAILABLE", "DEADLINE_EXCEEDED"])
+async def test_a_waiting_write_gets_the_error_of_an_outage(
+    example: Path, node: SecuredNode, reason: str
+) -> None:
+    """The only attempt of the first put fails when the time of both puts is over."""
+    async with both(example, node) as (_, ts):
+        program = """(async () => {
+            const { Channel } = await import("../channel.js");
+            const { serviceError } = await import("../errors.js");
+            const { status } = (await import("@grpc/grpc-js")).default;
+            const failure = serviceError(status[reason], "an outage");
+            await kv.put("key", 0);
+            kv.connection.timeoutMs = 1000;
+            Channel.prototype.attempt = () =>
+                new Promise((resolve) => setTimeout(resolve, 1100, {failure}));
+            const writes = [1, 2].map((n) => kv.put("key", `${n}`.repeat(1e5)));
+            const errors = await Promise.all(writes.map((write) => write.catch((error) => error)));
+            return errors.map((error) => [error.reason, error.mayBeApplied]);
+        })()"""
+        assert await ts(program, reason=reason) == [[reason, True], [reason, False]]
+
+
+async def test_a_write_behind_a_retried_one_has_its_whole_timeout(
+    example: Path, node: SecuredNode
+) -> None:
+    """The clock of the client jumps to nine tenths of the timeout during the retry."""
+    async with both(example, node) as (kv, ts):
+        await ts("""(async () => {
+            const { Channel } = await import("../channel.js"), { attempt } = Channel.prototype;
+            const { serviceError } = await import("../errors.js");
+            const { performance: clock } = await import("../timers.js");
+            const now = clock.now.bind(clock);
+            await kv.put("key", 0);
+            kv.connection.timeoutMs = 1_000_000;
+            Channel.prototype.attempt = async () => {
+                Channel.prototype.attempt = async function (...given) {
+                    Channel.prototype.attempt = attempt;
+                    const outcome = await attempt.apply(this, given);
+                    clock.now = () => now() + 900_000;
+                    return outcome;
+                };
+                return {failure: serviceError(14, "an outage")};
+            };
+            await Promise.all([kv.put("key", "x".repeat(1e5)), kv.put("key", 2)]);
+        })()""")
+        assert await kv.get_value("key") == 2
+
+
+async def test_a_write_without_a_timeout_waits_for_its_turn(
+    example: Path, node: SecuredNode
+) -> None:
+    async with both(example, node) as (kv, ts):
+        await ts("void (kv.connection.timeoutMs = Infinity)")
+        await ts("Promise.all([kv.put('key', 'x'.repeat(1e5)), kv.put('key', 2)])")
+        assert await kv.get_value("key") == 2
+
+
 async def test_the_order_holds_if_the_cluster_has_forgotten_the_client(
     example: Path, node: SecuredNode
 ) -> None:
