@@ -13,6 +13,7 @@ import pytest
 from typer.testing import CliRunner
 
 from kvorum._platform import pipes, system
+from kvorum.cli import quick_get
 from kvorum.cli.commands import app_for
 from kvorum.cli.data.shell import split
 from tests.support.command_line import app_with
@@ -61,6 +62,21 @@ def test_the_names_of_files_are_expanded() -> None:
     status, message = run("import", "data/*.jsonl")
     assert status == 2
     assert "matches 2 files" in message
+
+
+@pytest.mark.usefixtures("windows")
+@pytest.mark.parametrize("target", ["$FOLDER/store", "%FOLDER%/store", "~/store", "./dat?"])
+def test_get_leaves_a_target_that_needs_expansion_to_the_complete_command(target: str) -> None:
+    assert quick_get.run(["key", "--target", target]) is None
+
+
+@pytest.mark.usefixtures("windows")
+def test_the_lines_of_the_shell_are_not_expanded() -> None:
+    Path("a[1].jsonl").write_text('{"key": "a", "value": "named"}')
+    Path("a1.jsonl").write_text('{"key": "a", "value": "matched"}')
+    words = ["shell", "--target", "memory:"]
+    result = CliRunner().invoke(app_for(words), words, input='import "a[1].jsonl"\nget a\n')
+    assert "named" in result.stdout
 
 
 @pytest.mark.usefixtures("windows")

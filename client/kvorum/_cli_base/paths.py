@@ -14,6 +14,9 @@ from kvorum._cli_base.options import STDIN
 
 METAVAR = "DIRECTORY"
 
+LITERAL: Final = object()
+"""The `obj` of a context whose arguments are not expanded, such as a line of `kvorum shell`."""
+
 _OF_FILES: Final = frozenset({"config", "data_dir", "directory", "file", "target"})
 """The names and the metavars of the parameters that can name a file or a directory."""
 
@@ -40,7 +43,7 @@ def expand_if_file(parameter: Any) -> None:
     """
 
     def consume_value(ctx: Any, given: dict[str, Any]) -> Any:
-        if parameter.name in given:
+        if parameter.name in given and ctx.obj is not LITERAL:
             given = given | {parameter.name: _expand(given[parameter.name])}
         return type(parameter).consume_value(parameter, ctx, given)
 

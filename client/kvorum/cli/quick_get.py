@@ -10,6 +10,7 @@ from argparse import ArgumentError, ArgumentParser
 from collections.abc import Sequence
 
 from kvorum._cli_base.store import NAMESPACE_VARIABLE, TARGET_VARIABLE, with_store
+from kvorum._platform import system
 from kvorum._platform.pipes import writing_output
 from kvorum.errors import KvorumError
 from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
@@ -27,6 +28,8 @@ def run(arguments: Sequence[str]) -> int | None:
         return None
     if others or given.key is None or given.key.startswith("-") or sys.stdout.isatty():
         return None
+    if not system.IS_UNIX and set(given.target or "") & set("~%$*?["):
+        return None  # The complete command expands these characters (_cli_base/paths.py).
     try:
         entry = with_store(
             given.target,

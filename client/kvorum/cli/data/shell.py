@@ -20,7 +20,7 @@ import typer
 from rich.markup import escape
 
 from kvorum import limits
-from kvorum._cli_base import console
+from kvorum._cli_base import console, paths
 from kvorum._cli_base.namespace_option import NamespaceOption
 from kvorum._cli_base.options import INTERRUPTED, TargetOption, TimeoutOption
 from kvorum._cli_base.store import OpenStore, choose_namespace, choose_target
@@ -99,7 +99,7 @@ def run_line(commands: Any, line: str) -> int:
     if words[0] == "help":
         words = [*words[1:], "--help"]
     try:
-        commands.main(words, prog_name="kvorum")
+        commands.main(words, prog_name="kvorum", obj=paths.LITERAL)
     except SystemExit as end:
         return end.code if isinstance(end.code, int) else int(end.code is not None)
     except KeyboardInterrupt:
