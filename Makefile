@@ -11,7 +11,7 @@ SOURCES := client node tests tools deploy examples
 TYPED := client node deploy examples tests/typing
 
 .DEFAULT_GOAL := help
-.PHONY: help setup demo diagrams demo-picture console-picture performance-chart shop test test-slow test-serial test-release test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 test-python-3-15 test-wheels test-windows test-arm chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry drill docs surface release lock clean
+.PHONY: help setup demo diagrams demo-picture console-picture performance-chart shop test test-slow test-serial test-release test-all test-container test-kubelet test-outside coverage test-newest test-newest-grpc test-lowest test-django-6 test-python-3-14 test-python-3-15 test-wheels test-windows test-arm chaos check format proto sync sim sim-mutants model bench bench-peers bench-datacenter bench-fleet bench-overload bench-expiry drill docs surface release lock clean
 
 # `make help` prints each line that begins with "##@" as a heading, and each target with "##".
 ##@ Getting started
@@ -117,6 +117,7 @@ test-release: $(call with,test-all)  ## Run the long checks that continuous inte
 	@$(MAKE) --silent $(PROGRAMS)
 	KUBERNETES_PROGRAMS=$(abspath $(PROGRAMS)) $(BIN)/python -m pytest $(PYTEST_OPTIONS) $(RELEASE_TESTS)
 	$(MAKE) test-lowest
+	$(MAKE) test-python-3-14
 	$(MAKE) test-python-3-15
 	$(MAKE) test-wheels
 	$(MAKE) test-windows
@@ -212,12 +213,18 @@ test-django-6:  ## Run the tasks and the project of docs/django.md with Django 6
 	$(DJANGO_6)/bin/python -m pytest $(PYTEST_OPTIONS) tests/integrations/test_django_tasks.py \
 		tests/e2e/web/test_django_project.py::test_the_project_of_the_manual
 
-# Only the client runs on Python 3.15. The tests and their nodes use the usual environment.
+PYTHON_3_14 := $(VENV)/python-3.14/bin/python
 PYTHON_3_15 := $(VENV)/python-3.15/bin/python
 
-$(PYTHON_3_15): | $(BIN)/python
-	micromamba create --quiet --yes --prefix $(abspath $(VENV)/python-3.15) --channel conda-forge python=3.15 pip
+$(PYTHON_3_14) $(PYTHON_3_15): $(VENV)/python-%/bin/python: | $(BIN)/python
+	micromamba create --quiet --yes --prefix $(abspath $(VENV)/python-$*) --channel conda-forge python=$* pip
 
+# The patterns inspect functions, annotations and types, which change with each version of Python.
+test-python-3-14: $(PYTHON_3_14)  ## Run all tests of the patterns and integrations on the newest Python that runs a node
+	$(PYTHON_3_14) -m pip install --quiet --no-compile --prefer-binary --constraint constraints.txt --editable '.[test-all]'
+	$(PYTHON_3_14) -m pytest $(PYTEST_OPTIONS) tests/patterns tests/integrations
+
+# Only the client runs on Python 3.15. The tests and their nodes use the usual environment.
 test-python-3-15: $(call with,test) $(PYTHON_3_15)  ## Run the programs of the manual with the client on Python 3.15
 	$(PYTHON_3_15) -m pip install --quiet --prefer-binary --editable . django fastapi
 	PYTHON_3_15=$(abspath $(PYTHON_3_15)) $(BIN)/python -m pytest tests/e2e/local/test_python_3_15.py
