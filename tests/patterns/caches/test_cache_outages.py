@@ -263,6 +263,13 @@ async def test_other_methods_and_other_errors_are_raised(link: Link) -> None:
         await Cache(link.kv, "pages", ttl=60).get_or_compute("home", Source().compute)
 
 
+async def test_the_error_of_a_near_cache_has_no_internal_error_as_its_context(link: Link) -> None:
+    async with Cache(link.kv, "pages", ttl=60, near_cache=True) as cache:
+        with pytest.raises(Unavailable) as raised:
+            await cache.get_or_compute("home", Source().compute, timeout=0.1)
+    assert raised.value.__context__ is None
+
+
 async def test_a_closed_async_store_is_an_outage(kv: KV) -> None:
     await kv.close()
     for near_cache in (False, True):
