@@ -149,6 +149,18 @@ const SCENARIOS = {
     }
   },
 
+  /** The first failure opens a circuit breaker, which then refuses each query at once. */
+  async circuit_breaker() {
+    const [compute, error] = [computation(), new URIError("the breaker is open")];
+    const results = await miss(1, compute);
+    await until(() => compute.runs.length);
+    let runs = 0;
+    results.push(...(await miss(40, () => (runs++, Promise.reject(error)))));
+    compute.runs[0].reject(error);
+    await Promise.all(results.map((result) => assert.rejects(result, URIError)));
+    assert.equal(runs, 9);
+  },
+
   /** In an outage, a second attempt would double the time until the callers get their error. */
   async failing_store() {
     const [send, leasing] = [kv.txn, computation()];

@@ -247,7 +247,7 @@ async def test_conditions_and_scan(example: Path, node: SecuredNode, partitions:
         *("copies", "error", "wait", "invalidation", "late_answer", "deletion"),
         *("endless_computation", "hit", "generated", "abort", "recursion", "fake_timers"),
         *("visitors_leave", "signal_in_context", "timeouts", "failing_query", "failing_store"),
-        "simultaneous_visitors",
+        *("simultaneous_visitors", "circuit_breaker"),
     ],
 )
 async def test_the_callers_of_a_cache(example: Path, node: SecuredNode, scenario: str) -> None:

@@ -11,6 +11,12 @@ import { AsyncResource } from "node:async_hooks";
 import { fromJson, toJson } from "../json.js";
 import { clearTimeout, setImmediate, setTimeout } from "../timers.js";
 
+/**
+ * Callers that seem to have left get their attempts one after another. An open circuit breaker
+ * fails at once too, so without a limit, the wait would grow with the number of callers.
+ */
+const MAX_DEPARTURES = 8;
+
 let moments = 0;
 
 /** Returns a number that orders the events of this process. */
@@ -28,6 +34,8 @@ interface Caller {
   began: number;
   /** The failure of another caller that this one has been spared. */
   spared?: Failure;
+  /** For how many callers that seem to have left this one has waited. */
+  departures: number;
   work: Work<unknown>;
   /** Whether the call has returned or thrown. */
   isDone: boolean;
@@ -56,7 +64,7 @@ export class Flights {
     return new Promise((resolve, reject) => {
       // The work may start later, but must see the AsyncLocalStorage of its own request.
       const bound = AsyncResource.bind(work);
-      this.join(name, { began, work: bound, isDone: false, resolve, reject });
+      this.join(name, { began, work: bound, departures: 0, isDone: false, resolve, reject });
     });
   }
 
@@ -122,7 +130,11 @@ function passOn(error: unknown, flight: Flight): void {
   const [owner, ...waiting] = flight.callers;
   // If a visitor has left during the wait, the aborted signal ends the function before its query.
   const mayHaveLeft = owner.spared === "late" && flight.failure === "immediate";
-  if (mayHaveLeft || (error as Error)?.name === "AbortError") return;
+  if ((error as Error)?.name === "AbortError") return;
+  if (mayHaveLeft && owner.departures < MAX_DEPARTURES) {
+    for (const caller of waiting) caller.departures++;
+    return;
+  }
   for (const caller of waiting) {
     if (!flight.failure || caller.spared) {
       caller.reject(error);
