@@ -22,6 +22,8 @@ const MAX_CALL_BYTES = 64 << 10;
 const MAX_MESSAGE_BYTES = 512 << 10;
 /** The results of so many operations fit into the 4 KiB that the cluster keeps for a retry. */
 const MAX_OPERATIONS = 128;
+/** A write with such an error was executed, such as an addition beyond the bounds of a counter. */
+const EXECUTED = [status.OUT_OF_RANGE, status.ALREADY_EXISTS];
 
 /** The name of a method's field in Reply, and its number there and in Call. */
 export type Field = readonly ["get" | "list" | "txn" | "registerClient", number];
@@ -61,7 +63,7 @@ export class Session {
   /** True after the first message of the node. */
   isOpen = false;
   /**
-   * Whether the node has accepted its last write, and has reported no election since. Otherwise,
+   * Whether the node has executed its last write, and has reported no election since. Otherwise,
    * it could refuse one write, become the leader, and apply the next one.
    */
   keepsOrder = false;
@@ -168,7 +170,7 @@ export class Session {
       const call = this.calls.get(id);
       if (!call) continue;
       this.batching.all.noteAnswer(id, now);
-      if (call.isWrite) this.keepsOrder = !reply.error;
+      if (call.isWrite) this.keepsOrder = !reply.error || EXECUTED.includes(reply.error.code);
       else this.batching.reads.noteAnswer(id, now);
       this.forget(id);
       call.answer(reply.error ? errorOfReply(reply.error) : null, reply[call.field[0]]);

@@ -103,6 +103,23 @@ async def test_small_writes_to_one_key_share_a_message(example: Path, node: Secu
         assert await kv.get_value("key") == 49
 
 
+async def test_additions_beyond_the_bounds_share_a_message(
+    example: Path, node: SecuredNode
+) -> None:
+    """A stock that is sold out refuses each addition, and gets many of them."""
+    async with both(example, node) as (_, ts):
+        await ts(COUNTING)
+        await until_streaming(ts)
+        outcome = await ts("""(async () => {
+            const add = {key: Buffer.from("stock"), amount: -1n, min: 0n};
+            const take = () => kv.txn({operations: [{add}]}).catch((error) => error.reason);
+            await take();
+            messages = 0;
+            return [...new Set(await Promise.all(Array.from({length: 50}, take))), messages];
+        })()""")
+        assert outcome == ["OUT_OF_BOUNDS", 1]
+
+
 async def test_unary_writes_overlap_only_with_the_same_effect_on_their_common_keys(
     example: Path, node: SecuredNode
 ) -> None:
