@@ -72,10 +72,7 @@ class Sessions {
     const [key, ttlMs] = [below(this.prefix, id), this.ttl(cookie)];
     try {
       for (;;) {
-        // A write that returns a record could not use the stream. The order of the two calls does
-        // not matter, because the put checks the revision.
-        const touching = this.kv.txn({ operations: [{ touch: { key, ttlMs } }] });
-        const [, record] = await Promise.all([touching, this.kv.get(key)]);
+        const record = await this.touchAndGet(key, ttlMs);
         const stored = record && decode(record.value);
         if (!stored || this.ttl(stored.cookie) === ttlMs) return;
         // express-session does not call `set` if a view has changed only `cookie.maxAge`.
@@ -90,6 +87,17 @@ class Sessions {
 
   async destroy(id: string): Promise<void> {
     await this.kv.delete(below(this.prefix, id).toString());
+  }
+
+  private async touchAndGet(key: Buffer, ttlMs: bigint) {
+    const touch = { touch: { key, ttlMs } };
+    // With partitions, there is no stream, so a second call would be a second RPC.
+    if (this.kv.isPartitioned) {
+      return (await this.kv.txn({ operations: [touch, { get: { key } }] })).results[1].get!.record;
+    }
+    // A write that returns a record could not use the stream. The order of the two calls does not
+    // matter, because the put of the cookie checks the revision.
+    return (await Promise.all([this.kv.txn({ operations: [touch] }), this.kv.get(key)]))[1];
   }
 
   /**

@@ -15,7 +15,8 @@ from tests.support.client.outages import unreachable_target
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import SecuredNode
 from tests.support.sources import ROOT
-from tests.support.typescript import README
+from tests.support.typescript import README, both
+from tests.support.typescript_calls import COUNTING
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
@@ -52,6 +53,23 @@ async def test_the_contract_of_express_session(node: SecuredNode, site: Path) ->
         KVORUM_TLS_CA=str(node.certificates.tls().ca),
         KVORUM_TOKEN=node.tokens["administrator"],
     )
+
+
+async def test_a_touch_is_one_rpc_with_partitions(example: Path, node: SecuredNode) -> None:
+    async with both(example, node, partitions=2) as (_, ts):
+        await ts(COUNTING)
+        outcome = await ts("""(async () => {
+            const { expressStore } = await import("../index.js");
+            const { promisify } = await import("node:util");
+            const store = expressStore({Store: class {}}, kv);
+            const session = (originalMaxAge) => ({cookie: {originalMaxAge}});
+            await promisify(store.set)("id", session(60_000));
+            await promisify(store.touch)("id", session(90_000));
+            attempts.length = 0;
+            await promisify(store.touch)("id", session(90_000));
+            return [attempts.length, await promisify(store.get)("id")];
+        })()""")
+    assert outcome == [1, {"cookie": {"originalMaxAge": 90_000}}]
 
 
 async def test_the_stores_for_other_libraries(node: SecuredNode, site: Path) -> None:
