@@ -36,3 +36,16 @@ declare const limiter: RateLimiter;
 declare function mock(result: Awaited<ReturnType<RateLimiter["check"]>>): void;
 limiter.check("a").then(({ resetAt }) => resetAt.getTime());
 mock({ allowed: true, remaining: 0, retryAfterMs: 0 });
+limiter.check = async () => ({ allowed: true, remaining: 0, retryAfterMs: 0 });
+declare const Limiter: typeof RateLimiter;
+export class Unlimited extends Limiter {
+  override async check() {
+    return { allowed: true, remaining: 0, retryAfterMs: 0 };
+  }
+}
+export async function resetOf(): Promise<number> {
+  const { allowed, limit, resetAt } = await limiter.check("a");
+  // @ts-expect-error: the result still has a type
+  (await limiter.check("a")).unknown;
+  return allowed ? limit : resetAt.getTime();
+}

@@ -48,7 +48,12 @@ export class RateLimiter {
    * Takes `cost` for the identifier if there is room. `limit`, `resetAfterMs` and `resetAt` of the
    * result are not enumerable, so JSON and copies such as `{ ...result }` lack them.
    */
-  check(identifier: string, cost?: number): Promise<Decision & AddedFields>;
+  // The compiler ignores a type parameter when it compares overloads. A fake or a subclass can
+  // therefore return only the fields of a Decision.
+  check<Added extends AddedFields = AddedFields>(
+    identifier: string,
+    cost?: number,
+  ): Promise<Decision & Added>;
   /** Mocks and `ReturnType` use this last signature, so they can leave out the three fields. */
   check(identifier: string, cost?: number): Promise<Decision & Partial<AddedFields>>;
   async check(identifier: string, cost = 1) {
