@@ -272,7 +272,7 @@ async def test_the_examples_work_in_an_empty_project(node: SecuredNode, project:
     for name, code in examples.items():
         (project / f"{name}.ts").write_text(code)
     mistakes = (ROOT / "tests/examples/typescript/compile-errors.ts").read_text()
-    (project / "mistakes.ts").write_text(mistakes.replace("../client.js", "kvorum/client.js"))
+    (project / "mistakes.ts").write_text(mistakes.replace('from "../', 'from "kvorum/'))
     (project / "token").write_text(node.tokens["administrator"] + "\n")
     variables = {  # as the Helm chart prints them
         "KVORUM_TARGET": f"kvorum://localhost:{node.address.rpartition(':')[2]}/shop",
