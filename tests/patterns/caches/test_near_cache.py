@@ -188,6 +188,19 @@ async def test_wrong_calls(memory: KV) -> None:
             NearCache(memory, "k", **wrong)
 
 
+@pytest.mark.parametrize("options", [{"tags": ["t"]}, {"stale_while_revalidate": HOUR}])
+async def test_a_hit_with_several_copies_lets_other_tasks_run(kv: KV, options: Any) -> None:
+    async def compute() -> str:
+        return "computed"
+
+    async with Cache(kv, "pages", ttl=HOUR, near_cache={"max_staleness": HOUR}) as pages:
+        await pages._records.near.__aenter__()
+        for _ in range(10):
+            asyncio.get_running_loop().call_soon((has_run := asyncio.Event()).set)
+            assert await pages.get_or_compute("home", compute, **options) == "computed"
+            assert has_run.is_set()
+
+
 async def test_a_cache_with_the_option_sees_own_writes_at_once_and_others_soon(kv: KV) -> None:
     async def compute() -> str:
         return "computed"

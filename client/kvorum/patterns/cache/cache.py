@@ -441,11 +441,12 @@ class Cache(Generic[T]):
         check_function("fn", fn)
         try:
             if (near := self._records.near) is not None:
-                entry: Entry[T] | Declined | None
-                try:  # Outside of the guard, because a copy does not show that the store answers.
-                    entry = self._records.peek(near, key, plan.tags, codec)
-                except KeyError:
-                    entry = DECLINED  # An error in this block would show the `KeyError` too.
+                entry: Entry[T] | Declined | None = DECLINED
+                # A copy does not show that the store answers, so a guard must not see this hit.
+                # Without a guard, `find` is better: it lets other tasks run in a loop of hits.
+                if self._guard is not nullcontext:
+                    with suppress(KeyError):
+                        entry = self._records.peek(near, key, plan.tags, codec)
                 if entry is DECLINED:
                     with self._guard():
                         entry = await self._records.find(near, key, plan.tags, timeout, codec)
