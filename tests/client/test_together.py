@@ -273,6 +273,20 @@ def test_a_function_argument_sees_the_thread_local_values_of_its_function(
     assert pages.statistics.computations
 
 
+def test_a_later_computation_does_not_count_for_the_timeout_of_a_hit(kv: SyncKV) -> None:
+    Cache(kv, "pages", ttl=60).set("home", "cached", tags=["t"])
+    pages = Cache(kv, "pages", ttl=60)  # It does not know the tag, so it needs two round trips.
+
+    def slow() -> str:
+        time.sleep(1.1)
+        return "computed"
+
+    assert kv.together(
+        partial(pages.get_or_compute, "home", slow, timeout=1),
+        partial(pages.get_or_compute, "report", slow),
+    ) == ("cached", "computed")
+
+
 def test_a_stale_entry_is_refreshed_in_the_background(kv: SyncKV) -> None:
     pages, threads = Cache(kv, "pages", ttl=60), SimpleQueue[int]()
     page = partial(pages.get_or_compute, "home", ttl=0.001, stale_while_revalidate=60)

@@ -455,7 +455,9 @@ class Cache(Generic[T]):
                     return entry.value
             began = next(self._order)
             with self._guard():
-                seen = await self._records.look(key, plan.tags, timeout, codec)
+                seen = await self._records.look(
+                    key, plan.tags, timeout, codec, restart_timeout=True
+                )
                 if seen.entry is not None and seen.is_fresh:
                     self._counts["hits"] += 1
                     return seen.entry.value

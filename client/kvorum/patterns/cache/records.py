@@ -245,11 +245,16 @@ class Records(Generic[T]):
         tags: Collection[str],
         timeout: float | None,
         codec: Codec[Any] | None = None,
+        *,
+        restart_timeout: bool = False,
     ) -> Lookup[T]:
         """Read an entry, and the records that decide whether it is valid.
 
         Only the entry tells which records these are. If they are neither remembered nor among the
         `tags`, a second round trip is necessary.
+
+        With `restart_timeout`, the timeout begins again after the first round trip. A caller that
+        begins in a function of `together` needs this, because the later functions run in between.
         """
         known = dict.fromkeys((*map(self._tag, tags), *self._remembered.get(key, ())))
         deadline = Deadline.of(self._kv, timeout)
@@ -265,6 +270,8 @@ class Records(Generic[T]):
             if known.keys() >= set(needed):
                 break
             known |= dict.fromkeys(needed)
+            if restart_timeout:
+                deadline, restart_timeout = Deadline.of(self._kv, timeout), False
         self._remember(key, tuple(needed))
         self.forget(key, metadata.captured)
         found = dict(zip(known, others, strict=True))
