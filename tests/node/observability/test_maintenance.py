@@ -4,6 +4,7 @@ The tests hold the transfers, so a write that waits for one of them never ends.
 """
 
 import asyncio
+import operator
 from collections.abc import Callable
 from pathlib import Path
 from random import Random
@@ -81,6 +82,23 @@ class Cluster:
         """No answer can be right before the other nodes have noticed a failure."""
         others = [one.node for one in running(self.nodes) if one is not absent]
         await eventually(lambda: not any(node.reports.is_up(absent.id) for node in others))
+
+    async def until_reported(self, absent: Member) -> None:
+        """Wait until the other nodes have each other's reports about the present state.
+
+        A test outruns a log in milliseconds, before a leader has noticed the absent node. The next
+        report may already be on its way, so only the one after it counts.
+        """
+        others = [one.node for one in running(self.nodes) if one is not absent]
+
+        def times() -> list[float]:
+            return [one.reports.heard[sender.id].at for one in others for sender in others]
+
+        async def until_newer(last: list[float]) -> None:
+            await eventually(lambda: all(map(operator.gt, times(), last)), pause_seconds=0.01)
+
+        await until_newer(times())
+        await until_newer(times())
 
     async def pause(self, member: Member) -> Callable[[], None]:
         """Let the node seem frozen to its peers. Returns the function that ends this."""
@@ -165,6 +183,7 @@ async def test_every_group_keeps_a_majority_that_stores_writes(
             cluster.may_transfer.clear()
             for group in random.choice([[DEFAULT_GROUP], [SHOP], [DEFAULT_GROUP, SHOP]]):
                 await cluster.outrun(group)
+            await cluster.until_reported(receiver)
             if resume is not None:
                 resume()
             elif fault == "restart":
