@@ -15,13 +15,16 @@ const ALGORITHMS = {
 const HIDDEN = { enumerable: false };
 const ADDED_FIELDS = { limit: HIDDEN, resetAfterMs: HIDDEN, resetAt: HIDDEN };
 
-type Decision = { allowed: boolean; remaining: number; retryAfterMs: number };
-type AddedFields = {
-  limit: number;
+/** `check` returns all fields. The last three are optional for the objects that programs make. */
+type Decision = {
+  allowed: boolean;
+  remaining: number;
+  retryAfterMs: number;
+  limit?: number;
   /** The time until the full limit is available, if nothing is taken in the meantime. */
-  resetAfterMs: number;
+  resetAfterMs?: number;
   /** The same as a time, by the clock of the cluster. */
-  resetAt: Date;
+  resetAt?: Date;
 };
 
 type Options = {
@@ -48,15 +51,7 @@ export class RateLimiter {
    * Takes `cost` for the identifier if there is room. `limit`, `resetAfterMs` and `resetAt` of the
    * result are not enumerable, so JSON and copies such as `{ ...result }` lack them.
    */
-  // The compiler ignores a type parameter when it compares overloads. A fake or a subclass can
-  // therefore return only the fields of a Decision.
-  check<Added extends AddedFields = AddedFields>(
-    identifier: string,
-    cost?: number,
-  ): Promise<Decision & Added>;
-  /** Mocks and `ReturnType` use this last signature, so they can leave out the three fields. */
-  check(identifier: string, cost?: number): Promise<Decision & Partial<AddedFields>>;
-  async check(identifier: string, cost = 1) {
+  async check(identifier: string, cost = 1): Promise<Decision> {
     [, cost = 1] = checkArguments("RateLimiter.check", arguments);
     const state = await this.send(identifier, positive(cost));
     const decision = {
