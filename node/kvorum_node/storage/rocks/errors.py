@@ -12,7 +12,9 @@ from kvorum.errors import DataDirectoryInUse, StorageError
 from kvorum_node.storage.engine import REPLACE_NODE, damage_error, unreadable_error
 from kvorum_node.storage.pinned_folder import PinnedFolder
 
-_LOST_FILES: Final = re.compile(r"^Corruption|/CURRENT: does not exist|/MANIFEST-\d+: No such file")
+_LOST_FILES: Final = re.compile(
+    r"^Corruption|/CURRENT: does not exist|No such file or directory: .*/MANIFEST-\d+:"
+)
 """RocksDB's texts for a database that cannot be opened, because a file is damaged or missing."""
 
 
@@ -40,4 +42,4 @@ def opening_error(path: Path, error: Exception, folder: PinnedFolder) -> Storage
     converted = storage_error(f"cannot open {path}", error, folder)
     if not _LOST_FILES.search(str(error)):
         return converted
-    return damage_error(f"{str(converted).removesuffix('.')}; {REPLACE_NODE}")
+    return damage_error(f"{str(converted).rstrip().removesuffix('.')}; {REPLACE_NODE}")
