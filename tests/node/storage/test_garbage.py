@@ -16,6 +16,7 @@ from kvorum_node.storage.engine import Batch, Family
 from kvorum_node.storage.memory_budget import EngineBudget
 from kvorum_node.storage.rocks import RocksEngine, Role, SharedMemory, garbage, options
 from tests.support.eventually import eventually
+from tests.support.platforms import needs_linux
 
 
 @pytest.fixture
@@ -51,6 +52,7 @@ async def flush_and_compact(state: RocksEngine) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("size", [1_000, 70_000])
+@needs_linux("the counter `write_chars`")
 async def test_a_flush_with_many_deletes_does_not_rewrite_the_state(
     state: RocksEngine, size: int
 ) -> None:
