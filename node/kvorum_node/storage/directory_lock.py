@@ -53,7 +53,10 @@ class DirectoryLock:
         except BaseException:
             self._folder.close()
             raise
-        self._file, self._place = os.fstat(self._lock.descriptor), str(path.absolute() / LOCK)
+        # Windows does not delete an open file, so it is enough to check the folder there. Wine
+        # keeps a descriptor for each `stat` of a locked file, and would run out of descriptors.
+        checked, name = (self._lock, LOCK) if system.IS_UNIX else (self._folder, "")
+        self._file, self._place = os.fstat(checked.descriptor), str(path.absolute() / name)
         self._checked_at = time.monotonic()
         self._is_released = False
         self.is_displaced = False
