@@ -91,6 +91,31 @@ def test_hits_and_reads_of_many_keys_join_one_batch(blocking: SyncKV) -> None:
     assert events == ["begins"] * len(reads) + ["ends"] * len(reads)
 
 
+def test_an_update_without_a_function_joins_the_batch(blocking: SyncKV) -> None:
+    sessions, books = SessionStore(blocking, ttl=60), Collection(blocking, "books", indexes={})
+    token, _ = sessions.create("ann")
+    books.put(1, {})
+    events = []
+
+    def traced(update: Callable[[], object]) -> None:
+        events.append("begins")
+        update()
+        events.append("ends")
+
+    blocking.together(
+        partial(traced, lambda: sessions.update(token, theme="dark")),
+        partial(traced, lambda: sessions.update(token, {"page": 2})),
+        partial(traced, lambda: books.update(1, {"title": "Emma"})),
+        partial(traced, lambda: books.update(1, {"year": 1815})),
+    )
+    assert events == ["begins"] * 4 + ["ends"] * 4
+    session, book = sessions.get(token), books.get(1)
+    assert session is not None
+    assert book is not None
+    assert session.data == {"theme": "dark", "page": 2}
+    assert book.value == {"title": "Emma", "year": 1815}
+
+
 def test_a_call_with_a_function_argument_does_not_delay_the_next_ones(kv: SyncKV) -> None:
     pages = Cache(kv, "pages", ttl=60)
     with kv.watch(key="later") as watch:

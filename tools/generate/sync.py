@@ -445,11 +445,23 @@ def pattern_call(function: Function, kv: str, call: str, *, is_here: bool = Fals
     if "thread." in call or mentions(function, "in_calling_thread"):
         first = f"thread = threads.calling_thread({kv})\n"
         runner = "thread"
+        given = functions_or_mappings(function) if "thread." not in call else []
         if "thread.iterable" in call and not mentions(function, "in_calling_thread"):
-            given = ", ".join(re.findall(r"thread\.\w+\((\w+)\)", call))
-            runner = f"threads.runner({kv}, thread, {given})"
+            given = re.findall(r"thread\.\w+\((\w+)\)", call)
+        if given:
+            runner = f"threads.runner({kv}, thread, {', '.join(given)})"
         return first + returning(function, f"{runner}.run({work})")
     return returning(function, f"{kv}.run({work})")
+
+
+def functions_or_mappings(function: Function) -> list[str]:
+    """Return the parameters of an `update` that need the calling thread only for a function."""
+    return [
+        one.arg
+        for one in (*function.args.posonlyargs, *function.args.args)
+        if mentions(one.annotation, "Fields")
+        or (mentions(one.annotation, "Callable") and mentions(one.annotation, "Mapping"))
+    ]
 
 
 def pattern_modules() -> dict[str, str]:

@@ -216,7 +216,7 @@ class Collection(Generic[T]):
         Raises `UniqueViolation`, and `Conflict` after as many attempts as `KV.transaction` makes.
         """
         thread = threads.calling_thread(self._kv)
-        return thread.run(
+        return threads.runner(self._kv, thread, change).run(
             lambda _: self._inner.update(id, change, default=default, timeout=timeout)
         )
 

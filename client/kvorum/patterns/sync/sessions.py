@@ -127,7 +127,7 @@ class SessionStore:
         needs only one round trip. A full store accepts an update that only removes fields.
         """
         thread = threads.calling_thread(self._kv)
-        return thread.run(
+        return threads.runner(self._kv, thread, fields).run(
             lambda _: self._inner.update(
                 token, fields, known, remove=remove, timeout=timeout, **more
             )
