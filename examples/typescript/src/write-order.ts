@@ -25,11 +25,11 @@ export class Turn {
   readonly links: Link[] = [];
   /** Deletions of ranges do not wait for each other, so no write may follow one in its lane. */
   hasRange = false;
-  /** Undefined unless an attempt is in progress. */
+  /** Undefined unless an attempt is in progress that other writes may follow. */
   private lane?: object;
   wake?: () => void;
 
-  /** Whether each write before this one is being sent, or has ended. */
+  /** Whether each write before this one is in a lane, or has ended. */
   get isNext(): boolean {
     return this.links.every(({ before }) => !before || before.turn.lane);
   }
@@ -40,7 +40,8 @@ export class Turn {
       if (!before) continue;
       if (before.turn.lane !== lane || !(isStream || isSame(before.effect, effect))) return false;
     }
-    this.lane = this.hasRange ? {} : lane;
+    if (this.hasRange) return true;
+    this.lane = lane;
     for (const { after } of this.links) after?.turn.wake?.();
     return true;
   }

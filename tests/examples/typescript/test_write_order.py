@@ -94,6 +94,23 @@ async def test_other_keys_do_not_wait_for_a_large_value(example: Path, node: Sec
         assert await ts("kv.order.newest.size") == 0
 
 
+async def test_writes_that_wait_for_the_deletion_of_a_range_have_no_number(
+    example: Path, node: SecuredNode
+) -> None:
+    """With 65,536 open numbers, the cluster would refuse the writes to other keys."""
+    async with both(example, node) as (_, ts):
+        await ts(HOLDING)
+        await ts("""void (globalThis.writes = Promise.all([
+            kv.txn({operations: [
+                {deleteRange: {range: {start: Buffer.from('a:'), end: Buffer.from('a;')}}},
+                {put: {key: Buffer.from('page'), value: Buffer.alloc(2e5)}},
+            ]}),
+            ...Array.from({length: 200}, (_, n) => kv.put(`a:${n}`, n)),
+        ]))""")
+        assert await ts("(await kv.put('other', 1), kv.pending.size)") == 1
+        assert await ts("(release(), await writes, kv.deletePrefix('a:'))") == 200
+
+
 async def test_small_writes_to_one_key_share_a_message(example: Path, node: SecuredNode) -> None:
     async with both(example, node) as (kv, ts):
         await ts(COUNTING)
