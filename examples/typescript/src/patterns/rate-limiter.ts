@@ -11,9 +11,23 @@ const ALGORITHMS = {
   gcra: RateLimit_Algorithm.GCRA,
 };
 
-/** Programs for versions without these fields compare, store and send the whole result of `check`. */
-const HIDDEN = { enumerable: false };
-const ADDED_FIELDS = { limit: HIDDEN, resetAfterMs: HIDDEN, resetAt: HIDDEN };
+/**
+ * Adds fields that are not enumerable until the program assigns them. Programs for versions without
+ * these fields compare, extend, store and send the whole result of `check`.
+ */
+function withHidden(decision: Decision, fields: Partial<Decision>): Decision {
+  const ordinary = { configurable: true, enumerable: true, writable: true };
+  for (const [name, hidden] of Object.entries(fields)) {
+    Object.defineProperty(decision, name, {
+      configurable: true,
+      get: () => hidden,
+      set(value) {
+        Object.defineProperty(this, name, { ...ordinary, value });
+      },
+    });
+  }
+  return decision;
+}
 
 /** `check` returns all fields. The last three are optional for the objects that programs make. */
 type Decision = {
@@ -58,11 +72,12 @@ export class RateLimiter {
       allowed: state.allowed,
       remaining: Number(state.remaining),
       retryAfterMs: Number(state.retryAfterMs),
+    };
+    return withHidden(decision, {
       limit: this.options.limit,
       resetAfterMs: Number(state.resetAfterMs),
       resetAt: new Date(Number(state.logTimeMs) + Number(state.resetAfterMs)),
-    };
-    return Object.defineProperties(decision, ADDED_FIELDS);
+    });
   }
 
   /** Takes nothing. The full limit is available after `resetAfterMs`, more after `moreAfterMs`. */
