@@ -34,7 +34,8 @@ kv.get<number>("a", { type: "json" }).then((number) => number?.toFixed());
 // A call returns all fields, but the mock of a program may have only the first three.
 declare const limiter: RateLimiter;
 declare function mock(result: Awaited<ReturnType<RateLimiter["check"]>>): void;
-limiter.check("a").then(({ resetAt }) => resetAt?.getTime());
+limiter.check("a").then(({ resetAtMs }) => resetAtMs?.toFixed());
+limiter.check("a").then((json): Record<string, number | boolean> => json);
 mock({ allowed: true, remaining: 0, retryAfterMs: 0 });
 limiter.check = async () => ({ allowed: true, remaining: 0, retryAfterMs: 0 });
 declare const Limiter: typeof RateLimiter;
@@ -44,10 +45,10 @@ export class Unlimited extends Limiter {
   }
 }
 export async function resetOf(): Promise<number> {
-  const { allowed, limit, resetAt } = await limiter.check("a");
+  const { allowed, limit, resetAtMs } = await limiter.check("a");
   // @ts-expect-error: the result still has a type
   (await limiter.check("a")).unknown;
-  return (allowed ? limit : resetAt?.getTime()) ?? 0;
+  return (allowed ? limit : resetAtMs) ?? 0;
 }
 export async function withFallback(isExempt: boolean): Promise<boolean> {
   let decision = await limiter.check("a");

@@ -63,7 +63,7 @@ async def test_a_check_has_the_limit_and_its_reset(
         f"new RateLimiter(kv, 'a', {{limit: 2, windowMs: 86_400_000, algorithm: '{algorithm}'}})"
     )
     check = f"""{theirs}.check('ann').then(
-        (result) => [result, result.limit, result.resetAfterMs, result.resetAt.getTime()])"""
+        (result) => [result, result.limit, result.resetAfterMs, result.resetAtMs])"""
     async with both(example, node) as (kv, ts):
         ours = RateLimiter(kv, "a", limit=2, window=86_400, algorithm=algorithm)
         for allowed, remaining in ((True, 1), (True, 0), (False, 0)):

@@ -37,8 +37,8 @@ type Decision = {
   limit?: number;
   /** The time until the full limit is available, if nothing is taken in the meantime. */
   resetAfterMs?: number;
-  /** The same as a time, by the clock of the cluster. */
-  resetAt?: Date;
+  /** The same in milliseconds since 1970, by the clock of the cluster. A Date would be no JSON. */
+  resetAtMs?: number;
 };
 
 type Options = {
@@ -62,7 +62,7 @@ export class RateLimiter {
   }
 
   /**
-   * Takes `cost` for the identifier if there is room. `limit`, `resetAfterMs` and `resetAt` of the
+   * Takes `cost` for the identifier if there is room. `limit`, `resetAfterMs` and `resetAtMs` of the
    * result are not enumerable, so JSON and copies such as `{ ...result }` lack them.
    */
   async check(identifier: string, cost = 1): Promise<Decision> {
@@ -76,7 +76,7 @@ export class RateLimiter {
     return withHidden(decision, {
       limit: this.options.limit,
       resetAfterMs: Number(state.resetAfterMs),
-      resetAt: new Date(Number(state.logTimeMs) + Number(state.resetAfterMs)),
+      resetAtMs: Number(state.logTimeMs) + Number(state.resetAfterMs),
     });
   }
 
