@@ -97,7 +97,7 @@ SERIAL_TEST := tests/chaos/test_chaos_run.py::test_faults_leave_every_promise_st
 
 test: WORKERS := 4
 test: $(call with,test)  ## Run the tests that are not marked as slow, with WORKERS=4 processes
-	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --durations=10 --durations-min=3 -m 'not slow'
+	$(BIN)/python -m pytest $(PYTEST_OPTIONS) --durations=10 --durations-min=2 -m 'not slow'
 
 # These tests take long, and check parts that few changes affect.
 RELEASE_TESTS := tests/sim/test_mutants.py tests/bench/test_benchmarks.py \

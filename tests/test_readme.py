@@ -66,6 +66,7 @@ def test_the_pages_for_programmers_have_programs() -> None:
     assert {page for page in PAGES if not blocks_of(page)} <= WITHOUT_PROGRAMS
 
 
+@pytest.mark.slow
 def test_the_program_of_the_readme_runs_on_every_kind_of_store(target: str) -> None:
     [example] = blocks_of("README.md")
     [line] = re.findall(r"^    (with .*)", prose_of("README.md"), re.M)
@@ -112,6 +113,7 @@ def marks_of(program: str) -> list[pytest.MarkDecorator]:
         for program in programs_of(page)
     ],
 )
+@pytest.mark.slow
 def test_a_program_prints_what_its_comments_say(
     program: str,
     tmp_path: Path,

@@ -14,8 +14,6 @@ from tools.bench.figures import Figure, Results, Row, compare, measure
 from tools.bench.open_loop import Call, OpenLoop, Phase
 from tools.bench.scenarios import growth, overload
 
-pytestmark = pytest.mark.slow
-
 FIGURE = Figure(took=[0.001, 0.002, 0.003], seconds=1.5, calls=4, errors=1, cpu_seconds=0.008)
 
 

@@ -33,8 +33,6 @@ from tools.linearizability.kvorum_model import (
 )
 from tools.linearizability.search import UNKNOWN, Operation, Unknown
 
-pytestmark = pytest.mark.slow
-
 
 def record(
     invoked: float,

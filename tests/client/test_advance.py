@@ -26,6 +26,7 @@ async def kv(request):
 
 
 @seeds(10)
+@pytest.mark.slow
 def test_records_and_jobs_follow_a_model(sync_kv: SyncKV, seed: int) -> None:
     """Each operation happens in an hour of its own, so the real time decides nothing."""
     rng, now = random.Random(seed), 0

@@ -96,6 +96,7 @@ async def test_asyncio_works_with_the_option_of_freezegun() -> None:
             await writer
 
 
+@pytest.mark.slow
 def test_a_week_of_sessions_limits_and_schedules() -> None:
     with freeze_time(MONDAY) as frozen, kvorum.open_sync("memory:") as kv:
         sessions = sync.SessionStore(kv, ttl=3 * HOUR, lifetime=72 * HOUR)

@@ -68,6 +68,7 @@ def test_translating_errors_does_without_grpc() -> None:
     assert "grpc" not in imported_by("import kvorum._shared.status")
 
 
+@pytest.mark.slow
 def test_the_library_works_without_the_packages_of_the_command_line() -> None:
     """Applications may pin any version of them. With None, their import fails."""
     code = """

@@ -259,6 +259,7 @@ def test_a_function_argument_sees_the_context_of_its_own_function(kv: SyncKV) ->
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.slow
 def test_a_function_argument_sees_the_thread_local_values_of_its_function(
     kv: SyncKV, seed: int
 ) -> None:
@@ -327,6 +328,7 @@ def test_a_stale_entry_is_refreshed_in_the_background(kv: SyncKV) -> None:
 
 
 @pytest.mark.parametrize("seed", range(5))
+@pytest.mark.slow
 def test_independent_functions_have_the_results_that_they_have_alone(seed: int) -> None:
     def run(at_once: bool) -> object:
         chance = random.Random(seed)

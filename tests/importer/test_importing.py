@@ -19,8 +19,6 @@ from kvorum._importer.reader import Options, Reader
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines.records import Record
 
-pytestmark = pytest.mark.slow
-
 TWO_RECORDS = {"user:1": '{"name":"Zoë"}'.encode(), "user:2": b"2"}
 
 

@@ -11,8 +11,6 @@ from kvorum._importer.json_values import PIECE_CHARACTERS
 from kvorum._importer.reader import Options, Reader
 from kvorum.errors import InvalidArgument
 
-pytestmark = pytest.mark.slow
-
 LONG = "x" * 2 * PIECE_CHARACTERS
 """What follows this value is not in the sample from which the format is guessed."""
 ETCD = '{"key": "YQ==", "create_revision": 2, "mod_revision": 2, "version": 1'

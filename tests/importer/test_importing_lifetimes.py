@@ -10,8 +10,6 @@ import pytest
 from kvorum._importer.reader import Options, Reader
 from kvorum.errors import InvalidArgument
 
-pytestmark = pytest.mark.slow
-
 LATER = 4_000_000_000
 
 

@@ -13,8 +13,6 @@ from kvorum.cli.data import transfer
 from kvorum.patterns import Cache, Collection, Queue, SessionStore, ShardedCounter, Unique, chunked
 from tests.support.command_line import Ran, kvorum
 
-pytestmark = pytest.mark.slow
-
 PLAIN = "".join(f'{{"key": "k{number}", "value": {number}}}\n' for number in range(20))
 
 

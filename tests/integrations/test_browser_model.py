@@ -189,6 +189,7 @@ class Browser:
     [{}, {"login_fields": ["user", "role"]}, {"user_field": "user", "login_fields": ["role"]}],
     ids=["default", "login_fields", "user_field"],
 )
+@pytest.mark.slow
 async def test_a_browser_gets_its_logins_and_keeps_its_changes(kv, stop_clock, options, seed):
     random, browser = Random(seed), Browser(SessionStore(kv, ttl=86_400), options)
     for number in range(ROUNDS):

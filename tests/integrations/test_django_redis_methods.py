@@ -16,8 +16,6 @@ from kvorum.patterns.sync import Lock
 from tests.integrations import django_site
 from tests.support.eventually import DEADLINE_SECONDS
 
-pytestmark = pytest.mark.slow
-
 django_site.configure()
 
 

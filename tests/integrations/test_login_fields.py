@@ -128,6 +128,7 @@ async def test_views_have_the_same_results_as_with_starlette(store):
         lambda request: request.state.session.login("bob"),
     ],
 )
+@pytest.mark.slow
 async def test_an_earlier_token_never_gains_a_login(browser, store, wait, slow, view):
     other, log_in = browser.copy(), sets(user="ann")
     if slow == "login":
@@ -147,6 +148,7 @@ async def test_an_earlier_token_never_gains_a_login(browser, store, wait, slow, 
 
 @pytest.mark.parametrize("order", list(permutations(range(3))))
 @pytest.mark.parametrize("first", ["user", "a"])
+@pytest.mark.slow
 async def test_concurrent_changes_stay_in_any_order(browser, store, wait, order, first):
     names = [first, *sorted({"user", "a", "b"} - {first})]
     responses = [await browser.send(sets(**{name: 1})) for name in names]
@@ -417,6 +419,7 @@ async def test_a_request_whose_token_has_ended_sees_no_later_value(named, wait):
 @pytest.mark.parametrize("user", ["ann", 42, uuid4()], ids=["text", "integer", "UUID"])
 @pytest.mark.parametrize("before", [{}, {"cart": 1}, {"user": "bob"}])
 @pytest.mark.parametrize("how", ["dict", "login", "update"])
+@pytest.mark.slow
 async def test_destroy_all_ends_a_login_in_the_user_field(named, store, user, before, how):
     value = user if isinstance(user, int) else str(user)
 

@@ -34,8 +34,6 @@ from tools.linearizability.kvorum_model import (
 )
 from tools.linearizability.search import UNKNOWN, Outcome, check
 
-pytestmark = pytest.mark.slow
-
 
 async def recorded_session() -> list[Record]:
     async with kvorum.open("memory:") as kv:

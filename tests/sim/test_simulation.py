@@ -104,6 +104,7 @@ def test_an_old_node_that_was_never_a_learner_may_be_a_voter() -> None:
     around.failed.assert_called_once()
 
 
+@pytest.mark.slow
 def test_the_only_voter_may_lead_a_term_again_that_it_has_lost_in_a_crash() -> None:
     assert main(["--seeds", "910488", "--events", "47", "--kinds", "crash", "--jobs", "1"]) == 0
 
@@ -120,6 +121,7 @@ def test_a_rare_change_of_the_members(seed: int) -> None:
     assert Simulation(Plan(seed, 5000)).run().counts["committed"] > 0
 
 
+@pytest.mark.slow
 def test_a_refusal_from_before_the_registration_may_arrive_after_its_answer() -> None:
     """This is the command that the simulator prints for a run without faults."""
     assert (

@@ -31,8 +31,6 @@ from tests.support.command_line import Ran, kvorum, rest_of_terminal
 from tests.support.eventually import DEADLINE_SECONDS
 from tools.support.shell import command
 
-pytestmark = pytest.mark.slow
-
 BOUNDS = (0.001, 0.002, 0.004)
 
 
@@ -407,6 +405,7 @@ def take_terminal() -> None:
 
 
 @pytest.mark.parametrize("end", [b"q", b"\x03", signal.SIGTERM], ids=["q", "ctrl-c", "sigterm"])
+@pytest.mark.slow
 def test_a_terminal_is_left_as_it_was(end: bytes | signal.Signals) -> None:
     """No node answers. This must not delay the end."""
     ours, theirs = pty.openpty()

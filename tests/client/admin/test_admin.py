@@ -29,8 +29,6 @@ from kvorum.verification import Verdict, Verification
 from kvorumpb.v1 import cluster_pb2, kv_pb2
 from tools.support.port_forwards import unreachable
 
-pytestmark = pytest.mark.slow
-
 Answer = Message | KvorumError | None
 """What a method returns or raises, or that it never returns."""
 

@@ -34,8 +34,6 @@ from kvorum_node.group import driver
 from tests.support.client.backends import backend_of, node_of
 from tests.support.programs import run_program
 
-pytestmark = pytest.mark.slow
-
 WAIT_SECONDS = 30
 
 

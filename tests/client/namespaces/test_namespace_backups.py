@@ -12,8 +12,6 @@ from kvorum.errors import KvorumError, NamespaceNotFound, NoLeader, ShuttingDown
 from kvorumpb.v1.cluster_pb2 import BackupHeader, BackupTrailer, SaveSnapshotResponse
 from kvorumpb.v1.namespace_pb2 import NamespaceInfo
 
-pytestmark = pytest.mark.slow
-
 CACHE = NamespaceInfo(name="cache", id=2, partitions=2, groups=[{"id": 2}, {"id": 3}])
 SHOP = NamespaceInfo(name="shop", id=4, groups=[{"id": 4}])
 ALL = {"default": b"default", "cache/0": b"@2", "cache/1": b"@3", "shop": b"@4"}

@@ -16,8 +16,6 @@ from kvorum._shared.partitions import key_of_range, key_of_rate_limit
 from kvorumpb.v1.command_pb2 import KeyRange, Record
 from kvorumpb.v1.kv_pb2 import ListRequest, ListResponse
 
-pytestmark = pytest.mark.slow
-
 PAGE = Path(__file__).parents[3] / "docs/reference/partitions.md"
 
 

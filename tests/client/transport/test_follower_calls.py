@@ -40,6 +40,7 @@ def lasting_advice(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(endpoint, "FIRST_AVOID_SECONDS", endpoint.AVOID_SECONDS)
 
 
+@pytest.mark.slow
 async def test_a_follower_keeps_its_calls_if_the_leader_is_no_faster(nodes: Nodes, kv: KV) -> None:
     n1, n2, _ = nodes
     await spread(kv, n1, n2)
@@ -93,6 +94,7 @@ async def test_the_leader_answers_for_a_follower_that_fails(
     assert backend_of(kv).advice.address() == ""
 
 
+@pytest.mark.slow
 async def test_a_read_that_a_follower_has_lost_finds_no_node(nodes: Nodes, kv: KV) -> None:
     n1, n2, n3 = nodes
     await spread(kv, n1, n2)

@@ -157,6 +157,7 @@ async def test_retries_keep_their_order_and_precede_new_writes(
     assert keys(n1) + keys(n2) == [*names, "new"]
 
 
+@pytest.mark.slow
 async def test_a_dropped_write_is_not_retried_and_holds_up_no_other(nodes: Nodes, kv: KV) -> None:
     leader = nodes[0]
     await kv.put("registered", 1)

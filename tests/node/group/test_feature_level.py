@@ -35,6 +35,7 @@ async def lead(group: NodeGroup, number: int) -> Member:
     return await group.leader()
 
 
+@pytest.mark.slow
 async def test_the_level_rises_when_every_member_allows_it() -> None:
     async with NodeGroup(3, reports={1: NEWEST, 2: SILENT, 3: Report.of_this_version(2)}) as group:
         leader = await lead(group, 1)

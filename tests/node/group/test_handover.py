@@ -43,6 +43,7 @@ async def behind(follower: Group, leader: Group) -> AsyncIterator[None]:
         yield
 
 
+@pytest.mark.slow
 async def test_the_leader_serves_while_a_requested_transfer_waits_for_its_target() -> None:
     async with NodeGroup(3) as nodes:
         leader, target = await nodes.leader(), (await nodes.followers())[0]
@@ -56,6 +57,7 @@ async def test_the_leader_serves_while_a_requested_transfer_waits_for_its_target
         assert await patient == target.id
 
 
+@pytest.mark.slow
 async def test_a_requested_transfer_happens_when_its_patience_ends() -> None:
     async with NodeGroup(3) as nodes:
         replica, target = (await nodes.leader()).node.replica, (await nodes.followers())[0]
@@ -63,6 +65,7 @@ async def test_a_requested_transfer_happens_when_its_patience_ends() -> None:
             assert await replica.transfer_leadership(target.id) == target.id
 
 
+@pytest.mark.slow
 async def test_a_shutdown_skips_the_follower_that_is_behind() -> None:
     async with NodeGroup(3, report=NEWEST) as nodes:
         shop = GroupId((await nodes.create("shop")).id)

@@ -64,6 +64,7 @@ def compact(groups: list[Leading], disk_bytes: int) -> list[Leading]:
 
 
 @pytest.mark.parametrize("seed", range(40))
+@pytest.mark.slow
 def test_the_log_is_kept_unless_that_is_too_expensive_and_never_fills_the_disk(seed: int) -> None:
     random = Random(seed)
     disk_bytes = random.choice((2500, 6000, 30_000, 1 << 40))

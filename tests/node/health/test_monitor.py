@@ -56,6 +56,7 @@ async def busy_process() -> None:
 
 
 @pytest.mark.parametrize("delay", [quick_sync, slow_sync, busy_process])
+@pytest.mark.slow
 async def test_neither_large_writes_nor_a_busy_process_make_a_disk_slow(
     delay, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -19,8 +19,6 @@ from kvorumpb.v1.command_pb2 import Check, KeyRange, Operation, Transaction
 from kvorumpb.v1.kv_pb2 import Consistency, GetRequest, IndexSelection, ListRequest
 from tools.support.commands import add, at_revision, delete, exists, get, put, transaction
 
-pytestmark = pytest.mark.slow
-
 LONGEST_KEY = b"k" * limits.MAX_KEY_BYTES
 LARGEST_VALUE = bytes(limits.MAX_VALUE_BYTES)
 

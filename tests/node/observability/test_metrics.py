@@ -233,6 +233,7 @@ async def test_a_removed_member_has_no_metrics() -> None:
         assert reading(leader).labels(sent, "peer") == others - {f"n{gone}"}
 
 
+@pytest.mark.slow
 async def test_snapshots_are_counted_at_both_ends() -> None:
     async with NodeGroup(3) as group:
         leader = await group.leader()

@@ -174,6 +174,7 @@ def test_a_rewrite_of_100_gb_ends_although_holds_keep_interrupting_it() -> None:
 
 
 @pytest.mark.parametrize("seed", range(10))
+@pytest.mark.slow
 def test_each_repeated_snapshot_follows_at_most_one_rewrite(seed: int) -> None:
     """Clients overwrite all the time, so that further rewrites are always due."""
 

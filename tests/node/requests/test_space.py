@@ -263,6 +263,7 @@ async def test_the_headroom_also_ends_during_a_rewrite(
 
 
 @shared_loop
+@pytest.mark.slow
 async def test_the_leader_refuses_writes_during_an_alarm_of_a_live_member() -> None:
     async with NodeGroup(3) as group:
         leader = await group.leader()
@@ -299,6 +300,7 @@ async def test_followers_know_the_leaders_log_time_without_writes() -> None:
 
 
 @shared_loop
+@pytest.mark.slow
 async def test_a_refusal_names_the_backup_that_runs_on_the_full_node(tmp_path: Path) -> None:
     async with NodeGroup(3, tmp_path) as group:
         leader, [follower, _] = await group.leader(), await group.followers()

@@ -172,6 +172,7 @@ def test_reclaiming_loses_nothing(engine: Engine) -> None:
 
 
 @seeds(5)
+@pytest.mark.slow
 def test_it_agrees_with_a_dictionary(engine: Engine, seed: int) -> None:
     """Random batches and syncs, with scans that remain open."""
     rng = random.Random(seed)

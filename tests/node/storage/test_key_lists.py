@@ -108,6 +108,7 @@ def test_damage_fails_scans_but_no_write(
 
 
 @seeds(10)
+@pytest.mark.slow
 def test_scans_agree_with_the_model(
     state: RocksEngine, monkeypatch: pytest.MonkeyPatch, seed: int
 ) -> None:

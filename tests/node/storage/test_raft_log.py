@@ -385,6 +385,7 @@ def test_a_lost_hard_state_is_refused(stored: Host) -> None:
 
 
 @seeds(3)
+@pytest.mark.slow
 def test_it_agrees_with_a_list(engine: Engine, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Random appends, conflicts, truncations and restarts."""
     monkeypatch.setattr(raft_log, "CACHE_BYTES", 300)

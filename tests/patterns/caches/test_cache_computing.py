@@ -18,8 +18,6 @@ from tests.support.client.round_trips import counting
 from tests.support.client.targets import on_every_kind
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 
-pytestmark = pytest.mark.slow
-
 other = caches.other
 
 

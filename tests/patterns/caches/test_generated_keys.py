@@ -86,6 +86,7 @@ def store() -> Iterator[SyncKV]:
     calls=st.lists(VALUES, min_size=1, max_size=2),
     shares_object=st.booleans(),
 )
+@pytest.mark.slow
 def test_no_function_gets_the_result_of_another(
     store: SyncKV, makers: list[Callable[[str], Function]], calls: list[Any], shares_object: bool
 ) -> None:
@@ -180,6 +181,7 @@ def test_a_function_can_call_another_one_with_its_name(sync_kv: SyncKV) -> None:
 
 @settings(max_examples=30)
 @given(st.lists(st.tuples(VALUES, st.dictionaries(st.sampled_from("xy"), SCALARS)), max_size=3))
+@pytest.mark.slow
 def test_each_call_gets_its_own_result_until_it_is_forgotten(
     store: SyncKV, calls: list[tuple[Any, dict[str, Any]]]
 ) -> None:

@@ -113,6 +113,7 @@ def call_twice(store: SyncKV, case: Case) -> int:
 
 @settings(max_examples=100)
 @given(nested(LEAVES, kinds=10))
+@pytest.mark.slow
 def test_a_value_comes_back_from_all_calls(store: SyncKV, case: Case) -> None:
     assert call_twice(store, case) == 1
     if case.annotation in (int, str, float, bool):

@@ -176,6 +176,7 @@ def searches(kind: Kind, table: Table, chance: Random) -> Iterator[tuple[str, An
 @seeds(3)
 @pytest.mark.parametrize("how", ["declared", "annotated", "function"])
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.type.__name__)
+@pytest.mark.slow
 async def test_a_search_selects_what_its_bounds_mean_or_objects(
     memory: KV, caplog: pytest.LogCaptureFixture, kind: Kind, how: str, seed: int
 ) -> None:

@@ -19,8 +19,6 @@ from tests.support.client.round_trips import counting
 from tests.support.node.served import config_at, serving
 from tests.support.workers import worker
 
-pytestmark = pytest.mark.slow
-
 EMAIL = {"email": Unique("email")}
 FOLDED = {"folded": Unique(lambda user: user["email"].casefold())}
 ANN = {"email": "ann@x", "city": "Rome"}

@@ -254,6 +254,7 @@ class Deploys:
 
 
 @seeds(int(os.environ.get("DEPLOY_SEEDS", "60")) // 20)
+@pytest.mark.slow
 async def test_deploys(memory: KV, seed: int) -> None:
     for one in range(seed * 20, seed * 20 + 20):  # One store for several seeds saves time.
         await Deploys(memory, one, {}).run()

@@ -12,8 +12,6 @@ from kvorum import IndexEntry, InvalidArgument, UniqueViolation, keys
 from kvorum.patterns import Index, Unique, indexes
 from kvorum.patterns.collection.indexes import IndexValue, Schema, encode
 
-pytestmark = pytest.mark.slow
-
 TEXTS = st.text(max_size=6)
 INTEGERS = st.integers(-(2**63), 2**63 - 1)
 TIMES = st.datetimes(timezones=st.just(UTC))

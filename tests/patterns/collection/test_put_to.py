@@ -30,6 +30,7 @@ async def missing_entries(kv: KV, name: str) -> list[Any]:
 
 
 @pytest.mark.parametrize("otherwise", [None, "empty", "reads", "writes"])
+@pytest.mark.slow
 async def test_the_outcome_depends_only_on_the_checks_of_the_caller(
     memory: KV, otherwise: str | None
 ) -> None:

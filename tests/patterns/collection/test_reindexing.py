@@ -15,8 +15,6 @@ from kvorum.patterns.collection import reindexing as module
 from tests.support.client.round_trips import RoundTrips
 from tests.support.eventually import eventually
 
-pytestmark = pytest.mark.slow
-
 OLD = {"email": Unique("email")}
 NEW = {"email": Unique("email"), "name": Unique("name"), "city": Index("city")}
 

@@ -46,6 +46,7 @@ async def ids(app: Collection[Any], *value: Any, **bounds: Any) -> str:
 @pytest.mark.parametrize(
     ("place", "format"), [(place, one) for place in PLACES for one in FORMATS] + [("mapping", DAY)]
 )
+@pytest.mark.slow
 async def test_an_index_that_a_script_fills_has_the_json(
     memory: KV, place: str, format: Any, is_old: bool
 ) -> None:

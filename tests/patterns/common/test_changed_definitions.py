@@ -41,8 +41,6 @@ from tests.support.client.log_clock import StopClock, log_time
 from tests.support.client.round_trips import RoundTrips
 from tests.support.eventually import DEADLINE_SECONDS
 
-pytestmark = pytest.mark.slow
-
 DAY = 86_400
 LATER = timedelta(days=3)
 

@@ -17,8 +17,6 @@ from kvorum.errors import DecodeError, InvalidArgument
 from kvorum.patterns.flags import rules
 from kvorum.patterns.flags.rules import BUCKETS, Context, Decision, Flag, Reason, decide
 
-pytestmark = pytest.mark.slow
-
 IDS = [f"user-{number}" for number in range(20_000)]
 
 
@@ -106,6 +104,7 @@ def test_a_percentage_does_not_include_unknown_users(user: str | None) -> None:
 # Buckets.
 
 
+@pytest.mark.slow
 def test_buckets_never_change() -> None:
     """Buckets never change, so that an upgrade does not change the flags of a user."""
     expected = {

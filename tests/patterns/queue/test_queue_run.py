@@ -19,8 +19,6 @@ from kvorum.patterns.shared import stopping
 from tests.support.client.jobs import take
 from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually
 
-pytestmark = pytest.mark.slow
-
 
 class Outcomes(list[tuple[Any, str, str | None]]):
     def add(self, outcome: Outcome[Any]) -> None:

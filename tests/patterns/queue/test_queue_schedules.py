@@ -22,8 +22,6 @@ from kvorum_node.group.log_clock import LogClock
 from tests.support.client.jobs import finish, take
 from tests.support.client.log_clock import StopClock
 
-pytestmark = pytest.mark.slow
-
 BERLIN = ZoneInfo("Europe/Berlin")
 YEARLY = {"cron": "30 9 1 7 *", "timezone": "Europe/Berlin"}
 

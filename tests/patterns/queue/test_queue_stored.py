@@ -10,8 +10,6 @@ from kvorum.patterns import Queue
 from kvorum.patterns.queue import layout
 from tests.support.client.jobs import finish, take
 
-pytestmark = pytest.mark.slow
-
 TIME = "20261225T200914.045940Z"
 
 
