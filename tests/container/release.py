@@ -79,10 +79,13 @@ class Release:
         return {at: one["uid"] for at, one in found.items() if "deletionTimestamp" not in one}
 
     def replicas(self, namespace: str, ordinal: int) -> dict[str, str]:
-        """Ask a pod for the state of each replica of a namespace, by the name of its node."""
+        """Ask a pod for the state of each replica of a namespace, by the name of its node.
+
+        The result is empty if a new node has answered, which does not know the namespace yet.
+        """
         listed = json.loads(self.execute("kvorum namespace list --json --timeout 2m", ordinal))
-        [[group]] = [one["groups"] for one in listed["namespaces"] if one["name"] == namespace]
-        return {replica["node"]: replica["state"] for replica in group["replicas"]}
+        groups = [one["groups"][0] for one in listed["namespaces"] if one["name"] == namespace]
+        return {one["node"]: one["state"] for group in groups for one in group["replicas"]}
 
     def evict(self, ordinal: int) -> bool:
         """Evict a pod as `kubectl drain` does. Returns False if the disruption budget refuses."""
