@@ -101,8 +101,8 @@ def _continue_with(
     return continued
 
 
-def _report_the_newest_members(group: Group) -> GroupReport:
-    report, newest = _report_of(group), group.raft.configuration
+def _report_the_newest_members(group: Group, awaited: list[int] | None) -> GroupReport:
+    report, newest = _report_of(group, awaited), group.raft.configuration
     report.members[:], report.voters[:] = sorted(newest.members), sorted(newest.voters)
     return report
 
