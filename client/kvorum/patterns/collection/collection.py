@@ -4,6 +4,7 @@ Rule of this file: one put writes a record together with its index entries. No c
 them, and the store removes the entries when the record is replaced, deleted or expires.
 """
 
+import builtins
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy
@@ -135,7 +136,7 @@ class Collection(Generic[T]):
         """The key of a record in the store, for `KV.touch`, watches and transactions."""
         return self._schema.key(id)
 
-    def index_entries(self, value: T) -> list[IndexEntry]:
+    def index_entries(self, value: T) -> builtins.list[IndexEntry]:
         """The index entries of a value, by the catalog as this object has last read it.
 
         Nothing checks that the catalog is still the same when you write them. Prefer `put_to`.
