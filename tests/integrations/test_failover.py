@@ -174,6 +174,7 @@ async def openfeature_visit(flags: FeatureFlags) -> Visit:
     return visit
 
 
+@pytest.mark.filterwarnings("ignore:'asyncio.iscoroutinefunction':DeprecationWarning:slowapi.*")
 @pytest.mark.parametrize("fault", [LocalCluster.kill, LocalCluster.pause])
 async def test_a_failover_only_delays_requests(
     three_nodes: LocalCluster, stack: AsyncExitStack, fault: Callable[[LocalCluster, str], None]
