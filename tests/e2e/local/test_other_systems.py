@@ -223,7 +223,14 @@ os._exit(0)
 def test_windows_survives_events_for_closed_loops(
     windows: Machine, three_nodes: LocalCluster
 ) -> None:
-    assert windows.python(MANY_LOOPS, three_nodes.target) == "40\n"
+    """As on Linux, Python may print tracebacks when it frees the stores that were left open."""
+    with windows.start([sys.executable, "-c", MANY_LOOPS, three_nodes.target]) as process:
+        try:
+            output, errors = process.communicate(timeout=shell.END_SECONDS)
+        finally:
+            process.kill()
+    assert (process.returncode, output) == (0, "40\n"), errors
+    assert "Exception in thread" not in errors
 
 
 GEVENT_WITHOUT_POLL = """
