@@ -1,16 +1,18 @@
-"""Settings for all tests: signals, temporary directories, and how the workers of pytest cooperate.
+"""Settings for all tests: signals, logs, temporary directories, and how pytest's workers cooperate.
 
 A shell that runs the tests in the background lets them ignore SIGINT and SIGQUIT, and `nohup` adds
 SIGHUP. The processes that the tests start would inherit this, but they do not inherit a handler.
 """
 
 import gc
+import logging
 import os
 import re
 import shutil
 import signal
 import sys
 import tempfile
+import traceback
 from collections.abc import Generator, Iterator
 from functools import cache
 from pathlib import Path
@@ -58,6 +60,19 @@ for ignorable in (one for one in signal.Signals if one.name in ("SIGHUP", "SIGQU
 # Hypothesis also takes constants from imported modules, so a few examples depend on earlier tests.
 settings.register_profile("seeded", derandomize=True, deadline=None)
 settings.load_profile("seeded")
+
+
+def _is_not_a_late_event(record: logging.LogRecord) -> bool:
+    """gRPC logs an error if the last event of a call arrives after the end of its event loop.
+
+    The error appears in whatever event loop runs then, and would fail a test that checks its log.
+    """
+    _, error, trace = record.exc_info or (None, None, None)
+    files = [Path(frame.f_code.co_filename).name for frame, _ in traceback.walk_tb(trace)]
+    return not (str(error) == "Event loop is closed" and "completion_queue.pyx.pxi" in files)
+
+
+logging.getLogger("asyncio").addFilter(_is_not_a_late_event)
 
 
 @pytest.fixture
