@@ -42,10 +42,11 @@ windows() {
     debian_packages wine wine64 binutils-mingw-w64-x86-64
     interpreter win-64
     # RocksDB can hang with the C++ library of Wine, so `msvcp140=n` selects that of Microsoft.
+    # A heap at a random address sometimes covers a page that Wine needs, and the process fails to start.
     script wine <<END
 export WINEPREFIX='$home/prefix' WINEDEBUG=-all WINEPATH='Z:$home/venv/Scripts;Z:$home/base/Library/bin'
 export WINEDLLOVERRIDES='msvcp140=n;mscoree,mshtml,winedbg.exe=' LC_ALL=C.UTF-8
-exec /usr/lib/wine/wine64 "\$@"
+exec setarch --addr-no-randomize /usr/lib/wine/wine64 "\$@"
 END
     # Under Wine 8, Python does not start if one of its standard streams is a file.
     script python <<END
