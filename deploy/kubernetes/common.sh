@@ -246,6 +246,12 @@ tls_mode() {
 create_administrator() {
     settings=$(in_pod kvorum-0 env) || exit 1
     [ "$(tls_mode "$settings")" = required ] || return 0
+    # The waiting pods have already asked for the Service, and DNS may remember that it had no address.
+    begin_wait
+    until in_pod kvorum-0 kvorum member list >/dev/null 2>&1; do
+        [ "$(date +%s)" -lt "$deadline" ] || break # The next command prints the reason.
+        sleep 1
+    done
     token=$(in_pod kvorum-0 kvorum auth enable --admin admin) || exit 1
     k delete secret kvorum-admin --ignore-not-found
     printf %s "$token" | k create secret generic kvorum-admin --from-file=token=/dev/stdin ||

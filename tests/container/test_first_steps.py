@@ -2,6 +2,7 @@
 
 import json
 import re
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -24,6 +25,17 @@ patches:
       - op: replace
         path: /spec/template/spec/containers/0/resources
         value: {requests: {cpu: 150m}, limits: {memory: 512Mi}}
+"""
+
+# Both DNS servers then remember for 30 s that the Service has no address, as if a pod had asked.
+ASK_TOO_EARLY = r"""
+import socket
+name = b"\x0ckvorum-peers\x06kvorum\x03svc\x07cluster\x05local\0"
+for server in ("198.51.100.2", "198.51.100.3"):
+    with socket.socket(type=socket.SOCK_DGRAM) as dns:
+        dns.settimeout(60)
+        dns.sendto(b"id\1\0\0\1\0\0\0\0\0\0" + name + b"\0\1\0\1", (server, 53))
+        assert dns.recv(512)[3] & 15 == 3, "the name already exists"
 """
 
 
@@ -78,6 +90,7 @@ def test_the_documented_pod_connects_to_the_overlay_prod(plane: ControlPlane) ->
     overlay = plane.directory / "deploy/kubernetes/overlays/small"
     overlay.mkdir()
     (overlay / "kustomization.yaml").write_text(ON_ONE_MACHINE)
+    plane.must(f"{sys.executable} -", ASK_TOO_EARLY)
     plane.must(documented("deploy/kubernetes/init.sh").replace("overlays/prod", "overlays/small"))
     plane.must(documented("kvorum user add shop"))
     plane.must(documented("kvorum token add shop"))
