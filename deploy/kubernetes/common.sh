@@ -241,17 +241,25 @@ tls_mode() {
     esac
 }
 
+# The waiting pods have asked for the Service before it had an address, and CoreDNS remembers that
+# answer for 30 s. This waits for a minute at most, and leaves any error to the next command.
+wait_for_service() {
+    deadline=$(($(date +%s) + (TIMEOUT_SECONDS < 60 ? TIMEOUT_SECONDS : 60)))
+    said=
+    until in_pod kvorum-0 kvorum member list >/dev/null 2>&1; do
+        [ "$(date +%s)" -lt "$deadline" ] || return 0
+        [ "$said" ] || say "kvorum-0 does not answer yet"
+        said=yes
+        sleep 1
+    done
+}
+
 # If TLS is required, enable access control, and store the token of the administrator `admin` in the
 # Secret kvorum-admin.
 create_administrator() {
     settings=$(in_pod kvorum-0 env) || exit 1
     [ "$(tls_mode "$settings")" = required ] || return 0
-    # The waiting pods have already asked for the Service, and DNS may remember that it had no address.
-    begin_wait
-    until in_pod kvorum-0 kvorum member list >/dev/null 2>&1; do
-        [ "$(date +%s)" -lt "$deadline" ] || break # The next command prints the reason.
-        sleep 1
-    done
+    wait_for_service
     token=$(in_pod kvorum-0 kvorum auth enable --admin admin) || exit 1
     k delete secret kvorum-admin --ignore-not-found
     printf %s "$token" | k create secret generic kvorum-admin --from-file=token=/dev/stdin ||
