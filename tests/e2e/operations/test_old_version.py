@@ -116,7 +116,10 @@ async def test_nodes_are_upgraded_in_the_middle_of_transfers(
         await let_lead(cluster, "n3")  # A new leader continues with an old follower.
         await versions.run_new("n1")
         await versions.agree()
-        assert [len(databases_in(node.data_dir)) for node in cluster.nodes] == [1, 1, 1]
+        await eventually(  # A node deletes its old state after it has begun to serve the new one.
+            lambda: [len(databases_in(node.data_dir)) for node in cluster.nodes] == [1, 1, 1],
+            pause_seconds=0.05,
+        )
 
 
 @pytest.mark.timeout(300)
