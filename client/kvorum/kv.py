@@ -494,20 +494,17 @@ class KV(Reader):
     ) -> Attempts:
         """Begin a transaction whose writes depend on what it reads.
 
-            async for attempt in kv.transaction():
-                async with attempt as txn:
-                    entry = await txn.get("a")
-                    txn.put("a", entry.value + 1)
+            async def increment(txn):
+                entry = await txn.get("a")
+                txn.put("a", entry.value + 1)
+
+            await kv.transaction().run(increment)
 
         All reads see the same revision. Writes are collected until the body ends, and are then
         committed together. If something that the body has read was changed in the meantime, nothing
         is written, and the body runs again after a short pause.
 
-        If the body raises an exception, the transaction ends and nothing is written. The same
-        applies to `break` and `return`, which cause a RuntimeWarning if writes are lost. To return
-        a value, pass a function to `run`:
-
-            value = await kv.transaction().run(body)    # async def body(txn): ...
+        If the body raises an exception, the transaction ends and nothing is written.
 
         Args:
             attempts: how often the body may run.

@@ -1,9 +1,10 @@
 """Transactions whose writes depend on what they read.
 
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            entry = await txn.get("a")
-            txn.put("a", entry.value + 1)
+    async def increment(txn):
+        entry = await txn.get("a")
+        txn.put("a", entry.value + 1)
+
+    await kv.transaction().run(increment)
 
 The code is in _calls/transaction.py.
 """

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 import kvorum
-from kvorum import KV, SyncKV, patterns
+from kvorum import KV, SyncKV, Transaction, patterns
 from kvorum.patterns import sync
 from kvorum.testing import advance
 from tests.support.programs import run_program
@@ -72,9 +72,11 @@ async def test_history_ends_and_transactions_see_the_time(kv: KV) -> None:
     await kv.put("color", "blue")
     await kv.put("code", 1, ttl=HOUR)
     await advance(kv, DAY)
-    async for tx in kv.transaction():
-        async with tx:
-            assert await tx.get("code") is None
+
+    async def body(tx: Transaction) -> None:
+        assert await tx.get("code") is None
+
+    await kv.transaction().run(body)
     with pytest.raises(kvorum.Compacted):
         await kv.get("color", revision=old)
 

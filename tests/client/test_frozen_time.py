@@ -8,7 +8,7 @@ import pytest
 from freezegun import freeze_time
 
 import kvorum
-from kvorum import SyncKV, patterns
+from kvorum import SyncKV, SyncTransaction, patterns
 from kvorum.patterns import sync
 from kvorum.testing import advance
 from tests.support.programs import run_program
@@ -36,11 +36,13 @@ def wait_in_every_way(kv: SyncKV) -> None:
     assert done == ["January"]
 
     def conflict_forever() -> None:
-        for tx in kv.transaction(timeout=0.2):
-            with tx:
-                tx.get("count")
-                kv.add("count")
-                tx.put("count", 0)
+
+        def body(tx: SyncTransaction) -> None:
+            tx.get("count")
+            kv.add("count")
+            tx.put("count", 0)
+
+        kv.transaction(timeout=0.2).run(body)
 
     with pytest.raises((kvorum.Conflict, kvorum.DeadlineExceeded)):
         conflict_forever()

@@ -206,10 +206,13 @@ async def test_a_prefix_with_a_range_selects_their_intersection(store: KV) -> No
         selection: Any = {"start": start, "end": end}
         page = await store.list(prefix, count=True, **selection)
         assert (page.count, page.complete) == (len(expected), True)
-        async for attempt in store.transaction():
-            async with attempt as txn:
-                in_transaction = await txn.list(prefix, **selection)
-                txn.put(b"b" * 4, 1)
+
+        async def list_and_write(txn: Any, prefix: Any = prefix, selection: Any = selection) -> Any:
+            listed = await txn.list(prefix, **selection)
+            txn.put(b"b" * 4, 1)
+            return listed
+
+        in_transaction = await store.transaction().run(list_and_write)
         await store.delete(b"b" * 4)
         found = [
             page,

@@ -1,8 +1,6 @@
 """Transactions that read before they write: how they end, and errors for wrong use."""
 
 import asyncio
-import gc
-import warnings
 from collections.abc import AsyncIterator
 
 import pytest
@@ -96,54 +94,20 @@ async def test_a_transaction_that_is_cancelled_between_attempts_ends(kv: KV) -> 
     assert await value_of(kv, "a") == "other"
 
 
-async def test_return_causes_a_warning_that_nothing_was_written(kv: KV) -> None:
-    async def lose() -> int:
-        async for attempt in kv.transaction():
-            async with attempt as txn:
-                txn.put("a", 1)
-                return 1
-        return 0
-
-    with warnings.catch_warnings(record=True) as told:
-        warnings.simplefilter("always")
-        await lose()
-        gc.collect()
-    assert ["return or break has ended its loop" in str(one.message) for one in told] == [True]
-    assert told[0].category is RuntimeWarning
-    assert await value_of(kv, "a") is None
+async def test_a_loop_is_refused_and_shows_run(kv: KV) -> None:
+    with pytest.raises(InvalidArgument, match=r"await kv.transaction\(\).run\(body\)"):
+        aiter(kv.transaction())  # type: ignore[arg-type]  # what is tested
 
 
-async def test_return_without_a_write_and_errors_cause_no_warning(kv: KV) -> None:
-    async def look() -> object:
-        async for attempt in kv.transaction():
-            async with attempt as txn:
-                return await txn.get("a")
-        return 0
+def test_a_blocking_store_refuses_a_loop_and_an_asynchronous_body() -> None:
+    async def body(txn: kvorum.SyncTransaction) -> None:
+        txn.put("a", 1)
 
-    async def fail() -> None:
-        async for attempt in kv.transaction():
-            async with attempt as txn:
-                txn.put("a", 1)
-                raise LookupError
-
-    assert await look() is None
-    with pytest.raises(LookupError):
-        await fail()
-    gc.collect()  # a warning would be an error here
-
-
-async def test_an_error_that_is_caught_within_the_loop_ends_it_too(kv: KV) -> None:
-    async def fail(attempt: Transaction) -> None:
-        async with attempt as txn:
-            txn.put("a", 1)
-            raise LookupError
-
-    runs = 0
-    async for attempt in kv.transaction():
-        runs += 1
-        with pytest.raises(LookupError):
-            await fail(attempt)
-    assert (runs, await value_of(kv, "a")) == (1, None)
+    with kvorum.open_sync("memory:") as kv:
+        with pytest.raises(InvalidArgument, match=r"`kv.transaction\(\).run\(body\)"):
+            iter(kv.transaction())  # type: ignore[call-overload]  # what is tested
+        with pytest.raises(InvalidArgument, match="define it with `def`"):
+            _ = kv.transaction().run(body)
 
 
 async def test_no_attempt_begins_without_time_left() -> None:
@@ -204,24 +168,15 @@ async def test_a_revision_that_left_the_history_is_a_conflict() -> None:
 
 
 async def test_errors_describe_wrong_use(kv: KV) -> None:
-    async def not_entered() -> None:
-        async for _ in kv.transaction():
-            pass
+    async def leak(txn: Transaction) -> Transaction:
+        return txn
 
-    with pytest.raises(InvalidArgument, match="the loop must use each attempt"):
-        await not_entered()
-    left: Transaction | None = None
-    async for attempt in kv.transaction():
-        with pytest.raises(InvalidArgument, match="inside its `with` block"):
-            attempt.put("a", 1)
-        async with attempt as txn:
-            left = txn
-        with pytest.raises(InvalidArgument, match="already used"):
-            async with attempt:
-                pass
-    assert left is not None
-    with pytest.raises(InvalidArgument, match="inside its `with` block"):
-        await left.get("a")
+    used = kv.transaction()
+    left = await used.run(leak)
+    with pytest.raises(InvalidArgument, match="while its body runs"):
+        left.put("a", 1)
+    with pytest.raises(InvalidArgument, match="this transaction has ended"):
+        await used.run(leak)
     for attempts in (0, -1, 1.5, True, "3"):
         with pytest.raises(InvalidArgument, match="attempts must be an int of at least 1"):
             kv.transaction(attempts=attempts)  # type: ignore[arg-type]  # what is tested

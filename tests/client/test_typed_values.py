@@ -57,9 +57,11 @@ async def test_invalid_values_are_not_written(store: KV) -> None:
             await kv.put("a", value, type=given)
         with pytest.raises(InvalidArgument, match="'a' is not valid as"):
             kv.atomic().put("a", value, type=given)
-        async for attempt in kv.transaction():
-            async with attempt as txn:
-                with pytest.raises(InvalidArgument, match="'a' is not valid as"):
-                    txn.put("a", value, type=given)
+
+        async def put(txn: Any, value: Any = value, given: Any = given) -> None:
+            with pytest.raises(InvalidArgument, match="'a' is not valid as"):
+                txn.put("a", value, type=given)
+
+        await kv.transaction().run(put)
     page = await kv.list()
     assert [(entry.key, entry.value, entry.revision) for entry in page] == [("a", 1, revision)]

@@ -96,11 +96,13 @@ async def models_and_codecs_are_what_is_read(kv: KV) -> None:
     assert_type(await kv.list("a", type=User, keys_only=True), Page[None])
     assert_type(kv.scan("a", type=Point), AsyncIterator[Entry[Point]])
     assert_type(kv.watch("a", type=User, previous=True), Watch[User])
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            assert_type(await txn.get("a", type=User), Entry[User] | None)
-            assert_type(await txn.list("a", type=Point, limit=5), Page[Point])
-            txn.put("a", User(name="alice"))
+
+    async def body(txn: Transaction) -> None:
+        assert_type(await txn.get("a", type=User), Entry[User] | None)
+        assert_type(await txn.list("a", type=Point, limit=5), Page[Point])
+        txn.put("a", User(name="alice"))
+
+    await kv.transaction().run(body)
     assert_type(await kv.put("a", Point(1), type=Point), int)
     assert_type(await kvorum.open("memory:", type=User), KV)
 
@@ -113,10 +115,12 @@ def models_and_codecs_for_threads(kv: SyncKV) -> None:
     assert_type(kv.history("a", type=User), Iterator[Entry[User]])
     assert_type(kv.scan("a", type=Point, reverse=True), Iterator[Entry[Point]])
     assert_type(kv.watch("a", type=User), SyncWatch[User])
-    for attempt in kv.transaction():
-        with attempt as txn:
-            assert_type(txn.get("a", type=User), Entry[User] | None)
-            assert_type(txn.list("a", type=Point), Page[Point])
+
+    def body(txn: SyncTransaction) -> None:
+        assert_type(txn.get("a", type=User), Entry[User] | None)
+        assert_type(txn.list("a", type=Point), Page[Point])
+
+    kv.transaction().run(body)
 
 
 async def watches_have_the_type_of_their_values(kv: KV, sync_kv: SyncKV) -> None:
@@ -158,22 +162,20 @@ async def times_and_limits(kv: KV) -> None:
     assert_type(await kv.get_and_delete("a", type="text"), Entry[str] | None)
 
 
-async def transactions_are_loops_or_functions(kv: KV, sync_kv: SyncKV) -> None:
+async def transactions_are_functions(kv: KV, sync_kv: SyncKV) -> None:
     assert_type(kv.transaction(), Attempts)
-    async for attempt in kv.transaction(attempts=5):
-        async with attempt as txn:
-            assert_type(txn, Transaction)
-            assert_type(await txn.get("a", type="bytes"), Entry[bytes] | None)
-            assert_type(await txn.list("a", type="text"), Page[str])
 
     async def body(txn: Transaction) -> str:
+        assert_type(await txn.get("a", type="bytes"), Entry[bytes] | None)
+        assert_type(await txn.list("a", type="text"), Page[str])
         return repr(await txn.get("a"))
 
     assert_type(await kv.transaction().run(body), str)
-    for blocking in sync_kv.transaction():
-        with blocking as here:
-            assert_type(here, SyncTransaction)
-            assert_type(here.get("a", type="text"), Entry[str] | None)
+
+    def body(here: SyncTransaction) -> None:
+        assert_type(here.get("a", type="text"), Entry[str] | None)
+
+    sync_kv.transaction().run(body)
     assert_type(sync_kv.transaction().run(lambda here: here.revision), int | None)
 
 
@@ -214,9 +216,11 @@ async def caches_have_the_type_of_their_values(kv: KV) -> None:
     assert_type(await texts.get_or_compute("a", name, stale_while_revalidate=60), str)
     assert_type(texts.statistics, CacheStatistics)
     texts.invalidate_in(kv.atomic(), "t")
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            texts.invalidate_in(txn, "t")
+
+    async def body(txn: Transaction) -> None:
+        texts.invalidate_in(txn, "t")
+
+    await kv.transaction().run(body)
 
     def key_of(number: int) -> str:
         return f"user:{number}"

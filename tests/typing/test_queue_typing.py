@@ -7,7 +7,7 @@ from typing import Any, assert_type
 
 from pydantic import BaseModel
 
-from kvorum import KV, AtomicResult, SyncKV
+from kvorum import KV, AtomicResult, SyncKV, Transaction
 from kvorum.patterns import DeadJob, Job, Queue, QueueStatistics, sync
 
 
@@ -23,9 +23,11 @@ async def jobs_have_the_type_of_their_queue(kv: KV) -> None:
     assert_type(Queue(kv, "any"), Queue[Any])
     assert_type(await emails.put(Email(to="ann"), delay=5, key="ann"), str)
     await emails.put("ann")  # type: ignore[arg-type]  # it takes models
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            emails.put_to(txn, Email(to="ann"))
+
+    async def body(txn: Transaction) -> None:
+        emails.put_to(txn, Email(to="ann"))
+
+    await kv.transaction().run(body)
     async for job in emails.consume(lease=5):
         assert_type(job, Job[Email])
         async with job:

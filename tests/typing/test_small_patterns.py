@@ -8,7 +8,7 @@ from typing import Any, assert_type
 
 from pydantic import BaseModel
 
-from kvorum import KV, Atomic, Change, Entry, Page, Sum, SyncAtomic, SyncKV
+from kvorum import KV, Atomic, Change, Entry, Page, Sum, SyncAtomic, SyncKV, Transaction
 from kvorum.patterns import (
     BatchEntries,
     BatchResult,
@@ -43,9 +43,11 @@ async def counts_are_numbers(kv: KV) -> None:
     assert_type(await counter.add(2, min=0), Sum)
     assert_type(await counter.get(), Count)
     counter.add_to(kv.atomic())
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            counter.add_to(txn, -1, min=0)
+
+    async def body(txn: Transaction) -> None:
+        counter.add_to(txn, -1, min=0)
+
+    await kv.transaction().run(body)
     counter.add_to(kv)  # type: ignore[arg-type]  # no transaction
 
 

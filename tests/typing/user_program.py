@@ -18,6 +18,7 @@ from kvorum import (
     IndexEntry,
     RateLimit,
     SyncKV,
+    SyncTransaction,
     Transaction,
     keys,
     limits,
@@ -104,9 +105,11 @@ async def together(kv: KV) -> None:
         return user.logins
 
     print(await kv.transaction().run(log_in))
-    async for attempt in kv.transaction(attempts=3):
-        async with attempt as txn:
-            print([entry.value.name for entry in await txn.list("user:", type=User)])
+
+    async def body(txn: Transaction) -> None:
+        print([entry.value.name for entry in await txn.list("user:", type=User)])
+
+    await kv.transaction(attempts=3).run(body)
 
 
 async def watching(kv: KV) -> None:
@@ -125,9 +128,11 @@ def threads() -> None:
         print(None if user is None else user.value.name)
         print([entry.value.x for entry in kv.scan("point:", type=Point)])
         print([entry.value.name for entry in kv.list("user:", type=User)])
-        for attempt in kv.transaction():
-            with attempt as txn:
-                print(txn.get("user:1", type=User))
+
+        def body(txn: SyncTransaction) -> None:
+            print(txn.get("user:1", type=User))
+
+        kv.transaction().run(body)
         with kv.watch("user:", type=User) as watch:
             for change in watch:
                 print(change.key)

@@ -1,34 +1,35 @@
-"""`SyncAttempts`. It is not generated, because its loop runs in the thread of the caller."""
+"""`SyncAttempts`. It is not generated, because the body runs in the thread of the caller."""
 
-from collections.abc import Callable
-from typing import Self
+from collections.abc import Callable, Coroutine
+from typing import TYPE_CHECKING, NoReturn
 
 from kvorum._blocking.generated.transaction import SyncTransaction
 from kvorum._blocking.wrapper import Blocking
-from kvorum._calls.transaction import Attempts, T
+from kvorum._calls.transaction import Attempts, T, Transaction, no_loop
 from kvorum.errors import InvalidArgument
 
 
 class SyncAttempts(Blocking):
-    """`Attempts` for threads, for one `for` or `run`. `SyncKV.transaction` creates it."""
+    """`Attempts` for threads, for one `run`. `SyncKV.transaction` creates it."""
 
     _inner: Attempts
 
     def run(self, work: Callable[[SyncTransaction], T]) -> T:
         """Like `Attempts.run`."""
-        results: list[T] = []
-        for attempt in self:
-            with attempt as txn:
-                results = [work(txn)]
-        if not results:
-            raise InvalidArgument("this transaction has ended: begin a new one with transaction()")
-        return results[0]
+        loop, codec = self._inner._loop, self._inner._default_codec  # noqa: SLF001 - of its twin
+        while True:
+            attempt = self._run(loop.begin())
+            with attempt:
+                result = work(SyncTransaction(Transaction(attempt, codec), self._run))
+                if isinstance(result, Coroutine):
+                    result.close()
+                    raise InvalidArgument(
+                        "a blocking store cannot run an asynchronous body: define it with `def`"
+                    )
+            if self._run(loop.commit(attempt)):
+                return result
 
-    def __iter__(self) -> Self:
-        return self
+    if not TYPE_CHECKING:
 
-    def __next__(self) -> SyncTransaction:
-        try:
-            return SyncTransaction(self._run(self._inner.__anext__()), self._run)
-        except StopAsyncIteration:
-            raise StopIteration from None
+        def __iter__(self) -> NoReturn:
+            raise no_loop("def", "kv")

@@ -9,9 +9,8 @@ Why all reads see the same revision: the checks at the end prevent wrong writes.
 sees only a part of another client's changes could fail or loop forever before it gets there. In
 addition, an attempt that writes nothing needs no checks.
 
-Why the end of the body does not commit: `return` and `break` leave a `with` block in the same way
-as its end, but then the body cannot run again. The loop therefore commits when it asks for the next
-attempt. If the program leaves the loop, nothing is written.
+Why the body is a function, and not the block of a loop: `return` and `break` would leave the loop,
+which could then neither commit nor run the block again.
 
 Each partition of a namespace has its own revisions, so all reads must be in the same one. The
 backend sees only single calls, and therefore cannot check this.
@@ -19,7 +18,7 @@ backend sees only single calls, and therefore cannot check this.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from enum import Enum, auto
+from types import TracebackType
 
 from kvorum._calls import checks, operations
 from kvorum._calls.deadline import Deadline
@@ -34,23 +33,11 @@ from kvorumpb.v1.command_pb2 import KeyRange, Operation, Record
 from kvorumpb.v1.kv_pb2 import LINEARIZABLE, Call, GetResponse, ListResponse, Reply
 
 
-class AttemptState(Enum):
-    """The state of an attempt."""
-
-    NEW = auto()
-    OPEN = auto()
-    DONE = auto()
-    """The body has ended, and the loop has to commit."""
-    CONFLICT = auto()
-    """The body cannot succeed any more, and has to run again."""
-    OVER = auto()
-
-
 class Attempt:
-    """The reads and writes of one run of the body."""
+    """The reads and writes of one run of the body, which runs inside `with attempt`."""
 
     def __init__(self, send: Callable[[Call], Awaitable[Reply]], partitions: int) -> None:
-        self.state = AttemptState.NEW
+        self._is_open = False
         self.revision: int | None = None
         """The revision of the commit."""
         self.conflict: Conflict | None = None
@@ -68,22 +55,18 @@ class Attempt:
         self._ranges: list[KeyRange] = []
         self._writes: dict[bytes, Operation] = {}
 
-    @property
-    def writes(self) -> bool:
-        return bool(self._writes)
+    def __enter__(self) -> None:
+        self._is_open = True
 
-    def enter(self) -> None:
-        if self.state is not AttemptState.NEW:
-            raise InvalidArgument("this attempt was already used: use the next one of the loop")
-        self.state = AttemptState.OPEN
-
-    def leave(self, error: BaseException | None) -> bool:
-        """End the body. Returns True to suppress its error, because the body has to run again."""
-        if self.conflict is not None and (error is None or isinstance(error, Exception)):
-            self.state = AttemptState.CONFLICT
-            return True
-        self.state = AttemptState.DONE if error is None else AttemptState.OVER
-        return False
+    def __exit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        traceback: TracebackType | None,
+    ) -> bool:
+        """End the body. Suppress its error if the body has to run again."""
+        self._is_open = False
+        return self.conflict is not None and isinstance(error, Exception)
 
     def written(self, key: bytes) -> Operation | None:
         """Return the operation that will write the key; None if there is none."""
@@ -133,9 +116,8 @@ class Attempt:
 
     async def commit(self) -> Conflict | None:
         """Commit the writes if nothing that was read has changed. Otherwise return the conflict."""
-        self.state = AttemptState.OVER
-        if not self._writes:
-            return None
+        if self.conflict is not None or not self._writes:
+            return self.conflict
         call = Call()
         transaction = call.txn.transaction
         for key, record in self._records.items():
@@ -190,8 +172,8 @@ class Attempt:
             raise in_different_partitions(first, key)
 
     def _must_be_open(self) -> None:
-        if self.state is not AttemptState.OPEN:
-            raise InvalidArgument("a transaction can only be used inside its `with` block")
+        if not self._is_open:
+            raise InvalidArgument("a transaction can only be used while its body runs")
 
 
 class RetryLoop:
@@ -208,47 +190,33 @@ class RetryLoop:
         """`send` and `count_partitions` get a timeout in seconds as their last argument."""
         self._count_partitions = count_partitions
         self._partitions = 0
-        self._current: Attempt | None = None
+        self._has_begun = self._must_retry = False
         self._send = send
         self._maximum = _check_attempts(attempts)
         self._timeout_seconds = timeout_seconds
         self._deadline: Deadline
         """It begins with the first attempt."""
 
-    @property
-    def is_uncommitted(self) -> bool:
-        """True if a body has ended, but its writes were not committed."""
-        current = self._current
-        return current is not None and current.state is AttemptState.DONE and current.writes
+    async def begin(self) -> Attempt:
+        """Return the next attempt."""
+        if not self._has_begun:
+            self._has_begun, self._deadline = True, Deadline(self._timeout_seconds)
+            if self._count_partitions is not None:
+                self._partitions = await self._count_partitions(self._timeout_seconds)
+        elif not self._must_retry:
+            raise InvalidArgument("this transaction has ended: begin a new one with transaction()")
+        self._must_retry = False
+        return Attempt(self._call, self._partitions)
 
-    async def advance(self) -> Attempt | None:
-        """Commit the last attempt. Return the next attempt; None if none is needed.
+    async def commit(self, attempt: Attempt) -> bool:
+        """Commit the attempt. After a conflict, pause and return False.
 
         Raises `Conflict` if there can be no further attempt.
         """
-        if self._current is None:
-            self._deadline = Deadline(self._timeout_seconds)
-            if self._count_partitions is not None:
-                self._partitions = await self._count_partitions(self._timeout_seconds)
-        else:
-            conflict = await self._end(self._current)
-            if conflict is None:
-                return None
+        if (conflict := await attempt.commit()) is not None:
             await self._deadline.back_off(conflict, attempts=self._maximum)
-        self._current = Attempt(self._call, self._partitions)
-        return self._current
-
-    async def _end(self, attempt: Attempt) -> Conflict | None:
-        match attempt.state:
-            case AttemptState.NEW | AttemptState.OPEN:
-                raise InvalidArgument("the loop must use each attempt: async with attempt as txn")
-            case AttemptState.DONE:
-                return await attempt.commit()
-            case AttemptState.CONFLICT:
-                attempt.state = AttemptState.OVER
-                return attempt.conflict
-            case AttemptState.OVER:
-                return None
+            self._must_retry = True
+        return conflict is None
 
     async def _call(self, call: Call) -> Reply:
         return await self._send(call, self._deadline.left())

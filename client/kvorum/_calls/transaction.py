@@ -1,9 +1,7 @@
 """`Transaction` and `Attempts`. optimistic.py has their state, and decides about conflicts."""
 
-import warnings
 from collections.abc import Awaitable, Callable, Iterable
-from types import TracebackType
-from typing import Any, Literal, Self, TypeVar, Unpack, overload
+from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar, Unpack, overload
 
 from kvorum._calls import operations
 from kvorum._calls.arguments import RangeOptions, check_cursor, check_limit
@@ -20,7 +18,7 @@ T = TypeVar("T")
 
 
 class Transaction:
-    """One attempt of a transaction. `KV.transaction` creates it, for one `async with`.
+    """One attempt of a transaction. `Attempts.run` passes it to the body.
 
     Its reads see the store at one instant, and the writes of this attempt. Reading a key for the
     first time needs a round trip. Writes need none before the commit.
@@ -166,24 +164,12 @@ class Transaction:
         """Let a full store accept the commit of this attempt, like `Atomic.use_headroom`."""
         self._attempt.may_use_headroom = True
 
-    async def __aenter__(self) -> Self:
-        self._attempt.enter()
-        return self
-
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        traceback: TracebackType | None,
-    ) -> bool:
-        return self._attempt.leave(error)
-
     def _codec_for(self, type: ValueType | None) -> Codec[Any]:
         return self._default_codec if type is None else codec_of(type)
 
 
 class Attempts:
-    """The attempts of a transaction. `KV.transaction` creates it, for one `async for` or `run`."""
+    """The attempts of a transaction. `KV.transaction` creates it, for one `run`."""
 
     def __init__(self, loop: RetryLoop, default_codec: Codec[Any]) -> None:
         self._loop = loop
@@ -194,31 +180,25 @@ class Attempts:
 
         The function can run several times, so it should have no other side effects.
         """
-        results: list[T] = []
-        async for attempt in self:
-            async with attempt as txn:
-                results = [await work(txn)]
-        if not results:
-            raise InvalidArgument("this transaction has ended: begin a new one with transaction()")
-        return results[0]
+        while True:
+            attempt = await self._loop.begin()
+            with attempt:
+                result = await work(Transaction(attempt, self._default_codec))
+            if await self._loop.commit(attempt):
+                return result
 
-    def __aiter__(self) -> Self:
-        return self
+    if not TYPE_CHECKING:
 
-    async def __anext__(self) -> Transaction:
-        attempt = await self._loop.advance()
-        if attempt is None:
-            raise StopAsyncIteration
-        return Transaction(attempt, self._default_codec)
+        def __aiter__(self) -> NoReturn:
+            raise no_loop("async def", "await kv")
 
-    def __del__(self) -> None:
-        if self._loop.is_uncommitted:
-            warnings.warn(
-                "a transaction was not committed, because return or break has ended its loop: "
-                "use run() to return a value",
-                RuntimeWarning,
-                stacklevel=2,
-            )
+
+def no_loop(define: str, store: str) -> InvalidArgument:
+    """Return the error for `for attempt in kv.transaction()`."""
+    return InvalidArgument(
+        "a transaction is not a loop, because return and break would discard its writes: move the"
+        f" `with` block into `{define} body(txn):`, and call `{store}.transaction().run(body)`"
+    )
 
 
 def _record_of(key: Key, written: Operation) -> Record | None:

@@ -12,7 +12,7 @@ from unittest.mock import Mock, patch
 import pytest
 
 import kvorum
-from kvorum import NamespaceNotFound, StorageError, limits
+from kvorum import NamespaceNotFound, StorageError, SyncTransaction, limits
 from kvorum._transport.cluster.backend import ClusterBackend
 from kvorum._transport.shared_directory import copies
 from kvorum.patterns.sync import batch_get
@@ -135,9 +135,11 @@ def test_without_ordered_memory_only_plain_gets_use_copies(owner, guest, monkeyp
     with without_the_owner():
         assert guest.get("a") == guest.run(lambda kv: kv.get("a"))
     owner.atomic().put("a", 2).put("b", 2).commit()
-    for attempt in guest.transaction():
-        with attempt as transaction:
-            assert transaction.get("a").value == transaction.get("b").value
+
+    def body(transaction: SyncTransaction) -> None:
+        assert transaction.get("a").value == transaction.get("b").value
+
+    guest.transaction().run(body)
     assert guest.atomic().get("a").commit().results[0].value == 2
 
 

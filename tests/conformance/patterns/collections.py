@@ -97,10 +97,12 @@ async def test_concurrent_callers_write_and_delete_many_records(kv: KV) -> None:
 
 async def test_records_are_read_together_and_in_transactions(kv: KV) -> None:
     async def vote(_: int) -> None:
-        async for attempt in kv.transaction():
-            async with attempt as txn:
-                old = present(await users.get_from(txn, 1))
-                await users.put_to(txn, old.key, {"age": old.value["age"] + 1})
+
+        async def body(txn: Any) -> None:
+            old = present(await users.get_from(txn, 1))
+            await users.put_to(txn, old.key, {"age": old.value["age"] + 1})
+
+        await kv.transaction().run(body)
 
     users: Collection[Any] = Collection(kv, USER, indexes=INDEXES)
     await users.put_many({1: {"age": 0}, "a:b": {"age": 7}})

@@ -1,6 +1,7 @@
 """Counters and rate limiters."""
 
 from datetime import timedelta
+from typing import Any
 
 import pytest
 
@@ -44,11 +45,13 @@ async def test_counters_in_transactions(kv: KV) -> None:
     with pytest.raises(OutOfBounds):
         await order(f"{T}refused")
     assert not await kv.exists(f"{T}refused")
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            assert await txn.get(A)
-            stock.add_to(txn, 10)
-            orders.add_to(txn, 3)
+
+    async def body(txn: Any) -> None:
+        assert await txn.get(A)
+        stock.add_to(txn, 10)
+        orders.add_to(txn, 3)
+
+    await kv.transaction().run(body)
     await orders.add()
     assert (await stock.get(), await orders.reset(1), await orders.get()) == (10, 6, 1)
 

@@ -49,12 +49,12 @@ async def all_of(items: AsyncIterator[Any]) -> list[Any]:
 
 
 async def reads_of_the_store(kv: KV, given: Any, near: NearCache) -> Reads:
+    async def read_twice(txn: Any) -> Any:
+        change((await txn.get(A), await txn.list(A)))
+        return await txn.get(A), await txn.list(A)
+
     async def in_transaction() -> Any:
-        async for attempt in kv.transaction():
-            async with attempt as txn:
-                change((await txn.get(A), await txn.list(A)))
-                found = await txn.get(A), await txn.list(A)
-        return found
+        return await kv.transaction().run(read_twice)
 
     async def watched() -> Any:
         async with kv.watch(key=A, since=revision - 1) as watch:

@@ -32,9 +32,11 @@ async def add_atomically(kv: KV, add: Callable[[Any], object]) -> None:
 
 
 async def add_in_a_transaction(kv: KV, add: Callable[[Any], object]) -> None:
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            add(txn)
+
+    async def body(txn: Any) -> None:
+        add(txn)
+
+    await kv.transaction().run(body)
 
 
 USES: list[Callable[[KV], Awaitable[object]]] = [

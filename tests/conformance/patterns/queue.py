@@ -33,9 +33,11 @@ async def test_jobs_are_done_by_priority_and_time(kv: KV) -> None:
     queue.put_to(refused := kv.atomic().check(A, exists=False), "refused")
     with pytest.raises(Conflict):
         await refused.commit()
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            queue.put_to(txn, await value_of(txn, A))
+
+    async def body(txn: Any) -> None:
+        queue.put_to(txn, await value_of(txn, A))
+
+    await kv.transaction().run(body)
     scheduled = await queue.schedule("hourly", "report", every=1000 * HOUR)
 
     statistics = await queue.statistics()

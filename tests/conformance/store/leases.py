@@ -1,5 +1,6 @@
 """Leases of keys. In a partitioned namespace, a lease belongs to the partition of its keys."""
 
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -20,10 +21,12 @@ async def test_the_life_of_a_lease(kv: KV) -> None:
     assert (await leases.renew(lease)).revision == before
 
     await kv.put(A, 1, lease=lease, index_entries=[IndexEntry(f"{T}i", "x", unique=True)])
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            for key in (B, N, detached):
-                txn.put(key, 1, lease=lease.id)
+
+    async def body(txn: Any) -> None:
+        for key in (B, N, detached):
+            txn.put(key, 1, lease=lease.id)
+
+    await kv.transaction().run(body)
     await kv.put(detached, 2)
     await kv.put(B, 2, keep_ttl=True)
     await kv.add(N)

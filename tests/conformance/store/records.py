@@ -1,6 +1,7 @@
 """Calls on one key: reads, writes, conditions, integers, expiry and indexes."""
 
 from datetime import UTC, datetime, timedelta
+from typing import Any
 
 import pytest
 
@@ -112,9 +113,11 @@ async def test_a_put_keeps_or_replaces_the_expiry(kv: KV) -> None:
     first = present(await expiry())
     await kv.put("a", 2, ttl=5, keep_ttl=True, exists=True)
     await kv.atomic().put("a", 3, keep_ttl=True).commit()
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            txn.put("a", 4, keep_ttl=True)
+
+    async def body(txn: Any) -> None:
+        txn.put("a", 4, keep_ttl=True)
+
+    await kv.transaction().run(body)
     assert await expiry() == first
     await kv.touch("a", 600)
     renewed = present(await expiry())
@@ -132,11 +135,13 @@ async def test_no_read_sees_an_expired_key(kv: KV) -> None:
     assert not await kv.exists(A)
     assert not await kv.list(T)
     assert (await kv.atomic().get(A).commit()).results == (None,)
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            await txn.get(B)
-            assert await txn.get(A) is None
-            txn.put(A, 2, ttl=0.001)
+
+    async def body(txn: Any) -> None:
+        await txn.get(B)
+        assert await txn.get(A) is None
+        txn.put(A, 2, ttl=0.001)
+
+    await kv.transaction().run(body)
     await sleep(0.005)
     await kv.put(A, 3, exists=False)
 

@@ -1,5 +1,7 @@
 """Transactions that read before they write: what they see, and which anomalies they prevent."""
 
+from typing import Any
+
 import pytest
 
 from kvorum import KV, Conflict, InvalidArgument, OutOfBounds, Transaction
@@ -20,26 +22,29 @@ from tests.conformance.helpers import (
 from tests.conformance.with_tasks import Barrier, concurrently
 
 
-async def test_the_loop_commits_after_its_body(kv: KV) -> None:
+async def test_a_transaction_commits_after_its_body(kv: KV) -> None:
     await kv.put(A, 1)
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            txn.put(A, await value_of(txn, A) + 1)
-            assert await value_of(txn, A) == 2
-            txn.put(B, b"\xff", metadata=b"m", type="bytes")
-            written = present(await txn.get(B, type="bytes"))
-            assert (written.value, written.revision) == (b"\xff", 0)
-            txn.delete(B)
-            assert await txn.get(B) is None
+
+    async def body(txn: Any) -> Any:
+        txn.put(A, await value_of(txn, A) + 1)
+        assert await value_of(txn, A) == 2
+        txn.put(B, b"\xff", metadata=b"m", type="bytes")
+        written = present(await txn.get(B, type="bytes"))
+        assert (written.value, written.revision) == (b"\xff", 0)
+        txn.delete(B)
+        assert await txn.get(B) is None
+        txn.add(N, 5)
+        with pytest.raises(InvalidArgument, match=f"'{N}' cannot be read after add"):
+            await txn.get(N)
+        with pytest.raises(InvalidArgument, match=f"already written '{N}'"):
             txn.add(N, 5)
-            with pytest.raises(InvalidArgument, match=f"'{N}' cannot be read after add"):
-                await txn.get(N)
-            with pytest.raises(InvalidArgument, match=f"already written '{N}'"):
-                txn.add(N, 5)
-            with pytest.raises(InvalidArgument, match=f"written '{A}', which is in the range"):
-                await txn.list(A)
-            assert len(await txn.list(C)) == 0
-        assert await value_of(kv, A) == 1
+        with pytest.raises(InvalidArgument, match=f"written '{A}', which is in the range"):
+            await txn.list(A)
+        assert len(await txn.list(C)) == 0
+        assert await concurrently(lambda key: value_of(kv, key), [A]) == [1]
+        return txn
+
+    txn = await kv.transaction().run(body)
     found = [(entry.key, entry.value, entry.revision) for entry in await kv.list()]
     assert found == [(A, 2, txn.revision), (N, 5, txn.revision)]
 
@@ -79,17 +84,22 @@ async def test_a_change_of_what_was_read_repeats_the_body(kv: KV) -> None:
     await fill(kv, A, range(1, 5))
     await kv.put(B, 1)
     runs_after_write = {B: 2, C: 2, f"{A}3": 1, N: 1, f"{A}15": 2, f"{A}0": 2}
+    unwritten: list[str] = []
+    runs: list[Any] = []
+
+    async def body(txn: Any) -> None:
+        runs.append(txn)
+        await txn.get(B), await txn.get(C), await txn.list(A, limit=2)
+        if unwritten:
+            await concurrently(lambda key: kv.put(key, 0), [unwritten.pop()])
+        txn.put(f"{T}result", 1)
+        txn.add(N)  # An addition without a read causes no conflict.
+
     for written, expected in runs_after_write.items():
-        runs = 0
-        async for attempt in kv.transaction():
-            async with attempt as txn:
-                runs += 1
-                await txn.get(B), await txn.get(C), await txn.list(A, limit=2)
-                if runs == 1:
-                    await kv.put(written, 0)
-                txn.put(f"{T}result", 1)
-                txn.add(N)  # An addition without a read causes no conflict.
-        assert runs == expected, written
+        runs.clear()
+        unwritten.append(written)
+        await kv.transaction().run(body)
+        assert len(runs) == expected, written
 
 
 async def test_all_reads_are_of_one_revision(kv: KV) -> None:

@@ -57,11 +57,13 @@ async def test_every_call_accepts_a_type(kv: KV) -> None:
     atomic = kv.atomic().check(A, value=point, type=Point).put(B, point, type=Point)
     _, got, page = (await atomic.get(A, type=Point).list(B, type=Point).commit()).results
     found = [got, *page]
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            found += await txn.list(A, type=Point)
-            txn.put(C, point, type=Point)
-            found.append(await txn.get(C, type=Point))
+
+    async def body(txn: Any) -> None:
+        found.extend(await txn.list(A, type=Point))
+        txn.put(C, point, type=Point)
+        found.append(await txn.get(C, type=Point))
+
+    await kv.transaction().run(body)
     found += [*await kv.list(type=Point), *[entry async for entry in kv.scan(type=Point)]]
     async with kv.watch(T, since=first, previous=True, type=Point) as watch:
         change = await anext(watch)

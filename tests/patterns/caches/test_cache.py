@@ -7,7 +7,7 @@ import pydantic
 import pytest
 
 import kvorum
-from kvorum import KV, InvalidArgument, LimitExceeded
+from kvorum import KV, InvalidArgument, LimitExceeded, Transaction
 from kvorum.patterns import Cache, CacheStatistics
 from tests.support.client import caches
 from tests.support.client.caches import SHORT_SECONDS, Source, eventually_true, keys_of
@@ -204,10 +204,12 @@ async def test_an_invalidation_can_be_part_of_a_transaction(
     with pytest.raises(kvorum.Conflict):
         await refused.commit()
     assert await pages.get("a") == 2
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            await txn.get("user:1")
-            pages.invalidate_in(txn, "user:1")
+
+    async def body(txn: Transaction) -> None:
+        await txn.get("user:1")
+        pages.invalidate_in(txn, "user:1")
+
+    await kv.transaction().run(body)
     assert await pages.get("a") is None
 
 

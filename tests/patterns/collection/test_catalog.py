@@ -11,7 +11,15 @@ import pytest
 from pydantic import AwareDatetime, BaseModel, Field, create_model, model_validator
 
 import kvorum
-from kvorum import KV, Conflict, IndexIncomplete, IndexRequired, InvalidArgument, UniqueViolation
+from kvorum import (
+    KV,
+    Conflict,
+    IndexIncomplete,
+    IndexRequired,
+    InvalidArgument,
+    Transaction,
+    UniqueViolation,
+)
 from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns import Collection, Index, Paginator, Unique, sync
 from kvorum.patterns.collection import Catalogs, reindexing
@@ -183,11 +191,13 @@ async def test_own_transactions_check_the_catalog(kv: KV) -> None:
     await users(kv, EMAIL).reindex()
     await atomic.commit()
     assert await ids(users(kv, EMAIL), "email") == ["ann"]
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            await script.put_to(txn, "ann", ANN, ttl=600)
-            if not await kv.exists("once"):
-                await kv.put("once", (await cities.reindex()).seen)
+
+    async def body(txn: Transaction) -> None:
+        await script.put_to(txn, "ann", ANN, ttl=600)
+        if not await kv.exists("once"):
+            await kv.put("once", (await cities.reindex()).seen)
+
+    await kv.transaction().run(body)
     assert await ids(cities, "city") == await ids(users(kv, EMAIL), "email") == ["ann"]
     assert len(script.index_entries(ANN)) == 2
 

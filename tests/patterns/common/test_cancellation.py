@@ -14,7 +14,7 @@ import anyio
 import pytest
 
 import kvorum
-from kvorum import LockTimeout, toolkit
+from kvorum import LockTimeout, Transaction, toolkit
 from kvorum.admin import ClusterAdmin
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.patterns import (
@@ -107,9 +107,11 @@ async def reads(kv):
 
 @program
 async def transaction(kv):
-    async for attempt in kv.transaction():
-        async with attempt as txn:
-            txn.put("copy", await txn.get("page:1") is None)
+
+    async def body(txn: Transaction) -> None:
+        txn.put("copy", await txn.get("page:1") is None)
+
+    await kv.transaction().run(body)
 
 
 @program

@@ -335,20 +335,17 @@ class BlockingKV(BlockingReader):
     ) -> SyncAttempts:
         """Begin a transaction whose writes depend on what it reads.
 
-            for attempt in kv.transaction():
-                with attempt as txn:
-                    entry = txn.get("a")
-                    txn.put("a", entry.value + 1)
+            def increment(txn):
+                entry = txn.get("a")
+                txn.put("a", entry.value + 1)
+
+            kv.transaction().run(increment)
 
         All reads see the same revision. Writes are collected until the body ends, and are then
         committed together. If something that the body has read was changed in the meantime, nothing
         is written, and the body runs again after a short pause.
 
-        If the body raises an exception, the transaction ends and nothing is written. The same
-        applies to `break` and `return`, which cause a RuntimeWarning if writes are lost. To return
-        a value, pass a function to `run`:
-
-            value = kv.transaction().run(body)    # def body(txn): ...
+        If the body raises an exception, the transaction ends and nothing is written.
 
         Args:
             attempts: how often the body may run.

@@ -37,6 +37,7 @@ from kvorum.toolkit import (
     store_identity,
     take_turn,
 )
+from kvorum.transaction import Transaction
 
 T = TypeVar("T")
 
@@ -411,24 +412,26 @@ class FeatureFlags:
         """
         key = self._records.key(name)
         check_function("the change", change)
-        old = new = empty = Flag(name, salt=name)
         deadline = Deadline.of(self._kv, timeout)
-        async for attempt in self._kv.transaction(timeout=deadline.left()):
-            async with attempt as txn:
-                entry = await txn.get(key, type="bytes")
-                if entry is None and not create:
-                    raise _unknown(name)
-                old = empty if entry is None else self._records.decode(entry)
-                old = replace(old, users=rules.EditedUsers(old.users))
-                changed = await in_calling_thread(partial(change, old), deadline)
-                new = check_type("the result of the change", changed, Flag, "a Flag")
-                if new.name != name:
-                    raise InvalidArgument(f"a change cannot rename {name!r} to {new.name!r}")
-                txn.put(key, new.encode(), type="bytes")
-                if not new.enabled:
-                    txn.use_headroom()
+
+        async def write(txn: Transaction) -> tuple[Flag, Flag, Transaction]:
+            entry = await txn.get(key, type="bytes")
+            if entry is None and not create:
+                raise _unknown(name)
+            old = Flag(name, salt=name) if entry is None else self._records.decode(entry)
+            old = replace(old, users=rules.EditedUsers(old.users))
+            changed = await in_calling_thread(partial(change, old), deadline)
+            new = check_type("the result of the change", changed, Flag, "a Flag")
+            if new.name != name:
+                raise InvalidArgument(f"a change cannot rename {name!r} to {new.name!r}")
+            txn.put(key, new.encode(), type="bytes")
+            if not new.enabled:
+                txn.use_headroom()
+            return old, new, txn
+
+        old, new, committed = await self._kv.transaction(timeout=deadline.left()).run(write)
         _warn_of_no_effect(new, enables=not old.enabled and new == replace(old, enabled=True))
-        revision = await self._on_write(name, new, attempt.revision or 0, deadline)
+        revision = await self._on_write(name, new, committed.revision or 0, deadline)
         return replace(new, users=frozenset(new.users), revision=revision)
 
     async def delete(
