@@ -77,6 +77,7 @@ check: setup $(WITH_BIOME)  ## Check format, lint rules, types, architecture, ge
 	$(BIN)/python tools/generate/metrics_reference.py --check
 	$(BIN)/python tools/generate/api_reference.py --check
 	$(BIN)/python -m tools.releases.surface --check
+	$(BIN)/python -m pytest --quiet tests/releases/test_surface.py::test_the_list_has_each_line_of_the_previous_release
 	$(BIN)/python -m pytest --quiet tests/test_site.py
 	$(BIN)/python tools/generate/manual.py >/dev/null
 
@@ -354,7 +355,7 @@ performance-chart: $(VENV)/.installed-chart  ## Draw the chart of the manual fro
 # The newest cryptography has no wheel for Macs with Intel processors, so pip chooses one there.
 NOT_INTEL_MAC := sys_platform != "darwin" or platform_machine != "x86_64"
 
-surface: $(call with,test)  ## List new public names, options, metrics and fields in releases/next/
+surface: $(call with,test)  ## List new public names, options, metrics and fields in releases/surface.txt
 	$(BIN)/python -m tools.releases.surface
 
 # kvorum reads its version from the installed package, so the second line installs it again.

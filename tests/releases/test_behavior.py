@@ -7,18 +7,18 @@ from pathlib import Path
 
 import pytest
 
-from tools.releases import behavior, surface
+from tools.releases import behavior, promises, surface
 from tools.releases.history import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster, pytest.mark.timeout(600)]
 
 
-def test_the_behavior_of_all_releases_is_kept() -> None:
+def test_the_behavior_of_the_last_release_is_kept() -> None:
     observed = behavior.observed()
-    assert sorted(behavior.released() - observed) == []
+    assert behavior.faults(observed) == []
 
     # A new command must be added to observed_commands.py before its release.
-    lines = "\n".join([*surface.released(), surface.NEXT.read_text("utf-8")])
+    lines = "\n".join(promises.read(surface.FILE))
     with_json = set(re.findall(r"^command (.*) \(--json\)", lines, re.M))
     with_json.remove("kvorum namespace recover")  # It prints only after the loss of a majority.
     assert with_json - set(re.findall(r"^json (.*) \S+$", "\n".join(observed), re.M)) == set()
@@ -34,9 +34,9 @@ def test_each_planted_break_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyP
     ):
         (package / file).write_text((package / file).read_text("utf-8").replace(old, new), "utf-8")
     monkeypatch.setenv("PYTHONPATH", str(tmp_path), prepend=os.pathsep)
-    assert behavior.released() - behavior.observed() >= {
-        "exit 76 kvorum lock run lost -- {kvorum} delete --prefix lock:lost:",
-        "json kvorum queue dead .priority",
-        "json kvorum status .nodes[].stalled_members",
-        "stored limits limits:count:LIMITER/ann/5/1/day = b'1'",
+    assert set(behavior.faults(behavior.observed())) >= {
+        "missing: exit 76 kvorum lock run lost -- {kvorum} delete --prefix lock:lost:",
+        "missing: json kvorum queue dead .priority",
+        "missing: json kvorum status .nodes[].stalled_members",
+        "missing: stored limits limits:count:LIMITER/ann/5/1/day = b'1'",
     }

@@ -12,7 +12,7 @@ import pytest
 from tests.support.pages import programs_of
 from tests.support.releases import PREVIOUS, VERSIONS, extract, since
 from tests.support.workers import CURRENT, Worker, worker
-from tools.releases import surface
+from tools.releases import promises, surface
 from tools.releases.history import ROOT
 
 pytestmark = pytest.mark.slow
@@ -128,7 +128,7 @@ def test_the_programs_of_a_release_find_their_imports(version: str, tmp_path: Pa
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_the_current_programs_use_only_the_public_api(program: str) -> None:
     """Each release would turn another import into an obligation."""
-    lines = [*surface.released(), *surface.NEXT.read_text("utf-8").splitlines()]
+    lines = promises.read(surface.FILE)
     names = [line.split()[1:3] for line in lines if line.startswith("python ")]
     modules = {module for module, _ in names}
     public = modules | {f"{module}.{name}" for module, name in names}

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support import releases
-from tools.releases import behavior, history, release
+from tools.releases import behavior, history, promises, release, surface
 
 pytestmark = pytest.mark.slow
 
@@ -22,7 +22,9 @@ def git(root: Path, *arguments: str) -> str:
 
 @pytest.fixture(autouse=True)
 def observed(monkeypatch: pytest.MonkeyPatch) -> set[str]:
-    lines = {*behavior.released(), "json kvorum status .color"}
+    lines = {line for line, step in promises.read(behavior.FILE).items() if step is None}
+    lines.add("json kvorum status .color")
+    monkeypatch.setattr(surface, "listed", lambda _: {"chart color"})
     monkeypatch.setattr(behavior, "observed", lambda: lines)
     return lines
 
@@ -48,13 +50,11 @@ def test_a_release_sets_the_version_and_records_its_promise(
 
     monkeypatch.setattr(release, "check_repository", lambda _: None)
     monkeypatch.setattr(release, "build", build)
-    old, announced = release.current_version(clone), clone / "releases/next/surface.txt"
-    announced.write_text("chart color\n")
+    old = release.current_version(clone)
     release.release(clone, NEW)
 
-    assert announced.read_text() == ""
-    assert (clone / "releases" / NEW / "surface.txt").read_text() == "chart color\n"
-    assert (clone / "releases" / NEW / behavior.FILE).read_text() == "json kvorum status .color\n"
+    assert (clone / "releases/surface.txt").read_text() == "chart color\n"
+    assert promises.read(clone / "releases/behavior.txt") == dict.fromkeys(behavior.observed())
     assert (clone / "releases" / NEW / "data.tar.xz").read_bytes() == b"data"
     assert re.search(rf"\n## {NEW} \(\d{{4}}-\d\d-\d\d\)\n", (clone / "CHANGELOG.md").read_text())
     lock = json.loads((clone / "examples/typescript/package-lock.json").read_text())

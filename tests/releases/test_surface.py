@@ -12,7 +12,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
 from kvorumpb.v1 import kv_pb2
 from tests.support import releases
-from tools.releases import history, surface
+from tools.releases import promises, release, surface
 from tools.releases.history import ROOT
 
 pytestmark = pytest.mark.slow
@@ -24,7 +24,8 @@ TYPESCRIPT = "examples/typescript/src"
 def copy(tmp_path: Path) -> Path:
     for name in ("client", "deploy", "docs", "node", "proto", "releases", "tools", TYPESCRIPT):
         shutil.copytree(ROOT / name, tmp_path / name, symlinks=True)
-    shutil.copy(ROOT / "README.md", tmp_path)
+    for name in ("README.md", "CHANGELOG.md"):
+        shutil.copy(ROOT / name, tmp_path)
     return tmp_path
 
 
@@ -74,7 +75,7 @@ def test_each_planted_break_is_found(copy: Path) -> None:
     replace(copy, f"{TYPESCRIPT}/index.ts", r"\{ Counter \}", "{ type Counter }")
     renumber_the_key_of_a_put(copy)
     cookie = "kvorum.integrations.starlette SessionMiddleware(cookie)"
-    announced = (copy / "releases/next/surface.txt").read_text()
+    announced = (copy / "releases/surface.txt").read_text()
 
     for arguments in (["--check"], []):
         status, lines = run_in(copy, *arguments)
@@ -97,17 +98,78 @@ def test_each_planted_break_is_found(copy: Path) -> None:
             "missing: typescript BatchInterrupted",
             "missing: typescript Counter value",
         }
-    assert (copy / "releases/next/surface.txt").read_text() == announced
+    assert (copy / "releases/surface.txt").read_text() == announced
 
 
 def test_an_addition_must_be_listed(copy: Path) -> None:
     replace(copy, "deploy/helm/kvorum/values.yaml", r"\nreplicas:", '\ncolor: ""\nreplicas:')
-    with (copy / "releases/next/surface.txt").open("a") as announced:
-        announced.write("chart flavor\n")
     status, lines = run_in(copy, "--check")
-    assert status == 1
-    assert {"unlisted: chart color", "withdrawn: chart flavor"} <= set(lines)
+    assert (status, lines[0]) == (1, "unlisted: chart color")
     assert run_in(copy) == run_in(copy, "--check") == (0, [])
+
+
+def test_an_intended_break_needs_its_step_in_the_changelog(copy: Path) -> None:
+    replace(copy, "client/kvorum/cli/nodes/top.py", '"--once"', '"--single"')
+    replace(copy, "client/kvorum/units.py", r"(?<=def parse_size\()", "base: int, /, ")
+    step = "Write `--single`, and pass the base."
+    steps = f"{promises.upgrade_steps(copy)} {step}"
+    (copy / "CHANGELOG.md").write_text(f"## Unreleased\n\n### Upgrade from 1.0.0\n\n{steps}\n")
+    *faults, _ = run_in(copy)[1]
+    assert {fault.partition(":")[0] for fault in faults} == {"missing", "newly required"}
+
+    lines = dict(promises.read(file := copy / "releases/surface.txt"))
+    lines |= {fault.partition(": ")[2]: step for fault in faults}
+    file.write_text(promises.text_of(lines, lines))
+    assert run_in(copy) == run_in(copy, "--check") == (0, [])
+
+
+CHANGELOG = """# Changelog
+
+## Unreleased
+
+### Upgrade from 1.0.0
+
+Call `run` instead
+of the loop.
+
+### Added
+
+A faster loop exists.
+
+## 1.0.0 (2030-01-01)
+
+### Upgrade from 0.9.0
+
+Stop all nodes first.
+"""
+
+
+@pytest.mark.parametrize(
+    ("step", "is_broken", "fault"),
+    [
+        (None, False, None),
+        (None, True, "missing"),
+        ("`run` instead of the loop", True, None),
+        ("`run` instead of the loop", False, "not broken"),
+        ("", True, "no such step"),
+        ("loop", True, "no such step"),
+        ("A faster loop exists.", True, "no such step"),
+        ("Stop all nodes first.", True, "no such step"),
+    ],
+)
+def test_only_an_upgrade_step_of_the_next_release_excuses_a_break(
+    tmp_path: Path, step: str | None, is_broken: bool, fault: str | None
+) -> None:
+    (tmp_path / "CHANGELOG.md").write_text(CHANGELOG)
+    (file := tmp_path / "list").write_text(promises.text_of(["loop"], {"loop": step}))
+    breaks = promises.missing(["loop"], [] if is_broken else ["loop"])
+    found = promises.faults(promises.read(file), breaks, promises.upgrade_steps(tmp_path))
+    assert [one.partition(":")[0] for one in found] == ([fault] if fault else [])
+
+
+def test_the_steps_of_a_finished_release_excuse_nothing(tmp_path: Path) -> None:
+    (tmp_path / "CHANGELOG.md").write_text(CHANGELOG.replace("Unreleased", "1.1.0 (2030-02-01)"))
+    assert promises.upgrade_steps(tmp_path) == ""
 
 
 @pytest.mark.parametrize(
@@ -125,22 +187,23 @@ def test_an_addition_must_be_listed(copy: Path) -> None:
 )
 def test_a_signature_may_only_accept_more(now: list[str], is_kept: bool) -> None:
     promised = {f"python m {line}" for line in ("f()", "f(a) 1 required", "f(b) keyword optional")}
-    assert (
-        surface.broken(promised, {f"python m {line}" for line in ("f()", *now)}) == []
-    ) == is_kept
+    true = {f"python m {line}" for line in ("f()", *now)}
+    assert (surface.broken(promised, true) == {}) == is_kept
 
 
 def test_a_command_may_not_require_a_new_option() -> None:
     promised, option = {"command kvorum top"}, "command kvorum top (--rows) value"
-    assert surface.broken(promised, {*promised, f"{option} optional"}) == []
-    assert surface.broken(promised, {*promised, f"{option} required"}) != []
+    assert surface.broken(promised, {*promised, f"{option} optional"}) == {}
+    assert surface.broken(promised, {*promised, f"{option} required"}) != {}
 
 
-def test_no_line_of_the_previous_release_was_deleted_from_the_lists(tmp_path: Path) -> None:
-    """Otherwise a break could be hidden by editing a list."""
+def test_the_list_has_each_line_of_the_previous_release(tmp_path: Path) -> None:
+    """Otherwise a break could be hidden by deleting its line."""
+    if release.current_version(ROOT) != releases.PREVIOUS:
+        pytest.skip("`make release` has written the list of a release that is not recorded yet")
     paths = ("deploy", "docs", "tools", "README.md", TYPESCRIPT)
     python = releases.python_of(releases.PREVIOUS, tmp_path, *paths)
     command = [python, "-m", "tools.releases.surface", "--print", Path(python).parent]
     lines = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
     assert len(lines) > 5000
-    assert set(lines) - surface.released() - history.corrected() == set()
+    assert set(lines) - promises.read(surface.FILE).keys() == set()

@@ -24,7 +24,7 @@ from tests.support.command_line import Store
 from tests.support.command_line import kvorum as run
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.secured import SecuredNode, create_certificates, secured_node
-from tools.releases import surface
+from tools.releases import promises, surface
 
 pytestmark = pytest.mark.slow
 
@@ -183,5 +183,5 @@ def test_the_file_of_settings(tmp_path: Path) -> None:
 
 
 def test_each_variable_of_the_surface_is_tested() -> None:
-    lines = [*surface.released(), *surface.NEXT.read_text("utf-8").splitlines()]
+    lines = promises.read(surface.FILE)
     assert {line.split()[1] for line in lines if line.startswith("variable ")} - TESTED == set()

@@ -1,4 +1,4 @@
-"""Describes what only a running product shows, for the files behavior.txt in releases/.
+"""Describes what only a running product shows, for releases/behavior.txt.
 
     python -m tools.releases.behavior commands|integrations    print the lines of this part
 
@@ -13,16 +13,19 @@ import tempfile
 from importlib import import_module
 from typing import Final
 
-from tools.releases import history
+from tools.releases import history, promises
 
-FILE: Final = "behavior.txt"
+FILE: Final = history.RELEASES / "behavior.txt"
 PARTS: Final = ("commands", "integrations")
 """Each part changes the state of its process, so each gets its own."""
 TIMEOUT_SECONDS: Final = 500
 
 
-def released() -> set[str]:
-    return history.promised(FILE)
+def faults(found: set[str]) -> list[str]:
+    """Compare the list with the lines that were observed."""
+    lines = promises.read(FILE)
+    steps = promises.upgrade_steps(history.ROOT)
+    return promises.faults(lines, promises.missing(lines, found), steps)
 
 
 def observed(python: str = sys.executable) -> set[str]:

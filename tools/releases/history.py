@@ -30,14 +30,3 @@ def extract(commit: str, folder: Path, *paths: str) -> Path:
     folder.mkdir()
     subprocess.run(["tar", "-x"], cwd=folder, input=archive, check=True)
     return folder
-
-
-def promised(files: str) -> set[str]:
-    """The lines of these files of all releases, except for those in releases/corrected.txt."""
-    paths = (path for path in RELEASES.glob(f"*/{files}") if path.parent.name != "next")
-    lines = {line for path in paths for line in path.read_text("utf-8").splitlines()}
-    return lines - corrected()
-
-
-def corrected() -> set[str]:
-    return set((RELEASES / "corrected.txt").read_text("utf-8").splitlines())

@@ -1,7 +1,7 @@
 """Describes the interfaces other than Python's, as lines of a surface.
 
-A function with the parameter `everything` also describes what only old programs use, such as
-hidden options. The functions also work with earlier releases, which lack some of the interfaces.
+A function with the parameter `everything` also describes what the manual does not show, such as
+hidden options.
 """
 
 import asyncio
@@ -75,10 +75,7 @@ def variables(root: Path, manual: str, *, everything: bool) -> Iterator[str]:
 
 
 def metrics(root: Path) -> Iterator[str]:
-    if render := _generator(root, "metrics_reference", "render"):
-        page = asyncio.run(render())
-    else:
-        page = "".join(path.read_text("utf-8") for path in root.glob("docs/reference/metrics.md"))
+    page = asyncio.run(_generator(root, "metrics_reference", "render")())
     rows = re.findall(
         r"^\| `(\w+)` \| (counter|gauge|histogram|summary|info) \|(.*?)\|", page, re.M
     )
@@ -130,8 +127,7 @@ def chart(root: Path) -> Iterator[str]:
             for part in ("items", "additionalProperties"):
                 yield from describe(f"{path}*.", schema.get(part))
 
-    render = _generator(root, "chart", "render_schema")
-    return describe("", json.loads(render()) if render else None)
+    return describe("", json.loads(_generator(root, "chart", "render_schema")()))
 
 
 def chart_defaults(root: Path) -> Iterator[str]:
@@ -161,5 +157,4 @@ def typescript(root: Path) -> Iterator[str]:
 
 
 def _generator(root: Path, name: str, function: str) -> Any:
-    path = root / f"tools/generate/{name}.py"
-    return runpy.run_path(str(path))[function] if path.exists() else None
+    return runpy.run_path(str(root / f"tools/generate/{name}.py"))[function]

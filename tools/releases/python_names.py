@@ -33,7 +33,22 @@ PROTOCOLS: Final = re.compile(
 """The special methods that programs use through the syntax of Python."""
 
 
-def documented_modules(root: Path, manual: str) -> set[str]:
+def documented(root: Path, manual: str) -> list[Name]:
+    """The names that the manual shows, with the shortest import paths first.
+
+    The manual describes a class for threads, such as `SyncWatch`, by its class for asyncio.
+    """
+    words = set(re.findall(r"\w+", manual))
+    modules = _documented_modules(root, manual)
+    return [
+        (module, name)
+        for module in sorted(modules, key=lambda module: (module.count("."), len(module), module))
+        for name in offered(_module(module))
+        if name in words or name.removeprefix("Sync") in words
+    ]
+
+
+def _documented_modules(root: Path, manual: str) -> set[str]:
     """The modules that the manual names, also as the beginning of a longer name."""
     modules = {"kvorum"}
     # pytest finds the module with the fixtures itself, so the manual names only them.
@@ -54,18 +69,12 @@ def offered(module: ModuleType) -> list[str]:
     return [
         name
         for name in names
-        if (name == "__version__" or not name.startswith("_"))
-        and not isinstance(getattr(module, name), TypeVar | ParamSpec)
+        if not name.startswith("_") and not isinstance(getattr(module, name), TypeVar | ParamSpec)
     ]
 
 
-def listed(modules: Iterable[str]) -> Iterator[str]:
-    """Describe each class and function once, under its shortest import path."""
-    names = [
-        (module, name)
-        for module in sorted(modules, key=lambda module: (module.count("."), len(module), module))
-        for name in offered(_module(module))
-    ]
+def listed(names: Collection[Name]) -> Iterator[str]:
+    """Describe each class and function once, under its first import path."""
     public: dict[int, Name] = {}
     for name in names:
         public.setdefault(id(_value(name)), name)

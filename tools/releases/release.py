@@ -15,7 +15,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final
 
-from tools.releases import behavior, history, stored_data
+from tools.releases import behavior, history, promises, stored_data, surface
 
 TYPESCRIPT: Final = "examples/typescript"
 
@@ -87,15 +87,18 @@ def check_repository(root: Path) -> None:
     if not shutil.which("npm"):
         raise Refused("install npm, which builds the TypeScript package")
     if subprocess.call([sys.executable, "-m", "tools.releases.surface", "--check"], cwd=root):
-        raise Refused("the product differs from the lists in releases/")
+        raise Refused("the product differs from releases/surface.txt")
 
 
-def observe() -> str:
-    """Return the lines of behavior that this release adds."""
-    promised, found = behavior.released(), behavior.observed()
-    if missing := sorted(promised - found):
-        raise Refused("the product lacks these lines of releases/:\n" + "\n".join(missing))
-    return "".join(f"{line}\n" for line in sorted(found - promised))
+def new_lists(root: Path) -> dict[Path, str]:
+    """Return the lists of the release. They lack what was broken, or has left the manual."""
+    found = behavior.observed()
+    if faults := behavior.faults(found):
+        raise Refused("the product differs from releases/behavior.txt:\n" + "\n".join(faults))
+    return {
+        root / "releases" / surface.FILE.name: promises.text_of(surface.listed(root)),
+        root / "releases" / behavior.FILE.name: promises.text_of(found),
+    }
 
 
 def build(root: Path, version: str, scratch: Path) -> Path:
@@ -114,7 +117,7 @@ def build(root: Path, version: str, scratch: Path) -> Path:
 def release(root: Path, version: str) -> None:
     texts = changed_texts(root, version)
     check_repository(root)
-    observed = observe()
+    lists = new_lists(root)
     originals = {path: path.read_bytes() for path in texts}
     with tempfile.TemporaryDirectory() as scratch:
         try:
@@ -125,12 +128,11 @@ def release(root: Path, version: str) -> None:
             for path, content in originals.items():
                 path.write_bytes(content)
             raise
-        folder = (root / "releases/next").rename(root / "releases" / version)
+        (folder := root / "releases" / version).mkdir()
         shutil.copy(archive, folder)
-    (folder / behavior.FILE).write_text(observed, "utf-8")
-    (root / "releases/next").mkdir()
-    (root / "releases/next/surface.txt").touch()
-    print(f"Set the version in {len(texts)} files, and wrote releases/{version}/ and dist/.")
+    for path, text in lists.items():
+        path.write_text(text, "utf-8")
+    print(f"Set the version in {len(texts)} files, and wrote releases/ and dist/.")
     print(NEXT_STEPS.format(version=version))
 
 

@@ -1,11 +1,11 @@
-"""Compares the product with the lists in releases/, which releases/README.md explains.
+"""Compares the product with releases/surface.txt, which releases/README.md explains.
 
-    python -m tools.releases.surface                 write the additions to releases/next/
-    python -m tools.releases.surface --check         exit with status 1 if the lists are wrong
+    python -m tools.releases.surface                 add the new lines to the list
+    python -m tools.releases.surface --check         exit with status 1 if the list is wrong
     python -m tools.releases.surface --print ROOT    describe the sources in another folder
 
-The first two fail if the product lacks a line of a release. For `--print`, the interpreter must
-import kvorum from ROOT.
+The first two fail for a break without an upgrade step. For `--print`, the interpreter must import
+kvorum from ROOT.
 """
 
 import re
@@ -14,10 +14,10 @@ from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 from typing import Final
 
-from tools.releases import history, interfaces, python_names
+from tools.releases import interfaces, promises, python_names
 from tools.releases.history import RELEASES, ROOT
 
-NEXT: Final = RELEASES / "next/surface.txt"
+FILE: Final = RELEASES / "surface.txt"
 
 
 def manual_of(root: Path) -> str:
@@ -31,8 +31,8 @@ def _pages(root: Path) -> Iterator[Path]:
 
 def listed(root: Path) -> set[str]:
     """What a release of these sources would promise."""
-    modules = python_names.documented_modules(root, manual_of(root))
-    return {*python_names.listed(modules), *_interfaces(root, everything=False)}
+    names = python_names.documented(root, manual_of(root))
+    return {*python_names.listed(names), *_interfaces(root, everything=False)}
 
 
 def kept(promised: Iterable[str]) -> set[str]:
@@ -64,34 +64,25 @@ def implied_by(line: str) -> set[str]:
     return lines | {re.sub(r" optional$", " required", one) for one in lines}
 
 
-def broken(promised: Collection[str], true: Collection[str]) -> list[str]:
+def broken(promised: Collection[str], true: Collection[str]) -> dict[str, str]:
     """The promised lines that are not true, and new parameters that old calls would lack."""
-    implied = {weaker for line in true for weaker in implied_by(line)}
-    missing = [f"missing: {line}" for line in promised if line not in implied]
     calls = {line.partition("(")[0] for line in promised if "(" in line}
     calls |= {f"{line} " for line in promised if line.startswith("command ")}
-    required = [
-        f"newly required: {line}"
+    required = {
+        line: "newly required"
         for line in true
         if line.endswith(" required")
         and line.partition("(")[0] in calls
         and not any(one in promised for one in implied_by(line))
-    ]
-    return sorted(missing + required)
-
-
-def released() -> set[str]:
-    return history.promised("surface*.txt")
-
-
-def text_of(lines: Iterable[str]) -> str:
-    return "".join(f"{line}\n" for line in sorted(lines))
+    }
+    implied = {weaker for line in true for weaker in implied_by(line)}
+    return promises.missing(promised, implied) | required
 
 
 def main(arguments: list[str]) -> int:
     match arguments:
         case ["--print", root]:
-            print(text_of(listed(Path(root))), end="")
+            print(promises.text_of(listed(Path(root))), end="")
             return 0
         case [] | ["--check"]:
             return _compare(may_write=not arguments)
@@ -99,21 +90,21 @@ def main(arguments: list[str]) -> int:
 
 
 def _compare(*, may_write: bool) -> int:
-    promised = released()
-    if faults := broken(promised, kept(promised)):
-        print(*faults, "Programs of a release rely on these lines: restore them.", sep="\n")
+    lines = promises.read(FILE)
+    true = kept(lines)
+    # A marked line that is true belongs to a new required parameter, which no release has promised.
+    promised = {line for line, step in lines.items() if step is None or line not in true}
+    if faults := promises.faults(lines, broken(promised, true), promises.upgrade_steps(ROOT)):
+        print(*faults, "Restore these lines, or see releases/README.md for a break.", sep="\n")
         return 1
-    additions = listed(ROOT) - promised
+    additions = listed(ROOT) - lines.keys()
     if may_write:
-        NEXT.parent.mkdir(exist_ok=True)
-        NEXT.write_text(text_of(additions), "utf-8")
+        FILE.write_text(promises.text_of({*lines, *additions}, lines), "utf-8")
         return 0
-    announced = set(NEXT.read_text("utf-8").splitlines())
-    for line in sorted(additions ^ announced):
-        print(f"{'unlisted' if line in additions else 'withdrawn'}: {line}")
-    if additions != announced:
+    if additions:
+        print(*(f"unlisted: {line}" for line in sorted(additions)), sep="\n")
         print("If the next release should promise this, run `make surface`.")
-    return additions != announced
+    return bool(additions)
 
 
 if __name__ == "__main__":
