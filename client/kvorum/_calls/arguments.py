@@ -67,6 +67,7 @@ class ListOptions(TypedDict, total=False):
     end: Key | None
     index: str | None
     value: Key | None
+    distinct: bool
     limit: int
     cursor: str | None
     reverse: bool

@@ -269,6 +269,7 @@ class Reader:
         end: Key | None = None,
         index: str | None = None,
         value: Key | None = None,
+        distinct: bool = False,
         limit: int = 100,
         cursor: str | None = None,
         reverse: bool = False,
@@ -290,6 +291,7 @@ class Reader:
         end: Key | None = None,
         index: str | None = None,
         value: Key | None = None,
+        distinct: bool = False,
         limit: int = 100,
         cursor: str | None = None,
         reverse: bool = False,
@@ -313,6 +315,8 @@ class Reader:
         that exists all the time is in exactly one page, unless its value in the `index` changes.
 
         Args:
+            distinct: with `index`, return and count a record only at the first of its selected
+                values. Otherwise it appears once for each of them.
             cursor: the cursor of the previous page. Repeat the selection, `reverse` and `snapshot`.
             reverse: begin with the last entry.
             keys_only: leave out values and metadata.
@@ -332,6 +336,8 @@ class Reader:
         call = Call()
         request = call.list
         select(request, prefix, start=start, end=end, index=index, value=value)
+        if check_bool("distinct", distinct) and index is not None and value is None:
+            request.index.distinct = True
         request.page_size = check_limit(limit)
         request.page_token = check_cursor(cursor)
         request.reverse = check_bool("reverse", reverse)

@@ -155,6 +155,7 @@ class Paginator(Generic[T]):
         bounds: dict[str, Any] = {"prefix": self._prefix, "value": self._value}
         options: dict[str, Any] = {
             "index": self._index,
+            "distinct": True,
             "limit": self._clamp(size),
             "cursor": cursor,
             "reverse": self._reverse,

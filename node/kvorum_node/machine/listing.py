@@ -16,6 +16,7 @@ of the first page, so that no record expires between two pages.
 """
 
 from collections.abc import Callable, Container, Iterator
+from functools import partial
 from itertools import islice
 from typing import Final, Protocol, TypeAlias, assert_never
 
@@ -40,6 +41,8 @@ _PAGE_FRAME_BYTES: Final = 32 * limits.KIB
 
 _Rows: TypeAlias = Iterator[tuple[Position, Record] | None]
 """None stands for a skipped key, after which the caller can pause."""
+_Shows: TypeAlias = Callable[[Position, Record], bool]
+"""Whether an entry of an index belongs to the result."""
 
 
 class Listing:
@@ -75,14 +78,15 @@ class Listing:
         view = current_view()
         self._read_point, last = _begin(request, selection, view)
         self._overdue = () if overdue is None else _overdue_keys(request, selection, overdue)
-        self._page = _walk(view, selection, self._read_point, last, may_read)
+        shows = partial(_shows, selection, may_read, request.index.distinct)
+        self._page = _walk(view, selection, self._read_point, last, shows)
         self._page_is_complete = request.HasField("touched_after")  # It returns no records.
         self._page_bytes = _PAGE_FRAME_BYTES
         self._is_first_page = last is None
         self._counting: Steps[int] | _Index | None = None
         self._counted = 0
         if request.count and selection.index:
-            self._counting = _Index(view, selection, self._read_point, None, may_read)
+            self._counting = _Index(view, selection, self._read_point, None, shows)
         elif request.count:
             span = Span(selection.start, selection.end)
             self._counting = counts.count(current_view, span, self._read_point)
@@ -197,9 +201,9 @@ class _Index:
         selection: Selection,
         read_point: ReadPoint,
         last: Position | None,
-        may_read: Callable[[bytes], bool],
+        shows: _Shows,
     ) -> None:
-        self._may_read = may_read
+        self._shows = shows
         self._name = selection.index
         self._read_point = read_point
         self._entries = _index_entries(view, selection, last)
@@ -215,10 +219,28 @@ class _Index:
                     f"an entry of the index {self._name!r} leads to the key {key[:48]!r}, which"
                     f" has no record: the disk has altered it; {REPLACE_NODE}"
                 )
-            if self._may_read(key) and not _has_expired(record, self._read_point):
-                yield Position(key, value), record
+            position = Position(key, value)
+            if self._shows(position, record) and not _has_expired(record, self._read_point):
+                yield position, record
             else:
                 yield None
+
+
+def _shows(
+    selection: Selection,
+    may_read: Callable[[bytes], bool],
+    is_distinct: bool,
+    position: Position,
+    record: Record,
+) -> bool:
+    """The record has all its entries, so `distinct` needs no state between pages."""
+    if is_distinct and len(entries := record.index_entries) > 1:
+        for entry in entries[:]:  # Iterating over a repeated field ends with a slow IndexError.
+            if entry.index == selection.index and (value := entry.value) != position.value:
+                is_earlier = (value > position.value) == selection.reverse
+                if is_earlier and selection.contains(Position(position.key, value)):
+                    return False
+    return may_read(position.key)
 
 
 def keys_of_index_page(request: ListRequest, group: GroupId, view: View) -> Iterator[bytes]:
@@ -285,10 +307,10 @@ def _walk(
     selection: Selection,
     read_point: ReadPoint,
     last: Position | None,
-    may_read: Callable[[bytes], bool],
+    shows: _Shows,
 ) -> _Walk:
     if selection.index:
-        return _Index(view, selection, read_point, last, may_read)
+        return _Index(view, selection, read_point, last, shows)
     return _Keys(selection, read_point, last)
 
 

@@ -340,17 +340,26 @@ INDEXED = {
     # Test workers must use the same names, so the name cannot contain the address of a function.
     ids=lambda one: None if callable(one) else str(one),
 )
+@pytest.mark.parametrize("distinct", [False, True])
 def test_a_list_by_index(
-    machine: Machine, selected: IndexSelection, wanted: Callable[[bytes], bool], reverse: bool
+    machine: Machine,
+    selected: IndexSelection,
+    wanted: Callable[[bytes], bool],
+    *,
+    reverse: bool,
+    distinct: bool,
 ) -> None:
     _fill_index(machine, "i", INDEXED)
     _fill_index(machine, "i2", {b"other": [b"a", b"b"]})
     request = ListRequest(index=selected, reverse=reverse, count=True)
-    request.index.index = "i"
+    request.index.index, request.index.distinct = "i", distinct
     expected = sorted(
         ((value, key) for key, values in INDEXED.items() for value in values if wanted(value)),
         reverse=reverse,
     )
+    if distinct:
+        keys = [key for _, key in expected]
+        expected = [row for at, row in enumerate(expected) if keys.index(row[1]) == at]
     for page_size in (1, 2, 100):
         request.page_size = page_size
         pages = list(_pages(machine, request))

@@ -192,7 +192,7 @@ async def test_only_an_explicit_type_refuses_the_values_of_a_model(memory: KV) -
     await (app := users(memory, Unique("v"), model)).put("1", model(v="042"))
     await users(memory, type=model).put("2", model(v="43"))
     assert (await app.reindex()).changed == 0
-    assert await ids(app, start=42, end="~") == "12"
+    assert await ids(app) == "12"
     with pytest.raises(InvalidArgument, match="does not accept this int"):
         await users(memory, Unique("v", type=str), model).put("3", model(v="7"))
 

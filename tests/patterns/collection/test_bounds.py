@@ -16,7 +16,6 @@ from pydantic import create_model
 
 from kvorum import KV, InvalidArgument
 from kvorum.patterns import Collection, Index
-from kvorum.patterns.shared.mistakes import warn_once
 from tests.support.seeds import seeds
 
 NOON = datetime(2030, 1, 1, 12, tzinfo=UTC)
@@ -100,7 +99,6 @@ COMPARISONS = {"value": operator.eq, "start": operator.ge, "end": operator.lt}
 class Outcome(NamedTuple):
     found: set[str] | None
     """None if the searches have raised an error."""
-    has_warned: bool
     deleted: set[str] | None
     """None if `delete_all` has raised an error."""
 
@@ -130,9 +128,7 @@ class Table:
         values = {key: sortable(self.read(row)) for key, row in self.rows.items()}
         return {key for key, value in values.items() if COMPARISONS[side](value, sortable(bound))}
 
-    async def run(self, bounds: dict[str, Any], caplog: pytest.LogCaptureFixture) -> Outcome:
-        warn_once.cache_clear()
-        caplog.clear()
+    async def run(self, bounds: dict[str, Any]) -> Outcome:
         try:
             found = {entry.key for entry in await self.records.find("i", **bounds)}
         except InvalidArgument:
@@ -140,7 +136,6 @@ class Table:
         else:
             assert found == {one.key async for one in self.records.scan("i", **bounds)}
             assert len(found) == await self.records.count("i", **bounds)
-        has_warned = bool(caplog.messages)
         try:
             count = await self.records.delete_all("i", **bounds)
         except InvalidArgument:
@@ -148,7 +143,7 @@ class Table:
         deleted = self.rows.keys() - {entry.key for entry in await self.records.list()}
         assert len(deleted) == (count or 0)
         await self.records.put_many({key: self.rows[key] for key in deleted})
-        return Outcome(found, has_warned, None if count is None else deleted)
+        return Outcome(found, None if count is None else deleted)
 
 
 def searches(kind: Kind, table: Table, chance: Random) -> Iterator[tuple[str, Any, Any, bool]]:
@@ -178,30 +173,29 @@ def searches(kind: Kind, table: Table, chance: Random) -> Iterator[tuple[str, An
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.type.__name__)
 @pytest.mark.slow
 async def test_a_search_selects_what_its_bounds_mean_or_objects(
-    memory: KV, caplog: pytest.LogCaptureFixture, kind: Kind, how: str, seed: int
+    memory: KV, kind: Kind, how: str, seed: int
 ) -> None:
     chance = Random(seed)
     for names in ("x", "nx", "xn"):
         table = Table(memory, kind, how, names, chance)
         await table.records.put_many(table.rows)
         for side, bound, meaning, is_needed in searches(kind, table, chance):
-            outcome = await table.run({side: bound}, caplog)
+            outcome = await table.run({side: bound})
             if meaning is None:
-                assert outcome.found is None or outcome.has_warned, (side, bound)
-                assert outcome.deleted in (None, set() if side == "value" else None), (side, bound)
+                assert outcome == (None, None), (side, bound)
             elif is_needed or how == "annotated" or outcome.found is not None:
                 expected = table.select(side, meaning)
-                assert outcome == (expected, False, expected), (side, bound)
+                assert outcome == (expected, expected), (side, bound)
 
         x = kind.make(chance)
         for side in ("start", "end") if names == "xn" else ():  # A first value without its tuple.
-            outcome = await table.run({side: x}, caplog)
+            outcome = await table.run({side: x})
             assert outcome.deleted in (None, table.select(side, (x,))), (side, x)
-            assert (outcome.deleted is None) == outcome.has_warned
+            assert outcome.deleted == outcome.found
         if kind.has_open_end and how == "annotated" and names == "nx":
             for last in ("~", "\uffff"):
-                outcome = await table.run({"start": (1,), "end": (1, last)}, caplog)
-                assert outcome == ({"1", "3"}, False, {"1", "3"})
+                outcome = await table.run({"start": (1,), "end": (1, last)})
+                assert outcome == ({"1", "3"}, {"1", "3"})
 
 
 async def test_a_declared_type_refuses_empty_text_and_a_wrong_date_in_a_tuple(memory: KV) -> None:

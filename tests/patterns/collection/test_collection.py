@@ -168,7 +168,7 @@ async def test_records_are_found_by_value_range_and_prefix(three: Collection[Any
     assert ids(await three.find("place", prefix=("Rome",))) == ["2", "1"]
     assert ids(await three.find("place", start=("Rome", 8), end=("Rome", 99))) == ["1"]
     assert ids(await three.find("place", ("Rome", 7))) == ["2"]
-    assert ids(await three.find("tags")) == ["1", "1", "2"]
+    assert ids(await three.find("tags")) == ["1", "2"]
     assert ids(await three.find("tags", "b")) == ["1", "2"]
     assert ids(await three.find("email", "bob@example.org")) == ["2"]
 

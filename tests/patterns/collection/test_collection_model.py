@@ -151,7 +151,9 @@ class World:
         page, program = await users.find(name), PROGRAM.get()
         assert program is not None
         wanted = [
-            (value, key) for key, user in program.listed.items() for value in MODEL[name](user)
+            (min(values), key)
+            for key, user in program.listed.items()
+            if (values := MODEL[name](user))
         ]
         assert [(entry.index_value, entry.key) for entry in page] == sorted(wanted)
         self.seen[name] += 1

@@ -96,10 +96,11 @@ async def test_types_have_their_natural_order(memory: KV, library: str, values: 
     assert (await ids(app), await ids(app, start=values[1], end=values[2])) == ("cba", "b")
     with pytest.raises(UniqueViolation):
         await users(memory).create("d", {"v": plain[1]})
-    if model:
-        assert await ids(app, "x") == ""
     explicit = users(memory, Unique("v", type=kind), model)
-    for wrong in (explicit.find("i", "x"), users(memory, Unique("v")).put("d", {"v": "x"})):
+    searches = (
+        one.find("i", "x") for one in (explicit, app) if one is explicit or kind is not UUID
+    )
+    for wrong in (*searches, users(memory, Unique("v")).put("d", {"v": "x"})):
         with pytest.raises(InvalidArgument, match="the index 'i'"):
             await wrong
     assert (await app.reindex()).changed == 0

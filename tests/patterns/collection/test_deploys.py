@@ -145,6 +145,8 @@ class Deploys:
         found = await self.call(program, "find", name, field, {side: bound} if side else {})
         if isinstance(found, str):
             may_fail |= (program.release, field, bound) == (V070, "tags", "x")  # its known fault
+            is_mixed = field == "code" and side != "value"
+            may_fail |= "does not fit" in found and (is_mixed or bound == "x")
             is_retyped = field == "v" and program.kind != self.app.kind
             has_order = side != "value" or program.kind == "decimal"
             is_allowed = may_fail or index not in self.complete or (is_retyped and has_order)
@@ -163,7 +165,8 @@ class Deploys:
         )
         at = rank(bound)
         selects = {"value": at.__eq__, "start": at.__le__, "end": at.__gt__, None: bool}[side]
-        assert found == [key for value, key in entries if selects(value)], "wrong search"
+        wanted = [key for value, key in entries if selects(value)]
+        assert found == (wanted if program.release else [*dict.fromkeys(wanted)]), "wrong search"
 
     async def repair(self, program: Program) -> None:
         assert (result := await self.call(program, "reindex")) == 0, f"refused reindex: {result}"

@@ -1,5 +1,7 @@
 """Searches with a prefix and bounds, and searches that do not fit their index."""
 
+import re
+from functools import partial
 from itertools import product
 from typing import Any
 from uuid import UUID
@@ -7,9 +9,9 @@ from uuid import UUID
 import pytest
 from pydantic import BaseModel
 
-from kvorum import KV, InvalidArgument
-from kvorum.patterns import Collection, Index
-from kvorum.patterns.shared.mistakes import warn_once
+from kvorum import KV, InvalidArgument, KvorumError
+from kvorum.limits import MAX_PAGE_BYTES
+from kvorum.patterns import Collection, Index, Paginator
 
 
 class User(BaseModel):
@@ -25,7 +27,6 @@ ROWS = list(product(("kim", "lee", "leeds", "zed"), (7, 30)))
 
 @pytest.fixture
 async def users(memory: KV) -> Collection[User]:
-    warn_once.cache_clear()
     indexes = {name: Index(name, ignore_case=True) for name in User.model_fields}
     users = Collection(
         memory, "user", type=User, indexes=indexes | {"both": Index(("name", "age"))}
@@ -69,20 +70,69 @@ async def test_a_bound_must_begin_with_a_tuple_prefix(users: Collection[User]) -
         ("name", {"value": ("kim", "lee")}, "once for each value"),
     ],
 )
-async def test_a_search_that_does_not_fit_warns_once_and_deletes_nothing(
-    users: Collection[User], caplog: pytest.LogCaptureFixture, index: str, bounds: Any, advice: str
+async def test_a_search_that_does_not_fit_is_refused(
+    users: Collection[User], index: str, bounds: Any, advice: str
 ) -> None:
-    assert len(await users.find(index, **bounds)) == await users.count(index, **bounds)
-    with pytest.raises(InvalidArgument, match="does not fit"):
-        await users.delete_all(index, **bounds)
-    assert [advice in message for message in caplog.messages] == [True]
+    for call in (users.find, users.count, users.delete_all):
+        with pytest.raises(InvalidArgument, match=f"does not fit.*{re.escape(advice)}"):
+            await call(index, **bounds)
     assert await users.count() == len(ROWS)
 
 
-async def test_a_correct_search_does_not_warn(
-    users: Collection[User], caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_correct_search_without_a_result_is_accepted(users: Collection[User]) -> None:
     for index, value in (("team", "mistyped"), ("size", (2, 3)), ("code", "x"), ("age", 1)):
         assert await users.count(index, value) == 0
     assert await users.count("both", start="", end=("lee",)) == 2
-    assert caplog.messages == []
+
+
+@pytest.mark.parametrize(("right", "wrong"), [(int, str), (str, int)])
+async def test_without_a_type_the_entries_show_that_a_number_has_another_class(
+    memory: KV, right: Any, wrong: Any
+) -> None:
+    orders = Collection(memory, "order", indexes={"by": Index("by"), "both": Index(("by", "n"))})
+    await orders.put(1, {"by": right(42), "n": "a"})
+    for index, bounds in (
+        ("by", {"value": wrong(42)}),
+        ("by", {"start": wrong(41)}),
+        ("by", {"end": wrong(43)}),
+        ("both", {"prefix": (wrong(42),)}),
+    ):
+        with pytest.raises(InvalidArgument, match="does not fit"):
+            await orders.count(index, **bounds)
+    for bounds in ({"value": right(7)}, {"value": "guest"}, {"start": right(43)}):
+        assert await orders.count("by", **bounds) == 0
+
+
+async def test_a_call_without_a_limit_returns_all_records_or_raises(memory: KV) -> None:
+    orders = Collection(memory, "order", indexes={"by": Index("by", type=int)})
+    await orders.put_many({n: {"by": 7} for n in range(101)})
+    assert len(await orders.find("by", 7)) == len(await orders.list()) == 101
+    await orders.put_many({n: {"by": 7, "text": "a" * (MAX_PAGE_BYTES // 5)} for n in range(5)})
+    for call in (partial(orders.find, "by", 7), orders.list):
+        with pytest.raises(KvorumError, match="scan"):
+            await call()
+        assert not (await call(limit=101)).complete
+
+
+@pytest.mark.parametrize("reverse", [False, True])
+async def test_a_record_with_several_selected_values_appears_once(
+    memory: KV, reverse: bool
+) -> None:
+    people = Collection(memory, "people", indexes={"skill": Index("skills", type=str)})
+    await people.put_many(enumerate({"skills": [*one]} for one in ("abd", "bc", "ace", "d", "e")))
+    bounds: dict[str, Any] = {"start": "b", "end": "e"}
+    first = await people.find("skill", **bounds, limit=3, reverse=reverse)
+    rest = await people.find("skill", **bounds, cursor=first.cursor, reverse=reverse)
+    scanned = [one async for one in people.scan("skill", **bounds, page_size=1, reverse=reverse)]
+    assert (len(first), scanned) == (3, [*first, *rest])
+    assert "".join(one.key for one in scanned) == ("3021" if reverse else "0123")
+    assert len(await Paginator(memory, index="people:skill", reverse=reverse).page()) == 5
+    assert await people.count("skill", **bounds) == await people.delete_all("skill", **bounds) == 4
+
+
+async def test_a_scan_does_not_return_a_record_again_that_its_loop_has_moved(memory: KV) -> None:
+    staff = Collection(memory, "staff", indexes={"pay": Index("pay", type=int)})
+    await staff.put_many({n: {"pay": n} for n in range(5)})
+    async for one in staff.scan("pay", end=100, page_size=2):
+        await staff.update(one.key, {"pay": one.value["pay"] + 10})
+    assert [one.value["pay"] for one in await staff.list()] == [10, 11, 12, 13, 14]

@@ -225,6 +225,7 @@ class BlockingReader(Blocking):
         end: Key | None = None,
         index: str | None = None,
         value: Key | None = None,
+        distinct: bool = False,
         limit: int = 100,
         cursor: str | None = None,
         reverse: bool = False,
@@ -246,6 +247,7 @@ class BlockingReader(Blocking):
         end: Key | None = None,
         index: str | None = None,
         value: Key | None = None,
+        distinct: bool = False,
         limit: int = 100,
         cursor: str | None = None,
         reverse: bool = False,
@@ -269,6 +271,8 @@ class BlockingReader(Blocking):
         that exists all the time is in exactly one page, unless its value in the `index` changes.
 
         Args:
+            distinct: with `index`, return and count a record only at the first of its selected
+                values. Otherwise it appears once for each of them.
             cursor: the cursor of the previous page. Repeat the selection, `reverse` and `snapshot`.
             reverse: begin with the last entry.
             keys_only: leave out values and metadata.
@@ -291,6 +295,7 @@ class BlockingReader(Blocking):
                 end=end,
                 index=index,
                 value=value,
+                distinct=distinct,
                 limit=limit,
                 cursor=cursor,
                 reverse=reverse,

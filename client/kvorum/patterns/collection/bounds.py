@@ -1,20 +1,12 @@
 """Converts the value, the prefix and the range of a search to the types of its index.
 
 An entry is compared by its stored form. A bound of another type or format sorts before or after all
-entries, so a range with it would select all of them. Each part of a bound has one of these results:
-
-    it is                                           find, scan, count    delete_all
-    a value of the type, or its JSON                search               deletes
-    text between two values, such as "2030-02"      search               deletes
-    something else, and the `Index` has a `type`    raise                raises
-    something else, and a model has the type        warn                 raises
-    exact text in a wrong format, for a model       warn                 deletes nothing
-
-A range of other text in an index with `type=date` also only warns, because releases accept it.
+entries, so a range with it would select all of them. Each part of a bound must be a value of the
+type, its JSON, or text between two values, such as "2030-02". Everything else is refused.
 """
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import datetime
 from enum import Enum
@@ -79,8 +71,6 @@ class Bounds:
         self._unchecked = rule.unchecked if rule.own else {}
         self.mismatch: str | None = None
         """The first reason why the search does not fit the index."""
-        self.is_harmless = True
-        """False if the mismatch is more than text that no record has."""
         self.converted = {side: self._convert(side, bound) for side, bound in given.items()}
 
     def _convert(self, side: str, bound: Any) -> Any:
@@ -152,14 +142,10 @@ class Bounds:
         if kind == "boolean" and isinstance(part, int):
             return
         has = f"has {TYPES[kind].__name__}" + (f" for {index.fields[at]!r}" if index.fields else "")
-        is_exact = side not in _RANGE
         if not (isinstance(part, str) and kind in _FORMATS):
-            advice = f"convert the {type(part).__name__} to {TYPES[kind].__name__}"
-            self._note(f"{has}: {advice}", is_harmless=is_exact and has_changed)
-        elif not (is_exact and kind == "uuid"):  # A mistyped URL is no mistake of the program.
-            self._note(
-                f"{has}: pass this type, or text like {_FORMATS[kind]}", is_harmless=is_exact
-            )
+            self._note(f"{has}: convert the {type(part).__name__} to {TYPES[kind].__name__}")
+        elif side in _RANGE or kind != "uuid":  # A mistyped URL is no mistake of the program.
+            self._note(f"{has}: pass this type, or text like {_FORMATS[kind]}")
 
     def _check_shape(self, side: str, converted: Any) -> None:
         """All tuples sort before all text, which is also the stored form of a date or a float."""
@@ -182,11 +168,10 @@ class Bounds:
                     f"prefix=({fields[0]},)"
                 )
         elif len(self._index.types) > 1 and isinstance(converted, str) and not _is_open(converted):
-            self._note("has tuples: pass a tuple", is_harmless=side not in _RANGE)
+            self._note("has tuples: pass a tuple")
 
-    def _note(self, mismatch: str, *, is_harmless: bool = False) -> None:
-        if self.is_harmless:
-            self.mismatch, self.is_harmless = mismatch, is_harmless
+    def _note(self, mismatch: str) -> None:
+        self.mismatch = self.mismatch or mismatch
 
     def check_found(self, entries: Iterable[str]) -> None:
         """Note a range that has selected an entry only because of its class or its format.
@@ -212,6 +197,18 @@ class Bounds:
             has_dates = kind in (None, "text") and is_like_time(text_at(entry, at)[1])
             if has_dates and not _is_between("date", part):
                 self._note(f"has dates as text: pass text like {_FORMATS['date']}")
+
+
+def in_other_class(bound: Any, untyped: Sequence[bool]) -> Any:
+    """Exchange integers and their text, in the positions that have no type."""
+    parts = list(parts_of(bound))
+    for at, part in enumerate(parts):
+        if at >= len(untyped) or untyped[at]:
+            if type(part) is int:
+                parts[at] = str(part)
+            elif isinstance(part, str) and re.fullmatch("0|-?[1-9][0-9]{0,17}", part):
+                parts[at] = int(part)
+    return tuple(parts) if isinstance(bound, tuple) else parts[0]
 
 
 def _is_between(kind: str | None, part: Any) -> bool:

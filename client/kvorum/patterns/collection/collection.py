@@ -5,6 +5,8 @@ them, and the store removes the entries when the record is replaced, deleted or 
 """
 
 import builtins
+from array import array
+from collections import defaultdict
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable, Mapping
 from contextlib import suppress
 from copy import deepcopy
@@ -20,7 +22,7 @@ from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry, Page
 from kvorum.errors import Conflict, InvalidArgument, UniqueViolation
 from kvorum.kv import KV
-from kvorum.limits import DEFAULT_PAGE_RECORDS
+from kvorum.limits import DEFAULT_PAGE_RECORDS, MAX_PAGE_RECORDS
 from kvorum.patterns.batch import batch_get
 from kvorum.patterns.collection import bulk
 from kvorum.patterns.collection.catalog import Catalog
@@ -131,6 +133,7 @@ class Collection(Generic[T]):
         self._type = self._kv.value_type if type is None else type
         self._catalog = Catalog(self._kv, self._schema, self._type)
         self._records = self._catalog.records
+        self._search = partial(search, self._catalog, fitting=set())
 
     def key(self, id: Id) -> str:
         """The key of a record in the store, for `KV.touch`, watches and transactions."""
@@ -354,9 +357,8 @@ class Collection(Generic[T]):
         records need two round trips, and `timeout` applies to each round trip. In an index without
         a type, a longer range is first read once, to compare its entries with the bounds.
 
-        Raises `InvalidArgument` if the search has a type or a shape that the index does not have,
-        for a range in another format, such as "2030-2-1" for a date, and for None as a bound. A
-        mistake or a missing value therefore cannot widen the search.
+        Raises `InvalidArgument` like `find`, and for None as a bound. A mistake or a missing value
+        therefore cannot widen the search.
 
         The search is repeated if a found record has changed. Raises `Conflict` after as many
         attempts as `KV.transaction` makes.
@@ -371,7 +373,7 @@ class Collection(Generic[T]):
             if index is None:
                 return await self._records.page(size, cursor, deadline.left, keys_only=True)
             options = {"limit": size, "cursor": cursor, "keys_only": True, "type": JSON}
-            return await search(self._catalog, index, bounds, deadline, options, is_strict=True)
+            return await self._search(index, bounds, deadline, options, checks_all=True)
 
         async def read_checked(cursor: str | None) -> Page[Any]:
             """Without a type, any entry of a range can show that a bound does not fit."""
@@ -421,21 +423,22 @@ class Collection(Generic[T]):
     async def list(
         self,
         *,
-        limit: int = 100,
+        limit: int | None = None,
         cursor: str | None = None,
         reverse: bool = False,
         snapshot: bool = False,
         timeout: float | None = None,
     ) -> Page[T]:
-        """Read up to `limit` records in the order of their ids, like `KV.list`.
+        """Read all records, or a page of up to `limit`, in the order of their ids, like `KV.list`.
 
         The order is that of the escaped ids: colon, percent sign and NUL sort like a percent sign.
         Other keys between the records, such as `user:1:profile`, need further round trips.
         """
         deadline = Deadline.of(self._kv, timeout)
         page = await self._records.page(
-            limit, cursor, deadline.left, reverse=reverse, snapshot=snapshot
+            _size(limit, cursor), cursor, deadline.left, reverse=reverse, snapshot=snapshot
         )
+        _check_whole(page, limit, cursor)
         return replace(page, entries=tuple(map(self._decode, page)))
 
     async def find(
@@ -446,33 +449,38 @@ class Collection(Generic[T]):
         start: Bound | None = None,
         end: Bound | None = None,
         prefix: Bound | None = None,
-        limit: int = 100,
+        limit: int | None = None,
         cursor: str | None = None,
         reverse: bool = False,
         timeout: float | None = None,
     ) -> Page[T]:
-        """Read up to `limit` records in the order of an index, with one round trip for each page.
+        """Read the matching records in the order of an index, with one round trip.
 
         Select records by their exact `value`, by a range from `start` (included) to `end`
         (excluded), or by a `prefix`: the beginning of a text, or the first values of a tuple.
         Without any of them, the result contains all records of the index. A record with several
-        selected values is returned once for each of them. Cursors work as in `KV.list`. A record
-        whose index value changes between two pages can appear again, or not at all.
+        selected values is returned once, at the first of them.
+
+        Without `limit` and `cursor`, this returns all matches. If they exceed the largest page, it
+        raises an error: use `scan` then. Pages work as in `KV.list`. A record whose index value
+        changes between two pages can appear again, or not at all.
 
         A `prefix` confines a range: `prefix=("Rome",), start=("Rome", 18)` ends with Rome. If the
         prefix is a tuple, the bounds must begin with its values.
 
-        Raises `InvalidArgument` for a value that does not have the `type` of the `Index`, and if
-        the catalog sorts the values differently than the model.
+        Raises `InvalidArgument` if the search has a type or a shape that the index does not have,
+        and for a date in another format, such as "2030-2-1".
         """
         bounds = _bounds(index, value, start, end, prefix)
         options = {
-            "limit": limit,
+            "limit": _size(limit, cursor),
+            "distinct": True,
             "cursor": cursor,
             "reverse": reverse,
             "type": codec_of(self._type),
         }
-        page = await search(self._catalog, index, bounds, Deadline.of(self._kv, timeout), options)
+        page = await self._search(index, bounds, Deadline.of(self._kv, timeout), options)
+        _check_whole(page, limit, cursor)
         return replace(page, entries=tuple(map(self._schema.entry, page)))
 
     async def scan(
@@ -488,19 +496,25 @@ class Collection(Generic[T]):
     ) -> AsyncIterator[Entry[T]]:
         """Iterate over all records, or over all records that `find` would return.
 
-        To change the indexed field of each record once, first collect the ids: a record whose index
-        value changes during the scan can appear again, or not at all.
+        No record appears twice, even if the loop changes its indexed field. A record is missed if
+        a write moves it to a position that the scan has already passed.
         """
         bounds = _bounds(index, value, start, end, prefix)
         if index is None:
             async for stored in self._records.scan(page_size, reverse=reverse):
                 yield self._decode(stored)
             return
-        cursor, is_complete = None, False
+        # Hashes in arrays need 8 bytes for each record, and a set of the keys would need over 100.
+        seen = defaultdict[int, "array[int]"](partial(array, "q"))
+        cursor, is_complete, first = None, False, None
         while not is_complete:
             page = await self.find(index, **bounds, limit=page_size, cursor=cursor, reverse=reverse)
+            first = page.revision if first is None else first
             for entry in page:
-                yield entry
+                codes = seen[(code := hash(entry.key)) & 0xFFFF]
+                if entry.revision <= first or code not in codes:
+                    codes.append(code)
+                    yield entry
             cursor, is_complete = page.cursor, page.complete
 
     async def count(
@@ -521,8 +535,8 @@ class Collection(Generic[T]):
         bounds = _bounds(index, value, start, end, prefix)
         if index is None:
             return await self._records.count(timeout)
-        options = {"limit": 1, "keys_only": True, "count": True, "type": JSON}
-        page = await search(self._catalog, index, bounds, Deadline.of(self._kv, timeout), options)
+        options = {"limit": 1, "keys_only": True, "count": True, "distinct": True}
+        page = await self._search(index, bounds, Deadline.of(self._kv, timeout), options)
         return page.count or 0
 
     async def reindex(
@@ -651,6 +665,17 @@ class Collection(Generic[T]):
         text = check_id("an id", id)
         message = error.message.replace(repr(self.key(id)), f"{self._schema.name} {text!r}")
         return Conflict(message, check=error.check, key=text)
+
+
+def _size(limit: int | None, cursor: str | None) -> int:
+    return (100 if cursor else MAX_PAGE_RECORDS) if limit is None else limit
+
+
+def _check_whole(page: Page[Any], limit: int | None, cursor: str | None) -> None:
+    if limit is None and not cursor and not page.complete:
+        raise InvalidArgument(
+            "the result does not fit into one page: iterate with scan, or pass limit to get a page"
+        )
 
 
 def _bounds(index: str | None, value: Any, start: Any, end: Any, prefix: Any) -> dict[str, Any]:

@@ -6,24 +6,20 @@ the catalog is read at the same time.
 """
 
 import asyncio
-import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
-from typing import Any, Final
+from typing import Any
 
-from kvorum.entry import Page
+from kvorum.entry import Entry, Page
 from kvorum.errors import IndexIncomplete, InvalidArgument, PermissionDenied
 from kvorum.patterns.collection import compat
-from kvorum.patterns.collection.bounds import Bounds
+from kvorum.patterns.collection.bounds import Bounds, in_other_class
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.rules import Rule
-from kvorum.patterns.collection.values import TYPED, encode, is_like_time, time_mismatch
+from kvorum.patterns.collection.values import TYPED, encode, is_like_time, parts_of, time_mismatch
 from kvorum.patterns.collection.versions import Version
-from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.toolkit import NO_REVISION, Deadline
-
-_logger: Final = logging.getLogger("kvorum.patterns")
 
 Arguments = dict[str, Any]
 
@@ -35,11 +31,14 @@ async def search(
     deadline: Deadline,
     options: Arguments,
     *,
-    is_strict: bool = False,
+    fitting: set[object],
+    checks_all: bool = False,
 ) -> Page[Any]:
     """Search an index that the program defines. `options` are those of `KV.list`.
 
-    With `is_strict`, bounds that do not fit the index cause an error instead of a warning.
+    Raises `InvalidArgument` for bounds that do not fit the index. Without a type, only entries can
+    show that. The first and the last of the page are compared, or all with `checks_all`.
+    `fitting` remembers the classes of bounds that have found records, which saves a further read.
     """
     catalog.schema.index_of(name)
     own = catalog.declared()[name]
@@ -77,7 +76,12 @@ async def search(
                 if own.types != rule.stored.types:
                     await compat.check_found(catalog, rule, bounds, page, deadline, options=options)
                 if not compat.needs_deferred_type(rule, bounds):
-                    _report_mismatch(rule, bounds, page, is_strict=is_strict)
+                    _check_fit(rule, bounds, page.entries, checks_all=checks_all)
+                    classes = (name, *(type(p) for one in bounds.values() for p in parts_of(one)))
+                    if page.entries:
+                        fitting.add(classes)
+                    elif classes not in fitting and not options.get("cursor"):
+                        await _check_other_class(catalog, rule, bounds, deadline)
                 return page
             try:  # A program may write all records with `index_entries`, which creates no catalog.
                 if (await catalog.open(deadline)).revision:
@@ -141,18 +145,42 @@ async def _read(
             return page, version
 
 
-def _report_mismatch(rule: Rule, given: Arguments, page: Page[Any], *, is_strict: bool) -> None:
-    if page.entries and given.keys() <= {"value", "prefix"}:
+def _check_fit(
+    rule: Rule, given: Arguments, found: Sequence[Entry[Any]], *, checks_all: bool
+) -> None:
+    if found and given.keys() <= {"value", "prefix"}:
         return  # A model can have text in an index of any type.
     bounds = Bounds(rule, given)
-    if is_strict:
-        records = (one for one in page if one.key.startswith(rule.schema.prefix))
-        bounds.check_found(one.index_value or "" for one in records)
+    compared = found if checks_all else (*found[:1], *found[-1:])
+    records = (one for one in compared if one.key.startswith(rule.schema.prefix))
+    bounds.check_found(one.index_value or "" for one in records)
     if bounds.mismatch:
-        message = f"the search does not fit the index {rule.name!r} of {rule.schema.name!r}"
-        if is_strict and not bounds.is_harmless:
-            raise InvalidArgument(f"{message}, which {bounds.mismatch}")
-        warn_once(_logger, "%s, which %s", message, bounds.mismatch)
+        raise _unfit(rule, bounds.mismatch)
+
+
+async def _check_other_class(
+    catalog: Catalog, rule: Rule, given: Arguments, deadline: Deadline
+) -> None:
+    """Refuse an empty result for "42" if an index without a type has 42, and the reverse."""
+    untyped = [not one for one in rule.definition.types]
+    other = {side: in_other_class(bound, untyped) for side, bound in given.items()}
+    if other == given:
+        return
+    try:
+        selection = catalog.schema.selection(rule.name, **Bounds(rule, other).converted)
+    except InvalidArgument:
+        return
+    page = await catalog.kv.list(**selection, limit=1, keys_only=True, timeout=deadline.left())
+    bounds = Bounds(rule, other)
+    bounds.check_found(one.index_value or "" for one in page)
+    if page.entries and not bounds.mismatch:
+        raise _unfit(rule, "has this value in another type: convert it with int() or str()")
+
+
+def _unfit(rule: Rule, mismatch: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"the search does not fit the index {rule.name!r} of {rule.schema.name!r}, which {mismatch}"
+    )
 
 
 def _check_result(name: str, bounds: Arguments, page: Page[Any], index: Definition) -> None:

@@ -242,9 +242,8 @@ class Collection(Generic[T]):
         records need two round trips, and `timeout` applies to each round trip. In an index without
         a type, a longer range is first read once, to compare its entries with the bounds.
 
-        Raises `InvalidArgument` if the search has a type or a shape that the index does not have,
-        for a range in another format, such as "2030-2-1" for a date, and for None as a bound. A
-        mistake or a missing value therefore cannot widen the search.
+        Raises `InvalidArgument` like `find`, and for None as a bound. A mistake or a missing value
+        therefore cannot widen the search.
 
         The search is repeated if a found record has changed. Raises `Conflict` after as many
         attempts as `KV.transaction` makes.
@@ -281,13 +280,13 @@ class Collection(Generic[T]):
     def list(
         self,
         *,
-        limit: int = 100,
+        limit: int | None = None,
         cursor: str | None = None,
         reverse: bool = False,
         snapshot: bool = False,
         timeout: float | None = None,
     ) -> Page[T]:
-        """Read up to `limit` records in the order of their ids, like `KV.list`.
+        """Read all records, or a page of up to `limit`, in the order of their ids, like `KV.list`.
 
         The order is that of the escaped ids: colon, percent sign and NUL sort like a percent sign.
         Other keys between the records, such as `user:1:profile`, need further round trips.
@@ -306,24 +305,27 @@ class Collection(Generic[T]):
         start: Bound | None = None,
         end: Bound | None = None,
         prefix: Bound | None = None,
-        limit: int = 100,
+        limit: int | None = None,
         cursor: str | None = None,
         reverse: bool = False,
         timeout: float | None = None,
     ) -> Page[T]:
-        """Read up to `limit` records in the order of an index, with one round trip for each page.
+        """Read the matching records in the order of an index, with one round trip.
 
         Select records by their exact `value`, by a range from `start` (included) to `end`
         (excluded), or by a `prefix`: the beginning of a text, or the first values of a tuple.
         Without any of them, the result contains all records of the index. A record with several
-        selected values is returned once for each of them. Cursors work as in `KV.list`. A record
-        whose index value changes between two pages can appear again, or not at all.
+        selected values is returned once, at the first of them.
+
+        Without `limit` and `cursor`, this returns all matches. If they exceed the largest page, it
+        raises an error: use `scan` then. Pages work as in `KV.list`. A record whose index value
+        changes between two pages can appear again, or not at all.
 
         A `prefix` confines a range: `prefix=("Rome",), start=("Rome", 18)` ends with Rome. If the
         prefix is a tuple, the bounds must begin with its values.
 
-        Raises `InvalidArgument` for a value that does not have the `type` of the `Index`, and if
-        the catalog sorts the values differently than the model.
+        Raises `InvalidArgument` if the search has a type or a shape that the index does not have,
+        and for a date in another format, such as "2030-2-1".
         """
         return self._kv.run(
             lambda _: self._inner.find(
@@ -352,8 +354,8 @@ class Collection(Generic[T]):
     ) -> Iterator[Entry[T]]:
         """Iterate over all records, or over all records that `find` would return.
 
-        To change the indexed field of each record once, first collect the ids: a record whose index
-        value changes during the scan can appear again, or not at all.
+        No record appears twice, even if the loop changes its indexed field. A record is missed if
+        a write moves it to a position that the scan has already passed.
         """
         return toolkit.iterate_ahead(
             self._kv,

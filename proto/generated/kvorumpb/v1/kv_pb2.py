@@ -27,7 +27,7 @@ from kvorumpb.v1 import command_pb2 as kvorumpb_dot_v1_dot_command__pb2
 from kvorumpb.v1 import namespace_pb2 as kvorumpb_dot_v1_dot_namespace__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14kvorumpb/v1/kv.proto\x12\x0bkvorumpb.v1\x1a\x17google/rpc/status.proto\x1a\x19kvorumpb/v1/command.proto\x1a\x1bkvorumpb/v1/namespace.proto\"C\n\x06Origin\x12\x11\n\tclient_id\x18\x01 \x01(\x06\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\x14\n\x0c\x61\x63knowledged\x18\x03 \x01(\x04\"=\n\x15RegisterClientRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x11\n\tclient_id\x18\x02 \x01(\x06\"\x18\n\x16RegisterClientResponse\"\xa0\x01\n\nGetRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x03\x12-\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x18.kvorumpb.v1.Consistency\x12\x18\n\x10max_staleness_ms\x18\x05 \x01(\x03\x12\x17\n\x0finclude_deleted\x18\x06 \x01(\x08\"i\n\x0bGetResponse\x12#\n\x06record\x18\x01 \x01(\x0b\x32\x13.kvorumpb.v1.Record\x12\x10\n\x08revision\x18\x02 \x01(\x03\x12\x13\n\x0blog_time_ms\x18\x03 \x01(\x03\x12\x0e\n\x06now_ms\x18\x04 \x01(\x03\"t\n\x0eIndexSelection\x12\r\n\x05index\x18\x01 \x01(\t\x12\x0f\n\x05value\x18\x02 \x01(\x0cH\x00\x12\x10\n\x06prefix\x18\x03 \x01(\x0cH\x00\x12&\n\x05range\x18\x04 \x01(\x0b\x32\x15.kvorumpb.v1.KeyRangeH\x00\x42\x08\n\x06values\"\xde\x03\n\x0bListRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x10\n\x06prefix\x18\x02 \x01(\x0cH\x00\x12&\n\x05range\x18\x03 \x01(\x0b\x32\x15.kvorumpb.v1.KeyRangeH\x00\x12,\n\x05index\x18\x06 \x01(\x0b\x32\x1b.kvorumpb.v1.IndexSelectionH\x00\x12\x11\n\tpage_size\x18\x04 \x01(\x05\x12\x12\n\npage_token\x18\x05 \x01(\t\x12\x0f\n\x07reverse\x18\x07 \x01(\x08\x12\x11\n\tkeys_only\x18\x08 \x01(\x08\x12\r\n\x05\x63ount\x18\t \x01(\x08\x12\x10\n\x08revision\x18\n \x01(\x03\x12\x10\n\x08snapshot\x18\x0b \x01(\x08\x12-\n\x0b\x63onsistency\x18\x0c \x01(\x0e\x32\x18.kvorumpb.v1.Consistency\x12\x18\n\x10max_staleness_ms\x18\r \x01(\x03\x12\x1a\n\rtouched_after\x18\x0e \x01(\x03H\x01\x88\x01\x01\x12(\n\x05\x61\x66ter\x18\x0f \x01(\x0b\x32\x19.kvorumpb.v1.ListPosition\x12(\n\x05sizes\x18\x10 \x01(\x0e\x32\x19.kvorumpb.v1.KeySize.KindB\x0b\n\tselectionB\x10\n\x0e_touched_after\"\x88\x01\n\x07KeySize\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x02 \x01(\x03\x12\x13\n\x0bis_creation\x18\x03 \x01(\x08\"G\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x0b\n\x07RECORDS\x10\x01\x12\x0f\n\x0bRATE_LIMITS\x10\x02\x12\x0b\n\x07HISTORY\x10\x03\"0\n\x0cListPosition\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x13\n\x0bindex_value\x18\x02 \x01(\x0c\"\xb6\x02\n\x0cListResponse\x12$\n\x07records\x18\x01 \x03(\x0b\x32\x13.kvorumpb.v1.Record\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x10\n\x08revision\x18\x03 \x01(\x03\x12\x12\n\x05\x63ount\x18\x04 \x01(\x03H\x00\x88\x01\x01\x12\x13\n\x0blog_time_ms\x18\x05 \x01(\x03\x12\x0e\n\x06now_ms\x18\x07 \x01(\x03\x12\x14\n\x0cindex_values\x18\x06 \x03(\x0c\x12%\n\x07touches\x18\x08 \x01(\x0b\x32\x14.kvorumpb.v1.Touches\x12\x1c\n\x0fnewest_revision\x18\t \x01(\x03H\x01\x88\x01\x01\x12#\n\x05sizes\x18\n \x03(\x0b\x32\x14.kvorumpb.v1.KeySizeB\x08\n\x06_countB\x12\n\x10_newest_revision\">\n\x07Touches\x12\x10\n\x08position\x18\x01 \x01(\x03\x12\x13\n\x0bis_complete\x18\x02 \x01(\x08\x12\x0c\n\x04keys\x18\x03 \x03(\x0c\"\xc4\x01\n\nPutRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\r\n\x05value\x18\x03 \x01(\x0c\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\x03\x12\x10\n\x08metadata\x18\x05 \x01(\x0c\x12.\n\rindex_entries\x18\x06 \x03(\x0b\x32\x17.kvorumpb.v1.IndexEntry\x12\x10\n\x08keep_ttl\x18\x08 \x01(\x08\x12#\n\x06origin\x18\x07 \x01(\x0b\x32\x13.kvorumpb.v1.Origin\"\x1f\n\x0bPutResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"T\n\rDeleteRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12#\n\x06origin\x18\x03 \x01(\x0b\x32\x13.kvorumpb.v1.Origin\"3\n\x0e\x44\x65leteResponse\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x08\x12\x10\n\x08revision\x18\x02 \x01(\x03\"\xb8\x01\n\nTxnRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12-\n\x0btransaction\x18\x02 \x01(\x0b\x32\x18.kvorumpb.v1.Transaction\x12#\n\x06origin\x18\x03 \x01(\x0b\x32\x13.kvorumpb.v1.Origin\x12-\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x18.kvorumpb.v1.Consistency\x12\x14\n\x0cuse_headroom\x18\x05 \x01(\x08\"M\n\x0bTxnResponse\x12.\n\x06result\x18\x01 \x01(\x0b\x32\x1e.kvorumpb.v1.TransactionResult\x12\x0e\n\x06now_ms\x18\x02 \x01(\x03\"k\n\x0eSessionRequest\x12 \n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32\x11.kvorumpb.v1.Call\x12#\n\x04part\x18\x02 \x01(\x0b\x32\x15.kvorumpb.v1.CallPart\x12\x12\n\nkeep_alive\x18\x03 \x01(\x08\"L\n\x08\x43\x61llPart\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x13\n\x0btotal_bytes\x18\x03 \x01(\x04\x12\x11\n\tabandoned\x18\x04 \x01(\x08\":\n\tReplyPart\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x13\n\x0btotal_bytes\x18\x03 \x01(\x04\"\xd0\x03\n\x04\x43\x61ll\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x12\n\ntimeout_ms\x18\x02 \x01(\x05\x12&\n\x03get\x18\x03 \x01(\x0b\x32\x17.kvorumpb.v1.GetRequestH\x00\x12(\n\x04list\x18\x04 \x01(\x0b\x32\x18.kvorumpb.v1.ListRequestH\x00\x12&\n\x03put\x18\x05 \x01(\x0b\x32\x17.kvorumpb.v1.PutRequestH\x00\x12,\n\x06\x64\x65lete\x18\x06 \x01(\x0b\x32\x1a.kvorumpb.v1.DeleteRequestH\x00\x12&\n\x03txn\x18\x07 \x01(\x0b\x32\x17.kvorumpb.v1.TxnRequestH\x00\x12=\n\x0fregister_client\x18\x08 \x01(\x0b\x32\".kvorumpb.v1.RegisterClientRequestH\x00\x12;\n\x0eget_namespaces\x18\t \x01(\x0b\x32!.kvorumpb.v1.GetNamespacesRequestH\x00\x12\x41\n\x11\x63hange_namespaces\x18\n \x01(\x0b\x32$.kvorumpb.v1.ChangeNamespacesRequestH\x00\x12\x0e\n\x06source\x18\x0b \x01(\tB\t\n\x07request\"\x89\x01\n\x0fSessionResponse\x12#\n\x07replies\x18\x01 \x03(\x0b\x32\x12.kvorumpb.v1.Reply\x12+\n\nleadership\x18\x02 \x01(\x0b\x32\x17.kvorumpb.v1.Leadership\x12$\n\x04part\x18\x03 \x01(\x0b\x32\x16.kvorumpb.v1.ReplyPart\"\xda\x03\n\x05Reply\x12\n\n\x02id\x18\x01 \x01(\x04\x12#\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x12\'\n\x03get\x18\x03 \x01(\x0b\x32\x18.kvorumpb.v1.GetResponseH\x00\x12)\n\x04list\x18\x04 \x01(\x0b\x32\x19.kvorumpb.v1.ListResponseH\x00\x12\'\n\x03put\x18\x05 \x01(\x0b\x32\x18.kvorumpb.v1.PutResponseH\x00\x12-\n\x06\x64\x65lete\x18\x06 \x01(\x0b\x32\x1b.kvorumpb.v1.DeleteResponseH\x00\x12\'\n\x03txn\x18\x07 \x01(\x0b\x32\x18.kvorumpb.v1.TxnResponseH\x00\x12>\n\x0fregister_client\x18\x08 \x01(\x0b\x32#.kvorumpb.v1.RegisterClientResponseH\x00\x12<\n\x0eget_namespaces\x18\t \x01(\x0b\x32\".kvorumpb.v1.GetNamespacesResponseH\x00\x12\x42\n\x11\x63hange_namespaces\x18\n \x01(\x0b\x32%.kvorumpb.v1.ChangeNamespacesResponseH\x00\x42\t\n\x07outcome\"\x9d\x02\n\nLeadership\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x0e\n\x06leader\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0f\n\x07members\x18\x04 \x03(\t\x12\x12\n\ncluster_id\x18\x05 \x01(\t\x12\x11\n\tcan_relay\x18\x06 \x01(\x08\x12\x11\n\tread_from\x18\x07 \x01(\t\x12\r\n\x05group\x18\x08 \x01(\x04\x12=\n\x0b\x64irectories\x18\t \x03(\x0b\x32(.kvorumpb.v1.Leadership.DirectoriesEntry\x12\x13\n\x0b\x63\x61n_forward\x18\n \x01(\x08\x1a\x32\n\x10\x44irectoriesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x07:\x02\x38\x01*R\n\x0b\x43onsistency\x12\x1b\n\x17\x43ONSISTENCY_UNSPECIFIED\x10\x00\x12\x10\n\x0cLINEARIZABLE\x10\x01\x12\t\n\x05LEASE\x10\x02\x12\t\n\x05STALE\x10\x03\x32\x90\x05\n\x02KV\x12\x38\n\x03Get\x12\x17.kvorumpb.v1.GetRequest\x1a\x18.kvorumpb.v1.GetResponse\x12;\n\x04List\x12\x18.kvorumpb.v1.ListRequest\x1a\x19.kvorumpb.v1.ListResponse\x12\x38\n\x03Put\x12\x17.kvorumpb.v1.PutRequest\x1a\x18.kvorumpb.v1.PutResponse\x12\x41\n\x06\x44\x65lete\x12\x1a.kvorumpb.v1.DeleteRequest\x1a\x1b.kvorumpb.v1.DeleteResponse\x12\x38\n\x03Txn\x12\x17.kvorumpb.v1.TxnRequest\x1a\x18.kvorumpb.v1.TxnResponse\x12Y\n\x0eRegisterClient\x12\".kvorumpb.v1.RegisterClientRequest\x1a#.kvorumpb.v1.RegisterClientResponse\x12V\n\rGetNamespaces\x12!.kvorumpb.v1.GetNamespacesRequest\x1a\".kvorumpb.v1.GetNamespacesResponse\x12_\n\x10\x43hangeNamespaces\x12$.kvorumpb.v1.ChangeNamespacesRequest\x1a%.kvorumpb.v1.ChangeNamespacesResponse\x12H\n\x07Session\x12\x1b.kvorumpb.v1.SessionRequest\x1a\x1c.kvorumpb.v1.SessionResponse(\x01\x30\x01\x42.\n\x0bkvorumpb.v1B\x07KvProtoP\x01Z\x14kvorumpb/v1;kvorumpbb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14kvorumpb/v1/kv.proto\x12\x0bkvorumpb.v1\x1a\x17google/rpc/status.proto\x1a\x19kvorumpb/v1/command.proto\x1a\x1bkvorumpb/v1/namespace.proto\"C\n\x06Origin\x12\x11\n\tclient_id\x18\x01 \x01(\x06\x12\x10\n\x08sequence\x18\x02 \x01(\x04\x12\x14\n\x0c\x61\x63knowledged\x18\x03 \x01(\x04\"=\n\x15RegisterClientRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x11\n\tclient_id\x18\x02 \x01(\x06\"\x18\n\x16RegisterClientResponse\"\xa0\x01\n\nGetRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\x10\n\x08revision\x18\x03 \x01(\x03\x12-\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x18.kvorumpb.v1.Consistency\x12\x18\n\x10max_staleness_ms\x18\x05 \x01(\x03\x12\x17\n\x0finclude_deleted\x18\x06 \x01(\x08\"i\n\x0bGetResponse\x12#\n\x06record\x18\x01 \x01(\x0b\x32\x13.kvorumpb.v1.Record\x12\x10\n\x08revision\x18\x02 \x01(\x03\x12\x13\n\x0blog_time_ms\x18\x03 \x01(\x03\x12\x0e\n\x06now_ms\x18\x04 \x01(\x03\"\x86\x01\n\x0eIndexSelection\x12\r\n\x05index\x18\x01 \x01(\t\x12\x0f\n\x05value\x18\x02 \x01(\x0cH\x00\x12\x10\n\x06prefix\x18\x03 \x01(\x0cH\x00\x12&\n\x05range\x18\x04 \x01(\x0b\x32\x15.kvorumpb.v1.KeyRangeH\x00\x12\x10\n\x08\x64istinct\x18\x05 \x01(\x08\x42\x08\n\x06values\"\xde\x03\n\x0bListRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x10\n\x06prefix\x18\x02 \x01(\x0cH\x00\x12&\n\x05range\x18\x03 \x01(\x0b\x32\x15.kvorumpb.v1.KeyRangeH\x00\x12,\n\x05index\x18\x06 \x01(\x0b\x32\x1b.kvorumpb.v1.IndexSelectionH\x00\x12\x11\n\tpage_size\x18\x04 \x01(\x05\x12\x12\n\npage_token\x18\x05 \x01(\t\x12\x0f\n\x07reverse\x18\x07 \x01(\x08\x12\x11\n\tkeys_only\x18\x08 \x01(\x08\x12\r\n\x05\x63ount\x18\t \x01(\x08\x12\x10\n\x08revision\x18\n \x01(\x03\x12\x10\n\x08snapshot\x18\x0b \x01(\x08\x12-\n\x0b\x63onsistency\x18\x0c \x01(\x0e\x32\x18.kvorumpb.v1.Consistency\x12\x18\n\x10max_staleness_ms\x18\r \x01(\x03\x12\x1a\n\rtouched_after\x18\x0e \x01(\x03H\x01\x88\x01\x01\x12(\n\x05\x61\x66ter\x18\x0f \x01(\x0b\x32\x19.kvorumpb.v1.ListPosition\x12(\n\x05sizes\x18\x10 \x01(\x0e\x32\x19.kvorumpb.v1.KeySize.KindB\x0b\n\tselectionB\x10\n\x0e_touched_after\"\x88\x01\n\x07KeySize\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x12\n\nsize_bytes\x18\x02 \x01(\x03\x12\x13\n\x0bis_creation\x18\x03 \x01(\x08\"G\n\x04Kind\x12\x14\n\x10KIND_UNSPECIFIED\x10\x00\x12\x0b\n\x07RECORDS\x10\x01\x12\x0f\n\x0bRATE_LIMITS\x10\x02\x12\x0b\n\x07HISTORY\x10\x03\"0\n\x0cListPosition\x12\x0b\n\x03key\x18\x01 \x01(\x0c\x12\x13\n\x0bindex_value\x18\x02 \x01(\x0c\"\xb6\x02\n\x0cListResponse\x12$\n\x07records\x18\x01 \x03(\x0b\x32\x13.kvorumpb.v1.Record\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x10\n\x08revision\x18\x03 \x01(\x03\x12\x12\n\x05\x63ount\x18\x04 \x01(\x03H\x00\x88\x01\x01\x12\x13\n\x0blog_time_ms\x18\x05 \x01(\x03\x12\x0e\n\x06now_ms\x18\x07 \x01(\x03\x12\x14\n\x0cindex_values\x18\x06 \x03(\x0c\x12%\n\x07touches\x18\x08 \x01(\x0b\x32\x14.kvorumpb.v1.Touches\x12\x1c\n\x0fnewest_revision\x18\t \x01(\x03H\x01\x88\x01\x01\x12#\n\x05sizes\x18\n \x03(\x0b\x32\x14.kvorumpb.v1.KeySizeB\x08\n\x06_countB\x12\n\x10_newest_revision\">\n\x07Touches\x12\x10\n\x08position\x18\x01 \x01(\x03\x12\x13\n\x0bis_complete\x18\x02 \x01(\x08\x12\x0c\n\x04keys\x18\x03 \x03(\x0c\"\xc4\x01\n\nPutRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12\r\n\x05value\x18\x03 \x01(\x0c\x12\x0e\n\x06ttl_ms\x18\x04 \x01(\x03\x12\x10\n\x08metadata\x18\x05 \x01(\x0c\x12.\n\rindex_entries\x18\x06 \x03(\x0b\x32\x17.kvorumpb.v1.IndexEntry\x12\x10\n\x08keep_ttl\x18\x08 \x01(\x08\x12#\n\x06origin\x18\x07 \x01(\x0b\x32\x13.kvorumpb.v1.Origin\"\x1f\n\x0bPutResponse\x12\x10\n\x08revision\x18\x01 \x01(\x03\"T\n\rDeleteRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12\x0b\n\x03key\x18\x02 \x01(\x0c\x12#\n\x06origin\x18\x03 \x01(\x0b\x32\x13.kvorumpb.v1.Origin\"3\n\x0e\x44\x65leteResponse\x12\x0f\n\x07\x64\x65leted\x18\x01 \x01(\x08\x12\x10\n\x08revision\x18\x02 \x01(\x03\"\xb8\x01\n\nTxnRequest\x12\x11\n\tnamespace\x18\x01 \x01(\t\x12-\n\x0btransaction\x18\x02 \x01(\x0b\x32\x18.kvorumpb.v1.Transaction\x12#\n\x06origin\x18\x03 \x01(\x0b\x32\x13.kvorumpb.v1.Origin\x12-\n\x0b\x63onsistency\x18\x04 \x01(\x0e\x32\x18.kvorumpb.v1.Consistency\x12\x14\n\x0cuse_headroom\x18\x05 \x01(\x08\"M\n\x0bTxnResponse\x12.\n\x06result\x18\x01 \x01(\x0b\x32\x1e.kvorumpb.v1.TransactionResult\x12\x0e\n\x06now_ms\x18\x02 \x01(\x03\"k\n\x0eSessionRequest\x12 \n\x05\x63\x61lls\x18\x01 \x03(\x0b\x32\x11.kvorumpb.v1.Call\x12#\n\x04part\x18\x02 \x01(\x0b\x32\x15.kvorumpb.v1.CallPart\x12\x12\n\nkeep_alive\x18\x03 \x01(\x08\"L\n\x08\x43\x61llPart\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x13\n\x0btotal_bytes\x18\x03 \x01(\x04\x12\x11\n\tabandoned\x18\x04 \x01(\x08\":\n\tReplyPart\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\x12\x13\n\x0btotal_bytes\x18\x03 \x01(\x04\"\xd0\x03\n\x04\x43\x61ll\x12\n\n\x02id\x18\x01 \x01(\x04\x12\x12\n\ntimeout_ms\x18\x02 \x01(\x05\x12&\n\x03get\x18\x03 \x01(\x0b\x32\x17.kvorumpb.v1.GetRequestH\x00\x12(\n\x04list\x18\x04 \x01(\x0b\x32\x18.kvorumpb.v1.ListRequestH\x00\x12&\n\x03put\x18\x05 \x01(\x0b\x32\x17.kvorumpb.v1.PutRequestH\x00\x12,\n\x06\x64\x65lete\x18\x06 \x01(\x0b\x32\x1a.kvorumpb.v1.DeleteRequestH\x00\x12&\n\x03txn\x18\x07 \x01(\x0b\x32\x17.kvorumpb.v1.TxnRequestH\x00\x12=\n\x0fregister_client\x18\x08 \x01(\x0b\x32\".kvorumpb.v1.RegisterClientRequestH\x00\x12;\n\x0eget_namespaces\x18\t \x01(\x0b\x32!.kvorumpb.v1.GetNamespacesRequestH\x00\x12\x41\n\x11\x63hange_namespaces\x18\n \x01(\x0b\x32$.kvorumpb.v1.ChangeNamespacesRequestH\x00\x12\x0e\n\x06source\x18\x0b \x01(\tB\t\n\x07request\"\x89\x01\n\x0fSessionResponse\x12#\n\x07replies\x18\x01 \x03(\x0b\x32\x12.kvorumpb.v1.Reply\x12+\n\nleadership\x18\x02 \x01(\x0b\x32\x17.kvorumpb.v1.Leadership\x12$\n\x04part\x18\x03 \x01(\x0b\x32\x16.kvorumpb.v1.ReplyPart\"\xda\x03\n\x05Reply\x12\n\n\x02id\x18\x01 \x01(\x04\x12#\n\x05\x65rror\x18\x02 \x01(\x0b\x32\x12.google.rpc.StatusH\x00\x12\'\n\x03get\x18\x03 \x01(\x0b\x32\x18.kvorumpb.v1.GetResponseH\x00\x12)\n\x04list\x18\x04 \x01(\x0b\x32\x19.kvorumpb.v1.ListResponseH\x00\x12\'\n\x03put\x18\x05 \x01(\x0b\x32\x18.kvorumpb.v1.PutResponseH\x00\x12-\n\x06\x64\x65lete\x18\x06 \x01(\x0b\x32\x1b.kvorumpb.v1.DeleteResponseH\x00\x12\'\n\x03txn\x18\x07 \x01(\x0b\x32\x18.kvorumpb.v1.TxnResponseH\x00\x12>\n\x0fregister_client\x18\x08 \x01(\x0b\x32#.kvorumpb.v1.RegisterClientResponseH\x00\x12<\n\x0eget_namespaces\x18\t \x01(\x0b\x32\".kvorumpb.v1.GetNamespacesResponseH\x00\x12\x42\n\x11\x63hange_namespaces\x18\n \x01(\x0b\x32%.kvorumpb.v1.ChangeNamespacesResponseH\x00\x42\t\n\x07outcome\"\x9d\x02\n\nLeadership\x12\x0c\n\x04term\x18\x01 \x01(\x04\x12\x0e\n\x06leader\x18\x02 \x01(\t\x12\x0f\n\x07\x61\x64\x64ress\x18\x03 \x01(\t\x12\x0f\n\x07members\x18\x04 \x03(\t\x12\x12\n\ncluster_id\x18\x05 \x01(\t\x12\x11\n\tcan_relay\x18\x06 \x01(\x08\x12\x11\n\tread_from\x18\x07 \x01(\t\x12\r\n\x05group\x18\x08 \x01(\x04\x12=\n\x0b\x64irectories\x18\t \x03(\x0b\x32(.kvorumpb.v1.Leadership.DirectoriesEntry\x12\x13\n\x0b\x63\x61n_forward\x18\n \x01(\x08\x1a\x32\n\x10\x44irectoriesEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x07:\x02\x38\x01*R\n\x0b\x43onsistency\x12\x1b\n\x17\x43ONSISTENCY_UNSPECIFIED\x10\x00\x12\x10\n\x0cLINEARIZABLE\x10\x01\x12\t\n\x05LEASE\x10\x02\x12\t\n\x05STALE\x10\x03\x32\x90\x05\n\x02KV\x12\x38\n\x03Get\x12\x17.kvorumpb.v1.GetRequest\x1a\x18.kvorumpb.v1.GetResponse\x12;\n\x04List\x12\x18.kvorumpb.v1.ListRequest\x1a\x19.kvorumpb.v1.ListResponse\x12\x38\n\x03Put\x12\x17.kvorumpb.v1.PutRequest\x1a\x18.kvorumpb.v1.PutResponse\x12\x41\n\x06\x44\x65lete\x12\x1a.kvorumpb.v1.DeleteRequest\x1a\x1b.kvorumpb.v1.DeleteResponse\x12\x38\n\x03Txn\x12\x17.kvorumpb.v1.TxnRequest\x1a\x18.kvorumpb.v1.TxnResponse\x12Y\n\x0eRegisterClient\x12\".kvorumpb.v1.RegisterClientRequest\x1a#.kvorumpb.v1.RegisterClientResponse\x12V\n\rGetNamespaces\x12!.kvorumpb.v1.GetNamespacesRequest\x1a\".kvorumpb.v1.GetNamespacesResponse\x12_\n\x10\x43hangeNamespaces\x12$.kvorumpb.v1.ChangeNamespacesRequest\x1a%.kvorumpb.v1.ChangeNamespacesResponse\x12H\n\x07Session\x12\x1b.kvorumpb.v1.SessionRequest\x1a\x1c.kvorumpb.v1.SessionResponse(\x01\x30\x01\x42.\n\x0bkvorumpb.v1B\x07KvProtoP\x01Z\x14kvorumpb/v1;kvorumpbb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,8 +37,8 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._serialized_options = b'\n\013kvorumpb.v1B\007KvProtoP\001Z\024kvorumpb/v1;kvorumpb'
   _globals['_LEADERSHIP_DIRECTORIESENTRY']._loaded_options = None
   _globals['_LEADERSHIP_DIRECTORIESENTRY']._serialized_options = b'8\001'
-  _globals['_CONSISTENCY']._serialized_start=3967
-  _globals['_CONSISTENCY']._serialized_end=4049
+  _globals['_CONSISTENCY']._serialized_start=3986
+  _globals['_CONSISTENCY']._serialized_end=4068
   _globals['_ORIGIN']._serialized_start=118
   _globals['_ORIGIN']._serialized_end=185
   _globals['_REGISTERCLIENTREQUEST']._serialized_start=187
@@ -49,48 +49,48 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_GETREQUEST']._serialized_end=437
   _globals['_GETRESPONSE']._serialized_start=439
   _globals['_GETRESPONSE']._serialized_end=544
-  _globals['_INDEXSELECTION']._serialized_start=546
-  _globals['_INDEXSELECTION']._serialized_end=662
-  _globals['_LISTREQUEST']._serialized_start=665
-  _globals['_LISTREQUEST']._serialized_end=1143
-  _globals['_KEYSIZE']._serialized_start=1146
-  _globals['_KEYSIZE']._serialized_end=1282
-  _globals['_KEYSIZE_KIND']._serialized_start=1211
-  _globals['_KEYSIZE_KIND']._serialized_end=1282
-  _globals['_LISTPOSITION']._serialized_start=1284
-  _globals['_LISTPOSITION']._serialized_end=1332
-  _globals['_LISTRESPONSE']._serialized_start=1335
-  _globals['_LISTRESPONSE']._serialized_end=1645
-  _globals['_TOUCHES']._serialized_start=1647
-  _globals['_TOUCHES']._serialized_end=1709
-  _globals['_PUTREQUEST']._serialized_start=1712
-  _globals['_PUTREQUEST']._serialized_end=1908
-  _globals['_PUTRESPONSE']._serialized_start=1910
-  _globals['_PUTRESPONSE']._serialized_end=1941
-  _globals['_DELETEREQUEST']._serialized_start=1943
-  _globals['_DELETEREQUEST']._serialized_end=2027
-  _globals['_DELETERESPONSE']._serialized_start=2029
-  _globals['_DELETERESPONSE']._serialized_end=2080
-  _globals['_TXNREQUEST']._serialized_start=2083
-  _globals['_TXNREQUEST']._serialized_end=2267
-  _globals['_TXNRESPONSE']._serialized_start=2269
-  _globals['_TXNRESPONSE']._serialized_end=2346
-  _globals['_SESSIONREQUEST']._serialized_start=2348
-  _globals['_SESSIONREQUEST']._serialized_end=2455
-  _globals['_CALLPART']._serialized_start=2457
-  _globals['_CALLPART']._serialized_end=2533
-  _globals['_REPLYPART']._serialized_start=2535
-  _globals['_REPLYPART']._serialized_end=2593
-  _globals['_CALL']._serialized_start=2596
-  _globals['_CALL']._serialized_end=3060
-  _globals['_SESSIONRESPONSE']._serialized_start=3063
-  _globals['_SESSIONRESPONSE']._serialized_end=3200
-  _globals['_REPLY']._serialized_start=3203
-  _globals['_REPLY']._serialized_end=3677
-  _globals['_LEADERSHIP']._serialized_start=3680
-  _globals['_LEADERSHIP']._serialized_end=3965
-  _globals['_LEADERSHIP_DIRECTORIESENTRY']._serialized_start=3915
-  _globals['_LEADERSHIP_DIRECTORIESENTRY']._serialized_end=3965
-  _globals['_KV']._serialized_start=4052
-  _globals['_KV']._serialized_end=4708
+  _globals['_INDEXSELECTION']._serialized_start=547
+  _globals['_INDEXSELECTION']._serialized_end=681
+  _globals['_LISTREQUEST']._serialized_start=684
+  _globals['_LISTREQUEST']._serialized_end=1162
+  _globals['_KEYSIZE']._serialized_start=1165
+  _globals['_KEYSIZE']._serialized_end=1301
+  _globals['_KEYSIZE_KIND']._serialized_start=1230
+  _globals['_KEYSIZE_KIND']._serialized_end=1301
+  _globals['_LISTPOSITION']._serialized_start=1303
+  _globals['_LISTPOSITION']._serialized_end=1351
+  _globals['_LISTRESPONSE']._serialized_start=1354
+  _globals['_LISTRESPONSE']._serialized_end=1664
+  _globals['_TOUCHES']._serialized_start=1666
+  _globals['_TOUCHES']._serialized_end=1728
+  _globals['_PUTREQUEST']._serialized_start=1731
+  _globals['_PUTREQUEST']._serialized_end=1927
+  _globals['_PUTRESPONSE']._serialized_start=1929
+  _globals['_PUTRESPONSE']._serialized_end=1960
+  _globals['_DELETEREQUEST']._serialized_start=1962
+  _globals['_DELETEREQUEST']._serialized_end=2046
+  _globals['_DELETERESPONSE']._serialized_start=2048
+  _globals['_DELETERESPONSE']._serialized_end=2099
+  _globals['_TXNREQUEST']._serialized_start=2102
+  _globals['_TXNREQUEST']._serialized_end=2286
+  _globals['_TXNRESPONSE']._serialized_start=2288
+  _globals['_TXNRESPONSE']._serialized_end=2365
+  _globals['_SESSIONREQUEST']._serialized_start=2367
+  _globals['_SESSIONREQUEST']._serialized_end=2474
+  _globals['_CALLPART']._serialized_start=2476
+  _globals['_CALLPART']._serialized_end=2552
+  _globals['_REPLYPART']._serialized_start=2554
+  _globals['_REPLYPART']._serialized_end=2612
+  _globals['_CALL']._serialized_start=2615
+  _globals['_CALL']._serialized_end=3079
+  _globals['_SESSIONRESPONSE']._serialized_start=3082
+  _globals['_SESSIONRESPONSE']._serialized_end=3219
+  _globals['_REPLY']._serialized_start=3222
+  _globals['_REPLY']._serialized_end=3696
+  _globals['_LEADERSHIP']._serialized_start=3699
+  _globals['_LEADERSHIP']._serialized_end=3984
+  _globals['_LEADERSHIP_DIRECTORIESENTRY']._serialized_start=3934
+  _globals['_LEADERSHIP_DIRECTORIESENTRY']._serialized_end=3984
+  _globals['_KV']._serialized_start=4071
+  _globals['_KV']._serialized_end=4727
 # @@protoc_insertion_point(module_scope)

@@ -315,12 +315,18 @@ class IndexSelection(_message.Message):
     VALUE_FIELD_NUMBER: _builtins.int
     PREFIX_FIELD_NUMBER: _builtins.int
     RANGE_FIELD_NUMBER: _builtins.int
+    DISTINCT_FIELD_NUMBER: _builtins.int
     index: _builtins.str
     """The name of the index."""
     value: _builtins.bytes
     """Exactly this value."""
     prefix: _builtins.bytes
     """Values that begin with these bytes."""
+    distinct: _builtins.bool
+    """Return and count a record only at the first of its selected values, in the direction of the
+    list. Otherwise it appears once for each of them. Versions up to 0.12.0 refuse this field with
+    INVALID_ARGUMENT.
+    """
     @_builtins.property
     def range(self) -> _command_pb2.KeyRange:
         """Values from start (included) to end (excluded)."""
@@ -332,10 +338,11 @@ class IndexSelection(_message.Message):
         value: _builtins.bytes = ...,
         prefix: _builtins.bytes = ...,
         range: _command_pb2.KeyRange | None = ...,
+        distinct: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["prefix", b"prefix", "range", b"range", "value", b"value", "values", b"values"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["index", b"index", "prefix", b"prefix", "range", b"range", "value", b"value", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["distinct", b"distinct", "index", b"index", "prefix", b"prefix", "range", b"range", "value", b"value", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_values: _TypeAlias = _typing.Literal["value", "prefix", "range"]  # noqa: Y015
     _WhichOneofArgType_values: _TypeAlias = _typing.Literal["values", b"values"]  # noqa: Y015
