@@ -12,7 +12,7 @@ Rules:
   of removed nodes are rebuilt, because their groups could not spare another node. After a restart,
   each node in the newer half of the voters may be such a replacement, and waits too. The older half
   does not wait, so that clients reach the cluster after a restart of all nodes.
-- Nothing waits for a rebuild that is blocked, because an update may be needed to make room.
+- Nothing waits for a copy that is blocked, because making room may need an update or a client.
 - If several nodes create their cluster themselves, it begins with one voter. They are not ready
   until a second node has a copy, because one lost disk would lose acknowledged writes.
 - A group without a leader cannot catch up, and has no majority to lose. It delays readiness only
@@ -227,6 +227,7 @@ def _with_one_copy(node: Node) -> list[GroupId]:
         for group, placed in node.namespace_map.current.groups.items()
         if len(placed.entry.active) == 1 < placed.namespace.settings.replicas
         and node_of(placed.members[0]) in members
+        and not _is_blocked(node, group)
     ]
 
 

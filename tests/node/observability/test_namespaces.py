@@ -201,3 +201,19 @@ async def test_a_new_learner_is_ready_although_a_group_lacks_a_replica() -> None
         await new.start(None)
         assert "n4 does not know yet that it is a member" in readiness.why_not(new.node)
         await eventually(lambda: not readiness.why_not(new.node))
+
+
+async def test_new_nodes_do_not_wait_for_a_second_copy_that_has_no_room() -> None:
+    """Otherwise, no client could connect to delete data after the restore of a full store."""
+    async with NodeGroup(1, report=NEWEST) as group:
+        shop = GroupId((await group.create("shop")).id)
+        new, readiness = await group.make(2), Readiness(5.0, expects_peers=True)
+        changes = group[1].node.replica.member_changes
+        with mock.patch("kvorum_node.namespaces.balancer.next_moves", return_value=Plan([], {})):
+            await until_accepted(lambda: changes.add(new.address, None, learner=False))
+            await new.start(None)
+            waiting = ["only one node has a copy of shop"]
+            await eventually(lambda: readiness.why_not(new.node) == waiting)
+            full = [WaitingMoves(groups=[shop], reason="n2 has no room")]
+            with mock.patch.object(new.node.reports, "waiting_moves", return_value=full):
+                await eventually(lambda: not readiness.why_not(new.node))
