@@ -56,7 +56,7 @@ class Phase(Enum):
     REPLAYING = "replaying"
     """The follower has installed the snapshot, and receives the log that follows it."""
     WAITING = "waiting"
-    """The last attempt has failed, and the next one has not begun."""
+    """The last attempt has failed or was postponed, and the next one has not begun."""
 
 
 class Cause(Enum):
@@ -142,6 +142,11 @@ class CatchUp:
         self.failures += 1
         points = sorted((self.reached, self.reached_once, self.reached_twice))
         self.reached, self.reached_twice, self.reached_once = _START, points[1], points[2]
+
+    def postpone(self, now: float) -> None:
+        """The follower receives other snapshots first. This is neither a failure nor a stall."""
+        self.begin(Phase.WAITING, 0, now)
+        self.needed_after, self.reached, self.advanced_at = None, _START, now
 
     def idle_seconds(self, now: float) -> float:
         """For how long nothing has advanced."""

@@ -57,6 +57,10 @@ class FileWriter(Protocol):
     def finish(self) -> None: ...
 
 
+MAY_FIT_LATER: Final = "so it may fit after their end"
+"""Ends the refusal of a snapshot that only has to wait. Leaders recognize it by this text."""
+
+
 class Databases(Protocol):
     """The state databases of a node. `receive` and `delete` may run in another thread."""
 

@@ -23,7 +23,7 @@ from kvorum_node.storage.engine import Engine
 from kvorum_node.storage.file_budget import FileBudget
 from kvorum_node.storage.memory_budget import EngineBudget
 from kvorum_node.storage.rocks import RocksEngine, Role, SharedMemory
-from kvorum_node.storage.state_database import FIRST, DatabaseId
+from kvorum_node.storage.state_database import FIRST, MAY_FIT_LATER, DatabaseId
 
 
 class StateFolders:
@@ -82,10 +82,10 @@ class StateFolders:
     ) -> CheckpointWriter:
         free_bytes = self._make_parent(database)
         if free_bytes < needed_bytes + reserved:
-            others = f". Running snapshots need {reserved:,} more, so it may fit after their end"
+            others = f". Running snapshots need {reserved:,} more, {MAY_FIT_LATER}"
             raise StorageError(
                 f"the disk has {free_bytes:,} free bytes, and the snapshot needs {needed_bytes:,}"
-                f" including min_free_bytes{others if free_bytes >= needed_bytes else ''}"
+                f" including min_free_bytes{others if reserved else ''}"
             )
         return CheckpointWriter(self._path(database), self._reach)
 

@@ -11,6 +11,7 @@ from pathlib import Path
 from random import Random
 from subprocess import PIPE
 from types import SimpleNamespace
+from typing import Any, NoReturn
 
 import pytest
 
@@ -28,7 +29,7 @@ from kvorum_node.storage.layout import ClockReading, Space
 from kvorum_node.storage.memory import MemoryEngine
 from kvorum_node.storage.raft_log import RaftLogStore
 from kvorum_node.storage.rocks import RocksEngine
-from kvorum_node.storage.state_database import DatabaseId
+from kvorum_node.storage.state_database import MAY_FIT_LATER, DatabaseId
 from tests.support.eventually import eventually
 from tests.support.node.driven_node import GROUP, DrivenNode
 from tests.support.node.node_group import Member, NodeGroup
@@ -288,7 +289,7 @@ async def test_snapshots_are_received_together_as_far_as_they_fit_together(
     random, stream = Random(seed), await files_at(NEW, tmp_path / "n2")
     part, disk = stream[:3], SimpleNamespace(free=0)
     sizes = [random.randint(1, 9) * 100_000 for _ in range(6)]
-    room = disk.free = sum(sizes) if seed == 0 else random.randint(max(sizes), sum(sizes) - 1)
+    room = disk.free = 2 * sum(sizes) if seed == 0 else random.randint(max(sizes), 2 * sum(sizes))
     monkeypatch.setattr("kvorum_node.storage.state_folders.disk_usage", lambda _: disk)
     accepted = set[int]()
 
@@ -299,25 +300,71 @@ async def test_snapshots_are_received_together_as_far_as_they_fit_together(
         await asyncio.Event().wait()
 
     def begin(number: int, size: int) -> asyncio.Task[None]:
-        database = DatabaseId(GroupId(2 + number), NEW)
-        return asyncio.create_task(n1.driver.files._write(database, size, data(number)))
+        group: Any = SimpleNamespace(id=GroupId(2 + number))
+        header: Any = SimpleNamespace(last=SimpleNamespace(index=NEW), files_bytes=size)
+        return asyncio.create_task(n1.driver.files.stage(group, header, data(number)))
 
     async with running(tmp_path / "n1") as n1:
         tasks = [begin(number, size) for number, size in enumerate(sizes)]
         await eventually(lambda: len(accepted) + sum(task.done() for task in tasks) == len(sizes))
-        left = room
+        used = 0
         for number, size in enumerate(sizes):
-            assert (number in accepted) == (size <= left)
-            if size <= left:
-                left -= size
+            assert (number in accepted) == (not used or 2 * (used + size) <= room)
+            if number in accepted:
+                used += size
             else:
-                with pytest.raises(CannotStore, match="may fit after their end"):
+                with pytest.raises(CannotStore) as refused:
                     await tasks[number]
-        # The bytes that the disk has stored are not counted twice.
-        disk.free -= len(accepted) * sum(map(len, part))
-        tasks.append(begin(10, left))
-        await eventually(lambda: 10 in accepted)
+                assert refused.value.is_temporary
         await cancel_tasks(*(task for task in tasks if not task.done()))
-        last = begin(11, disk.free)
+        with pytest.raises(CannotStore) as refused:
+            await begin(10, room + 1)
+        assert not refused.value.is_temporary
+        last = begin(11, room)
         await eventually(lambda: 11 in accepted)
         await cancel_tasks(last)
+
+
+async def test_a_snapshot_waits_for_the_deletion_of_a_replaced_database(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def is_refusal_temporary() -> bool:
+        with pytest.raises(CannotStore) as refused:
+            await n1.driver.files._write(DatabaseId(GroupId(2), NEW), 1 << 60, no_data())
+        return refused.value.is_temporary
+
+    async def no_data() -> AsyncIterator[bytes]:
+        yield b""
+
+    stream = await files_at(NEW, tmp_path / "n2")
+    async with with_old_state(tmp_path) as n1:
+        with monkeypatch.context() as patch:
+            patch.setattr(RocksEngine, "has_scans", lambda _: True)
+            await receive(n1, NEW, stream)
+            assert await is_refusal_temporary()
+        await eventually(lambda: databases_in(tmp_path / "n1") == [f"states/1/{NEW}"])
+        assert not await is_refusal_temporary()
+
+
+async def test_a_snapshot_that_waits_its_turn_is_no_obstacle(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    async def refuse(*_: object) -> NoReturn:
+        refusals.append(reason)
+        raise CannotStore(reason)
+
+    monkeypatch.setattr(transfer, "CANNOT_STORE_RETRY_SECONDS", 0.01)
+    reason, refusals = f"Running snapshots need 5 more, {MAY_FIT_LATER}", list[str]()
+    async with NodeGroup(3, log_max_bytes=1 << 16) as nodes:
+        leader, away = await nodes.leader(), (await nodes.followers())[0]
+        await away.stop()
+        while leader.first_index <= 5:
+            await leader.fill(100)
+        monkeypatch.setattr(leader.node.driver.snapshots, "_stream", refuse)
+        await away.start(None)
+        await eventually(lambda: len(refusals) >= 3)
+        stalled = leader.node.replica.group.stalled
+        assert stalled.obstacle(away.id) is None
+        assert leader.node.stats.snapshots_send_failures == 0
+        reason = "no room"
+        await eventually(lambda: stalled.obstacle(away.id))

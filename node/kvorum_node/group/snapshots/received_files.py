@@ -9,7 +9,10 @@ Rules:
   member.
 - One thread writes and deletes all files, in the order of the requests. A folder is thus deleted
   after the last write of a cancelled transfer, and before the next transfer creates it again.
-- Files are accepted only if they fit beside the rest of all other files that are being received.
+- A single snapshot may use all room, because its member cannot catch up otherwise. Several at a
+  time use at most half of it. The rest is for writes: a full disk would stop them in all groups.
+- A snapshot uses its room until the database that it replaces is deleted. Only a refusal after that
+  shows that the disk is too small.
 - Only opening the database blocks the event loop while it waits for the disk. The files are synced
   before, so that this takes a few small syncs.
 """
@@ -46,6 +49,8 @@ class ReceivedFiles:
         self._min_free_bytes = min_free_bytes
         self._missing_bytes: dict[DatabaseId, int] = {}
         """The space that each accepted snapshot still needs."""
+        self._extra_bytes: dict[DatabaseId, int] = {}
+        """The size of each database that a group has beside its current one."""
         self._accepting = asyncio.Lock()
         self._thread = WorkerThread("kvorum-snapshot-files")
 
@@ -75,8 +80,17 @@ class ReceivedFiles:
         if database is not None:
             self._delete(database)
 
+    def note_replaced(self, old: DatabaseId, new: DatabaseId) -> None:
+        """Record that a group uses the database that it has received."""
+        self._extra_bytes[old] = self._extra_bytes.pop(new, 0)
+
+    def forget(self, group: GroupId) -> None:
+        """Let no snapshot wait for a group whose replica was closed."""
+        for database in [one for one in self._extra_bytes if one.group == group]:
+            del self._extra_bytes[database]
+
     async def delete_after_scans(self, database: DatabaseId, engine: Engine) -> None:
-        """Delete a database when backups, hashes and lists no longer read it."""
+        """Delete a replaced database when backups, hashes and lists no longer read it."""
         while engine.has_scans():  # noqa: ASYNC110 - scans end without a notification
             await asyncio.sleep(_SCANS_POLL_SECONDS)
         self._delete(database)
@@ -104,8 +118,10 @@ class ReceivedFiles:
         """Reserve the space for the files. Raises like `Databases.receive`."""
         async with self._accepting:
             needed, reserved = size + self._min_free_bytes, sum(self._missing_bytes.values())
+            if self._extra_bytes:
+                reserved += size + sum(self._extra_bytes.values())
             writer = await self.in_thread(self._databases.receive, database, needed, reserved)
-            self._missing_bytes[database] = size
+            self._missing_bytes[database] = self._extra_bytes[database] = size
         return writer
 
     async def _prepare(self, group: Group, database: DatabaseId) -> None:
@@ -123,6 +139,7 @@ class ReceivedFiles:
             yield
 
     def _delete(self, database: DatabaseId) -> None:
+        self._extra_bytes.pop(database, None)  # the thread deletes it before it accepts new files
         self.in_thread(self._databases.delete, database)
 
     def in_thread(self, work: Callable[[*Arguments], T], *values: *Arguments) -> asyncio.Future[T]:

@@ -8,6 +8,7 @@ from zlib import crc32
 from kvorum_node.machine.snapshot import SnapshotReader
 from kvorum_node.raft.configuration import Configuration
 from kvorum_node.raft.types import GroupId, Index, NodeId, Position, Term
+from kvorum_node.storage.state_database import MAY_FIT_LATER
 
 
 @dataclass(frozen=True, slots=True)
@@ -81,6 +82,11 @@ class FilesRefused(SnapshotFailed):
 
 class CannotStore(SnapshotFailed):
     """The disk of the recipient has no room for the files, or has failed. Retry much later."""
+
+    @property
+    def is_temporary(self) -> bool:
+        """Whether other snapshots use the room. This is no sign that the disk is too small."""
+        return str(self).endswith(MAY_FIT_LATER)
 
 
 Stream = Callable[[NodeId, Header, AsyncIterator[Chunk]], Awaitable[Index | Incomplete]]

@@ -100,8 +100,8 @@ _MIN_CHECKED_BYTES_PER_SECOND: Final = 4 * MIB
 """Versions up to 0.10.0 do not report their reading. The leader waits as long as it may take."""
 
 _MAKE_ROOM: Final = (
-    "A snapshot needs room next to the old data. Enlarge its disk, or replace the member with an"
-    " empty data directory: see docs/operations/members.md#the-disk-has-no-room-for-the-snapshot"
+    "A snapshot needs room next to the old data. Enlarge its disk: see"
+    " docs/operations/members.md#the-disk-has-no-room-for-the-snapshot"
 )
 
 FinishRewrite = Callable[[Engine], Awaitable[None]]
@@ -171,6 +171,7 @@ class Snapshots:
             await asyncio.wait([self._installing[group]])
         # A late deletion could hit a database of the next replica, which has the same numbers.
         await cancel_tasks(*(task for task, of in self._deleting.items() if of == group))
+        self._files.forget(group)
 
     # Sending.
 
@@ -266,6 +267,10 @@ class Snapshots:
         try:
             await send(header)
         except SnapshotFailed as error:
+            if _is_postponed(error):
+                catch_up.postpone(_now())
+                group.logger.info("%s receives other snapshots first", name)
+                raise
             catch_up.fail(_obstacle(error), _now())
             self._stats.snapshots_send_failures += 1
             group.logger.warning(
@@ -455,6 +460,9 @@ class Snapshots:
                 await stage(group, header, data)
             await self._install(group, header)
         except SnapshotFailed as error:
+            if _is_postponed(error):
+                group.logger.info("postpones the snapshot from %s: %s", sender, error)
+                raise
             self._stats.snapshots_receive_failures += 1
             group.logger.warning(
                 "has discarded the snapshot at %s from %s: %s", header.last, sender, error
@@ -512,6 +520,7 @@ class Snapshots:
         if not installing.result():
             return  # the node has stopped; its next start completes the step
         if group.state.id != before:
+            self._files.note_replaced(before, group.state.id)
             deleting = asyncio.create_task(self._delete_replaced(group, before, engine))
             self._deleting[deleting] = group.id
             deleting.add_done_callback(self._deleting.pop)
@@ -532,6 +541,10 @@ class Snapshots:
 
 def _now() -> float:
     return asyncio.get_running_loop().time()
+
+
+def _is_postponed(error: SnapshotFailed) -> bool:
+    return isinstance(error, CannotStore) and error.is_temporary
 
 
 def _obstacle(error: SnapshotFailed) -> Obstacle:
