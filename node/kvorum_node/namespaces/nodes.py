@@ -65,6 +65,13 @@ def node_states(
     return states
 
 
+def is_running(default: Group, reports: Reports, node: NodeId) -> bool:
+    """On the leader, whether there is any sign that the node works. A report can be late."""
+    peer = default.raft.followers.get(node)
+    answers = peer is not None and peer.recently_active
+    return (answers or reports.is_up(node)) and not reports.hangs(node)
+
+
 async def wait_for_reports(default: Group, reports: Reports) -> None:
     """On the leader, wait briefly for the reports of nodes that have just started.
 

@@ -10,7 +10,7 @@ Rules:
 - A removal with `force` or `if_silent_at` does not wait for a group that keeps a majority of
   running voters without the node. The balancer rebuilds that replica afterwards.
 - Only such a removal gives up a replica of a group that has lost its majority. No removal gives up
-  the only copy.
+  the only copy. Silence does not prove that a copy is lost, so no refusal advises giving it up.
 """
 
 import asyncio
@@ -23,7 +23,7 @@ from kvorum.errors import KvorumError, LimitExceeded, MembershipChangeRefused
 from kvorum_node.group.member_changes import CHANGE_TIMEOUT_SECONDS, MemberChanges
 from kvorum_node.machine import levels
 from kvorum_node.namespaces.changes import check_room
-from kvorum_node.namespaces.nodes import node_state, node_states, wait_for_reports
+from kvorum_node.namespaces.nodes import is_running, node_state, node_states, wait_for_reports
 from kvorum_node.namespaces.placement import Nodes, nodes_of, wanted_replicas
 from kvorum_node.namespaces.reports import Reports
 from kvorum_node.namespaces.store import NamespaceMapStore
@@ -98,10 +98,7 @@ class Removal:
 
     def _needing(self, node: NodeId, *, waits: bool) -> list[Placed]:
         """The groups that must move before the node leaves. Refuses if one of them cannot move."""
-
-        def is_up(other: NodeId) -> bool:
-            return self._reports.is_up(other) and not self._reports.hangs(other)
-
+        is_up = partial(is_running, self._default, self._reports)
         view = self._map.current
         needing: list[Placed] = []
         for placed in map(view.groups.__getitem__, view.replicas_on(node)):
@@ -115,9 +112,9 @@ class Removal:
                     needing.append(placed)
             elif not any(other in self._default.addresses for other in active):
                 raise MembershipChangeRefused(
-                    f"{node_name(node)} has the only copy of {placed}, and cannot pass it on. Start"
-                    f" the node, or give up only the data of {placed} with"
-                    f" `kvorum namespace recover {placed} --empty`"
+                    f"{node_name(node)} has the only copy of {placed}, and cannot pass it on now."
+                    " Make sure that the node runs, and repeat the removal. If its disk is lost,"
+                    " see docs/operations/recovering-a-lost-quorum.md#if-no-replica-is-left"
                 )
             elif waits:
                 raise MembershipChangeRefused(

@@ -98,7 +98,7 @@ async def test_the_removal_of_dead_nodes(monkeypatch: pytest.MonkeyPatch) -> Non
             await admin.remove_member("n2")
         with pytest.raises(
             MembershipChangeRefused,
-            match=r"only copy of single.*`kvorum namespace recover single --empty`",
+            match=r"only copy of single.*Make sure that the node runs",
         ):
             await admin.remove_member("n1", force=True)
         await drop(nodes, "single")
@@ -120,3 +120,18 @@ async def test_the_removal_of_dead_nodes(monkeypatch: pytest.MonkeyPatch) -> Non
             await nodes[4].stop()
             await admin.remove_member("n4")
             assert {*nodes_of(namespace_map_of(nodes).groups[GroupId(shop)].members)} == {2, 3, 5}
+
+
+async def test_a_late_report_does_not_cost_the_only_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    async with NodeGroup(3, report=NEWEST) as nodes, admin_of(nodes) as admin:
+        leader = await nodes.leader()
+        created = await nodes.create("single", partitions=3, replicas=1)
+        group = next(one for one in created.groups if one.replicas[0].node != f"n{leader.id}")
+        name, seen = group.replicas[0].node, leader.node.reports
+        is_up = seen.is_up
+        monkeypatch.setattr(seen, "is_up", lambda node: f"n{node}" != name and is_up(node))
+        monkeypatch.setattr(seen, "any_leader_of", seen.leader_of)
+        with pytest.raises(MembershipChangeRefused, match="is running"):
+            await admin.recover_group(group.id, empty=True)
+        with pytest.raises(Interrupted):  # the replica is being moved
+            await admin.remove_member(name, report=interrupt)
