@@ -100,12 +100,18 @@ class Namespaces:
 
     async def list(self, *, timeout: float | None = None) -> builtins.list[NamespaceInfo]:
         """Return the namespaces in which the caller has a permission, ordered by their names."""
-        return [*(await self.overview(timeout=timeout)).namespaces]
+        return [*(await self._overview(timeout, linearizable=True)).namespaces]
 
     async def overview(self, *, timeout: float | None = None) -> Overview:
-        """Like `list`, but also return the nodes, and whether moves are paused."""
+        """Like `list`, but also return the nodes, and whether moves are paused.
+
+        This also works while `default` has no leader. The result is then what one node knows.
+        """
+        return await self._overview(timeout, linearizable=False)
+
+    async def _overview(self, timeout: float | None, *, linearizable: bool) -> Overview:
         call = Call()
-        call.get_namespaces.SetInParent()
+        call.get_namespaces.linearizable = linearizable
         reply = await self._send(call, self._seconds(timeout))
         return decode_overview(reply.get_namespaces)
 

@@ -11,9 +11,10 @@ from kvorum.errors import InvalidArgument, KvorumError, PermissionDenied
 from kvorum_node import validation
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.authorizer import Caller
+from kvorum_node.group.newest_state import wait_for_newest_state
 from kvorum_node.namespaces import changes, recovery
 from kvorum_node.namespaces.gate import Gate
-from kvorum_node.namespaces.nodes import node_state, node_states, wait_for_reports
+from kvorum_node.namespaces.nodes import is_running, node_state, node_states, wait_for_reports
 from kvorum_node.namespaces.reports import REPORT_SECONDS, Reports
 from kvorum_node.namespaces.store import NamespaceMapStore
 from kvorum_node.namespaces.view import groups_of
@@ -72,8 +73,10 @@ class NamespaceCalls:
         gate = self._gate
         if request.linearizable:
             await self._default.read(deadline=deadline)
-        else:
+        elif request.name or self._has_had_map():
             await gate.refresh()
+        else:
+            await wait_for_newest_state(self._default)
         if request.name:
             await gate.resolve(request.name, caller, ["KV/GetNamespaces"])
         elif caller is not None:
@@ -91,6 +94,11 @@ class NamespaceCalls:
             response.moves_paused = view.message.moves_paused
             response.waiting_moves.extend(self._reports.waiting_moves())
         return response
+
+    def _has_had_map(self) -> bool:
+        """False on a new node, whose state lacks namespaces that are older than the node."""
+        group, applied = self._default, self._default.machine.applied
+        return applied > 0 and group.raft.node in group.members.configuration_at(applied).all_voters
 
     async def change(
         self, request: pb.ChangeNamespacesRequest, caller: Caller | None, *, deadline: float
@@ -125,6 +133,11 @@ class NamespaceCalls:
                 changes.drop(namespace_map, request.drop)
             case "recover":
                 led = [*filter(self._reports.any_leader_of, self._map.current.groups)]
+                for node, peer in self._default.raft.followers.items():
+                    # A late report must not cost the data of a node that answers.
+                    answers = peer.recently_active and not self._reports.is_up(node)
+                    if answers and node in nodes and is_running(self._default, self._reports, node):
+                        nodes[node] = nodes[node]._replace(up=True)
                 recovery.recover(namespace_map, request.recover, nodes, led)
             case "pause_moves":
                 namespace_map.moves_paused = request.pause_moves

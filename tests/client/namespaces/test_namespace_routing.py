@@ -347,3 +347,22 @@ async def test_clients_follow_the_cluster_to_other_machines() -> None:
             assert await watched.put("k", 1) == (await anext(watch)).revision
         await idle.put("k", 1)
         assert await admin.find_leader(timeout=20) == new.address
+
+
+@pytest.mark.slow
+async def test_a_node_without_a_leader_gives_no_incomplete_list(cluster: NodeGroup) -> None:
+    await cluster.create("shop")
+    old, *others = cluster.members.values()
+    await eventually(lambda: "shop" in old.node.namespace_map.current.namespaces)
+    for member in others:
+        await member.stop()
+    await eventually(lambda: not old.node.replica.group.raft.leader)
+    new = await cluster.make(len(cluster.members) + 1)
+    await new.start(None)
+    async with kvorum.open(target(new), timeout=0.5) as kv:
+        with pytest.raises((kvorum.Unavailable, kvorum.DeadlineExceeded)):
+            await kv.namespaces.overview()
+    async with kvorum.open(target(old)) as kv:
+        assert [one.name for one in (await kv.namespaces.overview()).namespaces][-1] == "shop"
+        with pytest.raises(kvorum.Unavailable):  # the others may have created a namespace
+            await kv.namespaces.list(timeout=0.5)

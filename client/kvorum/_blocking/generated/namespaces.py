@@ -67,7 +67,10 @@ class SyncNamespaces(Blocking):
         return self._run(self._inner.list(timeout=timeout))
 
     def overview(self, *, timeout: float | None = None) -> Overview:
-        """Like `list`, but also return the nodes, and whether moves are paused."""
+        """Like `list`, but also return the nodes, and whether moves are paused.
+
+        This also works while `default` has no leader. The result is then what one node knows.
+        """
         return self._run(self._inner.overview(timeout=timeout))
 
     def set(

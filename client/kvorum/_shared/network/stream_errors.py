@@ -17,10 +17,15 @@ WRITE_ERRORS: Final = (grpc.aio.AioRpcError, grpc.aio.InternalError, asyncio.Inv
 """What `write` and `done_writing` raise if their stream has ended. The class depends on the moment
 of the end, so a writer ignores them all, and reads the reason from the call."""
 
+_FAILED_WRITE: Final = "Internal error from Core"
+
 
 @contextmanager
 def original_error(call: grpc.aio.Call) -> Iterator[None]:
-    """If the block raises an error of gRPC, raise the error that has ended the call instead."""
+    """If the block raises an error of gRPC, raise the error that has ended the call instead.
+
+    If that error is unknown, the connection has broken during a write, which is UNAVAILABLE.
+    """
     errors: list[grpc.aio.AioRpcError] = []
 
     def keep_error(_: object) -> None:
@@ -38,7 +43,12 @@ def original_error(call: grpc.aio.Call) -> Iterator[None]:
     call.add_done_callback(keep_error)
     try:
         yield
-    except grpc.aio.AioRpcError:
+    except grpc.aio.AioRpcError as error:
         if errors:
             raise errors.pop() from None
+        if error.code() == grpc.StatusCode.INTERNAL and error.details() == _FAILED_WRITE:
+            empty = grpc.aio.Metadata()
+            raise grpc.aio.AioRpcError(
+                grpc.StatusCode.UNAVAILABLE, empty, empty, "the connection was lost"
+            ) from None
         raise

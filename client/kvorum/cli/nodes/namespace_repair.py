@@ -59,8 +59,8 @@ def restore(
 
     The leader of `default` receives the data, one namespace at a time. It needs room for all of it
     within `quota_bytes` and `min_free_bytes`. The namespace has one replica at first. The command
-    stops waiting for the others, and says why, if moves are paused, too few nodes are running, or a
-    disk is full. With --json, `replicated` is then false.
+    stops waiting for the others, and says why, if moves are paused, too few nodes are running, or
+    they have no room. With --json, `replicated` is then false.
 
     The namespace gets neither the users of the snapshot nor its stored results for retried writes.
     The audit log has the call as `Cluster/RestoreNamespace`.
@@ -141,6 +141,7 @@ async def _wait_for_replicas(admin: "ClusterAdmin", name: str) -> bool:
             admin,
             name,
             lambda done, total: display.update(f"{name} is usable: {done} of {total} replicas"),
+            lambda why: console.hint(f"the copies of {name} wait: {why}"),
         )
         obstacle = await display.during(replication, look_with(admin), namespace=name)
     text = f"gets further replicas later: {obstacle}" if obstacle else "has all its replicas"

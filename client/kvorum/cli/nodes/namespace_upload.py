@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
 from itertools import chain, islice
+from typing import Final
 
 from kvorum._shared.snapshot_file import Section, SnapshotFile
 from kvorum.admin import PAUSE_SECONDS, ClusterAdmin
@@ -12,8 +13,13 @@ from kvorumpb.v1.namespace_pb2 import (
     CreateNamespace,
     GetNamespacesResponse,
     GroupInfo,
+    NamespaceInfo,
     ReplicaInfo,
 )
+
+_WAITING_SECONDS: Final = 35.0
+"""How long copies may wait. The cluster repeats a failed copy after 30 s, and a node may be about
+to free space."""
 
 
 async def restore(
@@ -78,15 +84,21 @@ async def _parts(
 
 
 async def wait_for_replicas(
-    admin: ClusterAdmin, name: str, report: Callable[[int, int], None]
+    admin: ClusterAdmin,
+    name: str,
+    report: Callable[[int, int], None],
+    explain: Callable[[str], None],
 ) -> str:
     """Wait until every group of a namespace has a leader and all its replicas.
 
     Args:
         report: called with the number of replicas, and the number that is wanted.
+        explain: called with the reason when the copies begin to wait.
 
     Returns an empty text, or why further replicas cannot be expected now.
     """
+    now = asyncio.get_running_loop().time
+    waiting_since: float | None = None
     while True:
         found = await admin.namespaces()
         namespace = next((one for one in found.namespaces if one.name == name), None)
@@ -101,7 +113,23 @@ async def wait_for_replicas(
                 return ""
             if obstacle := await _obstacle(admin, found, min(counts)):
                 return obstacle
+        if not (reason := _why_copies_wait(found, namespace, each)):
+            waiting_since = None
+        elif waiting_since is None:
+            waiting_since = now()
+            explain(reason)
+        elif now() - waiting_since >= _WAITING_SECONDS:
+            return reason
         await asyncio.sleep(PAUSE_SECONDS)
+
+
+def _why_copies_wait(found: GetNamespacesResponse, namespace: NamespaceInfo, each: int) -> str:
+    """Why the missing replicas are not copied. Empty while one of them can still arrive."""
+    reasons = {group: moves.reason for moves in found.waiting_moves for group in moves.groups}
+    incomplete = [reasons.get(group.id, "") for group in namespace.groups if _active(group) < each]
+    replicas = (replica for group in namespace.groups for replica in group.replicas)
+    is_copying = any(replica.state == ReplicaInfo.JOINING for replica in replicas)
+    return "; ".join(dict.fromkeys(incomplete)) if all(incomplete) and not is_copying else ""
 
 
 def _active(group: GroupInfo) -> int:
