@@ -70,7 +70,7 @@ def test_import_formats(data: bytes, kind: Format | None) -> None:
     assert imported(b"".join(map(records.format_record, found))) == found
 
 
-REQUIRED = b'data_dir = "d"\nlisten = "h:1"\n'
+REQUIRED = b'data_dir = "d"\nlisten = "h:1"\ninsecure = true\n'
 SETTINGS = [
     REQUIRED + b'name = "n1"\ntick_ms = "50ms"\nquota_bytes = "1.5GiB"\n[cluster]\nn1 = "h:1"\n',
     REQUIRED + b'join = ["h:2"]\nhistory_seconds = 1.5\nfsync = false\n',

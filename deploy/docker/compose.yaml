@@ -35,6 +35,7 @@ x-node: &node
 x-settings: &settings
   # The first of these nodes creates the cluster when all are empty. Otherwise, an empty node joins.
   KVORUM_BOOTSTRAP_NODES: &nodes n1:7111,n2:7112,n3:7113
+  KVORUM_BOOTSTRAP_ACCESS_CONTROL: "on"
   KVORUM_JOIN: *nodes
   KVORUM_PEER_PORT: "7101"
   KVORUM_MEMORY_BYTES: "1073741824"

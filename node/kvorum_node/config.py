@@ -92,8 +92,8 @@ class NodeConfig(BaseModel):
     """A separate port for peers, the same on all members.
 
     It is on the same host as `listen`. A firewall can close it for clients. To change it in a
-    running cluster, set `tls` to "optional", and restart one node after the other. 0: peers use
-    `listen`."""
+    running cluster, set `tls` to "optional" and `insecure` to on for the time being, and restart
+    one node after the other. 0: peers use `listen`."""
 
     advertise: Address = ""
     """The address under which others reach the node.
@@ -258,12 +258,20 @@ class NodeConfig(BaseModel):
     ] = "info"
     """The lowest level to log: debug, info, warning or error."""
 
+    insecure: Switch = False
+    """Serve other machines without TLS or access control.
+
+    Everybody who can connect may then read and change all data, unless access control is enabled.
+    Without this setting, a node that listens beyond loopback needs TLS, and always checks
+    credentials (docs/operations/security.md)."""
+
     tls: Annotated[Literal["", "off", "optional", "required"], _ANY_CASE, Metavar("mode")] = ""
     """off, optional or required. Default: required with --tls-cert.
 
     Says whether clients and peers must use TLS. With "optional", the node also accepts connections
     without TLS, and connects to peers with TLS if they accept it. This allows a running cluster to
-    change to TLS (docs/operations/security.md)."""
+    change to TLS (docs/operations/security.md). Beyond loopback, only "required" works without
+    `insecure`."""
 
     tls_cert: File = ""
     """The certificate of the node.
@@ -406,7 +414,21 @@ class NodeConfig(BaseModel):
         MemoryBudget.of(self.memory_bytes)
         self._check_tls()
         self._check_bootstrap()
+        self._check_exposure()
         return self
+
+    def _check_exposure(self) -> None:
+        if self.requires_credentials and not self.is_tls_required:
+            how = (
+                'set tls to "required"'
+                if self.tls_cert
+                else "create certificates with `kvorum certs`, and set tls_ca, tls_cert and tls_key"
+            )
+            raise ValueError(
+                f"listen is {self.listen}, so other machines could read and change all data."
+                f" Either {how} (docs/operations/security.md), or accept this with"
+                " KVORUM_INSECURE=on or `--insecure on`"
+            )
 
     def _check_bootstrap(self) -> None:
         if self.bootstrap_nodes and (self.name or not self.join):
@@ -452,6 +474,20 @@ class NodeConfig(BaseModel):
     @property
     def is_tls_required(self) -> bool:
         return self.node_tls is not None and self.tls != "optional"
+
+    @property
+    def is_loopback(self) -> bool:
+        """Whether only this machine can connect to `listen`."""
+        host = self.listen.rpartition(":")[0].strip("[]")
+        try:
+            return ipaddress.ip_address(host).is_loopback
+        except ValueError:
+            return host.lower() == "localhost"
+
+    @property
+    def requires_credentials(self) -> bool:
+        """Whether the node enforces access control even if its cluster has not enabled it."""
+        return not (self.is_loopback or self.insecure)
 
     @property
     def _ports(self) -> list[str]:

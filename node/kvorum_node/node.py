@@ -71,6 +71,7 @@ class Node:
         snapshot_rate_bytes: int = SNAPSHOT_BYTES_PER_SECOND,
         peer_port: int = 0,
         security: PeerSecurity | None = None,
+        requires_credentials: bool = False,
         max_feature_level: int = 0,
         audit: Audit | None = None,
         placement: PlacementSettings = PlacementSettings(),  # noqa: B008 - it is frozen
@@ -90,6 +91,7 @@ class Node:
             snapshot_rate_bytes: how fast the files of all snapshots and backups are sent.
             peer_port: the port on which every member listens for its peers; 0: that of its address.
             security: the TLS settings for connections to other nodes; None: no encryption.
+            requires_credentials: enforce access control even if the cluster has not enabled it.
             max_feature_level: the leader does not raise the level above this; 0: no limit.
             audit: the audit log for calls on data, which the caller closes.
             message_bytes: the memory for calls, replies and events.
@@ -130,6 +132,7 @@ class Node:
             report=report,
             security=security,
             is_secured=self.is_secured,
+            requires_credentials=requires_credentials,
             announce=self._announce,
         )
         self._open_groups(addresses, placement)

@@ -115,6 +115,8 @@ class SharedParts:
     security: PeerSecurity | None
     is_secured: bool
     """Whether all connections use TLS, so that callers can send tokens."""
+    requires_credentials: bool
+    """Whether access control applies even if the cluster has not enabled it."""
     announce: Announce
 
 
@@ -179,7 +181,7 @@ class Replica:
         self.authorizer: Authorizer
         self.feature_level: FeatureLevel
         if default is None:
-            self.authorizer = _create_authorizer(group, is_secured=shared.is_secured)
+            self.authorizer = _create_authorizer(group, shared)
             self.feature_level = FeatureLevel(
                 group, shared.report, tick_seconds=timing.tick_seconds
             )
@@ -554,14 +556,15 @@ class Replica:
             )
 
 
-def _create_authorizer(group: Group, *, is_secured: bool) -> Authorizer:
+def _create_authorizer(group: Group, shared: SharedParts) -> Authorizer:
     """The authorizer for the access rules in the state of the group."""
     catch_up = LeaderCatchUp(group)
     return Authorizer(
         lambda: group.machine.rules,
         now_ms=group.now_ms,
         catch_up=lambda: wait_for_newest_state(group),
-        is_settled=catch_up.is_complete if is_secured else lambda: True,
+        is_settled=catch_up.is_complete if shared.is_secured else lambda: True,
+        is_required=shared.requires_credentials,
     )
 
 

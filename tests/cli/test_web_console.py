@@ -17,6 +17,7 @@ import pytest
 
 from kvorum import open_sync
 from kvorum.cli.data import web_console
+from kvorum.errors import InvalidArgument
 from kvorum.local_cluster.processes import free_ports
 from tests.support.command_line import kvorum
 from tests.support.polling import wait_for
@@ -86,3 +87,13 @@ def test_a_busy_port_is_an_error_unless_it_is_the_default(monkeypatch: pytest.Mo
         monkeypatch.setattr(web_console, "DEFAULT_PORT", port)
         with web_console._listen("127.0.0.1", None) as other:
             assert other.getsockname()[1] != port
+
+
+def test_other_machines_need_insecure(monkeypatch: pytest.MonkeyPatch) -> None:
+    def listen(host: str, _: int) -> None:
+        raise InvalidArgument(f"listening on {host}")
+
+    monkeypatch.setattr(web_console, "_listen", listen)
+    command = ("console", "--target=memory:", "--host=0.0.0.0")
+    assert "--insecure" in kvorum(*command).err
+    assert "listening on 0.0.0.0" in kvorum(*command, "--insecure").err

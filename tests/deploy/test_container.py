@@ -57,6 +57,7 @@ def test_the_linters_find_nothing() -> None:
 def test_the_image_fits_the_manifests() -> None:
     assert json.loads(instruction("ENTRYPOINT")) == [ENTRYPOINT]
     assert instruction("USER") == f"{NODE_USER}:{NODE_USER}"
+    assert "KVORUM_INSECURE" not in pairs("ENV")
     assert instruction("EXPOSE") == "7100 7101 7180"
     assert instruction("VOLUME") == str(Path(pairs("ENV")["KVORUM_DATA_DIR"]).parent)
     assert pairs("LABEL")["org.opencontainers.image.version"] == kvorum.__version__
@@ -138,9 +139,11 @@ def test_the_services_form_a_cluster_and_a_node_is_replaced(compose: Compose) ->
     assert compose.up("certificates").wait() == 0
     nodes = {name: compose.up(name) for name in NODES[:3]}
     wait_for(lambda: all(map(compose.is_healthy, nodes)))
+    wait_for(lambda: len(compose.voters()) == 3)
+    stranger = "unset KVORUM_TLS_CERT KVORUM_TLS_KEY KVORUM_PEER_PORT; kvorum get key 2>&1"
+    assert b"requires a token" in compose.execute("n4", "sh", "-c", stranger).stdout
     compose.execute("n1", "kvorum", "auth", "enable", "--admin", "admin").check_returncode()
     compose.execute("n2", "kvorum", "put", "key", "42").check_returncode()
-    wait_for(lambda: len(compose.voters()) == 3)
 
     nodes["n2"].terminate()
     assert nodes["n2"].wait(DRAIN_SECONDS) == 0

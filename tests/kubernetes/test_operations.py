@@ -79,10 +79,14 @@ def test_the_component_automatic_start_needs_no_script(
 
 
 def test_init_needs_all_pods_and_no_old_volume(in_namespace: Callable[[str], Cluster]) -> None:
-    """The base has no TLS."""
+    """The base has no TLS, so it needs `insecure`."""
     new = in_namespace("new")
     new.plane.must("kubectl create namespace new")
-    new.kubectl("apply --kustomize deploy/kubernetes/base")
+    new.plane.must("""
+        cp -r deploy/kubernetes/base deploy/kubernetes/open
+        echo KVORUM_INSECURE=on >>deploy/kubernetes/open/settings.env
+    """)
+    new.kubectl("apply --kustomize deploy/kubernetes/open")
     new.kubectl("scale statefulset kvorum --replicas=2")
     with new.down(1):
         wait_for(lambda: new.container(0).get("containerID"))

@@ -40,7 +40,7 @@ BOTH_WAYS = (
 
 def config(**changes: Any) -> NodeConfig:
     settings = {"name": "n1", "data_dir": "d", "listen": "0.0.0.0:7100", "cluster": CLUSTER}
-    return NodeConfig.model_validate(settings | changes)
+    return NodeConfig.model_validate(settings | {"insecure": True} | changes)
 
 
 def problem(**changes: Any) -> str:

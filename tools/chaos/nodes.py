@@ -241,7 +241,7 @@ class Nodes:
                 if node.joins
                 else ("--cluster", members)
             ),
-            *("--host", name),
+            *("--host", name, "--insecure", "on"),
             *("--min-free-bytes", "0"),  # tests fill the disks, which are small
             *self.flags,
         ]

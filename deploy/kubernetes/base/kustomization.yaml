@@ -1,5 +1,5 @@
 # The common parts of all clusters. An overlay sets the start of the cluster, the number of nodes
-# and their placement.
+# and their placement, and either TLS or KVORUM_INSECURE=on.
 #
 # Requires Kubernetes 1.30 or newer, for the sleep action of preStop. A namespace can have one
 # cluster.

@@ -135,6 +135,7 @@ class Authorizer:
         now_ms: Callable[[], int],
         catch_up: Callable[[], Awaitable[None]],
         is_settled: Callable[[], bool] = lambda: True,
+        is_required: bool = False,
     ) -> None:
         """Begin with the rules in the state.
 
@@ -146,19 +147,22 @@ class Authorizer:
             is_settled: returns False while this node is a new leader that has not yet applied all
                 entries of earlier leaders. A user whose permissions were revoked could still write
                 then.
+            is_required: enforce the rules even if the cluster has not enabled them. Until there
+                are users, only the certificates of nodes and administrators are accepted.
         """
         self._load = load
         self._now_ms = now_ms
         self.catch_up: Final = catch_up
         self.is_settled: Final = is_settled
+        self.is_required: Final = is_required
         self._data = load()
-        self.rules = Rules(self._data)
+        self.rules = Rules(self._data, is_required=is_required)
 
     def reload(self) -> None:
         """Load the rules again if they have changed in the state."""
         if self._data != self._load():
             self._data = self._load()
-            self.rules = Rules(self._data)
+            self.rules = Rules(self._data, is_required=self.is_required)
 
     @property
     def is_open(self) -> bool:
@@ -181,6 +185,12 @@ class Authorizer:
             return rules.user_of_token(token, self._now_ms())
         if certificate is not None:
             return rules.user_of_certificate(certificate)
+        if not rules.is_enabled_by_cluster:
+            raise Unauthenticated(
+                "the cluster requires a token or a client certificate, because other machines can"
+                " connect to it. Run `kvorum auth enable --admin USER` with the certificate of a"
+                " node (docs/operations/security.md), or start the nodes with KVORUM_INSECURE=on"
+            )
         raise Unauthenticated(
             "the cluster requires a token or a client certificate. Some ports do not accept client"
             " certificates"

@@ -46,11 +46,12 @@ class User(NamedTuple):
 class Rules:
     """One version of the access rules, with lookups of users by their credentials."""
 
-    def __init__(self, data: bytes = b"") -> None:
-        """`data` is the serialized message."""
+    def __init__(self, data: bytes = b"", *, is_required: bool = False) -> None:
+        """`data` is the serialized message. `is_required` enables the rules in any case."""
         rules = AccessRules.FromString(data)
         roles = {role.name: role for role in rules.roles}
-        self.enabled: Final = rules.enabled
+        self.enabled: Final = rules.enabled or is_required
+        self.is_enabled_by_cluster: Final = rules.enabled
         self.version: Final = rules.version
         self._users = {
             user.name: _user(user.name, [roles[role] for role in user.roles])

@@ -1,25 +1,74 @@
-"""Security warnings: no TLS, no access control, or a certificate that expires soon."""
+"""Checks who can use the node, and reports what its operator should know about that.
+
+Beyond loopback, a node needs TLS (config.py), and enforces access control (access/authorizer.py),
+unless it has the setting `insecure`. The status then lists what is missing.
+"""
 
 import asyncio
-import ipaddress
 import logging
 from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from kvorum._shared.network.cluster_client import ClusterClient
 from kvorum.errors import KvorumError
 from kvorum_node.config import NodeConfig
 from kvorum_node.node import Node
 from kvorum_node.observability.security_status import SecurityStatus
 from kvorum_node.process.certificates import NodeCertificate
+from kvorumpb.v1.access_pb2 import GetCallerRequest, GetCallerResponse
 
 GUIDE = "docs/operations/security.md"
 _NO_ACCESS_CONTROL: Final = "no_access_control"
 _DAY_SECONDS: Final = 24 * 3600
 _RETRY_SECONDS: Final = 1.0
+_ASK_SECONDS: Final = 5.0
 
 logger = logging.getLogger("kvorum.node")
+
+
+class OpenCluster(KvorumError):
+    """The other members serve callers without credentials, and this node would refuse them."""
+
+    reason = "OPEN_CLUSTER"
+
+
+class _Members(ClusterClient):
+    async def checks_credentials(self, address: str) -> bool | None:
+        """Whether the node at the address enforces access control; None if it does not answer."""
+        try:
+            caller = await self._call(
+                address,
+                "GetCaller",
+                GetCallerRequest(),
+                GetCallerResponse,
+                service="Access",
+                timeout=_ASK_SECONDS,
+            )
+        except KvorumError:
+            return None
+        return caller.enabled
+
+
+async def refuse_open_cluster(node: Node, config: NodeConfig) -> None:
+    """Raise OpenCluster if this node would lock out the present clients of its cluster.
+
+    A rolling update then stops at its first node, while the other nodes continue to serve.
+    """
+    if not config.requires_credentials or node.replica.authorizer.rules.is_enabled_by_cluster:
+        return
+
+    members = node.replica.group.addresses
+    others = [members[one] for one in members if one != node.id] if members else config.join
+    async with _Members(security=config.peer_security) as client:
+        answers = await asyncio.gather(*map(client.checks_credentials, others))
+    if False in answers and True not in answers:
+        raise OpenCluster(
+            "its cluster has no access control, so other machines could read and change all data."
+            f" Either give the clients tokens, and run `kvorum auth enable` ({GUIDE}), or accept"
+            " this with KVORUM_INSECURE=on or `--insecure on`"
+        )
 
 
 def security_status(
@@ -39,7 +88,7 @@ def find_warnings(
 ) -> Mapping[str, str]:
     """Return the current warnings by kind."""
     warnings: dict[str, str] = {}
-    if not _is_loopback(config.listen):
+    if not config.is_loopback:
         if certificate is None:
             warnings["plaintext"] = (
                 f"{node} accepts connections from other machines without TLS: {GUIDE}"
@@ -90,11 +139,3 @@ async def _warn_if_open(node: Node, security: SecurityStatus) -> None:
             is_current = True
         except KvorumError:
             await asyncio.sleep(_RETRY_SECONDS)
-
-
-def _is_loopback(address: str) -> bool:
-    host = address.rpartition(":")[0].strip("[]")
-    try:
-        return ipaddress.ip_address(host).is_loopback
-    except ValueError:
-        return host == "localhost"

@@ -62,7 +62,7 @@ from kvorum_node.observability.slow_log import log_slowness
 from kvorum_node.process import logs
 from kvorum_node.process.copies import CopyGuard
 from kvorum_node.process.empty_port import EmptyPort
-from kvorum_node.process.exposure import warn_daily
+from kvorum_node.process.exposure import OpenCluster, refuse_open_cluster, warn_daily
 from kvorum_node.process.ports import Ports, address_in_use
 from kvorum_node.process.termination import (
     DRAIN_SECONDS,
@@ -79,8 +79,8 @@ from kvorum_node.storage.data_directory import Identity, Storage
 from kvorum_node.storage.memory_budget import MemoryBudget
 
 WRONG_SETTINGS: Final = 2
-"""The exit status if the certificate files cannot be used. Other wrong settings have the same
-one."""
+"""The exit status if the certificate files cannot be used, or if `insecure` is missing. Other wrong
+settings have the same one."""
 
 NOT_TO_BE_RESTARTED: Final = 3
 """The exit status after a failure that a restart cannot repair: an operator has to act."""
@@ -123,6 +123,8 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
         logger.critical("%s stops: %s", config.name or "the node", error)
         if isinstance(error, CertificateInvalid) and not isinstance(error, NotYetValid):
             return WRONG_SETTINGS
+        if isinstance(error, OpenCluster):
+            return WRONG_SETTINGS
         return NOT_TO_BE_RESTARTED if isinstance(error, _PERMANENT_FAILURES) else 1
     return 0
 
@@ -146,6 +148,7 @@ async def serve(config: NodeConfig) -> None:
         StateCorrupt: the state of this node differs from that of the majority, now or earlier.
         AddressInUse: a port cannot be bound.
         CannotJoin: the data directory is new, and the node cannot join a cluster with it.
+        OpenCluster: the other members serve everybody, but this node would not.
         RemovedFromCluster: the cluster has removed the node.
     """
     name = config.name or "the node"
@@ -186,6 +189,7 @@ async def _serve(config: NodeConfig, probes: Probes, termination: Termination) -
     try:
         guard = CopyGuard(node, config)
         await termination.cancel_on_stop(guard.check())
+        await termination.cancel_on_stop(refuse_open_cluster(node, config))
         await ports.start()
         await termination.cancel_on_stop(guard.wait(probes.starting))
         node.start()
@@ -236,6 +240,7 @@ def _open_node(config: NodeConfig, identity: Identity) -> tuple[Node, Audit]:
             snapshot_rate_bytes=config.snapshot_rate_bytes,
             peer_port=config.peer_port,
             security=config.peer_security,
+            requires_credentials=config.requires_credentials,
             max_feature_level=config.max_feature_level,
             audit=audit,
             message_bytes=budget.message_bytes,

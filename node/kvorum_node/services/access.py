@@ -78,6 +78,12 @@ class AccessService:
                     "clients only send tokens over TLS, and this node does not require TLS:"
                     " docs/operations/security.md"
                 )
+            is_disabling = request.change.HasField("enabled") and not request.change.enabled
+            if is_disabling and self._node.replica.authorizer.is_required:
+                raise AccessChangeRefused(
+                    "other machines can connect, and could then read and change all data. To"
+                    " accept this, first restart each node with KVORUM_INSECURE=on"
+                )
             index = await self._change(request.change, current_caller())
         except KvorumError as error:
             await abort(context, to_status(error))
@@ -111,4 +117,7 @@ class AccessService:
         raise Overloaded("other changes of the users and roles are in progress: try again")
 
     def _rules(self) -> access_pb2.AccessRules:
-        return access_pb2.AccessRules.FromString(self._node.replica.group.machine.rules)
+        """The rules as this node enforces them. The next change stores them in this form."""
+        rules = access_pb2.AccessRules.FromString(self._node.replica.group.machine.rules)
+        rules.enabled |= self._node.replica.authorizer.is_required
+        return rules

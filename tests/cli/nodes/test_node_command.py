@@ -63,6 +63,7 @@ def test_there_is_a_flag_for_every_setting(started: list[NodeConfig]) -> None:
         "listen": "0.0.0.0:7101",
         "admin_listen": "127.0.0.1:7180",
         "peer_port": "7102",
+        "insecure": "on",
         "tls": "required",
         "tls_cert": "n1.crt",
         "tls_key": "n1.key",

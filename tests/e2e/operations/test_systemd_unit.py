@@ -25,6 +25,7 @@ from kvorum_node.commands.node import USAGE
 from kvorum_node.config import NodeConfig
 from kvorum_node.process.server import NOT_TO_BE_RESTARTED
 from kvorum_node.process.termination import DRAIN_SECONDS
+from tools.chaos import netns
 
 pytestmark = pytest.mark.slow
 
@@ -130,7 +131,8 @@ async def test_its_command_starts_a_node_that_can_be_stopped(
         env={"PATH": os.defpath, "LANG": "C.UTF-8"},
     )
     try:
-        tls = tmp_path / "certs/ca.crt"
+        files = (tmp_path / "certs" / name for name in ("ca.crt", "node.crt", "node.key"))
+        tls = kvorum.TLS(*files, port=peer_port)
         async with kvorum.open(f"kvorum://127.0.0.1:{port}", tls=tls, timeout=30) as kv:
             assert await kv.put("k", "v") == 1
         assert (tmp_path / "var/node/kvorum.json").exists()
@@ -142,6 +144,43 @@ async def test_its_command_starts_a_node_that_can_be_stopped(
         if process.returncode is None:
             process.kill()
             await process.wait()
+
+
+@pytest.mark.cluster
+@pytest.mark.parametrize("left_out", ["", "bootstrap_access_control = true"])
+def test_its_settings_refuse_another_machine(
+    unit: configparser.ConfigParser, tmp_path: Path, left_out: str
+) -> None:
+    if reason := netns.missing():
+        pytest.skip(reason)
+    settings, host = (DIRECTORY / "kvorum.toml").read_text(), "10.213.0.1"
+    for given, here in (
+        ("/var/lib/kvorum", str(tmp_path)),
+        (', "h2:7100", "h3:7100"', ""),
+        ("h1:", f"{host}:"),
+        ("/etc/kvorum", str(tmp_path / "certs")),
+        (left_out, ""),
+    ):
+        settings = settings.replace(given, here)
+    certificates = CertificateDirectory(tmp_path / "certs")
+    certificates.create_ca()
+    certificates.issue("node", Kind.NODE, [host])
+    variables = {"KVORUM_TARGET": f"{host}:7100", "KVORUM_TLS_CA": f"{tmp_path}/certs/ca.crt"}
+    with netns.hub(2) as (network, _):
+
+        def from_outside(*arguments: str) -> str:
+            command = [*netns.enter(f"{network}-n2"), str(BIN / "kvorum"), *arguments]
+            environment = os.environ | variables
+            ran = subprocess.run(command, env=environment, capture_output=True, check=False)
+            return ran.stderr.decode()
+
+        command = [*netns.enter(f"{network}-n1"), *prepare(unit, tmp_path, settings)]
+        with subprocess.Popen(command) as node:
+            try:
+                assert "requires a token" in from_outside("get", "key", "--timeout", "60")
+                assert "requires a token" in from_outside("auth", "enable", "--admin", "mine")
+            finally:
+                node.kill()
 
 
 def test_wrong_settings_end_it_with_a_status_that_prevents_a_restart(

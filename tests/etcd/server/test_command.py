@@ -39,6 +39,8 @@ def refusal(*options: str) -> tuple[int, str]:
         (["--http-advertise=http://g1:2381"], 2, "is not HOST:PORT"),
         (["--allow-host=g1:2381", "--cert=a", "--key=a"], 2, "without a port"),
         (["--memory-bytes=1024"], 2, "at least 256MiB"),
+        (["--listen=0.0.0.0:0"], 1, "Either add --cert and --key"),
+        (["--http-listen=[::]:0"], 1, "or accept this with --insecure"),
         (["--cert=a.crt"], 2, "both --cert and --key"),
         (["--client-ca=ca.crt"], 2, "both --cert and --key"),
         (["--client-tokens=."], 2, "needs --client-ca"),

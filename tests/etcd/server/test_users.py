@@ -10,8 +10,9 @@ import pytest_asyncio
 
 from kvorum import TLS, limits
 from kvorum.access import AccessAdmin
-from kvorum.errors import Unauthenticated
+from kvorum.errors import InvalidArgument, Unauthenticated
 from kvorum.etcd.server import users
+from kvorum.etcd.server.addresses import Address
 from kvorum.etcd.server.users import Target
 from kvorum.security.tokens import create_token, token_id
 from kvorumpb.etcd import etcd_pb2 as pb
@@ -70,6 +71,27 @@ async def test_a_call_has_the_permissions_of_its_user_and_never_those_of_the_gat
             await admin.enable()
         assert await outcome(channel, "KV/Put", PUT) == NOBODY
         await until(urls.http.removeprefix("http://"), "/metrics", 200, "kvorum_etcd_tokens 2.0")
+
+
+async def test_other_machines_need_credentials_or_insecure(node: SecuredNode) -> None:
+    everywhere, own = Address("0.0.0.0", 0), node.certificates.tls("n1")
+    tls = TLS(cert=own.cert, key=own.key)
+    with pytest.raises(InvalidArgument, match=r"auth enable.*--client-ca.*--insecure"):
+        async with gateway(listen=everywhere, tls=tls):
+            pass
+    async with gateway(listen=everywhere, tls=own), gateway(listen=everywhere, insecure=True):
+        pass
+    async with (
+        gateway(target_of(node), node.tokens["reader"], everywhere, tls=tls) as urls,
+        channel_to(urls.grpc.replace("0.0.0.0", "127.0.0.1"), node.certificates.tls()) as channel,
+        AccessAdmin([node.address], security=node.security("administrator")) as admin,
+    ):
+        assert await outcome(channel, "KV/Put", PUT, token=node.tokens["writer"]) == "OK"
+        await admin.disable()
+        try:
+            assert await outcome(channel, "KV/Put", PUT) == NOBODY
+        finally:
+            await admin.enable()
 
 
 async def test_idle_connections_are_closed(

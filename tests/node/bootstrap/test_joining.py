@@ -65,6 +65,7 @@ def config(**changes: Any) -> NodeConfig:
         "name": "n4",
         "data_dir": Path("d"),
         "listen": "h4:7100",
+        "insecure": True,
         "join": ("h1:7100", "h2:7100"),
     }
     return NodeConfig.model_validate(settings | changes)

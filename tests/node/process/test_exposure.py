@@ -23,7 +23,7 @@ async def test_a_joining_node_waits_for_the_rules(monkeypatch, caplog, is_secure
         caught_up.set()
 
     machine.applied, authorizer.rules.enabled, authorizer.catch_up = 0, False, catch_up
-    security = exposure.security_status(node, Mock(listen="h1:7100"), Mock(warning="it expires"))
+    security = exposure.security_status(node, Mock(is_loopback=False), Mock(warning="it expires"))
     assert [*security.warnings()] == ["certificate"]
     async with asyncio.TaskGroup() as tasks:
         warning = tasks.create_task(exposure.warn_daily(node, security))

@@ -91,6 +91,7 @@ async def test_a_node_warns_if_others_can_use_it(
     port, peer_port = free_ports(2)
     address = f"127.0.0.1:{port}"
     settings: dict[str, Any] = {"listen": f"{host}:{port}", "advertise": address}
+    settings["insecure"] = True
     if tls is not None:
         settings |= {"tls": tls, "peer_port": peer_port, **certificates.settings()}
     config = config_at(tmp_path / "n1", port, **settings)

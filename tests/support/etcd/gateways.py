@@ -31,12 +31,12 @@ MEMORY: Final = Target("memory:")
 
 @asynccontextmanager
 async def gateway(
-    target: Target = MEMORY, token: str | None = None, **settings: Any
+    target: Target = MEMORY, token: str | None = None, listen: Address = ANY_PORT, **settings: Any
 ) -> AsyncIterator[Urls]:
     """Serve in this process. `token` is that of the gateway."""
     async with (
         kvorum.open(target.place, namespace=target.namespace, tls=target.tls, token=token) as kv,
-        serving(kv, target, Settings(ANY_PORT, ANY_PORT, **settings)) as urls,
+        serving(kv, target, Settings(listen, ANY_PORT, **settings)) as urls,
     ):
         yield urls
 

@@ -68,7 +68,7 @@ def kvorum_command(number: int) -> list[str]:
     return [
         *(sys.executable, "-m", "kvorum", "node", f"n{number + 1}", f"--data-dir={number}"),
         *(f"--listen={LISTEN_HOST}:{PORTS[number]}", f"--advertise={ADDRESSES[number]}"),
-        f"--cluster={','.join(members)}",
+        *(f"--cluster={','.join(members)}", "--insecure=on"),
     ]
 
 

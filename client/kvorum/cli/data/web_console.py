@@ -48,6 +48,14 @@ def web_console(
             "--host", metavar="HOST", help="The address to listen on. The console has no TLS."
         ),
     ] = "127.0.0.1",
+    insecure: Annotated[
+        bool,
+        typer.Option(
+            "--insecure",
+            envvar="KVORUM_INSECURE",
+            help="Allow a --host that other machines can reach.",
+        ),
+    ] = False,
     no_browser: Annotated[
         bool, typer.Option("--no-browser", help="Only print the address.")
     ] = False,
@@ -64,7 +72,7 @@ def web_console(
     Press Ctrl-C to stop it.
     """
     try:
-        from kvorum.console import context, monitor, server  # noqa: PLC0415 - needs the extra
+        from kvorum.console import context, gate, monitor, server  # noqa: PLC0415 - of an extra
     except ModuleNotFoundError as error:
         if (error.name or "").startswith("kvorum"):
             raise
@@ -73,6 +81,11 @@ def web_console(
         ) from None
     from kvorum.access import AccessAdmin  # noqa: PLC0415 - imports grpc
 
+    if host and not (insecure or gate.is_loopback(host)):
+        raise InvalidArgument(
+            f"with --host {host}, the token and the data would cross the network without"
+            " encryption. Either use an SSH tunnel to 127.0.0.1, or accept this with --insecure"
+        )
     first = choose_namespace(choose_target(target), namespace) or DEFAULT
     chosen = with_path(choose_target(target), "")
     place = parse_target(chosen)
@@ -103,7 +116,7 @@ def web_console(
 
 
 def _listen(host: str, port: int | None) -> socket.socket:
-    from kvorum.console import gate, server  # noqa: PLC0415 - needs the extra
+    from kvorum.console import server  # noqa: PLC0415 - needs the extra
 
     if not host:  # the system would listen on all addresses
         raise InvalidArgument("--host is empty: give an address such as 127.0.0.1")
@@ -119,10 +132,6 @@ def _listen(host: str, port: int | None) -> socket.socket:
         raise InvalidArgument(
             f"port {port} is in use: give another one, or --port 0 for a free port"
         ) from None
-    if not gate.is_loopback(host):
-        console.warn(
-            "the token and the data cross the network without encryption. Prefer an SSH tunnel"
-        )
     return listener
 
 

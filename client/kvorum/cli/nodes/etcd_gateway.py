@@ -65,6 +65,14 @@ ClientTokens = Annotated[
     Path | None,
     _option("Tokens for gRPC clients, in files named after their certificates.", "DIRECTORY"),
 ]
+Insecure = Annotated[
+    bool,
+    typer.Option(
+        "--insecure",
+        envvar="KVORUM_INSECURE",
+        help="Serve other machines without TLS or access control.",
+    ),
+]
 MaxRequestBytes = Annotated[
     int,
     typer.Option(
@@ -96,6 +104,7 @@ def etcd(
     key: Key = None,
     client_ca: ClientCa = None,
     client_tokens: ClientTokens = None,
+    insecure: Insecure = False,
     max_request_bytes: MaxRequestBytes = limits.DEFAULT_ETCD_REQUEST_BYTES,
     memory_bytes: MemoryBytes = f"{limits.DEFAULT_ETCD_MEMORY_BYTES // limits.MIB}MiB",
     progress_interval: ProgressInterval = limits.DEFAULT_PROGRESS_INTERVAL_MS / 1000,
@@ -134,6 +143,7 @@ def etcd(
         max_request_bytes,
         progress_interval,
         _memory(memory_bytes),
+        insecure,
     )
     store = _target(choose_target(target), namespace, timeout)
     logging.basicConfig(format="%(asctime)s %(levelname)s %(message)s")

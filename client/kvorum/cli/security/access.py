@@ -72,7 +72,8 @@ def enable(
 def disable(*, target: ClusterOption = None) -> None:
     """Disable access control: all clients that can connect have all permissions.
 
-    Users, roles and tokens are kept.
+    Users, roles and tokens are kept. Nodes that other machines can reach need the setting
+    `insecure` first.
     """
     _run(target, lambda admin: admin.disable())
     console.err().print("access control is disabled: all clients have all permissions")

@@ -1,7 +1,6 @@
 """Starts and stops a gateway."""
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass
@@ -9,6 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from kvorum import limits
+from kvorum.errors import InvalidArgument
 from kvorum.etcd.server import monitor
 from kvorum.etcd.server.addresses import Address
 from kvorum.etcd.server.calls import Calls
@@ -27,8 +27,7 @@ GRACE_SECONDS: Final = 5.0
 _NOTICE_SECONDS: Final = 0.2
 """How long streams continue after the ports have closed. A client must first learn that its
 connection takes no new calls, so that it resumes its streams at another gateway."""
-
-logger = logging.getLogger("kvorum.etcd")
+_OR_INSECURE: Final = "or accept this with --insecure or KVORUM_INSECURE=on"
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,6 +46,13 @@ class Settings:
     max_request_bytes: int = limits.DEFAULT_ETCD_REQUEST_BYTES
     progress_seconds: float = limits.DEFAULT_PROGRESS_INTERVAL_MS / 1000
     memory_bytes: int = limits.DEFAULT_ETCD_MEMORY_BYTES
+    insecure: bool = False
+
+    @property
+    def exposed(self) -> Address | None:
+        """An address at which other machines can connect, unless `insecure` accepts that."""
+        ports = () if self.insecure else (self.listen, self.http_listen)
+        return next((one for one in ports if one is not None and not one.is_loopback), None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,10 +71,17 @@ async def serving(kv: KV, target: Target, settings: Settings) -> AsyncIterator[U
     The HTTP ports answer probes before that. `kv` is `target` with the credentials of the gateway.
 
     Raises:
-        KvorumError: a port, the certificate or the store cannot be used.
+        KvorumError: a port, the certificate or the store cannot be used, or other machines could
+            use the gateway without TLS or without credentials.
     """
+    if settings.exposed and settings.tls is None:
+        raise InvalidArgument(
+            f"other machines could read data and tokens at {settings.exposed}. Either add --cert"
+            f" and --key (docs/etcd.md), {_OR_INSECURE}"
+        )
+    requires_tokens = bool(settings.exposed and settings.tls and not settings.tls.ca)
     async with AsyncExitStack() as stack:
-        users = Users(target, kv)
+        users = Users(target, kv, requires_tokens=requires_tokens)
         stack.push_async_callback(users.close)
         metrics = Metrics()
         calls = Calls(
@@ -82,6 +95,12 @@ async def serving(kv: KV, target: Target, settings: Settings) -> AsyncIterator[U
         stack.push_async_callback(ports.stop)
         urls = ports.open(Probes(calls, metrics))
         await monitor.prepare(kv, target)
+        if requires_tokens and not await users.is_enabled():
+            raise InvalidArgument(
+                f"the store has no access control, so other machines could read and change all"
+                f" data at {settings.exposed}. Either run `kvorum auth enable`, add --client-ca"
+                f" (docs/etcd.md), {_OR_INSECURE}"
+            )
         await ports.start()
         following = asyncio.create_task(monitor.follow(kv, calls.set_leader))
         stack.push_async_callback(asyncio.wait, [following])
@@ -116,9 +135,6 @@ class _Ports:
             http = self._url(self._serve_http(api, settings.http_listen, self._certificate))
         port = GrpcPort(self._calls, settings.listen, self._certificate, settings.client_tokens)
         self._grpc.append(port)
-        for address in (settings.listen, settings.http_listen):
-            if settings.tls is None and address is not None and not address.is_loopback:
-                logger.warning("data and tokens are not encrypted at %s: see --cert", address)
         return Urls(self._url(port.address), http, admin)
 
     async def start(self) -> None:

@@ -60,8 +60,12 @@ class User:
 class Users:
     """Keeps the stores of at most `MAX_ETCD_TOKENS` tokens."""
 
-    def __init__(self, target: Target, own: KV) -> None:
-        """`own` is the store of the gateway. Callers share it only if it has no credentials."""
+    def __init__(self, target: Target, own: KV, *, requires_tokens: bool = False) -> None:
+        """`own` is the store of the gateway. Callers share it only if it has no credentials.
+
+        With `requires_tokens`, new callers are refused if access control is disabled later.
+        """
+        self._requires_tokens = requires_tokens
         self._target = target
         self._nobody = own if target.tls is None else self._store(_NOBODY)
         """The store of callers without a token. With TLS, only calls that need no store get it, so
@@ -87,7 +91,9 @@ class Users:
             return User(self._nobody)
         token = _usable(token)
         if token not in self._by_token:
-            await self._ask(token)
+            name = await self._ask(token)
+            if name is None and self._requires_tokens:
+                raise Unauthenticated("access control is disabled, so the gateway needs --insecure")
         if token not in self._by_token:  # unless another call was faster
             self._add(User(await self._store(token), token))
         self._by_token.move_to_end(token)

@@ -34,8 +34,9 @@ def refuse(reason: str) -> NoReturn:
 
 
 def check_settings(peers: str) -> None:
-    # The certificates may not exist yet.
+    # The certificates may not exist yet. The nodes themselves always have them.
     settings = {name: value for name, value in os.environ.items() if "KVORUM_TLS" not in name}
+    settings["KVORUM_INSECURE"] = "on"
     node = ["kvorum", "node", f"--join={peers}:7100", f"--advertise={peers}:7100"]
     if subprocess.call([*node, "--check-config"], env=settings) != 0:
         refuse("correct the value `settings`.")

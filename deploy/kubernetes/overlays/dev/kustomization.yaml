@@ -15,6 +15,8 @@ configMapGenerator:
     behavior: merge
     literals:
       - KVORUM_LOG_FORMAT=text
+      # Every pod may read and change all data.
+      - KVORUM_INSECURE=on
 
 patches:
   - path: statefulset.yaml

@@ -61,6 +61,7 @@ OPTIONS: Final[tuple[tuple[str, str | None, str], ...]] = (
     ("max_feature_level", "level", "Hold the feature level back, to allow a rollback."),
     ("log_format", "format", "The format of log lines: text or json."),
     ("log_level", "level", "The lowest level to log: debug, info, warning or error."),
+    ("insecure", "on/off", "Serve other machines without TLS or access control."),
     ("tls", "mode", "off, optional or required. Default: required with --tls-cert."),
     ("tls_cert", "file", "The certificate of the node."),
     ("tls_key", "file", "The private key of the certificate."),
