@@ -2,6 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from threading import Thread
 from typing import Any
 from unittest.mock import patch
 
@@ -10,7 +11,7 @@ from django.test import override_settings
 
 from kvorum import KV, DeadlineExceeded, InvalidArgument, LockLost, LockTimeout
 from kvorum.integrations.django import KvorumCache, get_store
-from kvorum.integrations.shared_store import shared_store
+from kvorum.integrations.shared_store import close_shared_stores, shared_store
 from kvorum.patterns.near_cache.copies import Copies
 from kvorum.patterns.sync import Lock
 from tests.integrations import django_site
@@ -143,3 +144,11 @@ def test_only_a_lock_does_not_ignore_an_outage() -> None:
         assert (cache.ttl("a"), cache.delete_pattern("a*")) == (0, 0)
         with pytest.raises(DeadlineExceeded):
             cache.lock("a").acquire()
+
+
+def test_closing_does_not_wait_for_the_timeout_of_a_lock() -> None:
+    assert cache_with().lock("mail", timeout=10 * DEADLINE_SECONDS).acquire()
+    closing = Thread(target=close_shared_stores, daemon=True)
+    closing.start()
+    closing.join(DEADLINE_SECONDS)
+    assert not closing.is_alive()

@@ -15,7 +15,7 @@ from kvorum.integrations.circuit_breaker import FAILOVER_SECONDS, guard_sync
 from kvorum.kv import KV
 from kvorum.patterns.sync import Held, Lock
 from kvorum.sync import SyncKV
-from kvorum.toolkit import unwrap
+from kvorum.toolkit import sleep_while_open, unwrap
 
 _TTL_SECONDS: Final = 30.0
 """A lock whose holder was killed is free after this time, or after a shorter `timeout`."""
@@ -142,8 +142,8 @@ class CacheLock:
             return
         ends_at = monotonic() + seconds
 
-        async def expire(_: KV) -> None:
-            await asyncio.sleep(ends_at - monotonic())
+        async def expire(kv: KV) -> None:
+            await sleep_while_open(kv, ends_at - monotonic())
             await unwrap(lock).release(held)
 
         self._local.holding = _Holding(lock, held, ends_at, self._store.submit(expire))
