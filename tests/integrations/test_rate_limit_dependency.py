@@ -128,3 +128,20 @@ async def test_a_websocket_is_limited_when_it_is_opened(kv: KV) -> None:
         scope = {"type": "websocket", "path": "/socket", "headers": [], "query_string": b""}
         await app(scope, receive, send)
     assert sent == [("websocket.accept", None), ("websocket.close", 1013)]
+
+
+async def test_by_default_no_request_reaches_the_view_uncounted(kv: KV) -> None:
+    limiter = RateLimiter(kv, "logins", limit=1, window=3600)
+    app = site(limit := RateLimitDependency(limiter=limiter))
+    app.options("/login", dependencies=[Depends(limit)])(lambda: "welcome")
+    preflight = {"Origin": "https://shop.test", "Access-Control-Request-Method": "POST"}
+    async with client_of(app) as client:
+        answers = [await client.options("/login", headers=preflight) for _ in range(2)]
+        await kv.close()
+        answers.append(await client.post("/login"))
+    assert [answer.status_code for answer in answers] == [200, 429, 503]
+
+
+def test_identify_is_not_ignored() -> None:
+    with pytest.raises(kvorum.InvalidArgument, match="identify has no effect"):
+        RateLimitDependency(checks=lambda _: [], identify=lambda _: "ann")

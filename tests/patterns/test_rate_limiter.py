@@ -1,6 +1,7 @@
 """Rate limiters with all three algorithms: decisions, times, and cost."""
 
 import asyncio
+import math
 import random
 from dataclasses import dataclass
 from datetime import datetime, timedelta
@@ -14,7 +15,7 @@ import kvorum
 from kvorum import KV, InvalidArgument, LimitExceeded, limits
 from kvorum.model import Algorithm
 from kvorum.patterns import RateDecision, RateLimiter, RateStanding, rate_limiter, sync
-from kvorum.patterns.shared.mistakes import warn_once
+from kvorum.patterns.shared import computed_windows
 from tests.support.client.round_trips import RoundTrips
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.seeds import seeds
@@ -156,17 +157,18 @@ async def test_each_window_and_algorithm_of_a_name_holds(kv: KV, name: str) -> N
     assert [bool(await one.check("ann")) for one in reversed(limiters)] == [False] * 5 + [True]
 
 
-async def test_a_computed_window_causes_one_warning(
-    memory: KV, name: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    for window in [1, 60, 3600, timedelta(hours=1), YEAR] * 20:
-        RateLimiter(memory, name, limit=5, window=window)
-    assert not caplog.messages
-    for elapsed in range(20):
-        RateLimiter(memory, name, limit=5, window=3600 - elapsed)
-    [warning] = caplog.messages
-    assert name in warning
-    assert "use a constant window" in warning
+async def test_a_computed_window_is_refused(memory: KV, name: str) -> None:
+    for customer in range(20):  # Each customer may have another window.
+        limiter = RateLimiter(memory, name, limit=1, window=600 + customer)
+        assert [bool(await limiter.check(customer)) for _ in range(2)] == [True, False]
+    computed = [RateLimiter(memory, name, limit=1, window=3600 - passed) for passed in range(17)]
+    for limiter in computed[:-1]:
+        await limiter.check("ann")
+    with pytest.raises(InvalidArgument, match="use a constant window"):
+        await computed[-1].check("ann")
+    assert not await computed[0].check("ann")
+    with patch.object(computed_windows, "monotonic", return_value=math.inf):  # They have ended.
+        assert await computed[-1].check("ann")
 
 
 async def test_a_burst_limit_is_checked_together_with_a_long_one(kv: KV, name: str) -> None:
@@ -284,16 +286,11 @@ async def test_an_id_has_the_limit_of_its_text(kv: KV, user: int | UUID) -> None
 
 
 @pytest.mark.parametrize("algorithm", ALGORITHMS)
-async def test_peek_predicts_a_check_and_warns_of_its_truth_value(
-    kv: KV, algorithm: Algorithm, caplog: pytest.LogCaptureFixture
-) -> None:
-    warn_once.cache_clear()
+async def test_peek_predicts_a_check(kv: KV, algorithm: Algorithm) -> None:
     limiter = RateLimiter(kv, "login", limit=2, window=YEAR, algorithm=algorithm)
     for expected in (True, True, False):
-        assert (await limiter.peek("ann")).allowed is bool(await limiter.check("ann")) is expected
-    assert "peek" not in caplog.text
-    assert all([await limiter.peek("ann"), await limiter.peek("bob")])
-    assert caplog.text.count("peek(identifier).allowed") == 1
+        standing = await limiter.peek("ann")
+        assert standing.allowed is bool(standing) is bool(await limiter.check("ann")) is expected
 
 
 @pytest.mark.parametrize("partitions", [0, 2])

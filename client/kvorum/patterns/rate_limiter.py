@@ -8,12 +8,10 @@ deletes them when their events no longer count.
 Rule of this file: the store counts events and measures time. The client only waits.
 """
 
-import logging
 import math
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
-from functools import lru_cache
 from random import SystemRandom
 from typing import Final
 
@@ -24,14 +22,9 @@ from kvorum.errors import InvalidArgument
 from kvorum.kv import KV
 from kvorum.model import Algorithm, RateLimit, RateLimitState
 from kvorum.patterns.shared.arguments import Id, check_id, check_type
+from kvorum.patterns.shared.computed_windows import windows_of
 from kvorum.patterns.shared.marks import starts_in_calling_thread
-from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.toolkit import check_store, sleep_while_open
-
-_logger: Final = logging.getLogger("kvorum.patterns")
-
-_SUSPICIOUS_WINDOWS: Final = 8
-"""A program that uses so many windows with one name probably computes them."""
 
 _FIRST_JITTER_SECONDS: Final = 0.01
 """The maximum that `acquire` adds to its first pause. It doubles with each refusal, because each
@@ -41,7 +34,7 @@ _MAX_JITTER_SECONDS: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class RateStanding:
-    """The state of a limit for one identifier."""
+    """The state of a limit for one identifier. True if it has room."""
 
     name: str
     """The name of the limiter."""
@@ -67,13 +60,7 @@ class RateStanding:
         return self.remaining > 0
 
     def __bool__(self) -> bool:
-        warn_once(
-            _logger,
-            "the result of peek is always true, even if the rate limiter %r has no room: test "
-            "peek(identifier).allowed",
-            self.name,
-        )
-        return True
+        return self.allowed
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,9 +74,6 @@ class RateDecision(RateStanding):
 
     retry_after: float
     """Seconds until the limit has room for the same cost. 0 if it had room."""
-
-    def __bool__(self) -> bool:
-        return self.allowed
 
 
 @dataclass(frozen=True, slots=True)
@@ -137,9 +121,9 @@ class RateLimiter:
 
     Cost: one round trip for each check, `peek` and `reset`. A refused check changes nothing.
 
-    Limiters with the same name count separately if their windows or algorithms differ. With nodes
-    before version 0.4, they need different names. The window must therefore be constant: a window
-    that is computed for each request limits nothing, and causes a warning in the log.
+    Limiters with the same name count separately if their windows or algorithms differ. The window
+    must therefore be constant. A window that is computed for each request would limit nothing, so a
+    check raises `InvalidArgument` if this process uses more than 16 windows for its identifier.
     """
 
     def __init__(
@@ -160,9 +144,9 @@ class RateLimiter:
         self._window = window
         self._algorithm = algorithm
         self._burst = burst
+        self._windows = windows_of(kv, name, self.window)
         # Raise errors for an invalid limit now, and not at the first check.
-        kv.atomic().rate_limit(self.rule("anybody"))
-        _warn_of_computed_window(name, self.window)
+        kv.atomic().rate_limit(self.rule("anybody", cost=0))
 
     @property
     def kv(self) -> KV:
@@ -188,8 +172,11 @@ class RateLimiter:
 
         The identifier can be any text, including an empty one. An int or a UUID means its text.
         """
+        key = keys.below(self._prefix, check_id("the identifier", identifier))
+        if cost and self._windows.are_many:
+            self._windows.note(key, self.window)
         return RateLimit(
-            keys.below(self._prefix, check_id("the identifier", identifier)),
+            key,
             self._limit,
             self._window,
             self._algorithm,
@@ -271,7 +258,7 @@ class RateLimiter:
 
     @starts_in_calling_thread
     async def peek(self, identifier: Id, *, timeout: float | None = None) -> RateStanding:
-        """Return the state of the limit without taking anything. `allowed` says if it has room."""
+        """Return the state of the limit without taking anything. It is true if it has room."""
         rule = self.rule(identifier, cost=0)
         answer = await self._kv.atomic().rate_limit(rule).commit(timeout=timeout)
         [state] = answer.results[0].states
@@ -284,30 +271,6 @@ class RateLimiter:
 
     def __repr__(self) -> str:
         return f"<RateLimiter {self._name}: {self._limit} in {self._window}, {self._algorithm}>"
-
-
-@lru_cache(maxsize=1000)
-def _windows_of(_name: str) -> set[float]:
-    """The windows that this process has used with a name."""
-    return set()
-
-
-def _warn_of_computed_window(name: str, window: float) -> None:
-    """Log a warning if this process has used many different windows with one name.
-
-    The store cannot tell a computed window from another limit with the same name.
-    """
-    windows = _windows_of(name)
-    if len(windows) < _SUSPICIOUS_WINDOWS:
-        windows.add(window)
-        if len(windows) >= _SUSPICIOUS_WINDOWS:
-            _logger.warning(
-                "the rate limiter %r was created with %d different windows. Each window counts "
-                "separately, so a window that is computed for each request limits nothing: use a "
-                "constant window, and put the period into the identifier",
-                name,
-                len(windows),
-            )
 
 
 def _is_check(given: object) -> bool:

@@ -112,6 +112,14 @@ reset = "-m kvorum rate-limit reset api 42 --limit 50 --window 1h --target ./dat
 subprocess.run([sys.executable, *reset.split()], check=True)
 assert ask().status_code == 200
 
+def anonymous(number):
+    request = APIRequestFactory().options("/", HTTP_X_FORWARDED_FOR=f"192.0.2.{number}")
+    return APIView.as_view()(request).status_code
+
+assert [anonymous(number) for number in range(51)] == [200] * 50 + [429]
+with patch("mysite.throttles.api_settings.NUM_PROXIES", 1):
+    assert anonymous(1) == 200
+
 for _ in range(2):
     assert [ask(throttle_classes=[UserRateThrottle]).status_code for _ in "12"] == [200, 429]
     cache.delete("throttle_user_42")

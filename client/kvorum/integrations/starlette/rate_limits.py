@@ -19,7 +19,7 @@ from time import monotonic
 from typing import Final, Literal
 from urllib.parse import quote
 
-from starlette.datastructures import MutableHeaders
+from starlette.datastructures import Headers, MutableHeaders
 from starlette.exceptions import WebSocketException
 from starlette.requests import HTTPConnection
 from starlette.responses import JSONResponse, Response
@@ -153,7 +153,7 @@ class RateLimitMiddleware:
         self._limits = _Limits(limiter, identify, checks, on_unavailable, timeout, refusal)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        if scope["type"] not in ("http", "websocket"):
+        if scope["type"] not in ("http", "websocket") or _is_preflight(scope):
             await self.app(scope, receive, send)
             return
         match await self._limits.check(HTTPConnection(scope)):
@@ -172,9 +172,12 @@ class RateLimitDependency:
 
         @app.post("/login", dependencies=[Depends(RateLimitDependency(limiter=logins))])
 
-    It has the arguments, the headers and the behavior in an outage of `RateLimitMiddleware`. To
-    refuse a request, it raises `RequestRefused`. The handler `refusal_response` then sends the same
-    response as the middleware. Without the handler, only the body of the response differs.
+    It has the arguments and the headers of `RateLimitMiddleware`. To refuse a request, it raises
+    `RequestRefused`. The handler `refusal_response` then sends the same response as the middleware.
+    Without the handler, only the body of the response differs.
+
+    Such a limit usually protects a login or an expensive view. By default, it therefore refuses
+    requests that the store cannot count. It also counts a CORS preflight that reaches the view.
 
     FastAPI adds the headers of a dependency only to a response that it creates from the result of
     the view. If the view returns a `Response` or raises an error, an allowed request therefore
@@ -187,7 +190,7 @@ class RateLimitDependency:
         limiter: RateLimiter | Callable[[HTTPConnection], RateLimiter] | None = None,
         identify: Callable[[HTTPConnection], Id | Awaitable[Id | None] | None] = client_address,
         checks: Callable[[HTTPConnection], Iterable[_AnyCheck]] | None = None,
-        on_unavailable: Literal["allow", "refuse"] = "allow",
+        on_unavailable: Literal["allow", "refuse"] = "refuse",
         timeout: float = DEFAULT_CHECK_SECONDS,
         refusal: Callable[[HTTPConnection, RateDecisions], Response] = too_many_requests,
     ) -> None:
@@ -239,6 +242,10 @@ class _Limits:
     ) -> None:
         if (limiter is None) is (checks is None):
             raise InvalidArgument("a rate limit needs a limiter or checks, and not both")
+        if checks is not None and identify is not client_address:
+            raise InvalidArgument(
+                "identify has no effect with checks, which name their own identifiers: remove it"
+            )
         if on_unavailable not in ("allow", "refuse"):
             raise InvalidArgument(f"on_unavailable must be allow or refuse, not {on_unavailable!r}")
         if limiter is not None:
@@ -255,7 +262,7 @@ class _Limits:
     async def check(self, connection: HTTPConnection) -> Response | _Standing | None:
         """Count a request. Return its refusal, its standing, or None if it passes uncounted."""
         try:
-            checks = [] if _is_preflight(connection) else await self._checks_of(connection)
+            checks = await self._checks_of(connection)
             if not checks:
                 return None
             decisions = await self._decide(checks)
@@ -310,13 +317,12 @@ class _Limits:
         self._is_unavailable = error is not None
 
 
-def _is_preflight(connection: HTTPConnection) -> bool:
+def _is_preflight(scope: Scope) -> bool:
     """Whether a browser has sent the request automatically before another one, which is limited."""
-    return (
-        connection.scope.get("method") == "OPTIONS"
-        and "origin" in connection.headers
-        and "access-control-request-method" in connection.headers
-    )
+    if scope.get("method") != "OPTIONS":
+        return False
+    headers = Headers(scope=scope)
+    return "origin" in headers and "access-control-request-method" in headers
 
 
 def _with_headers(send: Send, standing: _Standing) -> Send:

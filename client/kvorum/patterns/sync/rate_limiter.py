@@ -35,9 +35,9 @@ class RateLimiter:
 
     Cost: one round trip for each check, `peek` and `reset`. A refused check changes nothing.
 
-    Limiters with the same name count separately if their windows or algorithms differ. With nodes
-    before version 0.4, they need different names. The window must therefore be constant: a window
-    that is computed for each request limits nothing, and causes a warning in the log.
+    Limiters with the same name count separately if their windows or algorithms differ. The window
+    must therefore be constant. A window that is computed for each request would limit nothing, so a
+    check raises `InvalidArgument` if this process uses more than 16 windows for its identifier.
     """
 
     def __init__(
@@ -129,7 +129,7 @@ class RateLimiter:
         )
 
     def peek(self, identifier: Id, *, timeout: float | None = None) -> RateStanding:
-        """Return the state of the limit without taking anything. `allowed` says if it has room."""
+        """Return the state of the limit without taking anything. It is true if it has room."""
         return self._kv.run(
             lambda _: self._inner.peek(identifier, timeout=timeout), start_here=True
         )
