@@ -6,7 +6,6 @@ import pytest
 
 from kvorum import KV, Conflict, InvalidArgument
 from kvorum.patterns import Queue
-from kvorum.patterns.shared.mistakes import warn_once
 from tests.support.client.jobs import fail, finish, take
 
 
@@ -39,17 +38,17 @@ async def test_other_jobs_with_a_key_are_not_cancelled(memory: KV) -> None:
             await wrong
 
 
-async def test_text_that_cannot_be_an_id_warns_once(
-    memory: KV, caplog: pytest.LogCaptureFixture
-) -> None:
-    warn_once.cache_clear()
+async def test_a_key_is_not_taken_for_the_id_of_a_missing_job(memory: KV) -> None:
     queue = Queue(memory, "mails")
     job = await queue.put("a")
     assert [await queue.cancel(job), await queue.cancel(job)] == [True, False]
-    assert caplog.messages == []
-    await queue.put("b", key="trial-ends/7")
-    assert not await queue.cancel("trial-ends/7")
-    assert not await queue.cancel("trial-ends/8")
-    [warning] = caplog.messages
-    assert "pass key=" in warning
+    job = await queue.put("b", key="trial-ends/7")
+    for text in "trial-ends/7", "trial-ends/8":
+        with pytest.raises(InvalidArgument, match="pass key="):
+            await queue.cancel(text)
+    for method in queue.get, queue.delete, queue.retry:
+        with pytest.raises(InvalidArgument, match=f"the key of the job {job}"):
+            await method("trial-ends/7")
+        for text in "from a URL", "", "a" * 5000:
+            assert not await method(text)
     assert await finish(queue, 1) == ["b"]

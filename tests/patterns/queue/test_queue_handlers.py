@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import kvorum
-from kvorum import KV
+from kvorum import KV, InvalidArgument
 from kvorum._calls import renewed_lease
 from kvorum.access import AccessAdmin
 from kvorum.patterns import Job, Outcome, Queue
@@ -139,3 +139,8 @@ async def test_a_blocked_output_stops_new_jobs_but_not_the_renewals(
     await working
     assert len([one for one in written if isinstance(one, Outcome)]) == 11
     assert len([one for one in written if getattr(one, "exc_info", None)]) == 10
+
+
+async def test_an_initializer_needs_child_processes(memory: KV) -> None:
+    with pytest.raises(InvalidArgument, match="add `processes`"):
+        await Queue(memory, "mails").run(print, initializer=print, until_empty=True)

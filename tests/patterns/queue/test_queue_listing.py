@@ -1,11 +1,12 @@
 """Looking at queues without taking their jobs, and handling all dead jobs at once."""
 
+from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock, patch
 
 import pytest
 
-from kvorum import KV, DecodeError, InvalidArgument, InvalidCursor, SyncKV, limits
+from kvorum import KV, DecodeError, InvalidArgument, InvalidCursor, LimitExceeded, SyncKV, limits
 from kvorum.patterns import JobInfo, JobState, Queue, RetriedJobs, queue_names, sync
 from kvorum.patterns.queue import dead_jobs, listing
 from kvorum.patterns.shared.leases import this_process
@@ -161,7 +162,7 @@ async def test_jobs_of_the_largest_size(memory: KV) -> None:
     queue = Queue(memory, "mails", type="bytes")
     for size in (1, *[limits.MAX_VALUE_BYTES] * 3):
         await queue.put(bytes(size))
-    assert len((await queue.jobs("waiting")).jobs) == 2
+    assert len((await queue.jobs("waiting", limit=100)).jobs) == 2
     assert len(await every_job(queue, "waiting", 100)) == 4
     await fail(queue, 4)
     assert await queue.retry_dead() == RetriedJobs(retried=4, refused=0)
@@ -196,3 +197,18 @@ async def test_few_pages_of_dead_jobs_read_all_keys(memory: KV) -> None:
     assert scan.call_count == 3
     assert (await queue.search_dead(limit=1)).jobs[0].id == again
     assert await queue.search_dead(limit=1, cursor=pages[2].cursor) == pages[3]
+
+
+async def test_without_a_limit_a_list_is_complete_or_raises(memory: KV) -> None:
+    queue, putting = Queue(memory, "mails"), memory.atomic()
+    ids = [queue.put_to(putting, "text") for _ in range(101)]
+    await putting.commit()
+    with patch.object(listing, "_MAX_PAGE_JOBS", 40):
+        page = await queue.jobs("waiting")
+        assert ([job.id for job in page.jobs], page.cursor) == (ids, None)
+        for name in "MAX_PAGE_RECORDS", "MAX_RESULT_BYTES":
+            smaller = SimpleNamespace(**vars(limits) | {name: 100})
+            with patch.object(listing, "limits", smaller), pytest.raises(LimitExceeded, match=name):
+                await queue.jobs("waiting")
+    await fail(queue, 101)
+    assert len((await queue.search_dead()).jobs) == len((await queue.jobs("dead")).jobs) == 101

@@ -350,8 +350,10 @@ def cancel(
         return f"the job {job!r} was not cancelled: a worker has taken it, or it is dead or gone"
 
     async def work(queue: Queue[object]) -> tuple[int, list[str]]:
-        with console.without_warnings("kvorum.patterns"):  # The advice of `cancel` is for programs.
-            return await _each(ids, queue.cancel, missing)
+        async def cancel_one(id: str) -> bool:  # The error of `cancel` is for programs.
+            return await queue.get(id) is not None and await queue.cancel(id)
+
+        return await _each(ids, cancel_one, missing)
 
     _change(
         name,

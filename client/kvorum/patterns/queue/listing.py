@@ -12,7 +12,7 @@ Rules of this file:
 import heapq
 import json
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from typing import Any, Final, Generic, TypeVar, assert_never, get_args
@@ -20,7 +20,7 @@ from typing import Any, Final, Generic, TypeVar, assert_never, get_args
 from kvorum import keys, limits
 from kvorum.codecs import Codec, encode_key
 from kvorum.entry import Entry
-from kvorum.errors import DecodeError, InvalidArgument, InvalidCursor, ResultTooLarge
+from kvorum.errors import DecodeError, InvalidArgument, InvalidCursor, LimitExceeded, ResultTooLarge
 from kvorum.kv import KV
 from kvorum.patterns.queue.layout import (
     BEFORE_PARKED,
@@ -44,6 +44,7 @@ _NAME_WINDOW: Final = 20
 """The keys in one step of `queue_names`. A small queue then needs no round trip of its own."""
 _WAITING_AREAS: Final[tuple[Area, ...]] = ("running", "later", "ready")
 _PLACE_WINDOW: Final = 500
+_DEFAULT_PAGE_JOBS: Final = 100
 _MAX_PAGE_JOBS: Final = 1_000
 """One transaction reads the jobs of a page."""
 _SEARCHED_JOBS: Final = 5_000
@@ -79,6 +80,34 @@ async def queue_names(kv: KV, prefix: str = "") -> list[str]:
             start = f"{_ROOT}{name};" if record and name in names else f"{entry.key}\0"
         if page.complete or encode_key(start) >= end:
             return sorted(names)
+
+
+async def read_pages(
+    read: Callable[[int, str | None], Awaitable[JobPage[T]]], limit: int | None, cursor: str | None
+) -> JobPage[T]:
+    """Read one page. Without a `limit` and a `cursor`, read all pages, and return them as one."""
+    if limit is not None or cursor is not None:
+        return await read(_DEFAULT_PAGE_JOBS if limit is None else limit, cursor)
+    jobs: dict[str, JobInfo[T]] = {}  # A job can move to a later page during the call.
+    damaged_keys: list[str] = []
+    while True:
+        page = await read(_MAX_PAGE_JOBS, cursor)
+        jobs |= {job.id: job for job in page.jobs}
+        damaged_keys += page.damaged
+        if (cursor := page.cursor) is None and len(jobs) <= limits.MAX_PAGE_RECORDS:
+            return JobPage(tuple(jobs.values()), None, tuple(damaged_keys))
+        for name, maximum, actual in (
+            ("MAX_PAGE_RECORDS", limits.MAX_PAGE_RECORDS, len(jobs)),
+            ("MAX_RESULT_BYTES", limits.MAX_RESULT_BYTES, sum(len(j.data) for j in jobs.values())),
+        ):
+            if actual > maximum:
+                raise LimitExceeded(
+                    f"the jobs exceed {name} ({maximum:,}): pass a limit, and read the following "
+                    "pages with the cursor",
+                    limit=name,
+                    maximum=maximum,
+                    actual=actual,
+                )
 
 
 def _end_of(prefix: str) -> bytes:

@@ -1,13 +1,13 @@
 """`Queue`: puts jobs, takes them, and reports about them."""
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
-from typing import Any, Final, Generic, Literal, TypeVar, overload
+from functools import partial
+from typing import Any, Generic, Literal, TypeVar, overload
 
-from kvorum import keys
+from kvorum import keys, limits
 from kvorum._toolkit import moved_time
 from kvorum.atomic import Atomic
 from kvorum.codecs import Codec, Typed, ValueType, codec_of, encode_value
@@ -30,7 +30,7 @@ from kvorum.patterns.queue.layout import (
     skipping_damage,
     urgency,
 )
-from kvorum.patterns.queue.listing import Listing, text_in
+from kvorum.patterns.queue.listing import Listing, read_pages, text_in
 from kvorum.patterns.queue.records import (
     JobRecord,
     check_key,
@@ -60,14 +60,11 @@ from kvorum.patterns.queue.search import Search
 from kvorum.patterns.queue.worker.runners import Handler, runner_factory
 from kvorum.patterns.queue.worker.worker import Worker
 from kvorum.patterns.shared.arguments import Id, check_id, check_text, check_type, check_writes
-from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.patterns.shared.stopping import StopFlag, check_stop, stop_or_signals, unless_stopped
 from kvorum.toolkit import Deadline, check_one_partition, check_partition_of_writes
 from kvorum.transaction import Transaction
 
 T = TypeVar("T")
-
-_logger: Final = logging.getLogger("kvorum.patterns")
 
 
 class Queue(Generic[T]):
@@ -361,6 +358,7 @@ class Queue(Generic[T]):
         while True:
             entry = await self._kv.get(job, type="bytes", timeout=deadline.left())
             if entry is None:
+                await self._refuse_key(id, deadline)
                 return False
             require_revision(entry, revision)
             with suppress(Conflict):
@@ -384,7 +382,8 @@ class Queue(Generic[T]):
         Pass either the `id` that `put` has returned, or the `key` that it was given.
 
         False if the job is dead, is gone, or was taken by a worker that has not reported an
-        outcome. Raises `InvalidArgument` for a scheduled job. `revision` works as in `delete`.
+        outcome. Raises `InvalidArgument` for a scheduled job, and for an `id` that `put` cannot
+        have returned. `revision` works as in `delete`.
         """
         deadline = Deadline.of(self._kv, timeout)
         while entry := await self._find(id, key, deadline):
@@ -403,10 +402,23 @@ class Queue(Generic[T]):
                 await deleting.commit(timeout=deadline.left())
                 return True
             await deadline.back_off()
-        if id is not None and not is_id(id):
-            message = "cancel in %r got text that is not the ID of a job: for a key, pass key="
-            warn_once(_logger, message, self._keys.prefix)
+        if entry is None and id is not None and not is_id(id):
+            raise InvalidArgument(
+                f"cancel in the queue {self._name!r} got text that is not the ID of a job: for "
+                "the key of a job, pass key="
+            )
         return False
+
+    async def _refuse_key(self, id: str, deadline: Deadline) -> None:
+        """Raise `InvalidArgument` if text that names no job is the key of one.
+
+        Other text is no mistake, because it can come from the URL of a request.
+        """
+        if is_id(id) or not 0 < len(id.encode()) <= limits.MAX_INDEX_VALUE_BYTES:
+            return
+        if entry := await self._find(None, id, deadline):
+            job = entry.key.removeprefix(self._keys.jobs)
+            raise InvalidArgument(f"the given ID is the key of the job {job}: give this ID instead")
 
     async def _find(
         self, id: str | None, key: Id | None, deadline: Deadline
@@ -442,6 +454,7 @@ class Queue(Generic[T]):
         deadline = Deadline.of(self._kv, timeout)
         entry, mark = (await reading.commit(timeout=deadline.left())).results
         if entry is None or mark is None:
+            await self._refuse_key(id, deadline)
             return False
         require_revision(entry, revision)
         retrying = revive(self._kv, self._kv.atomic(), self._keys, entry, mark)
@@ -472,37 +485,43 @@ class Queue(Generic[T]):
 
     async def get(self, id: str, *, timeout: float | None = None) -> JobInfo[T] | None:
         """Return a job in any state, without taking it. None if it is finished or deleted."""
-        return await self._listing.job(check_text("the ID of a job", id), timeout)
+        deadline = Deadline.of(self._kv, timeout)
+        job = await self._listing.job(check_text("the ID of a job", id), deadline.left())
+        if job is None:
+            await self._refuse_key(id, deadline)
+        return job
 
     async def jobs(
-        self, state: JobState, *, limit: int = 100, cursor: str | None = None
+        self, state: JobState, *, limit: int | None = None, cursor: str | None = None
     ) -> JobPage[T]:
-        """Return a page of the jobs in a state, without taking them.
+        """Return the jobs in a state, without taking them.
 
         Waiting jobs whose lease or delay has expired come first, and then the others by priority
         and age. Delayed and running jobs are ordered by `due_at`, and dead jobs by their IDs.
 
-        A page has up to `limit` jobs, at most 1,000, and at most about 40 MiB. Only its `cursor`
-        says whether it is the last page.
+        With a `limit` or a `cursor`, the result is one page. It has up to `limit` jobs (100 by
+        default, and at most 1,000), and at most about 40 MiB. Only its `cursor` says whether it is
+        the last page.
 
         Raises:
+            LimitExceeded: there is no `limit`, and the jobs are more than 10,000 or above 32 MiB.
             InvalidCursor: the cursor belongs to another state.
         """
-        return await self._listing.page(state, limit, cursor)
+        return await read_pages(partial(self._listing.page, state), limit, cursor)
 
     async def search_dead(
-        self, text: str = "", *, limit: int = 100, cursor: str | None = None
+        self, text: str = "", *, limit: int | None = None, cursor: str | None = None
     ) -> JobPage[T]:
-        """Return a page of the dead jobs that contain the text, the newest first.
+        """Return the dead jobs that contain the text, the newest first.
 
         The text can be in the ID, the key, the stored value, the errors or the traceback, in upper
-        or lower case. Each call searches up to 5,000 jobs, so a page can be empty although it has a
+        or lower case. Each page searches up to 5,000 jobs, so it can be empty although it has a
         `cursor`. Otherwise like `jobs`.
 
         The first page reads the keys of all dead jobs. Use the same `Queue` object for the
         following pages, so that only a few of them read these keys again.
         """
-        return await self._listing.search_dead(text, limit, cursor)
+        return await read_pages(partial(self._listing.search_dead, text), limit, cursor)
 
     async def statistics(self) -> QueueStatistics:
         """Count the jobs. The store looks at the keys of all of them."""

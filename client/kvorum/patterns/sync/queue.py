@@ -367,7 +367,8 @@ class Queue(Generic[T]):
         Pass either the `id` that `put` has returned, or the `key` that it was given.
 
         False if the job is dead, is gone, or was taken by a worker that has not reported an
-        outcome. Raises `InvalidArgument` for a scheduled job. `revision` works as in `delete`.
+        outcome. Raises `InvalidArgument` for a scheduled job, and for an `id` that `put` cannot
+        have returned. `revision` works as in `delete`.
         """
         return self._kv.run(
             lambda _: self._inner.cancel(id, key=key, revision=revision, timeout=timeout)
@@ -413,27 +414,31 @@ class Queue(Generic[T]):
         """Return a job in any state, without taking it. None if it is finished or deleted."""
         return self._kv.run(lambda _: self._inner.get(id, timeout=timeout))
 
-    def jobs(self, state: JobState, *, limit: int = 100, cursor: str | None = None) -> JobPage[T]:
-        """Return a page of the jobs in a state, without taking them.
+    def jobs(
+        self, state: JobState, *, limit: int | None = None, cursor: str | None = None
+    ) -> JobPage[T]:
+        """Return the jobs in a state, without taking them.
 
         Waiting jobs whose lease or delay has expired come first, and then the others by priority
         and age. Delayed and running jobs are ordered by `due_at`, and dead jobs by their IDs.
 
-        A page has up to `limit` jobs, at most 1,000, and at most about 40 MiB. Only its `cursor`
-        says whether it is the last page.
+        With a `limit` or a `cursor`, the result is one page. It has up to `limit` jobs (100 by
+        default, and at most 1,000), and at most about 40 MiB. Only its `cursor` says whether it is
+        the last page.
 
         Raises:
+            LimitExceeded: there is no `limit`, and the jobs are more than 10,000 or above 32 MiB.
             InvalidCursor: the cursor belongs to another state.
         """
         return self._kv.run(lambda _: self._inner.jobs(state, limit=limit, cursor=cursor))
 
     def search_dead(
-        self, text: str = "", *, limit: int = 100, cursor: str | None = None
+        self, text: str = "", *, limit: int | None = None, cursor: str | None = None
     ) -> JobPage[T]:
-        """Return a page of the dead jobs that contain the text, the newest first.
+        """Return the dead jobs that contain the text, the newest first.
 
         The text can be in the ID, the key, the stored value, the errors or the traceback, in upper
-        or lower case. Each call searches up to 5,000 jobs, so a page can be empty although it has a
+        or lower case. Each page searches up to 5,000 jobs, so it can be empty although it has a
         `cursor`. Otherwise like `jobs`.
 
         The first page reads the keys of all dead jobs. Use the same `Queue` object for the

@@ -180,7 +180,7 @@ class KvorumBackend(BaseTaskBackend):  # type: ignore[misc]  # Django has no typ
         Returns False if the task is running or finished, or if there is no task with this ID.
         """
         queue, _, job_id = str(result_id).partition(":")
-        if not (self._is_id(queue, job_id) and is_id(job_id)):  # The queue would log a warning.
+        if not (self._is_id(queue, job_id) and is_id(job_id)):  # The queue would raise an error.
             return False
         with self._guard(self.run_key(queue, job_id)):
             return self.queue(queue).cancel(job_id, timeout=FAILOVER_SECONDS)

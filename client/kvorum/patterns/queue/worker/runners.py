@@ -63,6 +63,11 @@ def runner_factory(
     _check_handler(handler)
     if initializer is not None:
         check_function("initializer", initializer)
+        if not processes:
+            raise InvalidArgument(
+                "only child processes call the initializer: add `processes`, or call the function "
+                "yourself before `run`"
+            )
     if max_jobs is not None:
         if check_type("max_jobs_per_child", max_jobs, int, "an int") < 1:
             raise InvalidArgument(f"max_jobs_per_child is an int from 1, not {max_jobs}")
