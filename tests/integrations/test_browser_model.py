@@ -65,7 +65,9 @@ class Request:
             await Response()(scope, receive, send)
 
         yield
-        app = SessionMiddleware(view, store=store, request_session=True, **options)
+        app = SessionMiddleware(
+            view, store=store, request_session=True, **{"user_field": False} | options
+        )
         task = asyncio.create_task(app(scope, None, messages.put))
         task.add_done_callback(lambda _: is_loaded.set())
         await is_loaded.wait()

@@ -75,7 +75,7 @@ def store(kv):
 
 @pytest.fixture
 async def browser(store):
-    browser = Browser(store=store, request_session=True)
+    browser = Browser(store=store, request_session=True, user_field=False)
     await browser.get(sets(cart=1))
     return browser
 
@@ -115,7 +115,7 @@ async def test_views_have_the_same_results_as_with_starlette(store):
         return found
 
     expected = await results(Browser(sessions.SessionMiddleware, secret_key="test"))
-    assert await results(Browser(store=store, request_session=True)) == expected
+    assert await results(Browser(store=store, request_session=True, user_field=False)) == expected
 
 
 @pytest.mark.parametrize("slow", ["neither", "login", "other"])
@@ -317,7 +317,7 @@ async def test_a_subclass_sees_the_reads_and_writes_of_all_tokens(kv):
             return await super().update(token, checked=True)
 
     store = Checked(kv, name="{a}", ttl=1800)
-    browser = Browser(store=store, request_session=True)
+    browser = Browser(store=store, request_session=True, user_field=False)
     await browser.get(sets(user="ann"))
     earlier = browser.copy()
     await browser.get(sets(user="BOB"))
@@ -458,7 +458,7 @@ async def test_destroy_all_ends_a_login_that_only_a_receipt_shows(named, store):
 
 async def test_an_earlier_token_has_no_user_also_without_the_option(named, store):
     await named.get(sets(cart=1))
-    earlier = Browser(cookies=named.cookies, store=store, request_session=True)
+    earlier = Browser(cookies=named.cookies, store=store, request_session=True, user_field=False)
     await named.get(sets(user="ann"))
     assert await earlier.get(user_is(None)) == {"cart": 1}
 

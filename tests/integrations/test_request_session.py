@@ -1,18 +1,23 @@
 """`request.session`, from kvorum's middleware or from that of Starlette."""
 
+from base64 import urlsafe_b64decode
+from contextlib import nullcontext
+from functools import partial
 from typing import Any
 from unittest.mock import create_autospec, patch
 
 import pytest
 from starlette.applications import Starlette
+from starlette.background import BackgroundTask
 from starlette.middleware import Middleware, sessions
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response, StreamingResponse
 from starlette.routing import Mount, Route
 
 from kvorum import KV, InvalidArgument, Unavailable
-from kvorum.integrations.starlette import SessionMiddleware
+from kvorum.integrations.starlette import RequestSession, SessionMiddleware
 from kvorum.patterns import SessionStore
+from kvorum.patterns.sessions.tokens import Token
 from tests.integrations.asgi import client_of
 from tests.support.client.round_trips import RoundTrips
 
@@ -48,7 +53,7 @@ THEIRS = Middleware(sessions.SessionMiddleware, secret_key="test")
 
 
 async def test_only_changed_fields_are_saved(kv: KV, round_trips: RoundTrips) -> None:
-    async with client_of(site(ours(kv, request_session=True))) as client:
+    async with client_of(site(ours(kv, request_session=True, user_field=False))) as client:
         assert ((await client.get("/")).cookies, round_trips.count) == ({}, 0)
         for steps, expected in [
             ("add=a&login=ann&add=b", {"cart": ["a", "b"]}),
@@ -69,13 +74,13 @@ async def test_only_changed_fields_are_saved(kv: KV, round_trips: RoundTrips) ->
 
 @pytest.mark.parametrize("steps", ["add=a", "add=a&stream"])
 async def test_a_change_that_is_not_saved_is_no_success(kv: KV, steps: str) -> None:
-    async with client_of(site(ours(kv, request_session=True))) as client:
+    async with client_of(site(ours(kv, request_session=True, user_field=False))) as client:
         with patch.object(SessionStore, "create", side_effect=Unavailable("no")):
             assert (await client.get(f"/?{steps}")).status_code == 503
 
 
 async def test_the_cookie_follows_the_token_even_if_a_change_is_not_saved(kv: KV) -> None:
-    async with client_of(site(ours(kv, request_session=True))) as client:
+    async with client_of(site(ours(kv, request_session=True, user_field=False))) as client:
         with patch.object(SessionStore, "update", side_effect=Unavailable("no")):
             assert (await client.get("/?add=a&login=ann&add=b")).status_code == 503
         assert (await client.get("/")).json() == {"cart": ["a"]}
@@ -92,29 +97,105 @@ async def test_the_store_can_be_a_subclass_or_a_mock(kv: KV) -> None:
     mock.create.return_value = await logins.create("ann")
     mock.rotate.return_value, mock.refresh.return_value = mock.create.return_value
     for store in logins, mock:
-        own = Middleware(SessionMiddleware, store=store, request_session=True)
+        own = Middleware(SessionMiddleware, store=store, request_session=True, user_field=False)
         async with client_of(site(own)) as client:
             assert (await client.get("/?login=ann")).cookies
             assert (await client.get("/?add=a")).cookies
 
 
 async def test_the_dict_of_another_middleware_is_not_replaced(kv: KV) -> None:
-    async with client_of(site(THEIRS, ours(kv, request_session=True))) as client:
+    async with client_of(site(THEIRS, ours(kv, request_session=True, user_field=False))) as client:
         with pytest.raises(InvalidArgument, match="another middleware"):
             await client.get("/")
 
 
-@pytest.mark.parametrize(("cookie", "warnings"), [("session", 1), ("login", 0)])
-async def test_two_middlewares_with_one_cookie_cause_a_warning(
-    kv: KV, cookie: str, warnings: int, caplog: pytest.LogCaptureFixture
-) -> None:
+@pytest.mark.parametrize("cookie", ["session", "login"])
+async def test_two_middlewares_cannot_write_one_cookie(kv: KV, cookie: str) -> None:
     own = ours(kv, cookie=cookie)
     mounting = Starlette(routes=[Mount("/", site(THEIRS))], middleware=[own])
     for app in site(own, THEIRS), site(THEIRS, own), mounting:
-        caplog.clear()
+        refusal = pytest.raises(InvalidArgument, match="cookie='login'")
         async with client_of(app) as client:
-            for _ in range(2):
+            assert (await client.get("/?theme=dark")).cookies
+            with refusal if cookie == "session" else nullcontext():
                 await client.get("/?add=a")
-        assert (
-            caplog.text.count("two session middlewares") == caplog.text.count("cookie=") == warnings
-        )
+
+
+def test_the_dict_needs_to_know_its_user_field(kv: KV) -> None:
+    create = partial(SessionMiddleware, site(), store=SessionStore(kv, ttl=3600))
+    wrong: list[Any] = [{}, {"user_field": None}, {"login_fields": ["user"]}]
+    for options in wrong:
+        with pytest.raises(InvalidArgument, match="user_field=False"):
+            create(request_session=True, **options)
+    right: list[Any] = [{"user_field": "user"}, {"user_field": False}, {"login_fields": []}]
+    for options in right:
+        create(request_session=True, **options)
+    with pytest.raises(InvalidArgument, match="add request_session=True"):
+        create(login_fields=["role"])
+
+
+@pytest.mark.parametrize(
+    ("given", "expected"),
+    [
+        ([], "no-store"),
+        (["no-store"], "no-store"),
+        (["public, s-maxage=600"], "private"),
+        (["Public", "max-age=60, S-MaxAge=600"], "private, max-age=60"),
+        (['private="Age, Date", no-cache="Age, Date"'], 'private, no-cache="Age, Date"'),
+    ],
+)
+async def test_only_a_response_with_a_cookie_becomes_private(
+    kv: KV, given: list[str], expected: str
+) -> None:
+    for_cdn = {"cdn-cache-control": "max-age=9", "surrogate-control": "max-age=9"}
+
+    async def page(request: Request) -> Response:
+        await request.state.session.update({"seen": 1})
+        response = Response(headers=for_cdn)
+        for value in given:
+            response.headers.append("Cache-Control", value)
+        return response
+
+    async with client_of(Starlette(routes=[Route("/", page)], middleware=[ours(kv)])) as client:
+        first, second = [(await client.get("/")).headers for _ in range(2)]
+    assert (first.get_list("Cache-Control"), first.keys() & for_cdn) == ([expected], set())
+    assert (second.get_list("Cache-Control"), second.keys() & for_cdn) == (given, set(for_cdn))
+
+
+async def test_a_change_that_nothing_would_store_raises(kv: KV) -> None:
+    async def late(request: Request) -> None:
+        data = request.session
+        changes: list[Any] = [data.clear, data.popitem, partial(data.pop, "user")]
+        changes += [partial(data.__setitem__, "a", 1), partial(data.setdefault, "a", 1)]
+        for change in changes:
+            with pytest.raises(InvalidArgument, match="the response has begun"):
+                change()
+        assert (data.pop("a", None), data.setdefault("user", "bob")) == (None, "ann")
+        await request.state.session.logout()
+
+    async def page(request: Request) -> Response:
+        with pytest.raises(InvalidArgument, match="read-only"):
+            request.state.session.data["a"] = 1
+        request.session["user"] = "ann"
+        return Response(background=BackgroundTask(late, request))
+
+    own = ours(kv, request_session=True, user_field="user")
+    async with client_of(Starlette(routes=[Route("/", page)], middleware=[own])) as client:
+        assert (await client.get("/")).cookies
+    assert not await SessionStore(kv, ttl=3600).of_user("ann")
+
+
+@pytest.mark.parametrize("is_loaded", [False, True])
+async def test_a_slow_rotation_does_not_undo_a_logout(kv: KV, is_loaded: bool) -> None:
+    store = SessionStore(kv, ttl=3600)
+    token, _ = await store.create("ann")
+    rotated = await store.rotate(token) or ""  # Its response has not arrived yet.
+    for cookie, survives in (
+        (Token.new(urlsafe_b64decode(Token(token).id)).text, True),
+        (token, False),
+    ):
+        session = RequestSession(store, cookie)
+        if is_loaded:
+            await session.load()
+        await session.logout()
+        assert bool(await store.get(rotated)) is survives

@@ -3,9 +3,11 @@
 import asyncio
 import json
 import logging
+import pickle
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Iterator
-from dataclasses import replace
+from copy import deepcopy
+from dataclasses import asdict, replace
 from datetime import datetime, timedelta
 from pathlib import Path
 from random import Random
@@ -231,8 +233,9 @@ async def test_concurrent_updates_by_functions_lose_nothing(sessions: SessionSto
     session = await sessions.update(token, lambda data: {"count": len(data["cart"])}, last=True)
     assert session is not None
     assert session == await sessions.get(token)
-    assert sorted(session.data.pop("cart")) == [0, 1, 2, 3, 4]  # type: ignore[attr-defined]  # a dict
-    assert session.data == {"theme": "dark", "count": 5, "last": True}
+    data = dict(session.data)
+    assert sorted(data.pop("cart")) == [0, 1, 2, 3, 4]
+    assert data == {"theme": "dark", "count": 5, "last": True}
     with pytest.raises(InvalidArgument):
         await sessions.update(token, lambda data: None)  # type: ignore[arg-type]  # wrong
 
@@ -249,7 +252,7 @@ async def test_an_update_does_not_trust_a_known_session(kv: KV, sessions: Sessio
     assert await updated(b=2) == {"cart": [], "a": 1, "b": 2}
     known = await sessions.get(token) or known
     for change in ("pen", object()):
-        known.data["cart"].append(change)
+        dict(known.data)["cart"].append(change)
         assert await updated() == {"cart": [], "a": 1, "b": 2}
     known = await sessions.get(token) or known
     rotated = await sessions.rotate(token) or ""
@@ -543,3 +546,49 @@ async def test_one_caller_pops_a_field_also_from_a_full_partition(kv: KV) -> Non
     assert await sessions.get(token) == replace(session, data={"b": 2})
     await sessions.destroy(token)
     assert await sessions.pop(token, "b") is None
+
+
+CHANGES: list[Callable[[Any], object]] = [
+    lambda data: data.__setitem__("theme", "dark"),
+    lambda data: data.pop("cart"),
+    lambda data: data.clear(),
+    lambda data: data.setdefault("theme", "dark"),
+    lambda data: data["cart"].append("pen"),
+    lambda data: data.get("cart").sort(key=str),
+    lambda data: data["cart"][0].update(count=2),
+    lambda data: [value.clear() for value in data.values()],
+    lambda data: [value.clear() for _, value in data.items()],
+]
+
+
+async def test_a_change_of_the_data_raises_and_a_copy_accepts_it(sessions: SessionStore) -> None:
+    stored = {"cart": [{"count": 1}]}
+    token, created = await sessions.create("ann", data=stored)
+    read = [await sessions.refresh(token), await sessions.update(token, {})]
+    for session in [created, *read, *await sessions.of_user("ann")]:
+        assert session is not None
+        for change in CHANGES:
+            with pytest.raises(InvalidArgument, match="`update`"):
+                change(session.data)
+            change(deepcopy(session.data))
+        assert json.loads(json.dumps(session.data)) == asdict(session)["data"] == stored
+        assert b"read_only" not in pickle.dumps([session, session.data["cart"]])
+    data = dict(created.data)
+    data["cart"].append("pen")
+    assert (await sessions.update(token, data) or created).data == {"cart": [{"count": 1}, "pen"]}
+
+
+async def test_update_does_not_take_a_ttl_for_a_field(sessions: SessionStore) -> None:
+    token, session = await sessions.create("ann")
+    with pytest.raises(InvalidArgument, match="only create"):
+        await sessions.update(token, ttl=60)
+    assert (await sessions.update(token, {"ttl": 60}) or session).data == {"ttl": 60}
+
+
+async def test_without_a_limit_all_sessions_of_a_user_are_read(sessions: SessionStore) -> None:
+    created = await asyncio.gather(*(sessions.create("ann") for _ in range(MAX_SESSION_PAGE + 1)))
+    found = await sessions.of_user("ann")
+    assert sorted(one.id for one in found) == sorted(one.id for _, one in created)
+    assert (found.complete, found.cursor) == (True, None)
+    first = await sessions.of_user("ann", limit=1)
+    assert len(await sessions.of_user("ann", cursor=first.cursor)) == MAX_SESSION_PAGE

@@ -13,7 +13,7 @@ from kvorum._cli_base.namespace_option import NamespaceOption
 from kvorum._cli_base.options import FAILED, JsonOption, TargetOption, TimeoutOption
 from kvorum._cli_base.store import with_store
 from kvorum.cli.patterns.json_view import print_json
-from kvorum.patterns import Session, SessionStore
+from kvorum.patterns import SessionStore
 
 _DEFAULT_NAME: Final = "session"
 _ID_LENGTH: Final = 16
@@ -41,7 +41,7 @@ def list_(
     timeout: TimeoutOption = limits.DEFAULT_TIMEOUT_SECONDS,
 ) -> None:
     """Show the sessions of a user, the oldest first. Their IDs cannot be used to log in."""
-    sessions = with_store(target, namespace, timeout, lambda kv: _read_all(_open(kv, name), user))
+    sessions = with_store(target, namespace, timeout, lambda kv: _open(kv, name).of_user(user))
     rows = [
         {
             "id": session.id,
@@ -99,11 +99,3 @@ def end(
 
 def _open(kv: KV, name: str) -> SessionStore:
     return SessionStore(kv, name=name, ttl=1)  # Only new sessions would get this TTL.
-
-
-async def _read_all(store: SessionStore, user: str) -> list[Session]:
-    sessions = list(page := await store.of_user(user))
-    while not page.complete:
-        page = await store.of_user(user, cursor=page.cursor)
-        sessions += page
-    return sessions

@@ -19,6 +19,7 @@ from kvorum.integrations import STORE_IS_AWAY
 from kvorum.integrations.circuit_breaker import guard
 from kvorum.patterns import Session, SessionStore
 from kvorum.patterns.sessions import UNTIL_CLOSED, Fields
+from kvorum.patterns.sessions.read_only import ReadOnlyDict
 from kvorum.patterns.shared.arguments import Id
 
 
@@ -88,7 +89,7 @@ class RequestSession:
     @property
     def data(self) -> Mapping[str, Any]:
         """The data of the loaded session. Empty if there is no session."""
-        return {} if self.current is None else self.current.data
+        return ReadOnlyDict() if self.current is None else self.current.data
 
     async def login(
         self, user: Id, data: Mapping[str, Any] | None = None, *, remember: bool = True
@@ -158,12 +159,14 @@ class RequestSession:
 
     async def logout(self) -> None:
         """End the session, and delete the cookie. The cookie is deleted even after an error."""
-        token = None if self._is_loaded and self._session is None else self._token
+        token, may_exist = self._token, not self._is_loaded or self._session is not None
         self._token, self._session, self._cookie = None, None, _Cookie.DELETE
         self._is_loaded = self._is_remembered = True
         if token is not None:
             with self._guard(), suppress(InvalidToken):  # the cookie can contain any text
-                await self._destroy(token)
+                if not (may_exist and await self._destroy(token)):
+                    # A slower response would otherwise give the browser a valid token again.
+                    await self._store._end_rotated(token)  # noqa: SLF001 - only for this case
 
     def __repr__(self) -> str:
         return f"<RequestSession {self._session!r}>"

@@ -21,9 +21,9 @@ from copy import deepcopy
 from dataclasses import replace
 from hashlib import sha256
 from json import dumps
-from typing import Any, Final
+from typing import Any, Final, Self
 
-from kvorum.errors import InvalidToken, LimitExceeded, QuotaExceeded
+from kvorum.errors import InvalidArgument, InvalidToken, LimitExceeded, QuotaExceeded
 from kvorum.integrations import STORE_IS_AWAY
 from kvorum.integrations.starlette._request_session import RequestSession, _Cookie
 from kvorum.patterns import Session, SessionStore
@@ -42,14 +42,44 @@ class SessionDict(dict[str, Any]):
     """A copy of the data that finds its changes, also those in nested values."""
 
     accessed = modified = is_cleared = follows_destroy_all = False
+    is_saved = False
+    """The response has begun, so nothing would store a further change."""
     _assigned: frozenset[str] = frozenset()
 
     def __setitem__(self, name: str, value: Any) -> None:
         self.update({name: value})
 
     def update(self, other: Any = (), /, **more: Any) -> None:
-        super().update(fields := dict(other, **more))
+        fields = dict(other, **more)
+        self._check_change(fields)
+        super().update(fields)
         self._assigned = self._assigned.union(fields)
+
+    def __ior__(self, other: Any) -> Self:  # type: ignore[override,misc]  # as in dict
+        self.update(other)
+        return self
+
+    def setdefault(self, name: str, default: Any = None, /) -> Any:
+        self._check_change(name not in self)
+        return super().setdefault(name, default)
+
+    def __delitem__(self, name: str) -> None:
+        self.pop(name)
+
+    def pop(self, name: str, /, *default: Any) -> Any:
+        self._check_change(name in self)
+        return super().pop(name, *default)
+
+    def popitem(self) -> tuple[str, Any]:
+        self._check_change(self)
+        return super().popitem()
+
+    def _check_change(self, is_change: object) -> None:
+        if self.is_saved and is_change:
+            raise InvalidArgument(
+                "the response has begun, so this change of request.session would not be stored: "
+                "make it earlier, or await request.state.session.update(...) or .logout()"
+            )
 
     def mark_accessed(self) -> None:
         self.accessed = True
@@ -59,13 +89,14 @@ class SessionDict(dict[str, Any]):
         self.accessed = self.modified = True
 
     def clear(self) -> None:
+        self._check_change(self)
         super().clear()
         self.is_cleared = True
         self._stored: dict[str, str] = {}
 
     def reset(self, data: Mapping[str, Any]) -> None:
-        self.clear()
-        self.update(deepcopy(dict(data)))
+        super().clear()
+        super().update(deepcopy(dict(data)))
         self._stored = {name: repr(value) for name, value in self.items()}  # 1 would equal True
         self.is_cleared, self._assigned = False, frozenset()
 

@@ -1,5 +1,6 @@
-"""Responses that a middleware sends instead of the application."""
+"""Responses that a middleware sends instead of the application, and the headers of others."""
 
+import re
 from collections.abc import Iterator
 from copy import copy
 from http.client import responses as PHRASES  # noqa: N812 - a constant
@@ -21,6 +22,13 @@ RETRY_SECONDS: Final = 1
 TRY_AGAIN_LATER: Final = 1013
 """The close code of a WebSocket. If it was not accepted yet, the server answers with the status
 403."""
+
+
+_DIRECTIVE: Final = re.compile(r'(?:[^,"]|"[^"]*")+')
+_FOR_SHARED_CACHES: Final = ("public", "s-maxage", "private")
+"""Directives of Cache-Control. `private` can name single headers, and then allows the others."""
+_HEADERS_FOR_SHARED_CACHES: Final = ("-cache-control", "surrogate-control", "x-accel-expires")
+"""The endings of headers that a CDN or nginx obeys instead of Cache-Control."""
 
 
 class RequestRefused(HTTPException):
@@ -92,6 +100,16 @@ def headers_of(message: Message) -> MutableHeaders | None:
         return None
     message.setdefault("headers", [])  # optional in the ASGI specification
     return MutableHeaders(scope=message)
+
+
+def make_private(headers: MutableHeaders) -> None:
+    """Forbid shared caches to store a response. The directives for the browser stay."""
+    given = map(str.strip, _DIRECTIVE.findall(",".join(headers.getlist("Cache-Control"))))
+    directives = [one for one in given if one] or ["no-store"]
+    kept = [one for one in directives if one.partition("=")[0].lower() not in _FOR_SHARED_CACHES]
+    headers["Cache-Control"] = ", ".join(kept if kept == ["no-store"] else ["private", *kept])
+    for name in {name for name in headers if name.endswith(_HEADERS_FOR_SHARED_CACHES)}:
+        del headers[name]
 
 
 def layers_of(app: Any) -> Iterator[Any]:

@@ -1,6 +1,5 @@
 """Sessions for ASGI applications, identified by a cookie."""
 
-import logging
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from math import ceil
@@ -20,6 +19,7 @@ from kvorum.integrations.starlette.responses import (
     check_given,
     headers_of,
     layers_of,
+    make_private,
     respond,
     service_unavailable,
 )
@@ -30,8 +30,6 @@ from kvorum.patterns.sessions.rotation.visit import LoginFields
 from kvorum.patterns.shared.arguments import check_text
 
 __all__ = ["RequestSession", "SessionMiddleware"]
-
-log = logging.getLogger(__name__)
 
 
 class _NotSaved(Exception):
@@ -48,14 +46,17 @@ class SessionMiddleware:
 
     With `request_session`, the data is also the dict `request.session`, which libraries such as
     Authlib expect. This implies `eager`. Changed fields are saved when the response begins. If the
-    store is unavailable then, the response has the status 503. `clear()` ends the session.
+    store is unavailable then, the response has the status 503. `clear()` ends the session. A
+    later change raises `InvalidArgument`.
 
-    `user_field` names the field of the dict that holds the user, as text or an integer. It gives
-    the session its `user`, so `of_user` and `destroy_all` find the login. `login_fields` names all
-    further fields that give rights. Setting a named field replaces the token. For a minute, the
-    earlier token still shows its earlier values, unless they were removed or set to None. With
-    `user_field`, all tokens share the other fields. With neither option, setting any field replaces
-    the token.
+    The dict needs `user_field`, the name of the field that holds the user, as text or an integer.
+    It gives the session its `user`, so `of_user` and `destroy_all` find the login. False, or an
+    empty `login_fields`, says that there is no such field. `login_fields` names all further fields
+    that give rights. Setting a named field replaces the token. For a minute, the earlier token
+    still shows its earlier values, unless they were removed or set to None. With a user field, all
+    tokens share the other fields. If no field is named, setting any field replaces the token.
+
+    A response that sets the cookie is private, whatever `Cache-Control` the application has set.
 
     An invalid cookie, or one whose session has ended, is treated like a missing one. If the store
     is unavailable, an eager request gets the status 503. Otherwise `load` raises the error. After a
@@ -80,7 +81,7 @@ class SessionMiddleware:
         cookie: str = "session",
         eager: bool = False,
         request_session: bool = False,
-        user_field: str | None = None,
+        user_field: str | Literal[False] | None = None,
         login_fields: Iterable[str] | None = None,
         max_age: Duration | None = None,
         path: str = "/",
@@ -100,13 +101,7 @@ class SessionMiddleware:
         self._name = cookie
         self._eager = eager or request_session
         self._has_dict = request_session
-        names = None if login_fields is None else check_names(login_fields)
-        if user_field is not None:
-            if not (check_text("user_field", user_field) and request_session):
-                raise InvalidArgument("user_field needs a name, and request_session=True")
-            names = [user_field, *(names or ())]
-        self._logins = LoginFields(names, user_field)
-        self._has_warned = False
+        self._logins = _login_fields(user_field, login_fields, has_dict=request_session)
         self._max_age = (
             None if max_age is None else ceil(to_seconds(to_milliseconds("max_age", max_age)))
         )
@@ -139,11 +134,12 @@ class SessionMiddleware:
         async def send_with_cookie(message: Message) -> None:
             headers = headers_of(message)
             if headers is not None:
-                if scope.get("session") is not data and not self._has_warned:
-                    self._warn_of_same_cookie(outer_app, self.app, scope.get("app"))
+                if (other := scope.get("session")) is not data and other:
+                    self._refuse_same_cookie(outer_app, self.app, scope.get("app"))
                 try:
                     if isinstance(session, DictSession):
                         await session.save()
+                        session.fields.is_saved = True
                 except STORE_IS_AWAY as error:
                     refusal = service_unavailable(connection, error)
                     is_replaced = session._cookie in (_Cookie.SET, _Cookie.DELETE)  # noqa: SLF001 - of this package
@@ -168,16 +164,14 @@ class SessionMiddleware:
             raise InvalidArgument("another middleware provides request.session: remove that one")
         return DictSession(store, connection.cookies, self._name, self._logins)
 
-    def _warn_of_same_cookie(self, *apps: object) -> None:
+    def _refuse_same_cookie(self, *apps: object) -> None:
         """Starlette's middleware can be before this one, behind it, or in a mounted application."""
         names = (getattr(one, "session_cookie", None) for app in apps for one in layers_of(app))
         if self._name in names:
-            self._has_warned = True
-            log.warning(
-                "two session middlewares use the cookie %r, so logins get lost: give that of "
-                "kvorum another name, such as cookie='login'. Packages such as sqladmin add the "
-                "middleware of Starlette themselves",
-                self._name,
+            raise InvalidArgument(
+                f"two session middlewares use the cookie {self._name!r}, so logins would get lost: "
+                "give that of kvorum another name, such as cookie='login'. Packages such as "
+                "sqladmin add the middleware of Starlette themselves"
             )
 
     async def _set_cookies(self, session: RequestSession, headers: MutableHeaders) -> None:
@@ -190,4 +184,25 @@ class SessionMiddleware:
             else:
                 response.delete_cookie(name, **self._options)
             headers.append("Set-Cookie", response.headers["Set-Cookie"])
-            headers.setdefault("Cache-Control", "no-store")
+        if cookies:
+            make_private(headers)
+
+
+def _login_fields(
+    user_field: str | Literal[False] | None, others: Iterable[str] | None, *, has_dict: bool
+) -> LoginFields:
+    """Check the options that name fields of `request.session`."""
+    names = None if others is None else check_names(others)
+    if user_field is not None and user_field is not False:
+        if not (check_text("user_field", user_field) and has_dict):
+            raise InvalidArgument("user_field needs a name, and request_session=True")
+        return LoginFields([user_field, *(names or ())], user_field)
+    if names and not has_dict:
+        raise InvalidArgument("login_fields names fields of the dict: add request_session=True")
+    if has_dict and user_field is None and names != []:
+        raise InvalidArgument(
+            "request_session=True needs the field of request.session that holds the user, or "
+            'destroy_all would not end the login: add user_field="user" with the name of your '
+            "field, or user_field=False if no field holds the user"
+        )
+    return LoginFields(names, None)

@@ -9,6 +9,7 @@ from kvorum import keys
 from kvorum.codecs import JSON
 from kvorum.durations import to_milliseconds, to_seconds
 from kvorum.entry import Entry, instant
+from kvorum.patterns.sessions.read_only import ReadOnlyDict
 from kvorum.patterns.sessions.results import Session
 
 _logger: Final = logging.getLogger("kvorum.patterns")
@@ -65,7 +66,7 @@ def session_in(
         return None
     checked = data
     try:
-        fields = {**JSON.decode(data.value)}
+        fields = ReadOnlyDict(**JSON.decode(data.value))
         checked = life
         facts = {"user": None, "ends": None, **JSON.decode(life.value)}
         if end is None and facts["ends"]:

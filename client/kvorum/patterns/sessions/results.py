@@ -5,6 +5,8 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any
 
+from kvorum.patterns.sessions.read_only import ReadOnlyDict
+
 
 @dataclass(frozen=True, slots=True)
 class Session:
@@ -19,8 +21,8 @@ class Session:
     session."""
 
     data: Mapping[str, Any] = field(repr=False)
-    """The data of the program as JSON returns it: a tuple becomes a list, a model a dict. Changes
-    of this object are not stored: use `update`."""
+    """The data of the program as JSON returns it: a tuple becomes a list, a model a dict. A change
+    of it raises `InvalidArgument`: use `update`."""
 
     created_at: datetime
     expires_at: datetime
@@ -29,10 +31,14 @@ class Session:
     refreshed: bool = field(default=False, compare=False, repr=False)
     """Whether the call that has returned this session has also refreshed it."""
 
+    def __post_init__(self) -> None:
+        if type(self.data) is dict:
+            object.__setattr__(self, "data", ReadOnlyDict(self.data))
+
 
 @dataclass(frozen=True, slots=True)
 class SessionPage:
-    """A page of the sessions of a user."""
+    """The sessions of a user, or a page of them."""
 
     sessions: tuple[Session, ...]
 

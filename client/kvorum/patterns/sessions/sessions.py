@@ -82,7 +82,7 @@ class SessionStore:
     by log time. The store contains no tokens, and neither do errors and reprs.
 
     Cost in round trips: `create`, `get` and `destroy` 1; `refresh` 1, or 2 if it writes; `update`,
-    `pop`, `rotate` and `of_user` 2; `destroy_all` 2 for each 100 sessions.
+    `pop` and `rotate` 2; `of_user` and `destroy_all` 2 for each 100 sessions.
 
     `ttl` is the idle time: how long a session lives without a refresh. `lifetime` is its maximum
     age. Both are in seconds, or timedeltas. Existing sessions keep their idle time, but a shorter
@@ -233,7 +233,7 @@ class SessionStore:
 
         Other fields stay, even if other requests change them at the same time. The expiry time
         stays too. Use `fields` for names that are not Python identifiers, or that are parameters of
-        this method.
+        this method, and for `ttl`.
 
         If the new value of a field depends on the old one, pass a function. Otherwise one of two
         concurrent updates is lost. The function gets the current data and returns the fields to
@@ -245,6 +245,11 @@ class SessionStore:
         needs only one round trip. A full store accepts an update that only removes fields.
         """
         parsed = Token.parse(token)
+        if "ttl" in more:
+            raise InvalidArgument(
+                "only create sets the ttl of a session: to store a field with this name, pass "
+                '{"ttl": value}'
+            )
         # Check the fields before the first read.
         given = {} if fields is None or callable(fields) else check_data(fields)
         removed = check_names(remove)
@@ -427,16 +432,34 @@ class SessionStore:
         self,
         user: Id,
         *,
-        limit: int = MAX_SESSION_PAGE,
+        limit: int | None = None,
         cursor: str | None = None,
         timeout: float | None = None,
     ) -> SessionPage:
-        """Read a page of the sessions of a user, in no particular order.
+        """Read all sessions of a user, in no particular order.
 
-        `limit` is from 1 to MAX_SESSION_PAGE. Like a page of `KV.list`, the page can be shorter.
-        Only `complete` tells whether it is the last one. A session that ends during the call may be
-        missing.
+        With a `limit` (from 1 to MAX_SESSION_PAGE) or a `cursor`, read one page. Like a page of
+        `KV.list`, it can be shorter, and only `complete` tells whether it is the last one. A
+        session that ends during the call may be missing.
         """
+        deadline = Deadline.of(self._kv, timeout)
+        if limit is not None or cursor is not None:
+            size = MAX_SESSION_PAGE if limit is None else limit
+            return await self._page_of(user, size, cursor, deadline)
+        sessions: dict[str, Session] = {}  # A rotation can move a session to the next page.
+        while True:
+            page = await self._page_of(user, MAX_SESSION_PAGE, cursor, deadline)
+            sessions |= {session.id: session for session in page}
+            if page.complete:
+                return replace(page, sessions=tuple(sessions.values()))
+            cursor = page.cursor
+
+    def __repr__(self) -> str:
+        return f"<SessionStore {self._name}>"
+
+    async def _page_of(
+        self, user: Id, limit: int, cursor: str | None, deadline: Deadline
+    ) -> SessionPage:
         if check_limit(limit) > MAX_SESSION_PAGE:
             raise LimitExceeded(
                 f"the limit of a page of sessions is {limit}; at most {MAX_SESSION_PAGE} are "
@@ -445,7 +468,6 @@ class SessionStore:
                 maximum=MAX_SESSION_PAGE,
                 actual=limit,
             )
-        deadline = Deadline.of(self._kv, timeout)
         page = await self._kv.list(
             index=self._index,
             prefix=self._index_value(user, ""),
@@ -470,8 +492,11 @@ class SessionStore:
             page.complete,
         )
 
-    def __repr__(self) -> str:
-        return f"<SessionStore {self._name}>"
+    async def _end_rotated(self, token: str) -> None:
+        """End the session whose token a rotation has replaced in the last minute."""
+        parsed = Token.parse(token)
+        atomic = self._kv.atomic().check(self._retired(parsed.hash), exists=True)
+        await atomic.delete_range(self._prefix(parsed.id)).otherwise().commit()
 
     async def _end_all(
         self, ids: set[str], keep: str | None, timeout: float | None, *, retire: bool

@@ -11,7 +11,7 @@ from typing import Any
 from kvorum import toolkit
 from kvorum.durations import Duration
 from kvorum.patterns import sessions as asynchronous
-from kvorum.patterns.sessions import MAX_SESSION_PAGE, Fields, Session, SessionPage
+from kvorum.patterns.sessions import Fields, Session, SessionPage
 from kvorum.patterns.shared import threads
 from kvorum.patterns.shared.arguments import Id
 from kvorum.sync import SyncKV
@@ -33,7 +33,7 @@ class SessionStore:
     by log time. The store contains no tokens, and neither do errors and reprs.
 
     Cost in round trips: `create`, `get` and `destroy` 1; `refresh` 1, or 2 if it writes; `update`,
-    `pop`, `rotate` and `of_user` 2; `destroy_all` 2 for each 100 sessions.
+    `pop` and `rotate` 2; `of_user` and `destroy_all` 2 for each 100 sessions.
 
     `ttl` is the idle time: how long a session lives without a refresh. `lifetime` is its maximum
     age. Both are in seconds, or timedeltas. Existing sessions keep their idle time, but a shorter
@@ -115,7 +115,7 @@ class SessionStore:
 
         Other fields stay, even if other requests change them at the same time. The expiry time
         stays too. Use `fields` for names that are not Python identifiers, or that are parameters of
-        this method.
+        this method, and for `ttl`.
 
         If the new value of a field depends on the old one, pass a function. Otherwise one of two
         concurrent updates is lost. The function gets the current data and returns the fields to
@@ -196,15 +196,15 @@ class SessionStore:
         self,
         user: Id,
         *,
-        limit: int = MAX_SESSION_PAGE,
+        limit: int | None = None,
         cursor: str | None = None,
         timeout: float | None = None,
     ) -> SessionPage:
-        """Read a page of the sessions of a user, in no particular order.
+        """Read all sessions of a user, in no particular order.
 
-        `limit` is from 1 to MAX_SESSION_PAGE. Like a page of `KV.list`, the page can be shorter.
-        Only `complete` tells whether it is the last one. A session that ends during the call may be
-        missing.
+        With a `limit` (from 1 to MAX_SESSION_PAGE) or a `cursor`, read one page. Like a page of
+        `KV.list`, it can be shorter, and only `complete` tells whether it is the last one. A
+        session that ends during the call may be missing.
         """
         return self._kv.run(
             lambda _: self._inner.of_user(user, limit=limit, cursor=cursor, timeout=timeout)
