@@ -17,6 +17,7 @@ from kvorum._calls.arguments import (
 )
 from kvorum._calls.atomic import Atomic
 from kvorum._calls.history import read_history
+from kvorum._calls.indexed_keys import IndexedKeys
 from kvorum._calls.keep_open import OpenBlocks
 from kvorum._calls.key_lease import KeyLease
 from kvorum._calls.leases import Leases
@@ -98,6 +99,7 @@ class KV(Reader):
         )
         self._open_blocks = OpenBlocks()
         self._read_lease = ReadLeaseCommits()
+        self._indexed = IndexedKeys(backend.reference)
         self._owner: KV | None = None
         """The opened store from which this one is derived."""
 
@@ -190,7 +192,8 @@ class KV(Reader):
             ttl: the record expires after this time, in seconds or as a timedelta, at most 100
                 years. Without it, the record does not expire.
             metadata: up to 4 KiB that are stored and returned with the value.
-            index_entries: the entries of the record in secondary indexes.
+            index_entries: the entries of the record in secondary indexes. Without them, this
+                refuses the key of a record of a `Collection` with indexes.
             keep_ttl: if the key exists, keep its expiry time and ignore `ttl`. Also keep its
                 lease, unless `lease` is given.
             lease: attach the key to this lease, so that it is deleted when the lease ends.
@@ -204,6 +207,9 @@ class KV(Reader):
             UniqueViolation: another record has the same value in a unique index.
             LeaseNotFound: the lease has expired or was revoked.
         """
+        encoded = encode_key(key)
+        if index_entries is None:
+            self._indexed.check_put(encoded)
         if revision is not None or exists is not None or lease is not None:
             operation = operations.put(
                 key,
@@ -219,7 +225,7 @@ class KV(Reader):
             return (await self._transact(operation, timeout, *conditions)).revision
         call = Call()
         request = call.put
-        request.key = encode_key(key)
+        request.key = encoded
         request.value = encode_value(value, self._codec_for(type), key)
         # Most puts do not have these fields, and setting a field takes time.
         if ttl is not None:
@@ -345,6 +351,7 @@ class KV(Reader):
             Conflict: the condition of `exists` does not hold. It is checked in the same round trip.
         """
         operation = operations.add(key, amount, min=min, max=max, saturate=saturate, ttl=ttl)
+        self._indexed.check_add(operation.add.key)
         conditions = checks.of_write(key, revision=None, exists=exists)
         added = (await self._transact(operation, timeout, *conditions)).results[0].add
         return Sum(added.value, added.applied, has_ttl=added.has_ttl)
@@ -484,7 +491,7 @@ class KV(Reader):
 
     def atomic(self) -> Atomic:
         """Begin a transaction of checks and operations, which `commit` runs in one round trip."""
-        return Atomic(self._commit, self._codec, self.timeout)
+        return Atomic(self._commit, self._codec, self.timeout, self._indexed)
 
     def transaction(
         self,
@@ -520,7 +527,7 @@ class KV(Reader):
             timeout_seconds=seconds,
             count_partitions=self._partition_count,
         )
-        return Attempts(loop, self._codec)
+        return Attempts(loop, self._codec, self._indexed)
 
     async def close(self) -> None:
         """Close the store. Unfinished calls fail with `Closed`. Can be called again.
@@ -568,12 +575,14 @@ class KV(Reader):
             consistency=self._consistency,
         )
         derived._owner = self._owner or self
+        derived._indexed = IndexedKeys(backend.reference, self._indexed)
         return derived
 
     def _linearizable(self, kind: type[K]) -> K:
         """Return another object for the same store, whose reads are linearizable by default."""
         same = kind(self._backend, target=self._target, timeout=self._timeout, type=self._codec)
         same._open_blocks, same._owner = self._open_blocks, self._owner  # noqa: SLF001 - a KV
+        same._indexed = self._indexed  # noqa: SLF001 - a KV
         return same
 
     async def _partition_count(self, timeout: float | None = None) -> int:

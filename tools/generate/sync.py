@@ -140,7 +140,11 @@ def declaration(function: Function, body: str | None = None) -> ast.stmt:
     """Return the function for threads. `body` replaces its statements."""
     translated: ast.FunctionDef = Translation().visit(deepcopy(function))
     marks = translated.decorator_list
-    translated.decorator_list = [mark for mark in marks if not mentions(mark, STARTS_HERE)]
+    translated.decorator_list = [
+        mark
+        for mark in marks
+        if not (mentions(mark, STARTS_HERE) or mentions(mark, "needed_by_commit"))
+    ]
     if not has_mark(function, "overload"):
         text = docstring(function)
         statements = translated.body[len(text) :] if body is None else ast.parse(body).body

@@ -5,7 +5,7 @@ from typing import TYPE_CHECKING, NoReturn
 
 from kvorum._blocking.generated.transaction import SyncTransaction
 from kvorum._blocking.wrapper import Blocking
-from kvorum._calls.transaction import Attempts, T, Transaction, no_loop
+from kvorum._calls.transaction import Attempts, T, no_loop
 from kvorum.errors import InvalidArgument
 
 
@@ -16,11 +16,11 @@ class SyncAttempts(Blocking):
 
     def run(self, work: Callable[[SyncTransaction], T]) -> T:
         """Like `Attempts.run`."""
-        loop, codec = self._inner._loop, self._inner._default_codec  # noqa: SLF001 - of its twin
+        loop, open_with = self._inner._loop, self._inner._transaction  # noqa: SLF001 - of its twin
         while True:
             attempt = self._run(loop.begin())
             with attempt:
-                result = work(SyncTransaction(Transaction(attempt, codec), self._run))
+                result = work(SyncTransaction(open_with(attempt), self._run))
                 if isinstance(result, Coroutine):
                     result.close()
                     raise InvalidArgument(

@@ -5,6 +5,7 @@
     ranges.py         prefixes and ranges of keys
     checks.py         conditions, and the exception for one that does not hold
     operations.py     the operations of a transaction, and their results
+    indexed_keys.py   the records of collections, for which a plain put is refused
     reading.py        the methods of `KV` that read
     history.py        the earlier entries of a key
     usage.py          the keys and prefixes that use the most space

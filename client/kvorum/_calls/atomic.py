@@ -6,8 +6,9 @@ from typing import Any, Self
 from kvorum._calls import checks, operations
 from kvorum._calls.arguments import StrongConsistency, check_strong_consistency, check_timeout
 from kvorum._calls.deadline import Deadline
-from kvorum._calls.guards import Guard, send_guarded
+from kvorum._calls.guards import Begun, Guard, check_awaited, send_guarded
 from kvorum._calls.headroom import send_with_headroom
+from kvorum._calls.indexed_keys import NO_COLLECTIONS, IndexedKeys
 from kvorum._calls.ranges import encode_range
 from kvorum._shared.operations import is_read_only
 from kvorum.codecs import Codec, Key, ValueType, codec_of, decode_key, encode_value
@@ -33,6 +34,7 @@ class Atomic:
     """Lets a pattern that has added operations refuse an unsuitable namespace before the commit.
     The function gets the timeout."""
     _guards: tuple[Guard, ...] = ()
+    _begun: Begun = ()
     _may_use_headroom = False
     _was_refused = False
 
@@ -41,7 +43,9 @@ class Atomic:
         carry_out: Callable[[Call, float | None], Awaitable[TransactionResult]],
         default_codec: Codec[Any],
         default_timeout: float = DEFAULT_TIMEOUT_SECONDS,
+        indexed: IndexedKeys = NO_COLLECTIONS,
     ) -> None:
+        self._indexed = indexed
         self._default_timeout = default_timeout
         self._carry_out = carry_out
         self._default_codec = default_codec
@@ -178,6 +182,8 @@ class Atomic:
             lease=lease,
             codec=self._codec_for("bytes" if keep_value else type),
         )
+        if index_entries is None and not keep_value:
+            self._indexed.check_put(operation.put.key)
         if keep_value or keep_lease or previous:
             operations.set_put_options(
                 operation.put, keep_value=keep_value, keep_lease=keep_lease, previous=previous
@@ -262,9 +268,9 @@ class Atomic:
         ttl: Duration | None = None,
     ) -> Self:
         """Add to an integer, like `KV.add`."""
-        return self._append(
-            operations.add(key, amount, min=min, max=max, saturate=saturate, ttl=ttl)
-        )
+        operation = operations.add(key, amount, min=min, max=max, saturate=saturate, ttl=ttl)
+        self._indexed.check_add(operation.add.key)
+        return self._append(operation)
 
     def touch(self, key: Key, ttl: Duration) -> Self:
         """Let a key expire after `ttl` from now, if it exists."""
@@ -320,6 +326,7 @@ class Atomic:
         if check_strong_consistency(consistency) == "lease":
             self._require_only_reads()
             self._request.consistency = LEASE
+        check_awaited(self._begun)
         for check in self._before_commit:
             await check(timeout)
         call = self._finish()

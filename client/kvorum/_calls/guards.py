@@ -10,14 +10,28 @@ separately and without the guards, after a check of the caller has failed.
 """
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from dataclasses import dataclass
+from inspect import CORO_CLOSED, getcoroutinestate
+from typing import Any
 
 from kvorum._calls import operations
 from kvorum._calls.deadline import Deadline
 from kvorum._shared.operations import READING
+from kvorum.errors import InvalidArgument
 from kvorumpb.v1.command_pb2 import Operation, Transaction, TransactionResult
 from kvorumpb.v1.kv_pb2 import Call
+
+Begun = tuple[Coroutine[Any, Any, None], ...]
+"""The calls that will add a put to a transaction, but must first read the catalog."""
+
+
+def check_awaited(begun: Begun) -> None:
+    if begun and any(getcoroutinestate(one) != CORO_CLOSED for one in begun):
+        raise InvalidArgument(
+            "the transaction lacks a record, because put_to of its Collection has not finished:"
+            " write `await collection.put_to(...)`. Nothing was written"
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -22,6 +22,7 @@ from types import TracebackType
 
 from kvorum._calls import checks, operations
 from kvorum._calls.deadline import Deadline
+from kvorum._calls.guards import Begun, check_awaited
 from kvorum._calls.headroom import send_with_headroom
 from kvorum._calls.instant import Instant
 from kvorum._calls.ranges import contains
@@ -45,6 +46,7 @@ class Attempt:
         self._send = send
         self.partitions = partitions
         self.may_use_headroom = False
+        self.begun: Begun = ()
         self._first_key: bytes | None = None
         """A key of the partition that is read. Only set if there are several partitions."""
         self._first_read = asyncio.Lock()
@@ -116,6 +118,8 @@ class Attempt:
 
     async def commit(self) -> Conflict | None:
         """Commit the writes if nothing that was read has changed. Otherwise return the conflict."""
+        if self.conflict is None:
+            check_awaited(self.begun)
         if self.conflict is not None or not self._writes:
             return self.conflict
         call = Call()

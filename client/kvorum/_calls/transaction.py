@@ -5,6 +5,7 @@ from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar, Unpack, overl
 
 from kvorum._calls import operations
 from kvorum._calls.arguments import RangeOptions, check_cursor, check_limit
+from kvorum._calls.indexed_keys import NO_COLLECTIONS, IndexedKeys
 from kvorum._calls.optimistic import Attempt, RetryLoop
 from kvorum._calls.ranges import encode_listed, note_empty
 from kvorum.codecs import Codec, Key, Typed, ValueType, codec_of, decode_entry, encode_key
@@ -24,7 +25,8 @@ class Transaction:
     first time needs a round trip. Writes need none before the commit.
     """
 
-    def __init__(self, attempt: Attempt, default_codec: Codec[Any]) -> None:
+    def __init__(self, attempt: Attempt, default_codec: Codec[Any], indexed: IndexedKeys) -> None:
+        self._indexed = indexed
         self._attempt = attempt
         self._default_codec = default_codec
 
@@ -133,6 +135,8 @@ class Transaction:
             lease=lease,
             codec=self._codec_for(type),
         )
+        if index_entries is None:
+            self._indexed.check_put(operation.put.key)
         self._attempt.write(operation.put.key, operation)
 
     def delete(self, key: Key) -> None:
@@ -156,6 +160,7 @@ class Transaction:
         `add` is not possible after this transaction has written the key.
         """
         operation = operations.add(key, amount, min=min, max=max, saturate=saturate, ttl=ttl)
+        self._indexed.check_add(operation.add.key)
         if self._attempt.written(operation.add.key) is not None:
             raise InvalidArgument(f"this transaction has already written {key!r}: put the sum")
         self._attempt.write(operation.add.key, operation)
@@ -171,7 +176,10 @@ class Transaction:
 class Attempts:
     """The attempts of a transaction. `KV.transaction` creates it, for one `run`."""
 
-    def __init__(self, loop: RetryLoop, default_codec: Codec[Any]) -> None:
+    def __init__(
+        self, loop: RetryLoop, default_codec: Codec[Any], indexed: IndexedKeys = NO_COLLECTIONS
+    ) -> None:
+        self._indexed = indexed
         self._loop = loop
         self._default_codec = default_codec
 
@@ -183,9 +191,12 @@ class Attempts:
         while True:
             attempt = await self._loop.begin()
             with attempt:
-                result = await work(Transaction(attempt, self._default_codec))
+                result = await work(self._transaction(attempt))
             if await self._loop.commit(attempt):
                 return result
+
+    def _transaction(self, attempt: Attempt) -> Transaction:
+        return Transaction(attempt, self._default_codec, self._indexed)
 
     if not TYPE_CHECKING:
 

@@ -13,7 +13,8 @@ from kvorum._threads.together import stay_alone
 from kvorum._toolkit.moved_time import moved_time
 from kvorum.codecs.annotations import types_at
 from kvorum.codecs.equality import differences, field_names
+from kvorum.toolkit.partitions import with_precondition
 
 __all__ = ["Cluster", "Directory", "Memory", "parse_target", "split_namespace", "stay_alone"]
-__all__ += ["differences", "field_names", "types_at"]
+__all__ += ["differences", "field_names", "types_at", "with_precondition"]
 __all__ += ["monotonic", "moved_time", "writing_output"]

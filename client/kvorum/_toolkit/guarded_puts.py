@@ -1,15 +1,50 @@
-"""Adds a put to the transaction of a caller, with a check that this caller never sees fail."""
+"""Keeps a record together with its index entries, in the calls of the store that programs make."""
 
+import asyncio
+import inspect
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from functools import wraps
+from typing import Any, TypeVar, cast
 
 from kvorum._calls import checks, operations
 from kvorum._calls.atomic import Atomic
 from kvorum._calls.deadline import Deadline
+from kvorum._calls.transaction import Transaction
 from kvorum.codecs import codec_of
 from kvorum.durations import Duration
 from kvorum.entry import IndexEntry
+from kvorum.kv import KV
+from kvorum.toolkit import unwrap
 from kvorumpb.v1.command_pb2 import Operation
+
+F = TypeVar("F", bound=Callable[..., Any])
+
+
+def refuse_plain_puts(kv: KV, name: str, *, has_function: bool) -> None:
+    """From now on, a put of a record of this collection needs `index_entries`."""
+    kv._indexed.declare(name, has_function=has_function)  # noqa: SLF001 - only patterns need this
+
+
+def needed_by_commit(method: F) -> F:
+    """Let the commit of `atomic` raise while a call of this coroutine method has not finished."""
+
+    @wraps(method)
+    def begin(self: object, atomic: Any, *args: Any, **options: Any) -> Any:
+        work = method(self, writes := unwrap(atomic), *args, **options)
+        if isinstance(writes, Atomic):
+            writes._begun += (work,)  # noqa: SLF001 - only patterns need this
+        elif isinstance(writes, Transaction):
+            writes._attempt.begun += (work,)  # noqa: SLF001 - as above
+        return work
+
+    # Without the mark, a mock of the method could not be awaited.
+    if sys.version_info >= (3, 12):
+        inspect.markcoroutinefunction(begin)
+    else:
+        vars(begin)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    return cast("F", begin)
 
 
 @dataclass(frozen=True, slots=True)

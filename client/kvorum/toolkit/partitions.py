@@ -4,7 +4,7 @@ A pattern either places its keys so that each transaction stays in one partition
 namespace. Otherwise its calls would fail or succeed depending on the hashes of their keys.
 """
 
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 from kvorum._calls.atomic import Atomic
 from kvorum._calls.transaction import Transaction
@@ -57,6 +57,16 @@ def check_one_partition(kv: KV, name: object, what: str, *, allow_eviction: bool
     return checked
 
 
+def with_precondition(
+    kv: KV, name: str, what: str, precondition: Callable[[float | None], Awaitable[None]]
+) -> KV:
+    """Like `check_one_partition`. Each call also awaits `precondition`, until that has returned."""
+    checked = kv._linearizable(_PatternStore)  # noqa: SLF001 - only patterns need this
+    checked.pattern, checked.allows_eviction = (name, what), False
+    checked.precondition = precondition
+    return checked
+
+
 async def require_one_partition(kv: KV, name: str, what: str, timeout: float | None) -> None:
     """Raise `CrossPartition` if the store has several partitions and `name` has no hash tag."""
     if not has_hash_tag(name.encode(errors="replace")) and await partition_count(kv, timeout) > 1:
@@ -91,11 +101,16 @@ class _PatternStore(KV):
     pattern: tuple[str, str]
     """The name of the pattern, and its kind."""
     allows_eviction: bool
+    precondition: Callable[[float | None], Awaitable[None]] | None = None
+    """It gets the timeout."""
 
     async def check(self, timeout: float | None) -> None:
         await require_one_partition(self, *self.pattern, timeout)
         if not self.allows_eviction and await evicts(self, timeout):
             raise needs_its_keys(self, *self.pattern)
+        if self.precondition is not None:
+            await self.precondition(timeout)
+            self.precondition = None
 
     def check_known(self, partitions: int, is_evicting: bool) -> None:
         if partitions > 1 and not has_hash_tag(self.pattern[0].encode(errors="replace")):

@@ -163,7 +163,7 @@ def test_a_catalog_is_imported_only_into_an_empty_collection(
     Path(file).write_text(lines)
     place.kv.partition(NAME).delete_range(start="")
     if has_records:
-        place.kv.put(f"{NAME}:y", {"mail": "bob"})
+        place.kv.put(f"{NAME}:y", {"mail": "bob"}, index_entries=[])
     if is_late:
         monkeypatch.setattr(procedure, "PIPE_CHECK_SECONDS", 0)
         monkeypatch.setattr("kvorum.cli.data.transfer.size_of", lambda _: None)

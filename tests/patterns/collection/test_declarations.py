@@ -304,7 +304,7 @@ async def test_a_rollback_after_a_failed_reindex(memory: KV, is_interrupted: boo
 async def test_an_index_that_was_complete_stays_binding_during_a_repair(memory: KV) -> None:
     app = users(memory, Unique("v"))
     await app.create("1", {"v": ""})
-    await memory.put("user:2", {"v": ""})
+    await memory.put("user:2", {"v": ""}, index_entries=[])
     for _ in range(2):
         assert (await app.reindex()).conflicts
         with pytest.raises(UniqueViolation):
@@ -313,7 +313,7 @@ async def test_an_index_that_was_complete_stays_binding_during_a_repair(memory: 
 
 async def test_an_emptied_collection_gets_a_catalog(memory: KV) -> None:
     app = users(memory, Unique("v"))
-    await memory.put("user:0", {})
+    await memory.put("user:0", {}, index_entries=[])
     await app.create("1", {"v": 1})
     await memory.delete_range(start="")
     await app.create("1", {"v": 1})

@@ -1,29 +1,119 @@
-"""The names of collections that are the key prefixes of other patterns."""
+"""The keys of a collection belong to it alone: other patterns and plain puts cannot change them."""
 
-import re
+from contextlib import suppress
+from typing import Any
 
 import pytest
 
-from kvorum import KV
-from kvorum.patterns import Collection, permissions
+from kvorum import KV, BatchIncomplete, InvalidArgument, Transaction
+from kvorum.patterns import (
+    Cache,
+    Collection,
+    Counter,
+    Expiring,
+    FeatureFlags,
+    Index,
+    Lock,
+    Queue,
+    SessionStore,
+    ShardedCounter,
+    Unique,
+    batch_put,
+    chunked,
+)
 from kvorum.patterns.collection.names import OWNERS
-from kvorum.patterns.shared.mistakes import warn_once
-from tests.support.sources import ROOT
+
+MAIL = {"mail": Unique("mail", type=str)}
 
 
-async def test_the_name_of_another_pattern_warns_once(
-    memory: KV, caplog: pytest.LogCaptureFixture
-) -> None:
-    warn_once.cache_clear()
-    for name in ("flag", "flags", "flag", "tasks"):
-        await Collection(memory, name).put(1, {})
-    assert ["same key prefix as FeatureFlags" in one for one in caplog.messages] == [True]
+async def test_a_new_collection_never_deletes_the_keys_of_a_pattern(memory: KV) -> None:
+    for name in ("flag", "{flag}"):
+        await FeatureFlags(memory, name).turn_on("a")
+    await Counter(memory, "a").add()
+    await ShardedCounter(memory, "a").add()
+    await chunked.put(memory, "a", b"text")
+    await Cache(memory, "a", ttl=3600).set("a", 1)
+    await Expiring(memory, "a", ttl=3600).put("a", 1)
+    await Queue(memory, "a").put(1, key="a")
+    await SessionStore(memory, ttl=3600).create("ann")
+    async with Lock(memory, "a"):
+        before = [entry.key for entry in await memory.list(keys_only=True)]
+        refused = set[str]()
+        for name in {key.partition(":")[0] for key in before}:
+            try:
+                await Collection(memory, name).delete_all()
+            except InvalidArgument:
+                refused.add(name)
+        assert [entry.key for entry in await memory.list(keys_only=True)] == before
+    assert refused == {*OWNERS} - {"chunked-write"}  # Its keys exist only during a write.
 
 
-def test_the_warning_and_the_manual_know_the_prefixes_of_all_patterns() -> None:
-    kinds = {*permissions.KINDS} - {"collection", "django_tasks"}
-    patterns = (kind if kind in ("flags", "sessions") else f"{kind}:*" for kind in kinds)
-    prefixes = (prefix for pattern in patterns for prefix in permissions.prefixes(pattern))
-    assert {one.partition(":")[0] for one in prefixes if ":" in one} | {"{flag}"} == {*OWNERS}
-    section = (ROOT / "docs/patterns/index.md").read_text().split("## Key prefixes")[1]
-    assert {*OWNERS} <= {*re.findall(r"`([^`:]+):`", section)}
+@pytest.mark.parametrize("indexes", [{}, MAIL])
+async def test_no_write_creates_a_collection_with_a_reserved_name(memory: KV, indexes: Any) -> None:
+    flags = Collection[Any](memory, "flag", indexes=indexes)
+
+    async def body(txn: Transaction) -> None:
+        await flags.put_to(txn, 1, {})
+
+    for call in (
+        flags.put(1, {}),
+        flags.put_to(memory.atomic(), 1, {}),
+        memory.transaction().run(body),
+        flags.reindex(),
+    ):
+        with pytest.raises(InvalidArgument, match="same keys as FeatureFlags: choose another"):
+            await call
+    assert not await memory.list()
+
+
+async def test_an_existing_collection_keeps_its_name_also_when_it_becomes_empty(memory: KV) -> None:
+    await memory.put("flag:1", {"post": 7})
+    assert await Collection(memory, "flag").delete_all() == 1
+    flags = Collection[Any](memory, "flag", indexes=MAIL)
+    await flags.reindex()
+    await flags.put(2, {"mail": "a"})
+    await FeatureFlags(memory).turn_on("checkout")
+    assert await flags.count("mail", "a") == 1
+
+
+async def test_a_plain_write_of_a_record_is_refused(memory: KV) -> None:
+    await Collection(memory.namespace("default"), "user", indexes=MAIL).put(1, {"mail": "a"})
+    Collection(memory, "score", indexes={"n": Index(lambda n: n)})
+
+    async def atomic(call: str, key: str) -> None:
+        await getattr(memory.atomic(), call)(key, 1).commit()
+
+    async def in_transaction(call: str, key: str) -> None:
+        async def body(txn: Transaction) -> None:
+            getattr(txn, call)(key, 1)
+
+        await memory.transaction().run(body)
+
+    for write in (
+        memory.put("user:1", {}),
+        memory.put(b"user:2", {}, exists=False),
+        memory.partition("a").put("user:1", {}),
+        batch_put(memory, {"user:1": {}}, atomic=True),
+        memory.add("score:1"),
+        *(one("put", "user:1") for one in (atomic, in_transaction)),
+        *(one("add", "score:1") for one in (atomic, in_transaction)),
+    ):
+        with pytest.raises(InvalidArgument, match="is a record of a collection"):
+            await write
+    with suppress(BatchIncomplete):
+        await batch_put(memory, {"user:1": {}})
+    assert [entry.value for entry in await memory.list(index="user:mail")] == [{"mail": "a"}]
+
+
+async def test_a_write_that_keeps_the_indexes_right_is_accepted(memory: KV) -> None:
+    users = Collection[Any](memory, "user", indexes=MAIL)
+    await users.put(1, ann := {"mail": "a"})
+    await Collection(memory, "note").put(1, {})
+    await memory.namespaces.create("other")
+    await memory.namespace("other").put("user:1", {})
+    for key in ("user:1:photo", "user", "user:", "users:1", "note:1"):
+        await memory.put(key, {})
+    await memory.add("user:next")
+    await memory.put(users.key(1), ann, index_entries=users.index_entries(ann))
+    await memory.atomic().put(users.key(1), keep_value=True, ttl=3600).commit()
+    assert await users.count("mail", "a") == 1

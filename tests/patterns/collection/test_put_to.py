@@ -4,7 +4,9 @@ import asyncio
 import itertools
 import random
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Any
+from unittest.mock import create_autospec
 
 import pytest
 
@@ -142,7 +144,10 @@ async def test_a_new_index_refuses_the_commit_like_a_put(
 
 
 async def test_a_refused_put_to_leaves_nothing_in_the_transaction(memory: KV) -> None:
-    payments, atomic = Collection(memory, "a", indexes=CUSTOMER), memory.atomic().put("a:1", 0)
+    payments, atomic = (
+        Collection(memory, "a", indexes=CUSTOMER),
+        memory.atomic().put("a:1", 0, index_entries=[]),
+    )
     with pytest.raises(InvalidArgument, match="only once"):
         await payments.put_to(atomic, 1, {"customer": 1})
     with pytest.raises(InvalidArgument, match="before otherwise"):
@@ -198,3 +203,47 @@ async def test_each_payment_is_stored_once_while_indexes_change(three_nodes: Loc
         assert {entry.value["cents"] for entry in stored} == accepted
         assert await kv.get_value("payments") == len(accepted)
         assert await Collection(kv, "payment", indexes=CENTS).count("cents") == len(accepted)
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+async def test_a_commit_is_refused_while_put_to_has_not_finished(
+    memory: KV, has_begun: bool
+) -> None:
+    orders = Collection[Any](memory, "order", indexes=CUSTOMER)
+    calls: list[Any] = []
+
+    async def body(writes: Any) -> None:
+        writes.put("other", 1)
+        call = orders.put_to(writes, 1, {"customer": 1})
+        calls.append(asyncio.create_task(call) if has_begun else call)
+
+    with pytest.raises(InvalidArgument, match=r"await collection\.put_to"):
+        await memory.transaction().run(body)
+    await body(atomic := memory.atomic())
+    with pytest.raises(InvalidArgument, match=r"await collection\.put_to"):
+        await atomic.commit()
+    await asyncio.gather(*calls, return_exceptions=True)
+    assert not await memory.exists("other")
+    await atomic.commit()
+    assert await orders.count("customer", 1) == 1
+
+
+async def test_a_put_to_whose_error_was_caught_does_not_prevent_the_commit(memory: KV) -> None:
+    orders, atomic = Collection[Any](memory, "order", indexes=CUSTOMER), memory.atomic()
+    with pytest.raises(InvalidArgument):
+        await orders.put_to(atomic, 1, {"customer": "ann"})
+    await orders.put_to(atomic=atomic, id=2, value={"customer": 1})
+    await atomic.commit()
+    assert await orders.count() == 1
+    await create_autospec(Collection, instance=True).put_to(atomic, 1, {})
+
+
+def test_an_asynchronous_put_to_accepts_a_blocking_transaction(tmp_path: Path) -> None:
+    async def add(writes: Any, id: int) -> None:
+        async with kvorum.open(tmp_path) as kv:
+            await Collection(kv, "order", indexes=CUSTOMER).put_to(writes, id, {"customer": 1})
+
+    with kvorum.open_sync(tmp_path) as blocking:
+        asyncio.run(add(atomic := blocking.atomic(), 1))
+        atomic.commit()
+        assert sync.Collection(blocking, "order", indexes=CUSTOMER).count("customer", 1) == 1

@@ -173,7 +173,7 @@ async def test_a_record_can_have_several_conflicts(kv: KV) -> None:
     indexes = {"a": Unique("a"), "b": Unique("b"), "c": Index("c")}
     things = Collection(kv, "thing", indexes=indexes)
     for number in range(3):
-        await kv.put(things.key(str(number)), {"a": 1, "b": number // 2, "c": 5})
+        await kv.put(things.key(str(number)), {"a": 1, "b": number // 2, "c": 5}, index_entries=[])
     found = await things.reindex()
     assert sorted(one.index for one in found.conflicts) == ["a", "a", "b"]
     assert len({(one.index, one.id) for one in found.conflicts}) == 3
@@ -406,12 +406,12 @@ async def test_a_write_during_reindexing_is_not_reverted(kv: KV) -> None:
 async def test_an_invalid_record_ends_the_run_and_is_named(kv: KV) -> None:
     users = new(kv)
     await users.create("1", user(1))
-    await kv.put(users.key("2"), "no json", type="text")
+    await kv.put(users.key("2"), "no json", type="text", index_entries=[])
     with pytest.raises(DecodeError) as raised:
         await users.reindex()
     assert raised.value.key == users.key("2")
     strict = Collection[Any](kv, "strict", indexes={"n": Index(lambda one: one["n"])})
-    await kv.put(strict.key("a:b"), {})
+    await kv.put(strict.key("a:b"), {}, index_entries=[])
     with pytest.raises(KeyError) as missing:
         await strict.reindex()
     assert missing.value.__notes__ == ["the record is strict 'a:b'"]

@@ -193,7 +193,7 @@ async def test_a_field_that_the_json_lacks_is_not_left_out(memory: KV) -> None:
         PlainSerializer(lambda one: {"sum": str(one["x"])}),
     ]
     empty, filled = (Collection(memory, n, indexes={"i": Unique("v.x")}, type=model) for n in "ab")
-    await memory.put("b:1", {"v": {"sum": "9"}})
+    await memory.put("b:1", {"v": {"sum": "9"}}, index_entries=[])
     for app in (empty, filled):
         await app.reindex()
     assert await ids(filled, 9) == "1"

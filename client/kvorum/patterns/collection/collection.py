@@ -15,7 +15,8 @@ from functools import partial
 from types import EllipsisType
 from typing import Any, Generic, Literal, TypeVar, overload
 
-from kvorum._toolkit.guarded_puts import Indexed, put_guarded
+from kvorum._toolkit import with_precondition
+from kvorum._toolkit.guarded_puts import Indexed, needed_by_commit, put_guarded, refuse_plain_puts
 from kvorum.atomic import Atomic
 from kvorum.codecs import JSON, Typed, codec_of, decode_value, encode_value
 from kvorum.durations import Duration
@@ -29,7 +30,7 @@ from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.compat import without_unseen_types
 from kvorum.patterns.collection.flat_keys import hiding_keys, without_outdated_keys
 from kvorum.patterns.collection.indexes import Index, IndexValue, Schema
-from kvorum.patterns.collection.names import warn_of_shared_prefix
+from kvorum.patterns.collection.names import OWNERS, require_existing
 from kvorum.patterns.collection.query import search
 from kvorum.patterns.collection.redefinition import naming_record
 from kvorum.patterns.collection.reindexing import (
@@ -129,7 +130,12 @@ class Collection(Generic[T]):
     ) -> None:
         self._kv = check_one_partition(kv, name, "the collection")
         self._schema = Schema(name, indexes or {})
-        warn_of_shared_prefix(name)
+        if name in OWNERS:  # The other pattern must still be able to put its keys.
+            exists = partial(require_existing, self._kv, self._schema)
+            self._kv = with_precondition(self._kv, name, "the collection", exists)
+        elif indexes:
+            has_function = any(one.fields is None for one in indexes.values())
+            refuse_plain_puts(self._kv, name, has_function=has_function)
         self._type = self._kv.value_type if type is None else type
         self._catalog = Catalog(self._kv, self._schema, self._type)
         self._records = self._catalog.records
@@ -163,6 +169,7 @@ class Collection(Generic[T]):
         entry: Entry[T] | None = await transaction.get(key, type=codec_of(self._type))
         return None if entry is None else self._schema.entry(entry)
 
+    @needed_by_commit
     async def put_to(
         self,
         atomic: Atomic | Transaction,
@@ -182,7 +189,7 @@ class Collection(Generic[T]):
         it. The check of the catalog has a position, which counts for `Conflict.check`.
 
         A `UniqueViolation` of the commit has the names of the store. If the value depends on a
-        record, read that with `get_from`.
+        record, read that with `get_from`. The commit raises an error if this call has not finished.
         """
         check_partition_of_writes(self._kv, check_writes(atomic))
         record, catalog = self._value(self.key(id), value), self._catalog

@@ -129,7 +129,7 @@ class Collection(Generic[T]):
         it. The check of the catalog has a position, which counts for `Conflict.check`.
 
         A `UniqueViolation` of the commit has the names of the store. If the value depends on a
-        record, read that with `get_from`.
+        record, read that with `get_from`. The commit raises an error if this call has not finished.
         """
         self._kv.run(
             lambda _: self._inner.put_to(
