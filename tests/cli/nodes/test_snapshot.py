@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import stat
 import subprocess
 import sys
@@ -34,6 +35,32 @@ def file(store: Path, tmp_path: Path) -> Path:
     assert ran.out.startswith("saved revision 1 of n1 at ")
     assert ran.out.endswith(f" KiB to {path}\n")
     return path
+
+
+def test_force_replaces_only_a_backup_that_the_store_continues(
+    store: Path, file: Path, tmp_path: Path
+) -> None:
+    def save(source: Path) -> str:
+        before = file.read_bytes()
+        ran = kvorum("snapshot", "save", str(file), "--force", "--target", str(source))
+        assert (file.read_bytes() == before) == bool(ran.status)
+        assert not list(tmp_path.glob("*.part"))
+        return ran.err
+
+    kvorum("put", "k", "v", "--target", str(tmp_path / "other"))
+    assert "is a backup of the cluster" in save(tmp_path / "other")
+
+    # A cluster that is created again with the same members has the same ID and a shorter log.
+    shutil.copytree(store, tmp_path / "earlier")
+    kvorum("put", "k", "w", "--target", str(store))
+    assert save(store) == ""
+    assert "has later writes" in save(tmp_path / "earlier")
+
+    kvorum("snapshot", "restore", str(file), "--data-dir", str(tmp_path / "restored"), "--embedded")
+    assert save(tmp_path / "restored") == ""
+    assert "has later writes" in save(store)
+    file.write_text("not a backup")
+    assert save(store) == ""
 
 
 def test_a_store_of_a_program_becomes_a_file_and_a_cluster(file: Path, tmp_path: Path) -> None:

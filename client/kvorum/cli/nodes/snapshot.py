@@ -60,7 +60,9 @@ def save(
         bool,
         typer.Option("--stale", help="Accept a node that may not have the latest writes."),
     ] = False,
-    force: Annotated[bool, typer.Option("--force", help="Replace the file if it exists.")] = False,
+    force: Annotated[
+        bool, typer.Option("--force", help="Replace an older backup of this cluster.")
+    ] = False,
     max_format: MaxFormatOption = 2,
     as_json: JsonOption = False,
     target: TargetOption = None,
@@ -86,6 +88,9 @@ def save(
     The snapshot has the records, history, indexes, TTLs, key leases, rate limits and users, the
     settings of the namespaces, and the stored results for retried writes. The file is called
     FILE.part until it is complete. Only its owner can read it.
+
+    --force keeps a backup that belongs to an unrelated cluster, or that is newer than the new one,
+    and fails. A restored cluster is related to its origin.
 
     The command prefers a follower. A node creates up to two snapshots at a time, and meanwhile
     keeps overwritten data on its disk. It sends at most `snapshot_rate_bytes` per second, and
@@ -132,7 +137,38 @@ def save(
                     " memory cannot be saved"
                 )
         saved = asyncio.run(work)
+        if force and file != STDOUT:
+            _protect_other_backup(Path(file), saved)
     _print_result(saved, file, as_json=as_json)
+
+
+def _protect_other_backup(path: Path, saved: "SavedSnapshot") -> None:
+    """Refuse to replace a backup that the new one does not continue.
+
+    Nodes that have lost their data can form an empty cluster, even with the same ID. A job that
+    reuses its file names would then replace all backups of the lost data.
+    """
+    from kvorum._shared.network.cluster_identity import are_related  # noqa: PLC0415 - slow
+    from kvorum._shared.snapshot_file import SnapshotFile, SnapshotFileDamaged  # noqa: PLC0415 - slow
+
+    try:
+        with path.open("rb") as source:
+            old = SnapshotFile(source, str(path)).sections[0]
+    except (FileNotFoundError, SnapshotFileDamaged):
+        return
+    new = saved.sections[0]
+    before, now = old.header, new.header
+    has_shorter_log = now.cluster_id == before.cluster_id and now.index < before.index
+    if not are_related(before.cluster_id, now.cluster_id):
+        reason = f"is a backup of the cluster {before.cluster_id}, not of {now.cluster_id}"
+    elif old.group == new.group and (has_shorter_log or now.revision < before.revision):
+        reason = "has later writes than the cluster, which may have lost its data"
+    else:
+        return
+    raise InvalidArgument(
+        f"{path} {reason}, so it was not replaced: restore it if data is missing. Otherwise, move"
+        " the old backups to another directory"
+    )
 
 
 def _print_result(saved: "SavedSnapshot", file: str, *, as_json: bool) -> None:
