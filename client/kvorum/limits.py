@@ -245,6 +245,19 @@ MAX_ETCD_TOKENS: Final = 256
 """For how many tokens a gateway keeps a connection to the cluster. It closes the one that has been
 idle longest, and refuses a further token if all have running calls."""
 
+# Files and stdin.
+MAX_SETTINGS_FILE_BYTES: Final = 8 * MIB
+"""For the settings of a node, the file of `apply`, a .env file, a token, and a file in PEM."""
+MAX_INPUT_BYTES: Final = 64 * MIB
+"""For a value on stdin. A row of a CSV file and a line of the shell can have as many characters."""
+MAX_SHELL_WORD_CHARACTERS: Final = 256 * KIB
+"""For an argument in the shell, unless it is a JSON object or array."""
+MAX_SHELL_WORDS: Final = 100_000
+MAX_IMPORT_JSON_CHARACTERS: Final = 7 * MAX_VALUE_BYTES
+"""For one record of a JSON file. Escape sequences can make a value up to six times as long."""
+MAX_IMPORT_FIELDS: Final = 1_000_000
+"""For the columns of a CSV file, and the fields of the first record of a JSON file."""
+
 # Shared directories.
 MAX_GUEST_COPIES_BYTES: Final = 32 * MIB
 """For the copies that a store keeps of the records that it has read from another process."""

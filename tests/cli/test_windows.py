@@ -58,6 +58,9 @@ def test_the_names_of_files_are_expanded() -> None:
 
     Path("data/a.jsonl").write_text('{"key": "a", "value": 1}')
     assert run("import", "$FOLDER/*.jsonl") == (0, "imported 1 record\n")
+    Path("a[1].jsonl").write_text('{"key": "a", "value": 1}')
+    Path("a1.jsonl").touch()
+    assert run("import", "a[1].jsonl") == run("import", "a[1].*") == (0, "imported 1 record\n")
     Path("data/b.jsonl").touch()
     status, message = run("import", "data/*.jsonl")
     assert status == 2

@@ -15,7 +15,7 @@ from kvorum import keys, limits
 from kvorum._importer import json_values
 from kvorum._importer.formats import Format
 from kvorum._importer.other_stores import ValueEncoding
-from kvorum._importer.reader import Options, Reader
+from kvorum._importer.reader import Leased, Options, Reader
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines.records import Record
 
@@ -91,7 +91,7 @@ def test_objects_with_their_key_in_another_field() -> None:
     text = '[{"id": 1, "name": "ann"}, {"id": "b", "value": 2.50}]'
     assert values(text, key="id", prefix="user:") == {
         "user:1": b'{"name":"ann"}',
-        "user:b": b"2.50",
+        "user:b": b'{"value":2.50}',
     }
 
 
@@ -384,12 +384,49 @@ def test_etcd() -> None:
     named = {**pair, "value": encoded('{"name": "ann"}'), "lease": 7}
     empty = {**pair, "key": encoded("empty")}  # etcdctl omits empty fields
     exported = {"header": {"revision": 3}, "kvs": [named, empty], "more": True, "count": 9}
-    reader = open_text(json.dumps(exported))
+    reader = open_text(json.dumps(exported), leased=Leased.PERMANENT)
     assert {record.key: record.value for record in reader} == {
         "user:1": b'{"name":"ann"}',
         "empty": b'""',
     }
-    assert (reader.format, reader.leased, reader.is_partial) == (Format.ETCD, 1, True)
+    assert (reader.format, reader.is_partial) == (Format.ETCD, True)
+    assert list(values(json.dumps(exported), leased=Leased.SKIP)) == ["empty"]
+    with pytest.raises(InvalidArgument, match=r"'user:1' has a lease.*--leased skip"):
+        values(json.dumps(exported))
+    assert list(values(json.dumps([named | {"lease": "0"}]))) == ["user:1"]
+
+
+def test_the_lines_of_a_file_have_one_shape() -> None:
+    pairs = "".join(f'{{"id": {number}, "value": 1}}\n' for number in range(5000))
+    other = '{"id": "x", "value": 2, "unit": "s"}\n'
+    assert values(pairs, key="id")["0"] == b"1"
+    assert values(other + pairs, key="id")["4999"] == b'{"value":1}'
+    with pytest.raises(InvalidArgument, match=r"line 5001: .*--keep-key"):
+        values(pairs + other, key="id")
+
+
+@pytest.mark.parametrize(
+    "second", ["id,shipping,billing", "billing,ID,shipping", "id,billing,city"]
+)
+def test_a_second_header_with_other_columns_is_refused(second: str) -> None:
+    text = "id,billing,shipping\n1,Rome,Milan\n{}\n2,Bergen,Oslo\n"
+    with pytest.raises(InvalidArgument, match=r"line 3: .*second header"):
+        values(text.format(second), key="id")
+    assert list(values(text.format("ID, Billing,shipping"), key="id")) == ["1", "2"]
+    assert list(values(text.format("id,Bali,Java"), key="id")) == ["1", "id", "2"]
+    as_data = {"columns": ["id", "billing", "shipping"], "skip_lines": 1}
+    assert len(values(text.format(second), key="id", **as_data)) == 3
+
+
+def test_a_large_object_is_read_in_parts() -> None:
+    content = {f"k{number}": number for number in range(10_000)}
+    text = json.dumps(content)
+    reader = open_text(text)
+    next(records := iter(reader))
+    assert reader.source.tell() < len(text)
+    assert len(list(records)) == len(content) - 1
+    with pytest.raises(InvalidArgument, match="line 2: the file has a second object"):
+        values(f"{text}\n{text}")
 
 
 @pytest.mark.parametrize("given", [None, Format.ETCD])

@@ -121,8 +121,8 @@ def test_a_point_in_a_ttl_can_separate_thousands(separator: str) -> None:
         ("sep=;\nCustomers;\n;\nkey;value\na;1\n", None, "skipped lines above the header"),
         ("key,value\na,1\nkey,value\n", None, "skipped rows that repeat the header"),
         (",key,value\n0,a,1\n", None, "ignored numbers in the first column"),
-        ('{"a": 1, "a": 2}', None, "repeated fields"),
-        ('[{"key": "a", "value": {"b": 1, "b": 2}}]', None, "repeated fields"),
+        ('{"a": 1, "a": 1}', None, "repeated fields"),
+        ('[{"key": "a", "value": {"b": 1, "b": 1}}]', None, "repeated fields"),
         ('{"key": "a", "value": 1, "version": 3}', None, "the field 'version'"),
         ('{"key": "a", "flags": 7, "value": ""}', None, "the field 'flags'"),
         ('{"key": "a", "value": "", "owner": false}', Format.CLOUDFLARE, "the field 'owner'"),
@@ -134,3 +134,10 @@ def test_what_is_not_imported_is_counted(text: str, given: Format | None, note: 
     stored, notes = read(text, format=given)
     assert list(stored) == ["a"]
     assert [(note in what, count) for what, count in notes.items()] == [(True, 1)]
+
+
+@pytest.mark.parametrize("text", ['{"a": 1, "a": 2}', '[{"key": "a", "value": 1, "value": 2}]'])
+def test_a_field_with_two_values_needs_an_option(text: str) -> None:
+    with pytest.raises(InvalidArgument, match=r"^line 1: an object has different values for"):
+        read(text)
+    assert list(read(text, may_repeat_fields=True)[0]) == ["a"]

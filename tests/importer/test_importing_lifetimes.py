@@ -1,4 +1,4 @@
-"""A record that may be meant to expire does so, or is refused, or is mentioned in a note."""
+"""A record that may be meant to expire does so, or is refused."""
 
 import time
 from datetime import UTC, datetime
@@ -25,10 +25,10 @@ def reader_of(text: str, **options: Any) -> Reader:
     ],
 )
 def test_a_ttl_beside_other_fields_needs_an_option(text: str, key: str) -> None:
-    unasked = reader_of(text, key=key)
-    assert [record.ttl for record in unasked] == [None, None]
-    [(note, count)] = unasked.notes.items()
-    assert ("do not expire" in note, "--ttl-field" in note, count) == (True, True, 1)
+    with pytest.raises(InvalidArgument, match=r"give --ttl-field .* or --no-ttl"):
+        list(reader_of(text, key=key))
+    first, second = reader_of(text, key=key, has_no_ttl=True)
+    assert (first.ttl, b"600" in first.value, second.ttl) == (None, True, None)
 
     asked = reader_of(text, key=key, ttl_field="ttl")
     first, second = asked

@@ -17,16 +17,15 @@ from kvorum._shared.atomic_file import replacing
 from kvorum.errors import InvalidArgument
 
 MODE: Final = 0o600
-"""Only the owner can read the file, because it contains all data."""
+"""Only the owner can read the file, because it contains data of the store."""
 
 
 @contextmanager
-def created(path: Path, *, force: bool, mode: int | None = MODE) -> Iterator[BinaryIO]:
+def created(path: Path, *, force: bool) -> Iterator[BinaryIO]:
     """Open a file for writing. It appears as `path` when the block ends without an error.
 
     Args:
         force: replace an existing file.
-        mode: the permissions of the file. None uses the default permissions of the process.
 
     Raises:
         InvalidArgument: the path exists or is not a regular file, or another process writes the
@@ -38,22 +37,21 @@ def created(path: Path, *, force: bool, mode: int | None = MODE) -> Iterator[Bin
     check()
     part = path.with_name(f"{path.name}.part")
     # The check is repeated, because another process may create the file in the meantime.
-    with _locked(part, mode) as file, replacing(path, part, file, check):
+    with _locked(part) as file, replacing(path, part, file, check):
         yield file
 
 
 @contextmanager
-def _locked(part: Path, mode: int | None) -> Iterator[BinaryIO]:
+def _locked(part: Path) -> Iterator[BinaryIO]:
     """Open and lock the file, and truncate it."""
     flags = os.O_WRONLY | os.O_CREAT | system.NO_FOLLOW
-    descriptor = os.open(part, flags, 0o666 if mode is None else mode)
+    descriptor = os.open(part, flags, MODE)
     with os.fdopen(descriptor, "wb") as file:
         if not system.try_lock(descriptor):
             raise InvalidArgument(f"{part} is being written by another process")
         if not _is_same_file(descriptor, part):  # the other process has just renamed it
             raise InvalidArgument(f"{part} was being written by another process")
-        if mode is not None:  # a killed process can leave a file with other permissions
-            system.set_mode(descriptor, mode)
+        system.set_mode(descriptor, MODE)  # a killed process can leave other permissions
         file.truncate()
         yield file
 

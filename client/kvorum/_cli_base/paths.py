@@ -39,7 +39,7 @@ def expand_if_file(parameter: Any) -> None:
     """Let a parameter that names a file expand `~`, variables and wildcards, as a shell would.
 
     The shells of Windows leave this to the program. Values of environment variables and defaults
-    stay as they are.
+    stay as they are. Brackets are no wildcards, because names of files can contain them.
     """
 
     def consume_value(ctx: Any, given: dict[str, Any]) -> Any:
@@ -57,7 +57,8 @@ def _expand(value: object) -> object:
     if not isinstance(value, str):
         return value
     name = os.path.expandvars(os.path.expanduser(value))  # noqa: PTH111 - Path would change slashes
-    first, *others = glob.glob(name, recursive=True) or [name]  # noqa: PTH207 - as above
+    pattern = name.replace("[", "[[]")
+    first, *others = glob.glob(pattern, recursive=True) or [name]  # noqa: PTH207 - as above
     if others:
         raise typer.BadParameter(f"{value} matches {1 + len(others)} files, but one is needed")
     return first

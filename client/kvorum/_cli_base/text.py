@@ -11,6 +11,7 @@ from collections.abc import Iterator
 from io import BufferedReader, TextIOWrapper
 from typing import Final
 
+from kvorum import limits
 from kvorum.errors import InvalidArgument
 
 MARKS: Final = (
@@ -66,8 +67,12 @@ class TextInput:
     def __iter__(self) -> Iterator[str]:
         """Iterate over the lines, including their line breaks."""
         try:
-            while line := self._check(self._text.readline()):
-                yield line.removeprefix(_MARK)
+            while line := self._text.readline(limits.MAX_INPUT_BYTES + 1):
+                if len(line) > limits.MAX_INPUT_BYTES:
+                    raise InvalidArgument(
+                        f"line {self._line} has more than {limits.MAX_INPUT_BYTES:,} characters"
+                    )
+                yield self._check(line).removeprefix(_MARK)
         except UnicodeError:
             raise self._not_text() from None
 
@@ -79,7 +84,7 @@ class TextInput:
         )
 
     def _check(self, piece: str) -> str:
-        if wrong := _UNDECODED.search(piece):
+        if not piece.isascii() and (wrong := _UNDECODED.search(piece)):
             line = self._line + piece.count("\n", 0, wrong.start())
             raise InvalidArgument(
                 f"line {line}: byte 0x{ord(wrong[0]) - 0xDC00:02X} is not {self._encoding.upper()}:"

@@ -14,6 +14,8 @@
     columns.py       gives their cells the types that indexes declare
     lifetimes.py     finds the TTL of a record in a column or field
     destination.py   selects the partition of a record, and finds what the store would refuse
+    existing.py      compares records with those that have the same key
+    claims.py        finds keys and unique values that repeat, with a constant amount of memory
     collections.py   gives the records of collections their index entries
     bulk.py          writes many records, also during a failover
     record_writer.py writes one chunk of them
@@ -22,6 +24,8 @@ The command is in cli/data/transfer.py. json_lines/records.py defines kvorum's o
 
 Rules of this package:
 
+- A record replaces a different one only with --replace.
+- The memory does not grow with the number of records.
 - A guess is accepted only if the whole shape matches. If two readings give different records, the
   error names the option for each.
 - Every field and row that is not imported is counted in the notes.

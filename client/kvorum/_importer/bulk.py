@@ -5,10 +5,12 @@ Rules of this module:
 - Records with the same key are written in their original order.
 - The number of records in memory is limited.
 - A record is reported as acknowledged only after it was written.
+- After an error, the chunks that were already sent are still reported.
 """
 
 import asyncio
 import contextlib
+import dataclasses
 import math
 import pickle
 import threading
@@ -21,24 +23,30 @@ from collections.abc import (
     Iterable,
     Iterator,
 )
+from itertools import starmap
+from operator import attrgetter
 from tempfile import SpooledTemporaryFile
 from typing import IO, TYPE_CHECKING, BinaryIO, Final
 
 from kvorum._importer.collections import Collections
-from kvorum._importer.record_writer import Put, RecordWriter
-from kvorum.errors import InvalidArgument, UniqueViolation
+from kvorum._importer.existing import Existing
+from kvorum._importer.record_writer import CHUNK_RECORDS, Outcome, Put, RecordWriter
+from kvorum.errors import InvalidArgument, KvorumError, UniqueViolation
 from kvorum.json_lines.records import Record
-from kvorum.patterns.batch import CHUNK_BYTES, CHUNK_ITEMS
+from kvorum.patterns.batch import CHUNK_BYTES
 
 if TYPE_CHECKING:
     from kvorum import KV
 
 BLOCK_BYTES: Final = 64 * 1024
 READ_AHEAD_BLOCKS: Final = 4
-HELD_BYTES: Final = 128 * 1024 * 1024
+HELD_BYTES: Final = 4 * 1024 * 1024
 """The maximum memory of `HeldRecords`."""
 RECORD_BYTES: Final = 300
 """The approximate memory overhead of a record in Python, in addition to its key and value."""
+
+_fields_of: Final = attrgetter(*(field.name for field in dataclasses.fields(Record)))
+"""Tuples are pickled several times as fast as dataclasses."""
 
 
 async def write_records(
@@ -52,12 +60,12 @@ async def write_records(
 
     def report(puts: list[Put]) -> None:
         for put in puts:
-            if put.is_written:
+            if put.outcome is Outcome.WRITTEN:
                 on_acknowledged(put.record)
         raise_first_error(puts)
 
     stores = list(map(Collections, await kv.partitions()))
-    await write_chunks(RecordWriter(stores), records, in_flight, report)
+    await write_chunks(RecordWriter(stores, Existing.REPLACE), records, in_flight, report)
 
 
 def raise_first_error(puts: Iterable[Put]) -> None:
@@ -68,7 +76,7 @@ def raise_first_error(puts: Iterable[Put]) -> None:
             raise put.error
 
 
-async def write_chunks(
+async def write_chunks(  # noqa: PLR0915 - its steps share the chunks
     writer: RecordWriter,
     records: AsyncIterable[Record],
     in_flight: int,
@@ -77,17 +85,22 @@ async def write_chunks(
     """Write all records, with at most `in_flight` concurrent chunks. Report the chunks in order.
 
     An error of `records` is raised after all previous records were written. An error of the writer
-    or of `report` is raised at once.
+    or of `report` is raised when the chunks in flight have ended.
     """
     running: dict[asyncio.Task[None], dict[str, Put]] = {}
     chunk: dict[str, Put] = {}
     size, failure = 0, None
+    refusals: list[KvorumError] = []
 
     async def write(puts: list[Put], before: list[asyncio.Task[None]]) -> None:
-        await writer.write(puts)
+        with _collecting(refusals):
+            await writer.write(puts)
         if before:
             await asyncio.wait(before)
-        report(puts)
+        with _collecting(refusals):
+            report(puts)
+        if refusals and asyncio.current_task() is next(reversed(running)):
+            raise refusals[0]
 
     def on_end(task: asyncio.Task[None]) -> None:
         del running[task]
@@ -96,10 +109,11 @@ async def write_chunks(
 
     def send() -> None:
         nonlocal chunk, size
-        if chunk:
+        if chunk and not refusals:
             task = tasks.create_task(write(list(chunk.values()), list(running)))
-            running[task], chunk, size = chunk, {}, 0
+            running[task] = chunk
             task.add_done_callback(on_end)
+        chunk, size = {}, 0
 
     async def send_when_there_is_room() -> None:
         while len(running) >= in_flight:
@@ -112,7 +126,7 @@ async def write_chunks(
             try:
                 async for record in records:
                     key, added = record.key, _size_in_transaction(record)
-                    if key in chunk or len(chunk) == CHUNK_ITEMS or size + added > CHUNK_BYTES:
+                    if key in chunk or len(chunk) == CHUNK_RECORDS or size + added > CHUNK_BYTES:
                         await send_when_there_is_room()
                     if earlier := [task for task, other in running.items() if key in other]:
                         await asyncio.wait(earlier)
@@ -129,6 +143,14 @@ async def write_chunks(
         raise failures.exceptions[0] from None
     if failure is not None:
         raise failure
+
+
+@contextlib.contextmanager
+def _collecting(errors: list[KvorumError]) -> Iterator[None]:
+    try:
+        yield
+    except KvorumError as error:
+        errors.append(error)
 
 
 def _size_in_transaction(record: Record) -> int:
@@ -161,14 +183,15 @@ class HeldRecords:
         return is_all
 
     def _append(self, block: list[Record]) -> None:
-        self._file.write(pickle.dumps(block))
+        self._file.write(pickle.dumps(list(map(_fields_of, block))))
         self._blocks += 1
         self.count += len(block)
 
     def __iter__(self) -> Iterator[Record]:
         self._file.seek(0)
         for _ in range(self._blocks):
-            yield from pickle.load(self._file)  # noqa: S301 - only `_append` writes the file
+            block = pickle.load(self._file)  # noqa: S301 - only `_append` writes the file
+            yield from starmap(Record, block)
 
 
 @contextlib.contextmanager

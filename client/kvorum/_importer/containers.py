@@ -71,7 +71,9 @@ class ListUnpacker:
 
     def _find_list(self, item: Item) -> str | None:
         fields = item.fields
-        if item.is_element or not isinstance(fields, dict) or self._key_field in fields:
+        if item.is_element or item.is_part or not isinstance(fields, dict):
+            return None
+        if self._key_field in fields:
             return None
         for name, (required, optional) in _LISTS.items():
             listed = fields.get(name)
@@ -112,7 +114,8 @@ def guess_container(sample: list[Item]) -> Format | None:
     if first.has_success_line and _is_bulk_get(first):
         return Format.CLOUDFLARE
     # An object with the field _id is a record of MongoDB, even if it is the only one.
-    if len(sample) > 1 or first.fields.keys() & (records.FIELDS - {"partition"} | {"_id"}):
+    has_record_field = first.fields.keys() & (records.FIELDS - {"partition"} | {"_id"})
+    if not first.is_part and (len(sample) > 1 or has_record_field):
         return None
     if first.fields and all(map(_is_wrapped_value, first.fields.values())):
         raise InvalidArgument(
@@ -122,9 +125,14 @@ def guess_container(sample: list[Item]) -> Format | None:
     return Format.OBJECT
 
 
-def unpack_objects(items: Iterator[Item]) -> Iterator[Item]:
+def unpack_objects(items: Iterator[Item], *, is_guessed: bool) -> Iterator[Item]:
     """Convert each field of an object to an item."""
-    for item in items:
+    for position, item in enumerate(items):
+        if is_guessed and position and not item.is_part:
+            raise InvalidArgument(
+                f"line {item.line}: the file has a second object: select the field of the keys with"
+                " --key NAME, or use --format object if each field is a key"
+            )
         if not isinstance(item.fields, dict):
             raise InvalidArgument(f'line {item.line}: expected an object such as {{"user:1": 1}}')
         for key, value in item.fields.items():

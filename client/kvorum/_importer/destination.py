@@ -8,7 +8,6 @@ Rules of this module:
 - Nothing here changes a record. All checks can therefore precede the first write.
 """
 
-import asyncio
 import re
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
@@ -18,6 +17,9 @@ from itertools import islice
 from typing import TYPE_CHECKING, Final, Self
 
 from kvorum import codecs, keys, toolkit
+from kvorum._importer import claims
+from kvorum._importer.collections import indexes_in
+from kvorum._importer.existing import ADVICE, difference, read_stored
 from kvorum._importer.record_writer import number_of
 from kvorum._shared.namespaces import split_reference
 from kvorum.entry import Entry, IndexEntry
@@ -122,12 +124,22 @@ class Destination:
             _refuse_merged_keys(records)
         await _require_permissions(self.stores[0], records)
         taken = []
-        for (number, index), wanted in self._unique_values(records).items():
-            async for entry in _scan_values(self.stores[number], index, list(wanted)):
-                value = entry.index_value or ""
-                is_unique = IndexEntry(index, value, unique=True) in entry.index_entries
-                if is_unique and (key := wanted.get(value, entry.key)) != entry.key:
-                    taken.append(Taken(number, key, index, value, owner=entry.key))
+        with claims.collect(self._unique_values(records)) as wanted:
+            if dispute := wanted.dispute():
+                value, first, second = map(codecs.decode_key, dispute[1:])
+                raise InvalidArgument(
+                    f"{first!r} and {second!r} both have the value {value!r:.80} of the unique"
+                    f" index {dispute.scope.partition(' ')[2]!r}: remove one of them from the file"
+                )
+            for scope in wanted.scopes():
+                partition, _, index = scope.partition(" ")
+                number, values = int(partition), wanted.first_names(scope, MAX_LOOKUPS + 1)
+                async for entry in _scan_values(self.stores[number], index, values):
+                    value = entry.index_value or ""
+                    is_unique = IndexEntry(index, value, unique=True) in entry.index_entries
+                    claimant = wanted.claimant(scope, codecs.encode_bound(value))
+                    if is_unique and claimant and (key := codecs.decode_key(claimant)) != entry.key:
+                        taken.append(Taken(number, key, index, value, owner=entry.key))
         return taken
 
     def owners(self, taken: list[Taken], records: Iterable[Record]) -> list[list[Record]]:
@@ -161,11 +173,42 @@ class Destination:
 
     async def count_existing(self, records: Iterable[Record]) -> int:
         """Return how many of the records have a key that exists in the store."""
-        remaining, count = iter(records), 0
-        while some := list(islice(remaining, KEYS_AT_A_TIME)):
-            reads = (self.stores[self.number_of(one)].exists(one.key) for one in some)
-            count += sum(await asyncio.gather(*reads))
+        count = 0
+        async for _ in self._existing(records):
+            count += 1
         return count
+
+    async def refuse_changes(self, records: Iterable[Record]) -> None:
+        """Raise `InvalidArgument` if a record differs from the stored one with its key."""
+        first, count = None, 0
+        async for record, stored in self._existing(records):
+            # An import never changes a catalog.
+            if (how := difference(record, stored)) and indexes_in(record) is None:
+                first, count = first or how, count + 1
+        if first:
+            raise InvalidArgument(
+                f"{first} (records that differ: {count:,}), so nothing was written: {ADVICE}"
+            )
+
+    async def _existing(
+        self, records: Iterable[Record]
+    ) -> AsyncIterator[tuple[Record, Entry[bytes]]]:
+        """Yield the records whose keys exist. An import under a new prefix needs only one read."""
+        with suppress(PermissionDenied):
+            prefix = _common_prefix(record.key for record in records)
+            for store in self.stores:
+                if (await store.list(prefix or "", limit=1, keys_only=True)).entries:
+                    break
+            else:
+                return
+        remaining = iter(records)
+        while some := list(islice(remaining, KEYS_AT_A_TIME)):
+            parts: defaultdict[int, list[Record]] = defaultdict(list)
+            for record in some:
+                parts[self.number_of(record)].append(record)
+            for number, part in parts.items():
+                async for pair in read_stored(self.stores[number], part):
+                    yield pair
 
     async def notes(self, records: Iterable[Record]) -> list[str]:
         """Return notes about records that the store accepts, but that programs may not find."""
@@ -197,34 +240,37 @@ class Destination:
             " finds the partition that your program selects with KEY)"
         )
 
-    def _unique_values(self, records: Iterable[Record]) -> dict[tuple[int, str], dict[str, str]]:
-        """Return the key for each unique value, by the partition and the index."""
-        owners: defaultdict[tuple[int, str], dict[str, str]] = defaultdict(dict)
+    def _unique_values(self, records: Iterable[Record]) -> Iterator[tuple[str, bytes, bytes]]:
+        """Yield the claims of keys to unique values. Their scope is the partition and the index."""
         for record in records:
-            for entry in filter(lambda entry: entry.unique, record.index_entries):
-                values = owners[self.number_of(record), entry.index]
-                if (owner := values.setdefault(_as_listed(entry.value), record.key)) != record.key:
-                    raise InvalidArgument(
-                        f"{owner!r} and {record.key!r} both have the value {entry.value!r:.80} of"
-                        f" the unique index {entry.index!r}: remove one of them from the file"
-                    )
-        return owners
-
-
-def _as_listed(value: codecs.Key) -> str:
-    return codecs.decode_key(codecs.encode_bound(value))
+            for entry in record.index_entries:
+                if entry.unique:
+                    scope = f"{self.number_of(record)} {entry.index}"
+                    yield scope, codecs.encode_bound(entry.value), codecs.encode_key(record.key)
 
 
 def _refuse_merged_keys(records: Iterable[Record]) -> None:
     """Refuse equal keys of different partitions, because one store could keep only one of them."""
-    origins = {one.key: one.partition for one in records if one.partition is not None}
-    for record in records if origins else ():
-        if (origin := origins.get(record.key)) not in (None, record.partition):
+    origin = next((one.partition for one in records if one.partition is not None), None)
+    if origin is None:
+        return
+    rows = (("", codecs.encode_key(one.key), str(one.partition).encode()) for one in records)
+    with claims.collect(rows) as origins:
+        if dispute := origins.dispute():
             raise InvalidArgument(
-                f"{record.key!r} exists in several partitions, and one record would replace the"
-                f" other: import the file into a namespace with {origin.total} partitions, or"
-                " export each partition by itself with --namespace NAME/NUMBER"
+                f"{codecs.decode_key(dispute.name)!r} exists in several partitions, and one record"
+                f" would replace the other: import the file into a namespace with {origin.total}"
+                " partitions, or export each partition by itself with --namespace NAME/NUMBER"
             )
+
+
+def _common_prefix(names: Iterator[str]) -> str | None:
+    """Return None if there are no names."""
+    if (common := next(names, None)) is not None:
+        for name in names:
+            while not name.startswith(common):
+                common = common[:-1]
+    return common
 
 
 async def _require_permissions(kv: "KV", records: Iterable[Record]) -> None:
@@ -243,12 +289,8 @@ async def _require_permissions(kv: "KV", records: Iterable[Record]) -> None:
             probe.put(name, b"", type="bytes")
         await probe.commit()
 
-    common = next(names(), None)
-    if common is None:
+    if (common := _common_prefix(names())) is None:
         return
-    for name in names():
-        while not name.startswith(common):
-            common = common[:-1]
     # Permissions apply to prefixes, so one call is enough for most users. No role names NUL.
     with suppress(PermissionDenied):
         await ask([common or "\0"])
@@ -258,12 +300,15 @@ async def _require_permissions(kv: "KV", records: Iterable[Record]) -> None:
         await ask(some)
 
 
-async def _scan_values(kv: "KV", index: str, values: list[str]) -> AsyncIterator[Entry[None]]:
-    """Yield the entries that have one of the values in the index, and possibly others."""
+async def _scan_values(kv: "KV", index: str, values: list[bytes]) -> AsyncIterator[Entry[None]]:
+    """Yield the entries that have one of the values in the index.
+
+    With more than MAX_LOOKUPS values, yield all entries from the first value on.
+    """
     if len(values) <= MAX_LOOKUPS:
         scans = [kv.scan(index=index, value=value, keys_only=True) for value in values]
     else:
-        scans = [kv.scan(index=index, start=min(map(codecs.encode_bound, values)), keys_only=True)]
+        scans = [kv.scan(index=index, start=values[0], keys_only=True)]
     for scan in scans:
         async for entry in scan:
             yield entry

@@ -7,6 +7,7 @@ from importlib import metadata
 from io import StringIO
 from typing import Final
 
+from kvorum import limits
 from kvorum._cli_base.text import TextInput
 from kvorum._importer import unsupported
 from kvorum._importer.json_values import Item
@@ -14,6 +15,9 @@ from kvorum.errors import InvalidArgument
 
 _ASSIGNMENT: Final = re.compile(r"(?!sep=.\W*\n)(export[ \t]+)?[A-Za-z_][\w.-]*[ \t]*=")
 """`sep=;` is the first line of some CSV files."""
+
+_MARK: Final = re.compile("^\ufeff", re.MULTILINE)
+"""Concatenated files can have byte-order marks in the middle."""
 
 _OLDEST_LIBRARY: Final = (0, 19)
 """Older versions of python-dotenv have other rules for spaces in values without quotes."""
@@ -32,7 +36,13 @@ def read_variables(source: TextInput, notes: Counter[str]) -> Iterator[Item]:
     _check_library()
     from dotenv.parser import parse_stream  # noqa: PLC0415 - only this format needs it
 
-    for binding in parse_stream(StringIO("".join(source))):
+    content = source.read(limits.MAX_SETTINGS_FILE_BYTES + 1)
+    if len(content) > limits.MAX_SETTINGS_FILE_BYTES:
+        raise InvalidArgument(
+            f"a .env file can have {limits.MAX_SETTINGS_FILE_BYTES:,} characters: divide it, or"
+            " convert it to JSON"
+        )
+    for binding in parse_stream(StringIO(_MARK.sub("", content))):
         text = binding.original.string  # begins with the empty lines above the variable
         line = binding.original.line + text.removesuffix(text.lstrip()).count("\n")
         if binding.value is not None and not binding.error:

@@ -2,7 +2,8 @@
 
 JSON lines, arrays, indented JSON and concatenated JSON texts follow the same rule: each object at
 the top level, or in an array at the top level, is an item. An object with a long list of items,
-such as the output of `etcdctl get -w json`, is replaced by the items of the list.
+such as the output of `etcdctl get -w json`, is replaced by the items of the list. An object with
+far more fields than a record, such as one that maps keys to values, is divided into several items.
 
 Rule of this module: the text is read in pieces, and only one item is in memory at a time.
 """
@@ -12,6 +13,7 @@ import re
 from collections import Counter
 from collections.abc import Generator, Iterator
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Final, NoReturn, Protocol
 
 from kvorum import limits
@@ -21,14 +23,16 @@ from kvorum.errors import InvalidArgument
 from kvorum.json_lines import json_text
 
 PIECE_CHARACTERS: Final = 64 * 1024
-MAX_ITEM_CHARACTERS: Final = 8 * limits.MAX_VALUE_BYTES
-"""Escape sequences can make a value up to six times as long."""
+PART_FIELDS: Final = 1000
+"""How many fields of a large object form one item."""
 
 _SPACE: Final = re.compile(r"[ \t\r\n\ufeff]*")
 """White space, and byte-order marks in the middle of concatenated files."""
 _LONGEST_TOKEN: Final = 16
 """The maximum length of tokens except strings. An incomplete token causes an error this close to
 the end of the piece."""
+_RECORD_FIELDS: Final = 16
+"""No format has records with more fields."""
 _SUCCESS: Final = "Success!"
 """wrangler prints this line after its JSON."""
 
@@ -48,6 +52,9 @@ class Item:
     has_success_line: bool = False
     """Whether the line "Success!" follows the item."""
 
+    is_part: bool = False
+    """Whether the item has only some fields of a large object."""
+
 
 class LongLists(Protocol):
     """Selects the arrays in objects at the top level whose elements are the items."""
@@ -59,37 +66,57 @@ class LongLists(Protocol):
         """Is called with the rest of the object, after the items of the array."""
 
 
-def read_items(source: TextInput, lists: LongLists, notes: Counter[str]) -> Iterator[Item]:
+def read_items(
+    source: TextInput, lists: LongLists, notes: Counter[str], *, may_repeat: bool, may_split: bool
+) -> Iterator[Item]:
     """Iterate over the items of a JSON text.
 
+    Args:
+        may_repeat: accept different values for one field, and keep the last.
+        may_split: divide the first object if it has more than PART_FIELDS fields.
+
     Raises:
-        InvalidArgument: the text is not JSON. The message contains the line number.
+        InvalidArgument: the text is not JSON, or an item is too long. The message has the line.
     """
-    scanner = _Scanner(source, notes)
+    scanner = _Scanner(source, notes, may_repeat=may_repeat)
     may_have_list = True
     while character := scanner.peek():
         if character == "[":
             yield from scanner.elements()
         elif may_have_list and character == "{":
             # A text contains either lists or plain items. Searching every item for lists is slow.
-            may_have_list = yield from _members(scanner, lists)
+            may_have_list = yield from _members(scanner, lists, may_split=may_split)
         else:
             yield scanner.finish(scanner.value())
 
 
-def _members(scanner: "_Scanner", lists: LongLists) -> Generator[Item, None, bool]:
+def _members(
+    scanner: "_Scanner", lists: LongLists, *, may_split: bool
+) -> Generator[Item, None, bool]:
     """Yield the items in the list of an object, or the object itself. Returns whether it had a
     list."""
     line, pairs, list_name = scanner.line, list[tuple[str, Any]](), None
+    start, is_split = scanner.position, False
     for _ in scanner.between("{", "}"):
+        is_full = len(pairs) == PART_FIELDS or scanner.position - start > limits.MAX_VALUE_BYTES
+        if may_split and list_name is None and is_full and len(pairs) > _RECORD_FIELDS:
+            yield Item(line, scanner.build_object(pairs, scanner.notes), is_part=True)
+            line, pairs, start, is_split = scanner.line, [], scanner.position, True
         name = scanner.name()
         scanner.take(":")
         if scanner.peek() == "[" and lists.is_long(name, pairs):
             list_name = name
             yield from scanner.elements()
+            start = scanner.position
         else:
             pairs.append((name, scanner.value().fields))
-    item = Item(line, _build_object(pairs, scanner.notes))
+        if len(pairs) > limits.MAX_IMPORT_FIELDS:
+            raise InvalidArgument(
+                f"line {line}: the object has more than {limits.MAX_IMPORT_FIELDS:,} fields"
+            )
+        if scanner.position - start > limits.MAX_IMPORT_JSON_CHARACTERS:
+            raise _too_long(line)
+    item = Item(line, scanner.build_object(pairs, scanner.notes), is_part=is_split)
     if list_name is None:
         yield scanner.finish(item)
     else:
@@ -97,17 +124,19 @@ def _members(scanner: "_Scanner", lists: LongLists) -> Generator[Item, None, boo
     return list_name is not None
 
 
-def _build_object(pairs: list[tuple[str, Any]], notes: Counter[str]) -> dict[str, Any]:
-    fields = dict(pairs)
-    if len(fields) < len(pairs):
-        notes["repeated fields, of which only the last value was kept"] += len(pairs) - len(fields)
-    return fields
+def _too_long(line: int) -> InvalidArgument:
+    return InvalidArgument(
+        f"line {line}: the JSON value is too long, or is not closed: it can have"
+        f" {limits.MAX_IMPORT_JSON_CHARACTERS:,} characters, and {limits.MAX_VALUE_BYTES:,} bytes"
+        " when it is stored"
+    )
 
 
 class _Scanner:
     """A position in a text. Only the current piece of the text is in memory."""
 
-    def __init__(self, source: TextInput, notes: Counter[str]) -> None:
+    def __init__(self, source: TextInput, notes: Counter[str], *, may_repeat: bool) -> None:
+        self._may_repeat = may_repeat
         self._source = source
         self._piece = ""
         self._at = 0
@@ -115,7 +144,25 @@ class _Scanner:
         self.notes = notes
         self._new_notes = Counter[str]()
         """The notes of one attempt to decode a value. A value that was cut off is decoded again."""
-        self._decoder = json_text.new_decoder(lambda pairs: _build_object(pairs, self._new_notes))
+        self._decoder = json_text.new_decoder(partial(self.build_object, notes=self._new_notes))
+
+    @property
+    def position(self) -> int:
+        """The number of characters before the position."""
+        return self._source.characters - len(self._piece) + self._at
+
+    def build_object(self, pairs: list[tuple[str, Any]], notes: Counter[str]) -> dict[str, Any]:
+        fields = dict(pairs)
+        if len(fields) < len(pairs):
+            for name, value in () if self._may_repeat else pairs:
+                if value != fields[name]:
+                    raise InvalidArgument(
+                        f"line {self.line}: an object has different values for {name[:40]!r}:"
+                        " remove one of them, or give --replace to store the last one"
+                    )
+            lost = len(pairs) - len(fields)
+            notes["repeated fields, of which only the last value was kept"] += lost
+        return fields
 
     def peek(self) -> str:
         """Return the next character that is not white space, or "" at the end of the text."""
@@ -164,8 +211,13 @@ class _Scanner:
             try:
                 value, end = self._decoder.raw_decode(self._piece, self._at)
             except json.JSONDecodeError as error:
-                if not (self._may_be_cut_off(error) and self._read_more()):
+                if not self._may_be_cut_off(error):
                     self._refuse(error.msg, error.pos, self.line)
+                self._check_length()
+                if not self._read_more():
+                    self._refuse(error.msg, error.pos, self.line)
+            except InvalidArgument:
+                raise
             except ValueError as error:
                 self._refuse(str(error), self._at, self.line)
             except RecursionError:
@@ -193,13 +245,23 @@ class _Scanner:
     def _may_be_cut_off(self, error: json.JSONDecodeError) -> bool:
         is_near_end = error.pos + _LONGEST_TOKEN >= len(self._piece)
         is_string = error.msg.startswith("Unterminated string")
-        return (is_near_end or is_string) and len(self._piece) - self._at < MAX_ITEM_CHARACTERS
+        return is_near_end or is_string
+
+    def _check_length(self) -> None:
+        """Refuse an incomplete value that is too long. Its parts need far more memory than text."""
+        length = len(self._piece) - self._at
+        marks = sum(self._piece.count(mark, self._at) for mark in ",[]{}")
+        if (
+            length >= limits.MAX_IMPORT_JSON_CHARACTERS
+            or marks > limits.MAX_VALUE_BYTES + limits.MIB
+        ):
+            raise _too_long(self.line)
 
     def _read_more(self) -> bool:
         """Discard the text before the position, and read the next piece. Its size is the length of
-        the remaining text, but at least PIECE_CHARACTERS."""
+        the remaining text, but at least PIECE_CHARACTERS and at most the size of a value."""
         left = len(self._piece) - self._at
-        more = self._source.read(max(left, PIECE_CHARACTERS))
+        more = self._source.read(max(min(left, limits.MAX_VALUE_BYTES), PIECE_CHARACTERS))
         if more:
             self._piece = self._piece[self._at :] + more
             self._at = 0

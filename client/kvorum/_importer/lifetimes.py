@@ -1,7 +1,6 @@
 """Finds the TTL of a record in a column or field.
 
-Rule of this module: a record that may be meant to expire does so, or the import refuses it, or a
-note says that it does not.
+Rule of this module: a record that may be meant to expire does so, or the import refuses it.
 """
 
 import re
@@ -9,7 +8,6 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import replace
-from datetime import datetime
 from typing import Any, Final
 
 from kvorum import limits
@@ -28,20 +26,23 @@ _THOUSANDS: Final = re.compile(r"[1-9]\d{0,2}\.\d{3}")
 class Lifetimes:
     """Applies --ttl-field and --expiry-field. Without them, it checks the field `ttl`."""
 
-    def __init__(self, ttl_field: str, expiry_field: str, notes: Counter[str]) -> None:
+    def __init__(
+        self, ttl_field: str, expiry_field: str, notes: Counter[str], *, has_no_ttl: bool
+    ) -> None:
         self.separator: str | None = None
         """That of the cells, if the file is a table."""
         self.has_rows = False
         """Whether fields without a meaning become a part of the value."""
         self._field = ttl_field or expiry_field
         self._is_expiry = bool(expiry_field)
+        self._has_no_ttl = has_no_ttl
         self._was_found = False
         self._notes = notes
 
     def convert(self, content: Any, parse: Callable[[Any], Record | None]) -> Record | None:
         """Return the record that `parse` makes of an item, or None if it has expired."""
         name = self._find(content, self._field or "ttl")
-        if name is None:
+        if name is None or self._has_no_ttl:
             return parse(content)
         if not self._field:
             return self._convert_unasked(content, name, parse)
@@ -52,8 +53,7 @@ class Lifetimes:
         if not self._is_expiry:
             self._refuse_thousands(content[name])
             return replace(record, ttl=fields.read_ttl(content, name))
-        ttl = _seconds_left(content, name)
-        return replace(record, ttl=ttl) if ttl > 0 else None
+        return record.until(_expiry(content, name))
 
     def check_field(self) -> None:
         """Refuse a field that no record has had. No record would expire after a typing error."""
@@ -79,10 +79,11 @@ class Lifetimes:
             return record
         if record.ttl is None:
             if self.has_rows:
-                self._notes[
-                    f"records that do not expire, because {name!r} was stored in their value (give"
-                    f" --ttl-field {name} for seconds, or --expiry-field {name} for a time)"
-                ] += 1
+                raise InvalidArgument(
+                    f"the field {name!r} can be a lifetime, or data: give --ttl-field {name} for"
+                    f" seconds, --expiry-field {name} for a time, or --no-ttl to store it in a"
+                    " value that does not expire"
+                )
             return record
         self._refuse_thousands(given)
         has_unit = isinstance(given, str) and not _NUMBER.fullmatch(given)
@@ -93,7 +94,7 @@ class Lifetimes:
                 f"the TTL of {record.ttl:.0f} seconds is more than 31 years: give --expiry-field"
                 f" {name} if it is a Unix time, or --ttl-field {name} if it is a duration"
             )
-        # `kvorum export` writes each TTL with a point, and its files must not need an option.
+        # Exports of old versions have each TTL with a point, and must not need an option.
         self._notes[f"TTLs of more than 31 years (give --expiry-field {name} for Unix times)"] += 1
         return record
 
@@ -105,7 +106,7 @@ class Lifetimes:
             )
 
 
-def _seconds_left(content: dict[str, Any], name: str) -> float:
+def _expiry(content: dict[str, Any], name: str) -> float:
     """Read a Unix time in seconds, or a time in ISO 8601."""
     given = content[name]
     try:
@@ -114,7 +115,7 @@ def _seconds_left(content: dict[str, Any], name: str) -> float:
         elif _NUMBER.fullmatch(given):
             at = float(given)
         else:
-            return fields.seconds_until(datetime.fromisoformat(given.strip()))
+            return fields.unix_time(given.strip())
     except (TypeError, ValueError):  # also for a time without a time zone
         at = 0.0
     # A duration in this field would be a time in 1970, and its record would be skipped.
@@ -123,4 +124,4 @@ def _seconds_left(content: dict[str, Any], name: str) -> float:
             f"field {name!r} must be a Unix time in seconds, or a time with a time zone such as"
             f" 2030-01-31T12:00:00Z, not {json_text.dumps(given)[:40]}"
         )
-    return at - time.time()
+    return at

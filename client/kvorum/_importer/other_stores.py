@@ -11,7 +11,7 @@ from typing import Any
 from kvorum import codecs, keys, limits
 from kvorum._cli_base import infer_value
 from kvorum.errors import InvalidArgument
-from kvorum.json_lines import fields, records
+from kvorum.json_lines import records
 from kvorum.json_lines.fields import (
     check_object,
     kind_of,
@@ -89,17 +89,16 @@ def parse_cloudflare(content: Any, values: ValueEncoding) -> Record | None:
     value = read_text(content, "value")
     ttl = read_ttl(content, "expiration_ttl")
     expiration = read_number(content, "expiration")
-    if ttl is None and expiration is not None:  # the same precedence as in Cloudflare's API
-        ttl = fields.seconds_until(_instant(expiration))
-        if ttl <= 0:
-            return None
     metadata = content.get("metadata")
-    return Record(
+    record = Record(
         key,
         values.encode(read_base64(content, "value") if content.get("base64") else value, key),
         ttl,
         b"" if metadata is None else infer_value.encode(metadata, key),
     )
+    if ttl is None and expiration is not None:  # the same precedence as in Cloudflare's API
+        return record.until(_instant(expiration).timestamp())
+    return record
 
 
 def parse_deno(content: Any, values: ValueEncoding) -> Record:

@@ -2,7 +2,7 @@
 
 import math
 from collections.abc import AsyncIterator, Iterable, Iterator
-from contextlib import aclosing
+from contextlib import ExitStack, aclosing
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from typing import TYPE_CHECKING, Final
@@ -13,8 +13,9 @@ from kvorum._importer import bulk
 from kvorum._importer.collections import Collections, indexes_in
 from kvorum._importer.columns import indexed_fields
 from kvorum._importer.destination import Destination, Taken
+from kvorum._importer.existing import Existing, count_repeated
 from kvorum._importer.reader import Reader
-from kvorum._importer.record_writer import Put, RecordWriter
+from kvorum._importer.record_writer import Outcome, Put, RecordWriter
 from kvorum.errors import UniqueViolation
 from kvorum.json_lines.records import Record
 from kvorum.patterns.batch import CHUNK_ITEMS
@@ -24,8 +25,6 @@ if TYPE_CHECKING:
 
 PIPE_CHECK_SECONDS: Final = 10.0
 """How long records from a pipe are checked before the first write. A pipe may never end."""
-MAX_COMPARED_KEYS: Final = 1_000_000
-"""Repeated keys are not counted in a larger file, because all keys would be in memory."""
 
 
 @dataclass(slots=True)
@@ -40,12 +39,14 @@ class Import:
     retry_seconds: float
     allows_foreign: bool
     is_check: bool
-    keeps_existing: bool
+    existing: Existing
     trusts_indexes: bool
     repeated: int = 0
-    """How many records repeat an earlier key, or 0 if this is unknown."""
+    """How many records repeat an earlier key. A pipe counts only while it is checked."""
     kept: int = 0
     """How many records were left out because their keys exist."""
+    expired: int = 0
+    """How many have expired after they were read."""
     refused: int = 0
     """How many were left out because of a unique value."""
     has_begun_reading: bool = False
@@ -67,18 +68,16 @@ class Import:
                 is_all = await held.fill(rest, PIPE_CHECK_SECONDS if may_be_endless else math.inf)
                 catalogs = await self._begin(held)
                 taken = await self._check(held)
-                owners = [] if self.keeps_existing else destination.owners(taken, held)
+                keeps_existing = self.existing is Existing.KEEP
+                owners = [] if keeps_existing else destination.owners(taken, held)
                 notes = await destination.notes(held)
                 if not is_all:
                     console.hint("the pipe has not ended: writing before all records are checked")
                 else:
                     self.progress.expect(held.count)
-                    if held.count <= MAX_COMPARED_KEYS:
-                        keys = {(one.key, destination.number_of(one)) for one in held}
-                        self.repeated = held.count - len(keys)
                 if self.is_check:
                     per_record = {(one.number, one.key): one for one in taken}
-                    for one in per_record.values() if self.keeps_existing else ():
+                    for one in per_record.values() if keeps_existing else ():
                         if not await destination.stores[one.number].exists(one.key):
                             self._refuse(str(one))
                     existing = await destination.count_existing(held)
@@ -88,14 +87,19 @@ class Import:
                         *notes,
                         *self.reader.columns.warnings(),
                     ]
-                writer = RecordWriter(self._stores, self.keeps_existing, self.retry_seconds)
+                writer = RecordWriter(self._stores, self.existing, self.retry_seconds)
                 for catalog in catalogs:
                     await self._adopt(catalog, is_late=False)
-                await self._free_values(writer, owners)
+                if self.existing is Existing.REPLACE:
+                    await self._free_values(writer, owners)
                 await bulk.write_chunks(writer, self._all(held, rest), self.in_flight, self._report)
         notes += (note for store in self._stores for note in store.notes)
         notes += self.reader.columns.warnings()
-        return [f"keys that exist, and were kept: {self.kept:,}", *notes] if self.kept else notes
+        if self.kept and self.existing is Existing.KEEP:
+            notes.insert(0, f"keys that exist, and were kept: {self.kept:,}")
+        elif self.kept:
+            notes.insert(0, f"records that the store already had: {self.kept:,}")
+        return notes
 
     def _read(self) -> Iterator[Record]:
         for record in self.reader:
@@ -122,8 +126,6 @@ class Import:
 
     async def _check(self, held: Iterable[Record]) -> list[Taken]:
         """Check the records with the index entries that they are going to get."""
-        if not any(store.has_catalogs for store in self._stores):
-            return await self._destination.check(held)
 
         async def indexed() -> AsyncIterator[Record]:
             remaining = iter(held)
@@ -133,15 +135,23 @@ class Import:
                     for record in await store.prepare(part, store.kv.atomic()):
                         yield record
 
-        with bulk.holding() as prepared:
-            await prepared.fill(indexed())
-            return await self._destination.check(prepared)
+        with ExitStack() as stack:
+            records = held
+            if any(store.has_catalogs for store in self._stores):
+                records = prepared = stack.enter_context(bulk.holding())
+                await prepared.fill(indexed())
+            taken = await self._destination.check(records)
+            placed = ((self._destination.number_of(one), one) for one in held)
+            self.repeated = count_repeated(placed, self.existing)
+            if self.existing is Existing.REFUSE:
+                await self._destination.refuse_changes(records)
+            return taken
 
     async def _adopt(self, catalog: Record, *, is_late: bool) -> None:
         store = self._store_of(catalog)
-        is_kept = self.keeps_existing and await store.kv.exists(catalog.key)
+        is_kept = self.existing is not Existing.REPLACE and await store.kv.exists(catalog.key)
         is_there = await store.adopt(catalog, is_late=is_late)
-        self.kept += is_kept
+        self.kept += is_kept and (is_there or self.existing is Existing.KEEP)
         self.progress.count(int(is_there and not is_kept))
 
     async def _free_values(self, writer: RecordWriter, groups: list[list[Record]]) -> None:
@@ -174,13 +184,15 @@ class Import:
                 await self._adopt(record, is_late=True)
 
     def _report(self, puts: list[Put]) -> None:
-        self.progress.count(sum(put.is_written for put in puts))
+        outcomes = [put.outcome for put in puts]
+        self.progress.count(outcomes.count(Outcome.WRITTEN))
+        self.kept += outcomes.count(Outcome.KEPT)
+        self.expired += outcomes.count(Outcome.EXPIRED)
         for put in puts:
-            if self.keeps_existing and isinstance(put.error, UniqueViolation):
+            if self.existing is Existing.KEEP and isinstance(put.error, UniqueViolation):
                 self._refuse(f"{put.record.key!r} was not written: {put.error}")
-            elif not put.is_written:
+            elif put.error is not None:
                 bulk.raise_first_error([put])
-                self.kept += 1
 
     def _refuse(self, message: str) -> None:
         self.refused += 1

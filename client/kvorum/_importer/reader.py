@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
+from enum import Enum
 from functools import partial
 from io import BufferedReader
 from itertools import chain
@@ -33,6 +34,13 @@ _PARSERS: Final[Mapping[Format, Callable[[Any, ValueEncoding], Record | None]]] 
     Format.CLOUDFLARE: foreign.parse_cloudflare,
     Format.DENO: foreign.parse_deno,
 }
+
+
+class Leased(Enum):
+    """What happens to keys that have a lease. A file does not say when the lease ends."""
+
+    SKIP = "skip"
+    PERMANENT = "permanent"
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,6 +79,15 @@ class Options:
     keeps_key: bool = False
     """Whether the column or field of the key is also stored in the value."""
 
+    has_no_ttl: bool = False
+    """Whether the column or field `ttl` of a row is data."""
+
+    leased: Leased | None = None
+    """None: refuse keys with a lease."""
+
+    may_repeat_fields: bool = False
+    """Whether an object may have different values for one field. The last one counts."""
+
 
 class Reader:
     """Iterates over the records of a file, and counts unusual records."""
@@ -80,8 +97,6 @@ class Reader:
         self.format = options.format
         self.expired = 0
         """The number of records that were skipped because they have expired."""
-        self.leased = 0
-        """Records with a lease in etcd. They no longer expire, because the file has no TTLs."""
         self.padded = 0
         """The number of keys that begin or end with white space, which users easily overlook."""
         self.key_field = options.key
@@ -94,7 +109,9 @@ class Reader:
         self.columns = Columns(options.prefix)
         self._options = options
         self._lists = containers.ListUnpacker(options.format, options.key, self.notes)
-        self._lifetimes = Lifetimes(options.ttl_field, options.expiry_field, self.notes)
+        self._lifetimes = Lifetimes(
+            options.ttl_field, options.expiry_field, self.notes, has_no_ttl=options.has_no_ttl
+        )
 
     @property
     def is_partial(self) -> bool:
@@ -115,6 +132,8 @@ class Reader:
                 if record is None:
                     self.expired += 1
                     continue
+                if self._is_left_out_for_lease(record, item.fields):
+                    continue
                 if self._options.prefix:
                     record = self._with_prefix(record)
                 _check(record)
@@ -123,6 +142,22 @@ class Reader:
             self.padded += record.key != record.key.strip()
             yield record
         self._lifetimes.check_field()
+
+    def _is_left_out_for_lease(self, record: Record, content: dict[str, Any]) -> bool:
+        # The HTTP gateway of etcd writes integers as strings.
+        if self._lifetimes.has_rows or content.get("lease") in (None, 0, "0"):
+            return False
+        if self.format not in (Format.ETCD, Format.JSON):
+            return False
+        if self._options.leased is None:
+            raise InvalidArgument(
+                f"{record.key!r} has a lease, and the file does not say when it ends: give --leased"
+                " skip to leave out such keys, or --leased permanent to store them without a lease"
+            )
+        is_left_out = self._options.leased is Leased.SKIP
+        what = "skipped records with a lease" if is_left_out else "records that lost their lease"
+        self.notes[what] += 1
+        return is_left_out
 
     def _with_prefix(self, record: Record) -> Record:
         """Without the prefix in their names, the indexes of the original would find the copy."""
@@ -153,6 +188,7 @@ class Reader:
                 values=options.values,
                 columns=self.columns,
                 keeps_key=options.keeps_key,
+                has_no_ttl=options.has_no_ttl,
                 on_removal=self._note_removal,
             )
         if self.format is Format.ENV:
@@ -164,25 +200,40 @@ class Reader:
 
     def _open_json(self, text: TextInput) -> tuple[Iterator[Item], Parse]:
         options = self._options
-        items = read_items(text, self._lists, self.notes)
+        items = read_items(
+            text,
+            self._lists,
+            self.notes,
+            may_repeat=options.may_repeat_fields,
+            may_split=not options.key,
+        )
         if self.format is not Format.OBJECT:
             items = self._lists.unpack(items)
-        sample = [] if self.format else _take_sample(items, text)
+        sample = [] if self.format and not options.key else _take_sample(items, text)
         items = chain(sample, items)
-        if sample:
+        if sample and not self.format:
             formats.refuse_dynamodb(sample[0].fields)
         if options.key:
             self._lifetimes.has_rows = True
+            taken = {options.key, options.ttl_field or options.expiry_field or options.key}
+            has_pairs = all(
+                rows.is_pair(item.fields.keys() - taken, has_no_ttl=options.has_no_ttl)
+                for item in sample
+                if isinstance(item.fields, dict)
+            )
             return items, partial(
                 rows.parse_object,
                 key_field=options.key,
                 values=options.values,
                 keeps_key=options.keeps_key,
+                has_pairs=has_pairs,
+                has_no_ttl=options.has_no_ttl,
                 on_removal=self._note_removal,
             )
         self.format = self.format or containers.guess_container(sample)
         if self.format is Format.OBJECT:
-            return containers.unpack_objects(items), partial(self._parse, Format.JSON)
+            fields = containers.unpack_objects(items, is_guessed=options.format is None)
+            return fields, partial(self._parse, Format.JSON)
         if self.format is Format.CLOUDFLARE:
             items = containers.unpack_bulk_get(items, self.notes)
         if self.format is not None:
@@ -212,12 +263,8 @@ class Reader:
         record = _PARSERS[kind](content, self._options.values)
         for field in formats.ignored_fields(kind, content):
             self.notes[containers.ignored(field)] += 1
-        if kind is Format.JSON and "lease" in content:
-            self.notes["records that had a lease, and no longer end with it"] += 1
-        if kind is Format.ETCD:
-            self.leased += bool(content.get("lease"))
-            if "value" not in content:
-                self.notes["records without a value, which were stored with an empty one"] += 1
+        if kind is Format.ETCD and "value" not in content:
+            self.notes["records without a value, which were stored with an empty one"] += 1
         return record
 
 

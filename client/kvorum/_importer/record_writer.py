@@ -4,18 +4,32 @@
 """
 
 import asyncio
+import time
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Final
 
 from kvorum import toolkit
 from kvorum._importer.collections import CATALOGS, Collections
+from kvorum._importer.existing import ADVICE, Existing, difference, read_stored
 from kvorum.errors import Conflict, InvalidArgument, KvorumError, OperationFailed
 from kvorum.json_lines.records import Record
 
 RETRY_SECONDS: Final = 60.0
 """How long a chunk of records is retried before the import fails."""
+CHUNK_RECORDS: Final = 500
+"""Each record can need a check and a put. The transaction also has room for checks of catalogs."""
+
+
+class Outcome(Enum):
+    """What has happened to a record that the store has not refused."""
+
+    WRITTEN = auto()
+    KEPT = auto()
+    """The key exists, and its record is unchanged."""
+    EXPIRED = auto()
 
 
 @dataclass(slots=True)
@@ -23,7 +37,7 @@ class Put:
     """A record and its result."""
 
     record: Record
-    is_written: bool = False
+    outcome: Outcome | None = None
     error: KvorumError | None = None
     """Why the store has refused this record."""
 
@@ -42,8 +56,7 @@ class RecordWriter:
 
     stores: Sequence[Collections]
     """One for each partition."""
-    keeps_existing: bool = False
-    """Write only the records whose keys are absent."""
+    existing: Existing
     retry_seconds: float = RETRY_SECONDS
 
     async def write(self, puts: list[Put]) -> None:
@@ -70,15 +83,17 @@ class RecordWriter:
     async def _commit(self, number: int, puts: list[Put]) -> None:
         collections, seconds = self.stores[number], self.retry_seconds
         store = collections.kv
-        while puts:
+        while puts := _not_expired(puts):
             atomic = store.atomic()
-            for record in await collections.prepare([put.record for put in puts], atomic):
-                if self.keeps_existing:
+            records = await collections.prepare([put.record for put in puts], atomic)
+            now = time.time()
+            for record in records:
+                if self.existing is not Existing.REPLACE:
                     atomic.check(record.key, exists=False)
                 atomic.put(
                     record.key,
                     record.value,
-                    ttl=record.ttl,
+                    ttl=record.ttl_at(now),
                     metadata=record.metadata or None,
                     index_entries=record.index_entries or None,
                     type="bytes",
@@ -88,12 +103,29 @@ class RecordWriter:
             except Conflict as error:
                 if error.key.startswith(CATALOGS):
                     collections.forget(error.key)
-                if not self.keeps_existing:
+                if self.existing is Existing.REPLACE:
                     continue
-                reads = (store.exists(put.record.key, timeout=seconds) for put in puts)
-                found = await asyncio.gather(*reads)
-                puts = [put for put, exists in zip(puts, found, strict=True) if not exists]
+                absent = {put.record.key: put for put in puts}
+                async for record, stored in read_stored(store, records, seconds):
+                    put = absent.pop(record.key)
+                    if self.existing is Existing.REFUSE and (how := difference(record, stored)):
+                        put.error = InvalidArgument(
+                            f"{how}, so the import has stopped. It has replaced no record, and you"
+                            f" can repeat it: {ADVICE}"
+                        )
+                    else:
+                        put.outcome = Outcome.KEPT
+                puts = list(absent.values())
             else:
-                break
-        for put in puts:
-            put.is_written = True
+                for put in puts:
+                    put.outcome = Outcome.WRITTEN
+                return
+
+
+def _not_expired(puts: list[Put]) -> list[Put]:
+    """Return the puts that have no result yet. Records can expire while the file is checked."""
+    now = time.time()
+    for put in puts:
+        if put.record.expires_at is not None and put.record.expires_at <= now:
+            put.outcome = Outcome.EXPIRED
+    return [put for put in puts if put.outcome is None and put.error is None]

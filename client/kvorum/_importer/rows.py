@@ -1,11 +1,13 @@
 """Converts rows of CSV files, and JSON objects whose key is in any field.
 
-If the only other fields are `value` and an optional `ttl`, they are the value and the TTL.
+If the only other fields are `value` and an optional `ttl`, they are a pair: the value and the TTL.
 Otherwise, all other fields are stored as one object. With --keep-key, the object has all fields.
+
+Rule of this module: the records of a file are all pairs, or all objects.
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final
 
 from kvorum._cli_base import infer_value
@@ -27,6 +29,7 @@ def parse_row(
     columns: Columns,
     *,
     keeps_key: bool = False,
+    has_no_ttl: bool = False,
     on_removal: Callable[[], None] = lambda: None,
 ) -> Record:
     """Convert a row of a CSV file, in which all values are text."""
@@ -38,7 +41,7 @@ def parse_row(
             f"the key {key!r} is a number that a spreadsheet has shortened: format the column as"
             " text before you enter or load the keys"
         )
-    if _is_pair(cells) and not keeps_key:
+    if is_pair(cells, has_no_ttl=has_no_ttl) and not keeps_key:
         _, ttl = cells.get("ttl", ("", ""))
         return Record(key, values.encode(cells["value"][1], key), read_ttl({"ttl": ttl.strip()}))
     read = infer_value.read_typed if values is ValueEncoding.TYPED else str
@@ -59,9 +62,11 @@ def parse_object(
     values: ValueEncoding,
     *,
     keeps_key: bool,
+    has_pairs: bool,
+    has_no_ttl: bool,
     on_removal: Callable[[], None],
 ) -> Record:
-    """Convert a JSON object."""
+    """Convert a JSON object. `has_pairs`: the first objects of the file are pairs."""
     rest = dict(check_object(content, f'{{"{key_field}": "1", "name": "alice"}}'))
     if key_field not in rest:
         raise InvalidArgument(f"field {key_field!r} is missing; the object has {', '.join(rest)}")
@@ -77,14 +82,20 @@ def parse_object(
     _check_key(key, key_field)
     if keeps_key:
         return Record(key, infer_value.encode(content, key))
-    if _is_pair(rest):
+    if has_pairs:
+        if not is_pair(rest, has_no_ttl=has_no_ttl):
+            raise InvalidArgument(
+                "the previous records were read as a key and a 'value', but this one has the fields"
+                f" {', '.join(content):.200}: give --keep-key to store all records as objects"
+            )
         return Record(key, values.encode_json(rest["value"], key), read_ttl(rest))
     on_removal()
     return Record(key, infer_value.encode(rest, key))
 
 
-def _is_pair(rest: dict[str, Any]) -> bool:
-    return "value" in rest and rest.keys() <= {"value", "ttl"}
+def is_pair(rest: Collection[str], *, has_no_ttl: bool) -> bool:
+    """Return whether the fields beside the key are those of a pair."""
+    return "value" in rest and len(rest) == 1 + ("ttl" in rest and not has_no_ttl)
 
 
 def _check_key(key: str, name: str) -> None:

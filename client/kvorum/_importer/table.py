@@ -10,7 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import chain
 from typing import Final
 
 from kvorum import limits
@@ -67,7 +67,12 @@ class Table:
         """
         csv.field_size_limit(limits.MAX_VALUE_BYTES)
         lines = iter(source)
-        beginning = list(islice(lines, (skip_lines or 0) + MAX_LINES_ABOVE))
+        beginning: list[str] = []
+        for line in lines:
+            beginning.append(line)
+            searched = len(beginning) - (skip_lines or 0)
+            if searched == MAX_LINES_ABOVE or source.characters > limits.MAX_INPUT_BYTES:
+                break
         if columns:
             self._header = _given_header(beginning, columns, key, skip_lines or 0)
         else:
@@ -80,17 +85,24 @@ class Table:
         self.separator = self._header.separator
         self._lines = chain(beginning[self._header.position :], lines)
         self._notes = notes
+        self._key = key.casefold()
+        self._names = {name.casefold() for name in self._header.names if name}
+        self._row_characters = 0
 
     def __iter__(self) -> Iterator[Item]:
         """Raises `InvalidArgument`, with the line number, if a row does not match the header."""
         header = self._header
         rows = csv.reader(
-            self._lines, delimiter=header.separator, skipinitialspace=header.has_spaces, strict=True
+            self._counted_lines(),
+            delimiter=header.separator,
+            skipinitialspace=header.has_spaces,
+            strict=True,
         )
         first = line = header.position + 1
         try:
             for row in rows:
-                if row == header.row:
+                self._row_characters = 0
+                if row == header.row or self._is_header(line, row):
                     # Concatenated files contain the header several times.
                     if line > first:
                         self._notes["skipped rows that repeat the header"] += 1
@@ -101,6 +113,29 @@ class Table:
                 line = first + rows.line_num
         except csv.Error as error:
             raise InvalidArgument(f"line {line}: not CSV: {error}") from None
+
+    def _counted_lines(self) -> Iterator[str]:
+        """Limit the length of a row, which can have any number of lines."""
+        for line in self._lines:
+            self._row_characters += len(line)
+            if self._row_characters > limits.MAX_INPUT_BYTES:
+                raise csv.Error(f"the row has more than {limits.MAX_INPUT_BYTES:,} characters")
+            yield line
+
+    def _is_header(self, line: int, row: Sequence[str]) -> bool:
+        """Whether a row repeats the header in another spelling. Refuses a different header."""
+        if not self._header.row or self._key not in "".join(row).casefold():
+            return False
+        cells = [_normalize(cell).casefold() for cell in row]
+        if cells == [name.casefold() for name in self._header.names]:
+            return True
+        if self._key in cells and 2 * len(self._names & set(cells)) > len(self._names):
+            raise InvalidArgument(
+                f"line {line}: the row looks like a second header with other columns, or another"
+                " order: import each table by itself. If the row is data, name the columns with"
+                " --columns, and skip the first header with --skip-lines"
+            )
+        return False
 
 
 def _find_header(lines: Sequence[str], key: str, skipped: int) -> _Header:
@@ -157,12 +192,15 @@ def _first_row(
     """Return the cells of the first row, and its number of lines: cells can have line breaks."""
     rows = csv.reader(lines, delimiter=separator, skipinitialspace=has_spaces)
     try:
-        return next(rows, []), rows.line_num
+        cells = next(rows, [])
     except csv.Error:
         raise InvalidArgument(
             f"the file is not CSV: it begins with a cell of more than {limits.MAX_VALUE_BYTES:,}"
             " characters"
         ) from None
+    if len(cells) > limits.MAX_IMPORT_FIELDS:
+        raise InvalidArgument(f"the file has more than {limits.MAX_IMPORT_FIELDS:,} columns")
+    return cells, rows.line_num
 
 
 def _normalize(name: str) -> str:

@@ -1,25 +1,25 @@
-"""Reads the records of an export, at one instant if the history allows it.
+"""Reads the records of an export, at one instant.
 
 Each partition is one snapshot. All TTLs are the times that were left at its first page, so the
-records of one transaction are all in the export, or none of them.
+records of one transaction are all in the export, or none of them. They are added to the time of
+this machine, because an import does not know whether the log time of the store was right.
 """
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from kvorum import codecs, limits, toolkit
 from kvorum._calls.ranges import prefix_end
 from kvorum.entry import Entry, Page
-from kvorum.errors import Compacted, CrossPartition
-from kvorum.json_lines.records import Partition, Record, of_entry
+from kvorum.errors import Compacted, CrossPartition, InvalidArgument
+from kvorum.json_lines.records import MIN_TTL_SECONDS, Partition, Record, of_entry
 
 if TYPE_CHECKING:
     from kvorum import KV
-
-_MIN_TTL_SECONDS: Final = 0.001
 
 
 @dataclass(slots=True)
@@ -30,6 +30,8 @@ class Export:
     prefix: codecs.Key
     revision: int | None = None
     """None is the newest one."""
+    may_be_torn: bool = False
+    """Whether to continue with newer data if the revision leaves the history."""
     is_torn: bool = False
     """Whether the revision has left the history, so that the later pages have newer ones."""
     expired: int = 0
@@ -40,14 +42,16 @@ class Export:
 
         Raises:
             Compacted, FutureRevision: the `revision` cannot be read.
+            InvalidArgument: the revision of the first page has left the history.
             CrossPartition: there is a `revision`, and the keys are in several partitions.
         """
         stores = await self.kv.partitions()
         for number in self._numbers(len(stores)):
             store, here, at = stores[number], Partition(number, len(stores)), None
+            began = time.time()
             async for page in self._list(store):
                 at = at or page.at
-                found = await self._convert(store, page.entries, at)
+                found = await self._convert(store, page.entries, at, began)
                 if len(stores) > 1:
                     found = [replace(r, partition=here) if here.binds(r) else r for r in found]
                 yield found
@@ -64,7 +68,7 @@ class Export:
         return range(number, number + 1)
 
     async def _list(self, store: "KV") -> AsyncIterator[Page[bytes]]:
-        """After a compaction, continue with the newest data behind the last key."""
+        """After a compaction, a torn export continues with the newest data behind the last key."""
         start = codecs.encode_bound(self.prefix)
         end, is_snapshot = prefix_end(start) or None, True
         cursor, last, complete = None, None, False
@@ -79,9 +83,15 @@ class Export:
                     snapshot=is_snapshot,
                     type="bytes",
                 )
-            except Compacted:
+            except Compacted as error:
                 if self.revision is not None or not is_snapshot:
                     raise
+                if not self.may_be_torn:
+                    raise InvalidArgument(
+                        "the export is incomplete, because its revision has left the history: keep"
+                        " a longer history, and export again. `kvorum export --allow-inconsistent`"
+                        " continues with newer data, and can contain a part of a transaction"
+                    ) from error
                 self.is_torn, is_snapshot, cursor = True, False, None
                 start = start if last is None else codecs.encode_key(last)
                 continue
@@ -90,25 +100,30 @@ class Export:
             cursor, complete = page.cursor, page.complete
 
     async def _convert(
-        self, kv: "KV", entries: tuple[Entry[bytes], ...], at: datetime | None
+        self, kv: "KV", entries: tuple[Entry[bytes], ...], at: datetime | None, began: float
     ) -> list[Record]:
-        """A key with a lease gets the time that the lease has left. Leases have no history."""
+        """A key with a lease gets the time that the lease has left. Leases have no history.
+
+        `at` is the log time of the first page, and `began` its Unix time.
+        """
         ids = {entry.lease for entry in entries if entry.lease is not None}
+        asked = time.time()
         leases = await asyncio.gather(*map(kv.leases.get, ids))
         left = {lease.id: lease.remaining for lease in leases if lease is not None}
         found = []
         for entry in entries:
             record = of_entry(entry, at)
-            ttl = record.ttl
+            ends = [] if record.ttl is None else [(began, record.ttl)]
             if entry.lease is not None:
-                seconds = left.get(entry.lease) or 0
-                ttl = seconds if ttl is None else min(ttl, seconds)
-            if ttl is None or ttl > 0:
-                found.append(record if ttl == record.ttl else replace(record, ttl=ttl))
+                ends.append((asked, left.get(entry.lease) or 0))
+            if not ends:
+                found.append(record)
+            elif (ttl := min(seconds for _, seconds in ends)) > 0:
+                found.append(replace(record, ttl=ttl, expires_at=min(map(sum, ends))))
             elif self.revision is not None:
                 self.expired += 1
             elif entry.lease is None:  # It has expired while the node was reading the first page.
-                found.append(replace(record, ttl=_MIN_TTL_SECONDS))
+                found.append(replace(record, ttl=MIN_TTL_SECONDS, expires_at=began))
             elif (newer := await kv.get(entry.key, type="bytes")) and newer.lease != entry.lease:
-                found += await self._convert(kv, (newer,), at)
+                found += await self._convert(kv, (newer,), at, began)
         return found

@@ -73,9 +73,9 @@ def read_ttl(fields: dict[str, Any], name: str = "ttl") -> float | None:
     return ttl
 
 
-def seconds_until(at: datetime) -> float:
-    """Return the remaining time until `at`. It is 0 or negative if the record has expired."""
-    return (at - datetime.now(UTC)).total_seconds()
+def unix_time(text: str) -> float:
+    """Read a time in ISO 8601. Raises TypeError if it has no time zone, or else ValueError."""
+    return (datetime.fromisoformat(text) - datetime.fromtimestamp(0, UTC)).total_seconds()
 
 
 def kind_of(value: Any) -> str:

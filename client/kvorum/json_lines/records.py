@@ -6,8 +6,8 @@
 
 Optional fields:
 
-    "ttl": 299.5                                      the remaining TTL in seconds, when the line
-                                                      was written or is imported
+    "expires_at": "2030-01-31T12:00:00.000+00:00"     the time at which the record expires
+    "ttl": 299.5                                      instead: seconds that count from the import
     "metadata_base64": "AAE="
     "index_entries": [{"index": "email", "value": "a@b", "unique": true}]
     "partition": "3/12"                               the record must return to the partition 3 of a
@@ -20,9 +20,10 @@ as "text".
 
 import base64
 import re
+import time
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from kvorum import codecs
@@ -38,6 +39,9 @@ STORE_FIELDS: Final = frozenset(
 )
 """Additional fields of `kvorum get --json` and `kvorum list --json`. The import uses only
 `expires_at`, because the store assigns the others when it writes the record."""
+
+
+MIN_TTL_SECONDS: Final = 0.001
 
 
 class Partition(NamedTuple):
@@ -65,6 +69,17 @@ class Record:
     index_entries: tuple[IndexEntry, ...] = ()
     partition: Partition | None = None
     """None if the key selects the partition."""
+    expires_at: float | None = None
+    """The Unix time at which `ttl` ends. None if the TTL only begins when the record is written."""
+
+    def ttl_at(self, now: float) -> float | None:
+        """Return the TTL for a write at this Unix time."""
+        return self.ttl if self.expires_at is None else max(self.expires_at - now, MIN_TTL_SECONDS)
+
+    def until(self, expires_at: float) -> "Record | None":
+        """Return the record with this Unix time as its expiry, or None if the time has passed."""
+        ttl = expires_at - time.time()
+        return replace(self, ttl=ttl, expires_at=expires_at) if ttl > 0 else None
 
 
 def local_unique_index(record: Record) -> str | None:
@@ -88,7 +103,10 @@ def of_entry(entry: Entry[bytes], at: datetime | None) -> Record:
 def describe(record: Record, *, parse: bool = True) -> dict[str, Any]:
     """Convert a record to an object for JSON. `parse` is that of `json_text.describe_value`."""
     content = {"key": record.key, **json_text.describe_value(record.value, parse=parse)}
-    if record.ttl is not None:
+    if record.expires_at is not None:
+        expires_at = datetime.fromtimestamp(record.expires_at, UTC)
+        content["expires_at"] = expires_at.isoformat(timespec="milliseconds")
+    elif record.ttl is not None:
         content["ttl"] = record.ttl
     if record.metadata:
         content["metadata_base64"] = _encode_base64(record.metadata)
@@ -132,12 +150,9 @@ def parse_record(content: Any) -> Record | None:
             " all fields as the value, use --key key"
         )
     ttl = fields.read_ttl(content)
-    if content.get("expires_at") is not None:
-        if ttl is not None:
-            raise InvalidArgument("fields 'expires_at' and 'ttl' cannot be combined")
-        ttl = _seconds_left(content["expires_at"])
-        if ttl <= 0:
-            return None
+    expires_at = content.get("expires_at")
+    if expires_at is not None and ttl is not None:
+        raise InvalidArgument("fields 'expires_at' and 'ttl' cannot be combined")
     record = Record(
         key,
         _parse_value(key, content),
@@ -145,11 +160,10 @@ def parse_record(content: Any) -> Record | None:
         fields.read_base64(content, "metadata_base64"),
         tuple(_parse_index_entries(content.get("index_entries", []))),
     )
-    if "partition" not in content:
-        return record
     # Earlier versions have written the field for every record with a unique index entry.
-    partition = _parse_partition(content["partition"])
-    return replace(record, partition=partition) if partition.binds(record) else record
+    if "partition" in content and (origin := _parse_partition(content["partition"])).binds(record):
+        record = replace(record, partition=origin)
+    return record if expires_at is None else record.until(_parse_expiry(expires_at))
 
 
 def _parse_partition(text: object) -> Partition:
@@ -177,10 +191,10 @@ def _parse_value(key: str, content: dict[str, Any]) -> bytes:
     raise InvalidArgument("one of the fields 'value', 'text' and 'base64' is required")
 
 
-def _seconds_left(expires_at: Any) -> float:
+def _parse_expiry(expires_at: Any) -> float:
     try:
-        return fields.seconds_until(datetime.fromisoformat(expires_at))
-    except (TypeError, ValueError):  # also for a time without a time zone, which cannot be compared
+        return fields.unix_time(expires_at)
+    except (TypeError, ValueError):
         raise InvalidArgument(
             "field 'expires_at' must be a time with a time zone such as 2030-01-31T12:00:00+00:00,"
             f" not {expires_at!r}"

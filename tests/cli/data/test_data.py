@@ -6,7 +6,7 @@ import pty
 import subprocess
 import sys
 from contextlib import redirect_stdout
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, patch
@@ -332,9 +332,9 @@ def test_an_export_has_what_is_beside_the_values(store: Store, tmp_path: Path) -
     store("export", "--output", str(lines))
     exported = json.loads(lines.read_bytes())
     assert before is not None
-    assert 3000 < exported["ttl"] <= before
+    expires_at = datetime.fromisoformat(exported["expires_at"])
+    assert abs((expires_at - datetime.now(UTC)).total_seconds() - before) < 600
 
-    # A TTL is the remaining time. It starts again at the import.
     copy = Store(tmp_path / "copy")
     lines.write_bytes(lines.read_bytes() + b'{"key": "old", "value": 1}\n')
     assert copy("import", str(lines)).err == "imported 2 records\n"
@@ -342,7 +342,7 @@ def test_an_export_has_what_is_beside_the_values(store: Store, tmp_path: Path) -
         [entry] = kv.list(index="name", value="alice")
         assert (entry.key, entry.metadata, entry.index_entries) == ("a", b"\xff", (by_name,))
         assert entry.expires_at is not None
-        assert entry.expires_at - entry.updated_at == timedelta(seconds=exported["ttl"])
+        assert abs(entry.expires_at - expires_at) < timedelta(minutes=10)
         assert kv.ttl("old") is None
 
 
@@ -361,15 +361,9 @@ def test_an_export_does_not_replace_a_file_unless_told(store: Store, tmp_path: P
     assert f"error: {file} exists: " in ran.err
     assert store("export", "-o", str(file), "--force").status == 0
     assert file.read_text() == '{"key": "a", "value": 1}\n'
-    assert file.stat().st_mode & 0o777 == 0o666 & ~_umask()
+    assert file.stat().st_mode & 0o777 == 0o600
     assert store("export", "-o", "/dev/null").err == "exported 1 record\n"
     assert store("export", "-o", "-").out == '{"key": "a", "value": 1}\n'
-
-
-def _umask() -> int:
-    umask = os.umask(0o022)
-    os.umask(umask)
-    return umask
 
 
 def test_a_file_name_is_no_prefix_of_keys(store: Store) -> None:
@@ -455,7 +449,7 @@ def test_repeated_keys_and_keys_with_spaces_are_reported(store: Store, tmp_path:
     """With the wrong column as the key, an import would otherwise lose rows silently."""
     file = tmp_path / "people.csv"
     file.write_text("name,city\nann,Rome\nbob,Rome\ncy,Oslo \n")
-    ran = store("import", str(file), "--key", "city")
+    ran = store("import", str(file), "--key", "city", "--replace")
     assert "repeated keys: 1 (only the last value of each key is kept)" in ran.err
     assert "keys that begin or end with white space: 1 (it was not removed)" in ran.err
 
@@ -463,7 +457,7 @@ def test_repeated_keys_and_keys_with_spaces_are_reported(store: Store, tmp_path:
 def test_an_import_can_be_tried(store: Store, tmp_path: Path) -> None:
     file = tmp_path / "table"
     file.write_text("key,value\na,1\nb,x\na,2\n")
-    ran = store("import", str(file), "--dry-run", "--typed")
+    ran = store("import", str(file), "--dry-run", "--typed", "--replace")
     assert ran.out.splitlines() == [
         '{"key": "a", "value": 1}',
         '{"key": "b", "value": "x"}',
@@ -488,15 +482,23 @@ def test_the_options_of_an_import(store: Store, tmp_path: Path) -> None:
     file = tmp_path / "table"
     file.write_bytes("id;n;name\n1;5;Zoë\n".encode("cp1252"))
     options = ["--format", "csv", "--key", "id", "--prefix", "user:", "--encoding", "windows-1252"]
-    assert "warning" not in store("import", str(file), *options, "--typed", "--keep-key").err
+    assert (
+        "has become the key"
+        not in store("import", str(file), *options, "--typed", "--keep-key").err
+    )
     assert store("get", "user:1").out_bytes == '{"id":1,"n":5,"name":"Zoë"}'.encode()
-    ran = store("import", str(file), *options, "--typed")
+    ran = store("import", str(file), *options, "--typed", "--replace")
     assert (ran.status, "give --keep-key" in ran.err) == (0, True)
     assert store("get", "user:1").out_bytes == '{"n":5,"name":"Zoë"}'.encode()
     file.write_text("a;b\n")
     assert store("import", str(file), "--columns", "key, value", "--raw").status == 0
     assert store("get", "a").out_bytes == b"b"
-    for wrong in (["--typed", "--raw"], ["--format", "xml"], ["--keep-key"]):
+    for wrong in (
+        ["--typed", "--raw"],
+        ["--format", "xml"],
+        ["--keep-key"],
+        ["--replace", "--keep-existing"],
+    ):
         assert store("import", str(file), *wrong).status == 2
     for encoding in ("klingon", "base64", "idna"):
         wrong = ["--encoding", encoding]

@@ -47,7 +47,8 @@ def test_rows_of_a_table_get_their_entries_and_are_checked_first(place, file: st
         ran = load(place, file, *mails)
         assert (ran.status, message in ran.err, users.get("1")) == (1, True, None)
     for first, second in (("bob", "cy"), ("cy", "bob")):
-        assert load(place, file, first, second).status == 0
+        assert load(place, file, first, second).status == (first == "cy")
+        assert place("import", file, "--prefix", f"{NAME}:", "--replace").status == 0
         assert (users.get_by("mail", first).key, users.get_by("mail", second).key) == ("1", "2")
     assert ids(users.find("city", "Rome")) == ["1", "2", "x"]
     with pytest.raises(UniqueViolation):
@@ -123,7 +124,7 @@ def test_list_finds_the_values_of_declared_indexes(place) -> None:
 def test_columns_that_do_not_suit_their_index_get_a_warning(place, file: str) -> None:
     collection(place, MAIL | CITY | {"age": Index("age")}, x="ann")
     Path(file).write_text("key,Mail,city,age\n1,ann,Rome,41\n")
-    for options, warnings in ((("--check",), 2), ((), 2), (("--typed",), 1)):
+    for options, warnings in ((("--check",), 2), ((), 2), (("--typed", "--replace"), 1)):
         ran = place("import", file, "--prefix", f"{NAME}:", *options)
         assert (ran.status, ran.err.count("warning")) == (0, warnings)
         assert "no row has a value for the field 'mail'" in ran.err

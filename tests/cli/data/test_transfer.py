@@ -90,14 +90,15 @@ def test_replaced_records_can_exchange_their_unique_values(place, file: Path) ->
     filling = "".join(f'{{"key": "k{number}", "value": 1}}\n' for number in range(600))
     for first, last in ("ab", "ba"):
         file.write_text(users(first) + filling + users(last, first=1))
-        assert place("import", str(file)).err == "imported 602 records\n"
+        assert place("import", str(file), "--replace").err == "imported 602 records\n"
         assert place("export", "{u}").out == users(first, last)
 
 
 def test_a_check_counts_the_keys_that_would_be_replaced(place, file: Path) -> None:
     place.kv.put("b", "old")
     file.write_text("key,value\na,1\nb,2\nc,3\n")
-    ran = place("import", str(file), "--check")
+    assert place("import", str(file), "--check").status == 1
+    ran = place("import", str(file), "--check", "--replace")
     assert ran.err.startswith("nothing was written; records: 3, with a key that exists: 1\n")
     assert (ran.status, place("export").out) == (0, '{"key": "b", "value": "old"}\n')
 

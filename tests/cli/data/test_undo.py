@@ -42,7 +42,7 @@ def after_first_record(monkeypatch: pytest.MonkeyPatch, action) -> None:
 
 
 @pytest.mark.parametrize("compacts", [False, True])
-def test_an_export_shows_one_revision_or_warns(place, monkeypatch, compacts: bool) -> None:
+def test_an_export_shows_one_revision_unless_allowed(place, monkeypatch, compacts: bool) -> None:
     kv, keys = place.kv.partition("{user}"), [f"{{user}}:{number}" for number in range(5)]
 
     def write(value: int) -> None:
@@ -55,12 +55,22 @@ def test_an_export_shows_one_revision_or_warns(place, monkeypatch, compacts: boo
 
     write(1)
     after_first_record(monkeypatch, lambda: write(2))
-    ran = place("export", "{user}:")
+    ran = place("export", "{user}:", "--allow-inconsistent")
     lines = list(map(json.loads, ran.out.splitlines()))
     assert (ran.status, [line["key"] for line in lines]) == (0, keys)
     assert [line["value"] for line in lines] == ([1, 1, 2, 2, 2] if compacts else [1] * 5)
     assert ("not from one moment" in ran.err) == compacts
-    assert compacts or len({line["ttl"] for line in lines}) == 1
+    assert compacts or len({line["expires_at"] for line in lines}) == 1
+
+
+def test_an_export_that_loses_its_revision_leaves_no_file(place, monkeypatch, tmp_path) -> None:
+    kv = place.kv.partition("{user}")
+    for number in range(5):
+        kv.put(f"{{user}}:{number}", 1)
+    after_first_record(monkeypatch, lambda: kv.compact(kv.put("{user}:9", 1)))
+    ran = place("export", "{user}:", "--output", str(tmp_path / "lines"))
+    assert (ran.status, "--allow-inconsistent" in ran.err) == (1, True)
+    assert not list(tmp_path.glob("lines*"))
 
 
 def test_an_export_of_a_revision_is_complete_or_fails(place, monkeypatch, tmp_path: Path) -> None:

@@ -19,16 +19,17 @@ from kvorum._cli_base.partitions import ForeignOption
 from kvorum._cli_base.paths import open_source, size_of
 from kvorum._cli_base.progress import show_progress
 from kvorum._cli_base.store import choose_namespace, choose_target, with_store
+from kvorum._importer.existing import Existing, count_repeated
 from kvorum._importer.formats import Format
 from kvorum._importer.other_stores import ValueEncoding
 from kvorum._importer.procedure import Import
-from kvorum._importer.reader import Options, Reader
-from kvorum._importer.record_writer import RETRY_SECONDS
+from kvorum._importer.reader import Leased, Options, Reader
+from kvorum._importer.record_writer import CHUNK_RECORDS, RETRY_SECONDS
 from kvorum.cli.data.reading import RevisionOption
 from kvorum.errors import InvalidArgument, KvorumError
 from kvorum.json_lines import records
 from kvorum.json_lines.export import Export
-from kvorum.patterns.batch import CHUNK_ITEMS, DEFAULT_IN_FLIGHT, MAX_IN_FLIGHT
+from kvorum.patterns.batch import DEFAULT_IN_FLIGHT, MAX_IN_FLIGHT
 
 if TYPE_CHECKING:
     from kvorum import KV
@@ -109,6 +110,16 @@ CheckOption = Annotated[
 KeepExistingOption = Annotated[
     bool, typer.Option("--keep-existing", help="Write only the records whose keys are absent.")
 ]
+ReplaceOption = Annotated[
+    bool, typer.Option("--replace", help="Overwrite the records that have the same keys.")
+]
+NoTtlOption = Annotated[
+    bool, typer.Option("--no-ttl", help="The column or field `ttl` of a row is data, and no TTL.")
+]
+LeasedOption = Annotated[
+    Leased | None,
+    typer.Option(help="Leave out the keys that have a lease, or store them without it."),
+]
 TrustIndexesOption = Annotated[
     bool,
     typer.Option(
@@ -121,7 +132,7 @@ InFlightOption = Annotated[
         metavar="N",
         min=1,
         max=MAX_IN_FLIGHT,
-        help=f"The number of concurrent chunks of up to {CHUNK_ITEMS} records.",
+        help=f"The number of concurrent chunks of up to {CHUNK_RECORDS} records.",
     ),
 ]
 
@@ -134,10 +145,13 @@ def import_(
     keep_key: KeepKeyOption = False,
     prefix: PrefixOption = "",
     keep_indexes: KeepIndexesOption = False,
+    replace: ReplaceOption = False,
     keep_existing: KeepExistingOption = False,
     trust_indexes: TrustIndexesOption = False,
     ttl_field: TtlFieldOption = "",
     expiry_field: ExpiryFieldOption = "",
+    no_ttl: NoTtlOption = False,
+    leased: LeasedOption = None,
     columns: ColumnsOption = "",
     skip_lines: SkipLinesOption = None,
     encoding: EncodingOption = None,
@@ -155,12 +169,15 @@ def import_(
 ) -> None:
     """Import records from a file: JSON, CSV, .env, or an export of another store.
 
-    A record replaces the one with the same key. The records are checked before the first write:
-    their format, their partitions, their unique indexes and your permissions. A pipe is checked for
-    10 seconds, and its further records are written as they arrive. A quota or an outage can stop an
-    import after some writes. You can then import the same file again if no other program writes to
-    its keys. TTLs start again. At the end, the command lists the fields and rows that it has not
-    imported.
+    The import is refused if a key has another record in the store, or different records in the
+    file. --replace stores the last record of each key. Equal records are no obstacle, and keep the
+    time of their expiry.
+
+    The records are checked before the first write: their format, their keys, their partitions,
+    their unique indexes and your permissions. A pipe is checked for 10 seconds, and its further
+    records are written as they arrive. A quota, an outage or another writer can stop an import
+    after some writes. The command then prints their number, and you can repeat it. At the end, it
+    lists the fields and rows that it has not imported.
 
     With --keep-existing, no record of the store changes, also if other programs write at the same
     time. A record whose unique value belongs to another key is reported and left out, and the exit
@@ -174,8 +191,8 @@ def import_(
 
     - json: objects such as `{"key": "user:1", "value": {"name": "ann"}}`, one per line or in an
       array. `kvorum export` and `kvorum list --json` write this format. A record can have "text" or
-      "base64" instead of "value". "ttl" (in seconds), "metadata_base64" and "index_entries" are
-      optional.
+      "base64" instead of "value". "expires_at" (ISO 8601) or "ttl" (seconds from the import),
+      "metadata_base64" and "index_entries" are optional.
     - csv: a table with a header. The column `key` is required. The column `value` contains the
       value, and `ttl` is optional. If there are other columns, all columns except the key are
       stored as one object, and a TTL needs --ttl-field or --expiry-field. Unless the separator is a
@@ -193,13 +210,16 @@ def import_(
     """
     if typed and raw:
         raise typer.BadParameter("give --typed or --raw, not both")
-    if ttl_field and expiry_field:
-        raise typer.BadParameter("give --ttl-field or --expiry-field, not both")
+    if bool(ttl_field) + bool(expiry_field) + no_ttl > 1:
+        raise typer.BadParameter("give only one of --ttl-field, --expiry-field and --no-ttl")
+    if replace and keep_existing:
+        raise typer.BadParameter("give --replace or --keep-existing, not both")
     if keep_key and not key:
         raise typer.BadParameter("--keep-key needs --key NAME")
     if dry_run and check:
         raise typer.BadParameter("give --dry-run or --check, not both")
     values = ValueEncoding.TYPED if typed else ValueEncoding.RAW if raw else ValueEncoding.TEXT
+    existing = Existing.REPLACE if replace else Existing.KEEP if keep_existing else Existing.REFUSE
     names = [name.strip() for name in columns.split(",")] if columns else ()
     options = Options(
         kind,
@@ -213,10 +233,13 @@ def import_(
         expiry_field,
         keep_indexes,
         keep_key,
+        no_ttl,
+        leased,
+        may_repeat_fields=replace,
     )
     if dry_run:
         reader = Reader(open_source(file), options)
-        _print_notes(reader, _print_all(reader), is_first_kept=keep_existing)
+        _print_notes(reader, count_repeated(_printed(reader), existing), existing)
         return
     chosen = choose_target(target)
     reader = Reader(open_source(file), options)
@@ -230,7 +253,7 @@ def import_(
             retry_seconds=RETRY_SECONDS if timeout == limits.DEFAULT_TIMEOUT_SECONDS else timeout,
             allows_foreign=foreign,
             is_check=check,
-            keeps_existing=keep_existing,
+            existing=existing,
             trusts_indexes=trust_indexes,
         )
         try:
@@ -240,7 +263,8 @@ def import_(
                 reader.source.close()
     for note in notes:
         console.hint(note)
-    _print_notes(reader, work.repeated, is_first_kept=keep_existing)
+    reader.expired += work.expired
+    _print_notes(reader, work.repeated, existing)
     if work.refused:
         raise InvalidArgument(
             f"records whose unique values belong to other keys: {work.refused:,}. Change or delete"
@@ -248,41 +272,35 @@ def import_(
         )
 
 
-def _print_all(reader: Reader) -> int:
-    """Print the records as `export` does. Returns how many records repeat an earlier key."""
-    keys, repeated = set[object](), 0
+def _printed(reader: Reader) -> Iterator[tuple[object, records.Record]]:
+    """Print the records as `export` does, and yield each with its partition."""
     with reader.source:
         for record in reader:
-            repeated += (record.key, record.partition) in keys
-            keys.add((record.key, record.partition))
             sys.stdout.buffer.write(records.format_record(record))
+            yield record.partition, record
     sys.stdout.buffer.flush()
-    return repeated
 
 
-def _print_notes(reader: Reader, repeated: int, *, is_first_kept: bool) -> None:
+def _print_notes(reader: Reader, repeated: int, existing: Existing) -> None:
     """Print notes about results that the user may not expect."""
     notes = []
     if reader.format not in (None, Format.JSON):
         each = ": each field is a key" if reader.format is Format.OBJECT else ""
         notes.append(f"the file was read as {reader.format.value}{each}")
-    if repeated:
-        which = "first" if is_first_kept else "last"
+    if repeated and existing is Existing.REFUSE:
+        notes.append(f"records that the file repeats: {repeated:,}")
+    elif repeated:
+        which = "first" if existing is Existing.KEEP else "last"
         notes.append(f"repeated keys: {repeated:,} (only the {which} value of each key is kept)")
     if reader.expired:
         notes.append(f"skipped expired records: {reader.expired:,}")
-    if reader.leased:
-        notes.append(
-            f"records that had a lease in etcd: {reader.leased:,}. They no longer expire: set their"
-            " TTL with `kvorum touch`"
-        )
     if reader.padded and reader.format not in (None, Format.JSON):
         notes.append(
             f"keys that begin or end with white space: {reader.padded:,} (it was not removed)"
         )
     if reader.removed_keys and reader.key_field:
         notes.append(
-            f"warning: the field {reader.key_field!r} has become the key, and is not in the values"
+            f"the field {reader.key_field!r} has become the key, and is not in the values"
             f" (records: {reader.removed_keys:,}); give --keep-key if a program needs the field"
         )
     notes += (f"{what}: {count:,}" for what, count in reader.notes.items())
@@ -307,6 +325,13 @@ def export(
     ] = STDOUT,
     force: Annotated[bool, typer.Option("--force", help="Replace the file if it exists.")] = False,
     revision: RevisionOption = None,
+    allow_inconsistent: Annotated[
+        bool,
+        typer.Option(
+            "--allow-inconsistent",
+            help="Continue with newer data if the revision of the export leaves the history.",
+        ),
+    ] = False,
     target: TargetOption = None,
     namespace: NamespaceOption = None,
     timeout: TimeoutOption = limits.DEFAULT_TIMEOUT_SECONDS,
@@ -319,20 +344,21 @@ def export(
     "partition": they depend on the partition that a program has selected for them.
 
     The output shows one revision of the namespace, or of each partition. If this revision leaves
-    the history during the export, the command continues with newer data and prints a warning. With
-    --revision, it fails instead. `kvorum deletions` finds the revision of a deletion.
+    the history during the export, the command fails. With --allow-inconsistent and without
+    --revision, it continues with newer data, so the output can contain a part of a transaction.
+    `kvorum deletions` finds the revision of a deletion.
 
-    "ttl" is the remaining time in seconds at the start of the export, and starts again when the
-    record is imported. With --revision, records that have expired since are left out. Leases are
-    not exported: their keys get the remaining time of the lease as their TTL.
+    "expires_at" is the time at which a record expires, also after an import. With --revision,
+    records that have expired since are left out. Leases are not exported: their keys expire when
+    the lease would end without a renewal.
 
-    With --output, the file appears when it is complete. The exit status is 1 if no key has the
-    prefix and the prefix looks like a file name.
+    With --output, the file appears when it is complete, and only its owner can read it. The exit
+    status is 1 if no key has the prefix and the prefix looks like a file name.
     """
     with _open_sink(output, force=force) as sink, show_progress("exporting") as progress:
 
         async def work(kv: "KV") -> list[str]:
-            source = Export(kv, prefix, revision)
+            source = Export(kv, prefix, revision, may_be_torn=allow_inconsistent)
             async for page in source.pages():
                 for line in map(records.format_record, page):
                     sink.write(line)
@@ -340,11 +366,7 @@ def export(
                     progress.count()
             sink.flush()
             if source.is_torn:
-                console.warn(
-                    "the export is not from one moment, because its revision has left the history:"
-                    " it can contain a part of a transaction. Keep a longer history, or stop the"
-                    " programs that write, and export again"
-                )
+                console.hint("the export is not from one moment: its revision has left the history")
             notes = await _notes_of_export(kv, is_named=bool(choose_namespace(chosen, namespace)))
             if source.expired:
                 notes.append(f"left out records that have expired since: {source.expired:,}")
@@ -393,5 +415,5 @@ def _open_sink(name: str, *, force: bool) -> Iterator[BinaryIO]:
         with path.open("wb") as stream:
             yield stream
     else:
-        with part_file.created(path, force=force, mode=None) as file:
+        with part_file.created(path, force=force) as file:
             yield file
