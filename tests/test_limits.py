@@ -365,6 +365,13 @@ _CLIENTS: Final = "tests.node.machine.test_clients.TestForgotten"
 
 ELSEWHERE: Final = {
     **dict.fromkeys(
+        (
+            *("MAX_INPUT_BYTES", "MAX_SHELL_WORD_CHARACTERS", "MAX_SHELL_WORDS"),
+            *("MAX_IMPORT_JSON_CHARACTERS", "MAX_IMPORT_FIELDS", "MAX_SETTINGS_FILE_BYTES"),
+        ),
+        "tests.cli.test_input_limits.test_input_beyond_a_limit_is_refused",
+    ),
+    **dict.fromkeys(
         ("MAX_NAMESPACE_NAME_CHARACTERS", "MAX_REPLICAS", "MAX_PARTITIONS", "MAX_GROUPS"),
         "tests.node.namespaces.test_settings.test_a_namespace_beyond_a_limit_is_refused",
     ),

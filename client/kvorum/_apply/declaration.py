@@ -30,6 +30,7 @@ from kvorum._cli_base.mistakes import has_placeholder, prefix_warnings
 from kvorum._cli_base.namespace_settings import parse_history, parse_quota
 from kvorum._cli_base.paths import open_source
 from kvorum._shared import namespaces
+from kvorum._shared.bounded_input import read_all
 from kvorum.errors import InvalidArgument
 from kvorum.patterns.permissions import prefixes
 from kvorum.security.connection import read_token_file
@@ -160,11 +161,14 @@ class Declaration:
 def read(file: str) -> Declaration:
     """Read the file and its token files. Raises InvalidArgument or OSError if it is unusable."""
     with open_source(file) as source, _at(file):
-        content = text.decode(source.read())
+        content = text.decode(read_all(source, limits.MAX_SETTINGS_FILE_BYTES, file))
         is_toml = file.lower().endswith(".toml")
         with _at("invalid TOML" if is_toml else _INVALID_JSON):
             parse = tomllib.loads if is_toml else partial(json.loads, object_pairs_hook=_unique)
-            document = parse(content)
+            try:
+                document = parse(content)
+            except RecursionError:
+                raise InvalidArgument("its arrays or tables are nested too deeply") from None
         table = _table(document, owner=str, namespaces=dict, roles=dict, users=dict)
         owner = Owner(table["owner"]) if table.get("owner") else None
         mistakes: list[Mistake] = []

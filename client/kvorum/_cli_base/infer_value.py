@@ -10,9 +10,10 @@ from typing import Annotated, Any
 
 import typer
 
-from kvorum import codecs
+from kvorum import codecs, limits
 from kvorum._cli_base.options import STDIN
 from kvorum._cli_base.text import decode
+from kvorum._shared.bounded_input import read_all
 from kvorum.errors import InvalidArgument
 from kvorum.json_lines import json_text
 
@@ -24,7 +25,10 @@ def read_argument(value: str, key: str, *, as_text: bool, as_bytes: bool) -> byt
     """Return the stored form of a value on the command line, or of stdin. Errors name the key."""
     if as_text and as_bytes:
         raise typer.BadParameter("give --text or --bytes, not both")
-    given = sys.stdin.buffer.read() if value == STDIN else value.encode(errors="surrogateescape")
+    if value == STDIN:
+        given = read_all(sys.stdin.buffer, limits.MAX_INPUT_BYTES, "stdin")
+    else:
+        given = value.encode(errors="surrogateescape")
     if as_bytes:
         return given
     try:

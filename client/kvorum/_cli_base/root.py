@@ -32,6 +32,8 @@ class KvorumGroup(TyperGroup):
             raise  # the reader of the output has ended; typer exits without a message
         except (KvorumError, OSError) as error:
             console.print_failure(error)
+        except MemoryError:
+            console.print_error("the command has run out of memory: its input may be too large")
         raise typer.Exit(FAILED)
 
 

@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from kvorum._shared.atomic_file import write_durably
+from kvorum._shared.bounded_input import read_settings_file
 from kvorum.errors import CertificateInvalid, InvalidArgument
 
 CA_DAYS: Final = 3650
@@ -130,7 +131,7 @@ class CertificateDirectory:
     def _load(self, name: str) -> x509.Certificate:
         path = self.path / f"{name}.crt"
         try:
-            return x509.load_pem_x509_certificate(path.read_bytes())
+            return x509.load_pem_x509_certificate(read_settings_file(path))
         except FileNotFoundError:
             hint = ": create it with `kvorum certs ca`" if name == "ca" else ""
             raise CertificateInvalid(f"{path} does not exist{hint}") from None
@@ -140,7 +141,7 @@ class CertificateDirectory:
     def _ca_key(self) -> ec.EllipticCurvePrivateKey:
         path = self.path / "ca.key"
         try:
-            key = serialization.load_pem_private_key(path.read_bytes(), password=None)
+            key = serialization.load_pem_private_key(read_settings_file(path), password=None)
         except FileNotFoundError:
             raise CertificateInvalid(
                 f"{path} does not exist: it is needed to sign certificates"

@@ -20,6 +20,7 @@ from typing import Final
 
 import grpc
 
+from kvorum._shared.bounded_input import read_settings_file
 from kvorum.errors import InvalidArgument, InvalidToken
 from kvorum.security.files import Files, Reloader, load_files
 from kvorum.security.tls import TLS
@@ -190,7 +191,7 @@ def read_token(source: TokenSource) -> str:
 
 def read_token_file(path: Path) -> str:
     """Also read UTF-16, which PowerShell writes. Raises OSError or UnicodeDecodeError."""
-    data = path.read_bytes()
+    data = read_settings_file(path)
     return data.decode(json.detect_encoding(data)).strip()
 
 

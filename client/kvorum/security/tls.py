@@ -8,6 +8,7 @@ import ssl
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvorum._shared.bounded_input import read_settings_file
 from kvorum.errors import CertificateInvalid
 
 _PathLike = str | os.PathLike[str]
@@ -86,7 +87,7 @@ def read_pem(path: _PathLike) -> bytes:
     PEM itself is ASCII. Other bytes belong to comments or byte order marks, and are removed.
     """
     try:
-        return Path(path).read_bytes().translate(None, _NOT_IN_PEM)
+        return read_settings_file(Path(path)).translate(None, _NOT_IN_PEM)
     except OSError as error:
         raise CertificateInvalid(f"{path}: {error.strerror or error}") from error
 

@@ -25,6 +25,7 @@ from typing import TYPE_CHECKING, Any, Final
 import typer
 
 from kvorum._cli_base import text
+from kvorum._shared.bounded_input import read_settings_file
 from kvorum._shared.switches import BLOCKING_SESSIONS_VARIABLE, HELPER_VARIABLE
 
 if TYPE_CHECKING:
@@ -129,7 +130,7 @@ def _origin(ctx: typer.Context, setting: str, given: str) -> Origin:
 def read_file(path: Path) -> dict[str, Any]:
     """Read the settings from a TOML file. `cluster` can be a table that maps names to addresses."""
     try:
-        content = text.decode(path.read_bytes())
+        content = text.decode(read_settings_file(path))
         return tomllib.loads(content.replace("\r\n", "\n").replace("\r", "\n"))
     except OSError as error:
         raise WrongSetting(f"{path}: {error.strerror}") from None

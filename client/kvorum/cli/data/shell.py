@@ -25,7 +25,7 @@ from kvorum._cli_base.namespace_option import NamespaceOption
 from kvorum._cli_base.options import INTERRUPTED, TargetOption, TimeoutOption
 from kvorum._cli_base.store import OpenStore, choose_namespace, choose_target
 from kvorum._platform import system
-from kvorum.errors import KvorumError
+from kvorum.errors import InvalidArgument, KvorumError
 from kvorum.json_lines import json_text
 
 if TYPE_CHECKING:
@@ -40,6 +40,7 @@ COMPLETION_SECONDS: Final = 2.0
 _END: Final = frozenset({"exit", "quit"})
 _OF_KEYS: Final = frozenset({"key", "keys", "prefix"})
 """Names of arguments that are keys or prefixes of keys."""
+_NOT_SPACE: Final = re.compile(r"\S")
 _QUOTED_JSON: Final = re.compile(r"""[{\[]\s*[^\s"']*["']""")
 _VALUE_LIKE_JSON: Final = re.compile(r"""[{\[]\s*[^\s"',]*["',]""")
 _BACKSLASH: Final = re.compile(r"""(\\[\\"' \t])|\\""")
@@ -88,6 +89,9 @@ def run_line(commands: Any, line: str) -> int:
     """Run a command, and return its exit status."""
     try:
         words = split(line)
+    except InvalidArgument as error:
+        console.print_failure(error)
+        return 2
     except ValueError as error:
         console.print_error(f"{error}: put a text with quotes or spaces into quotes")
         return 2
@@ -112,23 +116,43 @@ def split(line: str) -> list[str]:
 
     Raises:
         ValueError: a quote is not closed, or a word looks like JSON and is not valid.
+        InvalidArgument: a word is too long, or there are too many.
     """
     words: list[str] = []
     position = 0
-    while rest := line[position:].lstrip():
-        position = len(line) - len(rest)
-        if end := _end_of_json(rest, may_be_value=len(words) > 1):
-            words.append(rest[:end])
-            position += end
-            continue
-        if not system.IS_UNIX:
-            rest = _BACKSLASH.sub(lambda found: found[1] or _SEPARATOR, rest)
-        stream = StringIO(rest)
-        lexer = shlex.shlex(stream, posix=True)
-        lexer.whitespace_split, lexer.commenters = True, ""
-        words.append((lexer.get_token() or "").replace(_SEPARATOR, "\\"))
-        position += stream.tell()
+    while found := _NOT_SPACE.search(line, position):
+        position = found.start()
+        if len(words) == limits.MAX_SHELL_WORDS:
+            raise InvalidArgument(f"a line has more than {limits.MAX_SHELL_WORDS:,} words")
+        length = 0
+        if found[0] in "{[":
+            length = _end_of_json(line[position:], may_be_value=len(words) > 1)
+        if length:
+            words.append(line[position : position + length])
+        else:
+            word, length = _first_word(
+                line[position : position + limits.MAX_SHELL_WORD_CHARACTERS + 2]
+            )
+            words.append(word)
+        position += length
     return words
+
+
+def _first_word(text: str) -> tuple[str, int]:
+    """Return the first word, and its length in the text. shlex needs quadratic time for it."""
+    if not system.IS_UNIX:
+        text = _BACKSLASH.sub(lambda found: found[1] or _SEPARATOR, text)
+    stream = StringIO(text)
+    lexer = shlex.shlex(stream, posix=True)
+    lexer.whitespace_split, lexer.commenters = True, ""
+    try:
+        return (lexer.get_token() or "").replace(_SEPARATOR, "\\"), stream.tell()
+    finally:
+        if stream.tell() > limits.MAX_SHELL_WORD_CHARACTERS + 1:
+            raise InvalidArgument(
+                f"a word has more than {limits.MAX_SHELL_WORD_CHARACTERS:,} characters: store a"
+                " large value with `kvorum put KEY -` or `kvorum import`"
+            )
 
 
 def _end_of_json(text: str, *, may_be_value: bool) -> int:
@@ -136,8 +160,6 @@ def _end_of_json(text: str, *, may_be_value: bool) -> int:
 
     A key such as {acme}:plan is another word. Raises ValueError for JSON with a mistake.
     """
-    if text[0] not in "{[":
-        return 0
     try:
         _, end = json_text.DECODER.raw_decode(text)
         if not text[end : end + 1].strip():
@@ -155,15 +177,22 @@ def _piped_lines() -> Iterator[str]:
     stdin, encoding, errors = sys.stdin, sys.stdin.encoding, sys.stdin.errors or "strict"
     is_chosen = system.IS_UNIX or bool(os.environ.get("PYTHONIOENCODING", "").partition(":")[0])
     if is_chosen or codecs.lookup(encoding).name == "utf-8" or not isinstance(stdin, TextIOWrapper):
-        yield from stdin
+        yield from _limited_lines()
         return
     stdin.reconfigure(encoding="latin-1")  # One character for each byte.
-    lines = (line.encode("latin-1") for line in stdin)
+    lines = (line.encode("latin-1") for line in _limited_lines())
     for line in lines:
         try:
             yield line.decode()
         except UnicodeDecodeError:
             yield from (other.decode(encoding, errors) for other in chain([line], lines))
+
+
+def _limited_lines() -> Iterator[str]:
+    while line := sys.stdin.readline(limits.MAX_INPUT_BYTES + 1):
+        if len(line) > limits.MAX_INPUT_BYTES:
+            raise InvalidArgument(f"a line has more than {limits.MAX_INPUT_BYTES:,} characters")
+        yield line
 
 
 def _typed_lines(prompt: str) -> Iterator[str]:
