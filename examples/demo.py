@@ -291,8 +291,7 @@ async def import_over_a_failover(
         killing = asyncio.create_task(kill_the_leader())
         try:
             records = _records(characters, killing)
-            written = await batch_put(kv, records, in_flight=IN_FLIGHT, on_progress=acknowledged)
-            written.raise_for_failures()
+            await batch_put(kv, records, in_flight=IN_FLIGHT, on_progress=acknowledged)
             dead, session = await killing
         finally:
             killing.cancel()

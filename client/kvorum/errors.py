@@ -332,6 +332,9 @@ class BatchIncomplete(KvorumError):
     `__cause__` is the error of the first failed item. Metadata: `failed`, their number.
     """
 
+    result: Any = None
+    """The `BatchResult`, with the failed items and their errors."""
+
     _maybe_applied = True
 
 
@@ -340,6 +343,9 @@ class BatchInterrupted(KvorumError):
 
     The first `done` items are complete. Some of the items after them may be written too.
     """
+
+    result: Any = None
+    """The `BatchResult` so far. Its `done` also counts failed items and those after them."""
 
     def __init__(self, message: str, *, done: int) -> None:
         super().__init__(message, done=done)

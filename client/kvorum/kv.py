@@ -16,6 +16,7 @@ from kvorum._calls.arguments import (
     check_revision,
 )
 from kvorum._calls.atomic import Atomic
+from kvorum._calls.beside import body_for, refuse_in_body
 from kvorum._calls.history import read_history
 from kvorum._calls.indexed_keys import IndexedKeys
 from kvorum._calls.keep_open import OpenBlocks
@@ -23,7 +24,6 @@ from kvorum._calls.key_lease import KeyLease
 from kvorum._calls.leases import Leases
 from kvorum._calls.namespaces import Namespaces
 from kvorum._calls.optimistic import RetryLoop
-from kvorum._calls.ranges import note_empty
 from kvorum._calls.read_lease import ReadLeaseCommits
 from kvorum._calls.reading import Reader
 from kvorum._calls.transaction import Attempts
@@ -301,7 +301,7 @@ class KV(Reader):
         """Delete the keys with a prefix, or from `start` to `end`, and return how many existed.
 
         All keys are deleted at the same revision. To delete all keys of the store, pass `start=""`.
-        An empty prefix is refused, because it can be a mistake.
+        An empty prefix is refused, because it can be a mistake. So is a str that ends in `*`.
 
         Args:
             start: the first key.
@@ -314,10 +314,7 @@ class KV(Reader):
                 (`limits.MAX_RANGE_RECORDS`, `limits.MAX_REPLACED_BYTES`).
         """
         operation = operations.delete_range(prefix, start, end, limit)
-        deleted = (await self._operate(operation, timeout)).delete_range.deleted
-        if not deleted:
-            note_empty(operation.delete_range.range)
-        return deleted
+        return (await self._operate(operation, timeout)).delete_range.deleted
 
     async def add(
         self,
@@ -513,6 +510,9 @@ class KV(Reader):
 
         If the body raises an exception, the transaction ends and nothing is written.
 
+        The body has to use the store through its argument. Its other calls of this namespace raise
+        `InvalidArgument`, except those of caches and flags, and reads of an earlier revision.
+
         Args:
             attempts: how often the body may run.
             timeout: the time for all attempts together, in seconds.
@@ -520,6 +520,7 @@ class KV(Reader):
         Raises:
             Conflict: the last attempt had a conflict, or there is no time for another one.
         """
+        refuse_in_body(self._backend)
         seconds = self._seconds(timeout)
         loop = RetryLoop(
             self._send,
@@ -527,7 +528,7 @@ class KV(Reader):
             timeout_seconds=seconds,
             count_partitions=self._partition_count,
         )
-        return Attempts(loop, self._codec, self._indexed)
+        return Attempts(loop, self._codec, self._indexed, body_for(self._backend))
 
     async def close(self) -> None:
         """Close the store. Unfinished calls fail with `Closed`. Can be called again.

@@ -101,7 +101,7 @@ class RateLimit:
 
 @dataclass(frozen=True, slots=True)
 class RateLimitState:
-    """The state of one rate limit after the call."""
+    """The state of one rate limit after the call. It is true if this limit had room."""
 
     allowed: bool
     """True if this limit had room."""
@@ -117,6 +117,9 @@ class RateLimitState:
 
     more_after: float = 0.0
     """Seconds until more than `remaining` can be taken; 0 if the whole limit can be taken."""
+
+    def __bool__(self) -> bool:
+        return self.allowed
 
 
 @dataclass(frozen=True, slots=True)
@@ -153,7 +156,7 @@ class RateLimitResult:
 
 @dataclass(frozen=True, slots=True)
 class AtomicResult:
-    """The result of `Atomic.commit`."""
+    """The result of `Atomic.commit`. It is true if all checks held."""
 
     revision: int
     """The revision of the writes. If there were none, the revision at which the transaction was
@@ -174,6 +177,9 @@ class AtomicResult:
 
     failed_check: int | None = None
     """The position of the first check that did not hold, from 0."""
+
+    def __bool__(self) -> bool:
+        return self.succeeded
 
 
 @dataclass(frozen=True, slots=True)

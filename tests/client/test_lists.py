@@ -17,6 +17,7 @@ from kvorum import KV, Entry, IndexEntry, InvalidArgument, limits
 from kvorum._calls import ranges
 from kvorum.codecs import decode_key
 from kvorum.entry import instant
+from kvorum.patterns import batch_put
 from kvorum_node.machine import Listing
 from kvorum_node.machine.steps import after
 from kvorumpb.v1.kv_pb2 import Call, Reply
@@ -167,10 +168,8 @@ async def scan_all(kv: KV, prefix: str) -> object:
     "select",
     [
         KV.list,
-        KV.delete_range,
         scan_all,
         lambda kv, prefix: kv.atomic().list(prefix).commit(),
-        lambda kv, prefix: kv.atomic().delete_range(prefix, previous=True).commit(),
         lambda kv, prefix: kv.transaction().run(lambda txn: txn.list(prefix)),
     ],
 )
@@ -188,6 +187,63 @@ async def test_a_pattern_of_redis_logs_one_warning(
     [message] = caplog.messages
     assert "not a wildcard" in message
     assert "ann" not in message
+
+
+async def test_a_pattern_of_redis_is_not_accepted_for_deleting() -> None:
+    async with kvorum.open("memory:") as kv:
+        await kv.atomic().put("session:ann", 1).put("rating:**", 1).commit()
+        with pytest.raises(InvalidArgument, match="not a wildcard"):
+            await kv.delete_range("session:*")
+        with pytest.raises(InvalidArgument, match="not a wildcard"):
+            kv.atomic().delete_range("session:*")
+        assert await kv.delete_range(b"rating:*") == 1
+
+
+async def list_in_atomic(kv: KV, **options: Any) -> Any:
+    return (await kv.atomic().get("k").list("k", **options).commit()).results[1]
+
+
+async def list_in_otherwise(kv: KV, **options: Any) -> Any:
+    atomic = kv.atomic().check("absent", exists=True).get("k").list("k").otherwise()
+    return (await atomic.list("k", **options).commit()).results[0]
+
+
+async def list_in_body(kv: KV, **options: Any) -> Any:
+    return await kv.transaction().run(lambda txn: txn.list("k", **options))
+
+
+async def list_directly(kv: KV, **options: Any) -> Any:
+    return await kv.list("k", **options)
+
+
+@pytest.mark.slow
+async def test_a_list_without_a_limit_is_complete_or_raises() -> None:
+    ways = list_directly, list_in_body, list_in_atomic, list_in_otherwise
+    async with kvorum.open("memory:") as kv:
+        await batch_put(kv, {f"k{number}": 1 for number in range(limits.MAX_PAGE_RECORDS)})
+        for way in ways:
+            assert len(await way(kv)) == limits.MAX_PAGE_RECORDS
+        await kv.put("k", 1)
+        for way in ways:
+            with pytest.raises(kvorum.LimitExceeded, match="scan") as raised:
+                await way(kv)
+            assert not raised.value.maybe_applied
+            assert len(await way(kv, limit=3)) == 3
+        with pytest.raises(kvorum.LimitExceeded, match="were applied") as raised:
+            await kv.atomic().list("k").put("a", 1).commit()
+        assert (raised.value.maybe_applied, await kv.get_value("a")) == (True, 1)
+
+
+@pytest.mark.parametrize("way", [list_directly, list_in_body])
+async def test_only_a_limit_or_a_cursor_asks_for_a_page(way: Any) -> None:
+    async with kvorum.open("memory:") as kv:
+        await batch_put(kv, {f"k{number}": 1 for number in range(250)})
+        first = await way(kv, cursor=None)
+        assert (len(first), len(await way(kv, cursor=first.cursor))) == (100, 100)
+        assert len(await way(kv)) == 250
+        await batch_put(kv, dict.fromkeys(("k1", "k2"), bytes(3 * limits.MIB)), type="bytes")
+        with pytest.raises(kvorum.LimitExceeded, match="4 MiB"):
+            await way(kv, type="bytes")
 
 
 async def test_a_prefix_with_a_range_selects_their_intersection(store: KV) -> None:

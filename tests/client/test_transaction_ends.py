@@ -193,3 +193,11 @@ async def test_too_much_for_one_transaction(kv: KV) -> None:
     with pytest.raises(LimitExceeded, match="MAX_TRANSACTION_OPERATIONS"):
         await kv.transaction().run(body)
     assert len(await kv.list()) == 0
+
+
+async def test_the_result_of_a_commit_is_false_if_something_was_refused(kv: KV) -> None:
+    assert await kv.atomic().check("a", exists=False).put("a", 1).otherwise().commit()
+    assert not await kv.atomic().check("a", exists=False).put("a", 1).otherwise().commit()
+    rules = kvorum.RateLimit("narrow", 1, 600), kvorum.RateLimit("wide", 5, 600)
+    await kv.rate_limit(*rules)
+    assert [bool(state) for state in await kv.rate_limit(*rules)] == [False, True]

@@ -5,12 +5,13 @@ import gc
 import itertools
 import random
 import weakref
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Iterator
 from typing import Any
 from unittest.mock import patch
 
 import pytest
 
+import kvorum
 from kvorum import (
     KV,
     BatchIncomplete,
@@ -211,7 +212,7 @@ async def test_an_item_that_cannot_be_written_fails_alone(kv: KV) -> None:
                     mail = IndexEntry("mail", f"{number}", unique=True)
                     yield Put(f"user:{number}", number, index_entries=(mail,))
 
-    result = await batch_put(kv, items(), on_progress=heard)
+    result = await incomplete(batch_put(kv, items(), on_progress=heard))
     assert (result.done, result.changed, result.failed) == (1000, 995, 5)
     failures = {one.position: (one.key, type(one.error)) for one in result.failures}
     assert failures == {
@@ -222,14 +223,20 @@ async def test_an_item_that_cannot_be_written_fails_alone(kv: KV) -> None:
         400: ("metadata", LimitExceeded),
     }
     assert heard.positions == list(range(1000))
-    told = [one for each in heard.told for one in each.results if not one.changed]
+    told = [one for each in heard.told for one in each.results if not one]
     assert told == result.failures
     assert heard.told[-1].failed == 5
     assert len([entry async for entry in kv.scan("user:")]) == 995
 
 
+async def incomplete(batch: Awaitable[module.BatchResult]) -> Any:
+    with pytest.raises(BatchIncomplete) as raised:
+        await batch
+    return raised.value.result
+
+
 async def test_the_number_of_failures_in_a_result_is_limited(memory: KV) -> None:
-    result = await batch_put(memory, ((f"k{at}", {at}) for at in range(3000)))
+    result = await incomplete(batch_put(memory, ((f"k{at}", {at}) for at in range(3000))))
     assert (result.failed, len(result.failures)) == (3000, module.MAX_KEPT_FAILURES)
 
 
@@ -410,7 +417,7 @@ async def test_an_endless_iterator_of_keys_is_refused(memory: KV) -> None:
     ],
 )
 async def test_an_item_with_invalid_options_fails_alone(memory: KV, wrong: Put) -> None:
-    result = await batch_put(memory, [("a", 1), wrong, ("b", 2)])
+    result = await incomplete(batch_put(memory, [("a", 1), wrong, ("b", 2)]))
     assert (result.changed, [failed.key for failed in result.failures]) == (2, ["k"])
     assert isinstance(result.failures[0].error, InvalidArgument)
 
@@ -435,8 +442,8 @@ async def test_failures_do_not_keep_values_in_memory(memory: KV) -> None:
     codec: Codec[Any] = Codec("values", lambda value: value.data, bytes)
     unique = IndexEntry("name", "one", unique=True)
     await memory.put("owner", 1, index_entries=[unique])
-    result = await batch_put(
-        memory, [Put("a", unfit), Put("b", taken, index_entries=(unique,))], type=codec
+    result = await incomplete(
+        batch_put(memory, [Put("a", unfit), Put("b", taken, index_entries=(unique,))], type=codec)
     )
     assert [failed.key for failed in result.failures] == ["a", "b"]
     del unfit, taken
@@ -468,12 +475,22 @@ async def test_nothing_is_sent_after_a_cancellation(memory: KV) -> None:
     assert await memory.get("second") is None
 
 
-async def test_failed_items_are_logged_once_and_can_be_raised(
-    memory: KV, caplog: pytest.LogCaptureFixture
-) -> None:
-    assert (await batch_put(memory, {"a": 1})).raise_for_failures().changed == 1
-    result = await batch_put(memory, {"a": 1, "b": object(), "c": object()})
+async def test_failed_items_are_raised_with_the_result(memory: KV) -> None:
+    assert await batch_put(memory, {"a": 1})
     with pytest.raises(BatchIncomplete, match=r"2 of 3 items.*position 1.*object") as raised:
-        result.raise_for_failures()
-    assert raised.value.__cause__ is result.failures[0].error
-    assert caplog.messages == [str(raised.value)]
+        await batch_put(memory, {"a": 1, "b": object(), "c": object()})
+    assert raised.value.__cause__ is raised.value.result.failures[0].error
+    assert not raised.value.result
+    assert (await incomplete(batch_delete(memory, ["", "a"]))).changed == 1
+
+
+async def test_continuing_after_an_interruption_does_not_skip_a_failed_item(memory: KV) -> None:
+    async def interrupt(progress: BatchProgress) -> None:
+        if progress.failed:
+            raise kvorum.Unavailable("away")
+
+    items = {"a": 1, "b": object(), "c": 3}
+    with pytest.raises(kvorum.BatchInterrupted, match="position 1") as raised:
+        await batch_put(memory, items, on_progress=interrupt)
+    assert (raised.value.done, raised.value.result.failed) == (1, 1)
+    assert (await incomplete(batch_put(memory, items, skip=raised.value.done))).failed == 1

@@ -3,6 +3,7 @@
 import asyncio
 import copy
 import pickle
+from contextlib import nullcontext, suppress
 from datetime import timedelta
 from typing import Any
 from uuid import UUID
@@ -10,9 +11,9 @@ from uuid import UUID
 import pytest
 
 import kvorum
-from kvorum import KV, Conflict, IntegerOverflow, InvalidArgument, NotAnInteger, limits
+from kvorum import KV, Conflict, IntegerOverflow, InvalidArgument, NotAnInteger, OutOfBounds, limits
 from kvorum.patterns import Count, Counter, ShardedCounter
-from tests.support.client.round_trips import RoundTrips
+from tests.support.client.round_trips import RoundTrips, counting
 from tests.support.client.targets import on_every_kind
 from tests.support.eventually import DEADLINE_SECONDS
 
@@ -188,3 +189,28 @@ async def test_shards_are_reset_together(kv: KV, round_trips: RoundTrips) -> Non
 @pytest.mark.parametrize("of", [0, UUID(int=42)])
 async def test_an_id_has_the_counter_of_its_text(kv: KV, of: int | UUID) -> None:
     assert Counter(kv, "views", of=of).key == f"counter:views:{of}"
+
+
+@pytest.mark.parametrize("bound", [10, 1])
+@pytest.mark.parametrize("way", ["atomic", "otherwise", "body"])
+async def test_add_to_gives_an_existing_counter_its_ttl(memory: KV, way: str, bound: int) -> None:
+    await Counter(memory, "quota").add()
+    quota = Counter(memory, "quota", ttl=600)
+
+    async def add(writes: Any) -> Any:
+        quota.add_to(writes, max=bound)
+        return writes
+
+    async def commit() -> None:
+        if way == "body":
+            await memory.transaction().run(add)
+        else:
+            atomic = memory.atomic().check("a", exists=way == "otherwise")
+            await (await add(atomic.otherwise() if way == "otherwise" else atomic)).commit()
+
+    with pytest.raises(OutOfBounds) if bound == 1 else nullcontext():
+        await commit()
+    assert 0 < (await memory.ttl(quota.key) or 0) <= 600
+    with counting(memory) as trips, suppress(OutOfBounds):
+        await commit()
+    assert trips.count == 1

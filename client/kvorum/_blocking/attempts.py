@@ -16,10 +16,11 @@ class SyncAttempts(Blocking):
 
     def run(self, work: Callable[[SyncTransaction], T]) -> T:
         """Like `Attempts.run`."""
-        loop, open_with = self._inner._loop, self._inner._transaction  # noqa: SLF001 - of its twin
+        inner = self._inner
+        loop, open_with, body = inner._loop, inner._transaction, inner._body  # noqa: SLF001 - of its twin
         while True:
             attempt = self._run(loop.begin())
-            with attempt:
+            with attempt, body:
                 result = work(SyncTransaction(open_with(attempt), self._run))
                 if isinstance(result, Coroutine):
                     result.close()

@@ -3,6 +3,7 @@
     target.py         the target of `open`
     arguments.py      checks the options of calls
     ranges.py         prefixes and ranges of keys
+    pages.py          whether a list returns a page, or all entries
     checks.py         conditions, and the exception for one that does not hold
     operations.py     the operations of a transaction, and their results
     indexed_keys.py   the records of collections, for which a plain put is refused
@@ -12,6 +13,8 @@
     atomic.py         `Atomic`
     transaction.py    `Transaction` and `Attempts`
     optimistic.py     their state: what was read, and when the body runs again after a conflict
+    beside.py         refuses the calls that a body makes beside its transaction
+    expiring_sums.py  gives a TTL to a counter that exists without one
     deadline.py       one timeout for several round trips, and the pauses after conflicts
     headroom.py       the second call of a transaction that a full store has refused
     instant.py        the time at which the reads of a transaction see their revision

@@ -45,7 +45,7 @@ class GetOptions(TypedDict, total=False):
 class RangeOptions(TypedDict, total=False):
     start: Key | None
     end: Key | None
-    limit: int
+    limit: int | None
     cursor: str | None
 
 
@@ -68,7 +68,7 @@ class ListOptions(TypedDict, total=False):
     index: str | None
     value: Key | None
     distinct: bool
-    limit: int
+    limit: int | None
     cursor: str | None
     reverse: bool
     count: bool

@@ -6,16 +6,17 @@ from typing import Any, Self
 from kvorum._calls import checks, operations
 from kvorum._calls.arguments import StrongConsistency, check_strong_consistency, check_timeout
 from kvorum._calls.deadline import Deadline
+from kvorum._calls.expiring_sums import commit_with_ttls
 from kvorum._calls.guards import Begun, Guard, check_awaited, send_guarded
 from kvorum._calls.headroom import send_with_headroom
 from kvorum._calls.indexed_keys import NO_COLLECTIONS, IndexedKeys
 from kvorum._calls.ranges import encode_range
-from kvorum._shared.operations import is_read_only
+from kvorum._shared.operations import READING, is_read_only
 from kvorum.codecs import Codec, Key, ValueType, codec_of, decode_key, encode_value
 from kvorum.durations import Duration
 from kvorum.entry import IndexEntry, instant
-from kvorum.errors import InvalidArgument, QuotaExceeded
-from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
+from kvorum.errors import InvalidArgument, LimitExceeded, QuotaExceeded
+from kvorum.limits import DEFAULT_TIMEOUT_SECONDS, MAX_PAGE_RECORDS
 from kvorum.model import AtomicResult, Comparison, LeaseOrId, RateLimit
 from kvorumpb.v1.command_pb2 import Check, Operation, TransactionResult
 from kvorumpb.v1.kv_pb2 import LEASE, Call
@@ -35,6 +36,10 @@ class Atomic:
     The function gets the timeout."""
     _guards: tuple[Guard, ...] = ()
     _begun: Begun = ()
+    _whole_lists: tuple[tuple[bool, int], ...] = ()
+    """For each list without a limit: whether it is before `otherwise`, and its position."""
+    _expiring: tuple[bytes, ...] = ()
+    """The keys that get the TTL of their `add` also if they exist."""
     _may_use_headroom = False
     _was_refused = False
 
@@ -200,17 +205,20 @@ class Atomic:
         *,
         start: Key | None = None,
         end: Key | None = None,
-        limit: int = 100,
+        limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
         count: bool = False,
         revision: int | None = None,
         type: ValueType | None = None,
     ) -> Self:
-        """Read up to `limit` entries, in the order of their keys.
+        """Read all entries of a range, or up to `limit`, in the order of their keys.
 
         They include the changes of the operations before this one. `reverse` begins with the last
         entry. `keys_only` leaves out values and metadata.
+
+        Without `limit`, `commit` raises `LimitExceeded` for more than `limits.MAX_PAGE_RECORDS`
+        entries. If the transaction has writes, they are applied, and the error has `maybe_applied`.
 
         Args:
             count: also count all entries of the range. A transaction can list and count up to
@@ -218,19 +226,21 @@ class Atomic:
             revision: list the entries as they were at this revision, without the changes of the
                 transaction. `commit` can then raise `Compacted` or `FutureRevision`.
         """
-        return self._append(
-            operations.list_range(
-                prefix,
-                start,
-                end,
-                limit=limit,
-                reverse=reverse,
-                keys_only=keys_only,
-                count=count,
-                revision=revision,
-            ),
-            type,
+        operation = operations.list_range(
+            prefix,
+            start,
+            end,
+            limit=MAX_PAGE_RECORDS if limit is None else limit,
+            reverse=reverse,
+            keys_only=keys_only,
+            count=count,
+            revision=revision,
         )
+        self._append(operation, type)
+        if limit is None:
+            place = self._codecs_before_otherwise is None, len(self._branch) - 1
+            self._whole_lists = (*self._whole_lists, place)
+        return self
 
     def delete(self, key: Key) -> Self:
         """Delete a key, if it exists."""
@@ -330,7 +340,7 @@ class Atomic:
         for check in self._before_commit:
             await check(timeout)
         call = self._finish()
-        if not (self._may_use_headroom or self._guards):
+        if not (self._may_use_headroom or self._guards or self._expiring):
             return self._read(await self._carry_out(call, timeout))
         deadline = Deadline(self._default_timeout if timeout is None else check_timeout(timeout))
 
@@ -342,11 +352,13 @@ class Atomic:
         if self._was_refused:  # The backend has added its own fields to the first call.
             call = Call()
             call.txn.transaction.CopyFrom(self._transaction)
+        built = self._transaction
         try:
-            if self._guards:
-                result = await send_guarded(send, self._transaction, self._guards, deadline)
-            else:
-                result = await send(call)
+            sent = send_guarded(send, built, self._guards, deadline) if self._guards else send(call)
+            if self._expiring:
+                branches = built.operations, built.otherwise
+                sent = commit_with_ttls(sent, branches, self._expiring, send)
+            result = await sent
         except QuotaExceeded:
             self._committed, self._was_refused = not self._may_use_headroom, True
             raise
@@ -430,6 +442,9 @@ class Atomic:
         else:
             branch, codecs = built.otherwise, second
         outcomes = result.results  # Iterating over a repeated field ends with a slow IndexError.
+        for is_first, position in self._whole_lists:
+            if is_first == result.succeeded and outcomes[position].list.more:
+                raise _too_long(branch)
         results = [
             operations.read_result(branch[at], outcomes[at], revision, codec)
             for at, codec in enumerate(codecs)
@@ -443,3 +458,15 @@ class Atomic:
 
 def _repeated(action: str, key: bytes, advice: str) -> InvalidArgument:
     return InvalidArgument(f"a transaction can {action} {decode_key(key)!r} only once: {advice}")
+
+
+def _too_long(branch: Iterable[Operation]) -> LimitExceeded:
+    is_applied = any(one.WhichOneof("operation") not in READING for one in branch)
+    error = LimitExceeded(
+        f"a list of the transaction has more than {MAX_PAGE_RECORDS:,} entries: pass a limit, or"
+        f" use scan(){'; the writes of the transaction were applied' if is_applied else ''}",
+        limit="MAX_PAGE_RECORDS",
+        maximum=MAX_PAGE_RECORDS,
+    )
+    error._maybe_applied = is_applied  # noqa: SLF001 - only this error of the class follows a write
+    return error

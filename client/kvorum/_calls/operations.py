@@ -119,6 +119,11 @@ def delete_range(
         raise InvalidArgument(
             'an empty prefix would delete every key: pass start="" if you want this'
         )
+    if isinstance(prefix, str) and prefix.endswith("*"):
+        raise InvalidArgument(
+            "* is not a wildcard: pass 'user:' instead of 'user:*', or pass the prefix as bytes if"
+            " the keys contain the *"
+        )
     if limit is not None:
         _check_count("the limit of delete_range", limit, 1)
     _check_limit(
@@ -246,8 +251,6 @@ def read_result(
 def _read_deleted(
     operation: pb.DeleteRangeOperation, result: pb.DeleteRangeResult, codec: Codec[Any]
 ) -> int | tuple[Entry[Any], ...]:
-    if not result.deleted:
-        note_empty(operation.range)
     if operation.return_previous:
         return tuple(decode_entry(record, codec) for record in result.previous)
     return result.deleted

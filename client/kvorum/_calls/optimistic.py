@@ -22,6 +22,7 @@ from types import TracebackType
 
 from kvorum._calls import checks, operations
 from kvorum._calls.deadline import Deadline
+from kvorum._calls.expiring_sums import commit_with_ttls
 from kvorum._calls.guards import Begun, check_awaited
 from kvorum._calls.headroom import send_with_headroom
 from kvorum._calls.instant import Instant
@@ -30,7 +31,7 @@ from kvorum._shared.namespaces import partition_of
 from kvorum._shared.partitions import in_different_partitions, key_of_atomic_range
 from kvorum.codecs import decode_key
 from kvorum.errors import Compacted, Conflict, InvalidArgument
-from kvorumpb.v1.command_pb2 import KeyRange, Operation, Record
+from kvorumpb.v1.command_pb2 import KeyRange, Operation, Record, TransactionResult
 from kvorumpb.v1.kv_pb2 import LINEARIZABLE, Call, GetResponse, ListResponse, Reply
 
 
@@ -47,6 +48,8 @@ class Attempt:
         self.partitions = partitions
         self.may_use_headroom = False
         self.begun: Begun = ()
+        self.expiring: set[bytes] = set()
+        """The keys that get the TTL of their `add` also if they exist."""
         self._first_key: bytes | None = None
         """A key of the partition that is read. Only set if there are several partitions."""
         self._first_read = asyncio.Lock()
@@ -130,14 +133,19 @@ class Attempt:
             transaction.checks.add(range=selected, unchanged_since=self._snapshot)
         transaction.operations.extend(self._writes.values())
         operations.check_size(transaction)
-        sending = (
-            send_with_headroom(self._send, call) if self.may_use_headroom else self._send(call)
-        )
-        result = (await sending).txn.result
+        sent = self._transact(call)
+        if self.expiring:
+            branches = transaction.operations, ()
+            sent = commit_with_ttls(sent, branches, self.expiring, self._transact)
+        result = await sent
         if not result.succeeded:
             return checks.conflict(transaction.checks[result.failed_check], result.failed_check)
         self.revision = result.revision
         return None
+
+    async def _transact(self, call: Call) -> TransactionResult:
+        sent = send_with_headroom(self._send, call) if self.may_use_headroom else self._send(call)
+        return (await sent).txn.result
 
     async def _ask(self, call: Call) -> Reply:
         """Read at the revision of the first read."""

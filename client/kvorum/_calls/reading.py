@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable
 from contextlib import aclosing
+from types import EllipsisType
 from typing import Any, Literal, NoReturn, TypeVar, Unpack, overload
 
 from kvorum import limits
@@ -16,7 +17,6 @@ from kvorum._calls.arguments import (
     check_consistency,
     check_count,
     check_cursor,
-    check_limit,
     check_past_revision,
     check_progress_interval,
     check_revision,
@@ -25,10 +25,13 @@ from kvorum._calls.arguments import (
     select_watched,
     set_consistency,
 )
+from kvorum._calls.beside import refuse_in_body
 from kvorum._calls.leases import seconds_left
+from kvorum._calls.pages import paging, too_long
 from kvorum._calls.ranges import encode_range, note_empty
 from kvorum._platform.primitives import running_loop
 from kvorum._shared.declined import DECLINED, Declined
+from kvorum._threads.bodies import open_bodies
 from kvorum._transport.namespace import NamespaceBackend
 from kvorum.codecs import (
     Codec,
@@ -270,8 +273,8 @@ class Reader:
         index: str | None = None,
         value: Key | None = None,
         distinct: bool = False,
-        limit: int = 100,
-        cursor: str | None = None,
+        limit: int | None = None,
+        cursor: str | EllipsisType | None = ...,
         reverse: bool = False,
         keys_only: bool = False,
         count: bool = False,
@@ -292,8 +295,8 @@ class Reader:
         index: str | None = None,
         value: Key | None = None,
         distinct: bool = False,
-        limit: int = 100,
-        cursor: str | None = None,
+        limit: int | None = None,
+        cursor: str | EllipsisType | None = ...,
         reverse: bool = False,
         keys_only: bool = False,
         count: bool = False,
@@ -304,20 +307,23 @@ class Reader:
         max_staleness: float | None = None,
         timeout: float | None = None,
     ) -> Page[Any]:
-        """Return a page of up to `limit` entries, in the order of the bytes of their keys.
+        """Return the selected entries, in the order of the bytes of their keys.
 
         The list selects the keys that begin with `prefix`, and that lie from `start` (included) to
         `end` (excluded). With `index`, it selects and orders the entries by their values in this
         index: those with exactly this `value`, or those with the prefix and in the range.
 
-        A page can have fewer entries than `limit`, because it has at most `limits.MAX_PAGE_BYTES`.
+        Without `limit` and `cursor`, the result has all entries. Otherwise it is one page. A page
+        can have fewer entries than `limit`, because it has at most `limits.MAX_PAGE_BYTES`.
         Only `complete` says whether it is the last page. Each page reads the newest data. A key
         that exists all the time is in exactly one page, unless its value in the `index` changes.
 
         Args:
             distinct: with `index`, return and count a record only at the first of its selected
                 values. Otherwise it appears once for each of them.
-            cursor: the cursor of the previous page. Repeat the selection, `reverse` and `snapshot`.
+            limit: the size of a page. With only a `cursor`, it is 100.
+            cursor: the cursor of the previous page, or None for the first page. Repeat the
+                selection, `reverse` and `snapshot`.
             reverse: begin with the last entry.
             keys_only: leave out values and metadata.
             count: also count all selected entries. The store reads only their keys. With `index`,
@@ -328,6 +334,7 @@ class Reader:
             max_staleness: as in `get`.
 
         Raises:
+            LimitExceeded: there is no `limit` or `cursor`, and the entries exceed the largest page.
             InvalidCursor: the cursor was altered, or belongs to another list.
             Compacted: the revision is no longer in the history.
             FutureRevision: the store has not reached the revision.
@@ -338,7 +345,7 @@ class Reader:
         select(request, prefix, start=start, end=end, index=index, value=value)
         if check_bool("distinct", distinct) and index is not None and value is None:
             request.index.distinct = True
-        request.page_size = check_limit(limit)
+        request.page_size, cursor, must_be_complete = paging(limit, cursor)
         request.page_token = check_cursor(cursor)
         request.reverse = check_bool("reverse", reverse)
         request.keys_only = check_bool("keys_only", keys_only)
@@ -348,6 +355,8 @@ class Reader:
         set_consistency(request, self._consistency_for(consistency), max_staleness)
         reply = await self._send(call, self._seconds(timeout))
         found = reply.list
+        if must_be_complete and found.next_page_token:
+            raise too_long("use scan() for all entries, or pass a limit for one page or the count")
         if prefix and not (found.records or found.next_page_token or cursor or index):
             note_empty(encode_range(prefix, None, None))
         return decode_page(found, codec, keys_only=keys_only)
@@ -608,6 +617,8 @@ class Reader:
         """Return the result of a blocking `get`, if the record is in this process."""
         if revision is not None or max_staleness is not None or running_loop() is not None:
             return DECLINED
+        if open_bodies.get():  # `_send` decides whether the call is allowed.
+            return DECLINED
         codec, encoded = self._codec_for(type), encode_key(key)
         if consistency is not None:
             check_consistency(consistency)
@@ -619,6 +630,8 @@ class Reader:
     def _send(self, call: Call, seconds: float) -> Awaitable[Reply]:
         """Send a call to the backend, through its recorder if it has one. All calls pass here."""
         backend = self._backend
+        if open_bodies.get():
+            refuse_in_body(backend, call)
         reply = backend.call(call, timeout_seconds=seconds)
         return (
             reply if backend.recorder is None else backend.recorder(call, backend.reference, reply)

@@ -1,13 +1,17 @@
 """`Transaction` and `Attempts`. optimistic.py has their state, and decides about conflicts."""
 
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import nullcontext
+from types import EllipsisType
 from typing import TYPE_CHECKING, Any, Literal, NoReturn, TypeVar, Unpack, overload
 
 from kvorum._calls import operations
-from kvorum._calls.arguments import RangeOptions, check_cursor, check_limit
+from kvorum._calls.arguments import RangeOptions, check_cursor
 from kvorum._calls.indexed_keys import NO_COLLECTIONS, IndexedKeys
 from kvorum._calls.optimistic import Attempt, RetryLoop
+from kvorum._calls.pages import paging, too_long
 from kvorum._calls.ranges import encode_listed, note_empty
+from kvorum._threads.bodies import Body
 from kvorum.codecs import Codec, Key, Typed, ValueType, codec_of, decode_entry, encode_key
 from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry, Page
@@ -80,8 +84,8 @@ class Transaction:
         *,
         start: Key | None = None,
         end: Key | None = None,
-        limit: int = 100,
-        cursor: str | None = None,
+        limit: int | None = None,
+        cursor: str | EllipsisType | None = ...,
         type: ValueType | None = None,
     ) -> Page[Any]: ...
 
@@ -91,18 +95,21 @@ class Transaction:
         *,
         start: Key | None = None,
         end: Key | None = None,
-        limit: int = 100,
-        cursor: str | None = None,
+        limit: int | None = None,
+        cursor: str | EllipsisType | None = ...,
         type: ValueType | None = None,
     ) -> Page[Any]:
-        """Read a page, like `KV.list`. If it changes before the commit, the body runs again.
+        """Read entries, like `KV.list`. If they change before the commit, the body runs again.
 
         The same applies to new keys between the start of the range and the last key of the page, or
         the end of the range if the page is complete. A range cannot be listed after this
         transaction has written a key in it.
         """
         selected, codec = encode_listed(prefix, start, end), self._codec_for(type)
-        page = await self._attempt.list(selected, check_limit(limit), check_cursor(cursor))
+        size, cursor, must_be_complete = paging(limit, cursor)
+        page = await self._attempt.list(selected, size, check_cursor(cursor))
+        if must_be_complete and page.next_page_token:
+            raise too_long("pass a limit and the cursor of each page, or scan() before the body")
         if not (page.records or page.next_page_token or cursor):
             note_empty(selected)
         return Page(
@@ -177,10 +184,15 @@ class Attempts:
     """The attempts of a transaction. `KV.transaction` creates it, for one `run`."""
 
     def __init__(
-        self, loop: RetryLoop, default_codec: Codec[Any], indexed: IndexedKeys = NO_COLLECTIONS
+        self,
+        loop: RetryLoop,
+        default_codec: Codec[Any],
+        indexed: IndexedKeys = NO_COLLECTIONS,
+        body: Body | None = None,
     ) -> None:
         self._indexed = indexed
         self._loop = loop
+        self._body = body or nullcontext()
         self._default_codec = default_codec
 
     async def run(self, work: Callable[[Transaction], Awaitable[T]]) -> T:
@@ -190,7 +202,7 @@ class Attempts:
         """
         while True:
             attempt = await self._loop.begin()
-            with attempt:
+            with attempt, self._body:
                 result = await work(self._transaction(attempt))
             if await self._loop.commit(attempt):
                 return result

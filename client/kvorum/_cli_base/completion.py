@@ -82,4 +82,4 @@ def from_store(
 @from_store
 async def complete_key(kv: "KV", _: typer.Context, prefix: str) -> Iterable[str]:
     """The first keys with a prefix."""
-    return [entry.key for entry in await kv.list(prefix, keys_only=True)]
+    return [entry.key for entry in await kv.list(prefix, limit=100, keys_only=True)]

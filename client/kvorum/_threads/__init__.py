@@ -3,6 +3,7 @@
     loop_thread.py  an event loop in its own thread, which is started again after a fork
     caller.py       for which thread or task a coroutine runs; coroutines that begin in a thread
     blocks.py       the `with` block of a thread on an asynchronous context manager
+    bodies.py       whether the body of a transaction makes a call
     together.py     several blocking functions of one thread, whose coroutines run at once
     opening.py      opens an object in the event loop of another thread
     clean_up.py     coroutines that continue if their caller is cancelled

@@ -14,6 +14,7 @@ from kvorum._platform.os_threads import OSThread, new_event_loop
 from kvorum._platform.poller import log_unless_spurious
 from kvorum._platform.primitives import RLock, running_loop
 from kvorum._platform.process_stamp import ProcessStamp
+from kvorum._threads.bodies import act_for_caller
 from kvorum._threads.caller import resume, waits_at
 from kvorum._threads.together import joinable
 from kvorum.errors import Closed, InvalidArgument
@@ -83,6 +84,7 @@ class LoopThread:
         While the caller waits, it runs the functions that are put into `box`. If the caller is
         interrupted, the coroutine is cancelled. Raises like `submit`.
         """
+        act_for_caller(coroutine)
         if box is None and (together := joinable(self.call)) is not None:
             return together.call(coroutine)
         box = box or mailbox()

@@ -16,17 +16,17 @@ Rules of this file:
 
 - Items with the same key are written in their order.
 - Only the chunks in flight, the next chunk and one group of `toolkit.prepared` are in memory.
-- The failure of an item is part of the result. An error that stops the batch is raised.
+- The failure of an item does not stop the batch. It is raised at the end, with the result.
 """
 
 import asyncio
-import logging
 from collections import defaultdict
 from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Generic, Literal, Self, TypeVar, cast, overload
 
 from kvorum import limits
+from kvorum._toolkit.transactions import refuse_in_transaction
 from kvorum.atomic import Atomic
 from kvorum.codecs import Key, Typed, ValueType, codec_of, decode_key, encode_key, encode_value
 from kvorum.durations import Duration
@@ -53,8 +53,6 @@ from kvorum.toolkit import (
 
 T = TypeVar("T")
 R = TypeVar("R")
-
-log = logging.getLogger(__name__)
 
 CHUNK_ITEMS: Final = 512
 """The maximum number of items in a chunk. It is small enough that the store remembers the result of
@@ -107,7 +105,7 @@ class BatchEntries(Generic[T]):
 
 @dataclass(frozen=True, slots=True)
 class ItemResult:
-    """The result of one item."""
+    """The result of one item. It is true unless the item has failed."""
 
     position: int
     """The position among all items, from 0."""
@@ -119,6 +117,9 @@ class ItemResult:
 
     error: KvorumError | None = None
     """Why the item was not written."""
+
+    def __bool__(self) -> bool:
+        return self.error is None
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,7 +137,7 @@ class BatchProgress:
 
 @dataclass(slots=True)
 class BatchResult:
-    """The result of a batch."""
+    """The result of a batch. It is true unless an item has failed."""
 
     done: int = 0
     """Finished items, including skipped ones. At the end, these are all items."""
@@ -157,9 +158,13 @@ class BatchResult:
     def raise_for_failures(self) -> Self:
         """Raise `BatchIncomplete` if an item has failed. Otherwise, return this result."""
         if self.failed:
-            first = self.failures[0].error
-            raise BatchIncomplete(_describe_failures(self), failed=self.failed) from first
+            error = BatchIncomplete(_describe_failures(self), failed=self.failed)
+            error.result = self
+            raise error from self.failures[0].error
         return self
+
+    def __bool__(self) -> bool:
+        return not self.failed
 
 
 OnProgress = Callable[[BatchProgress], Awaitable[object]]
@@ -201,6 +206,7 @@ async def batch_get(
     In a partitioned namespace, only the keys of the same partition are read at one revision.
     """
     kv = check_store(kv)
+    refuse_in_transaction(kv)
     wanted: dict[str, Entry[Any] | None] = {}
     async for encoded in prepared(_check_source(keys), encode_key, len):
         key = decode_key(encoded)
@@ -246,15 +252,15 @@ async def batch_put(
 
     Without `atomic`, the number of items is not limited. They are written in chunks of up to 512,
     of which `in_flight` are sent concurrently. An item that cannot be written, for example because
-    of its type or of a unique index, is added to the `failures`. Its chunk is halved until the
-    item is alone, so the other items are written. The batch then logs one warning. Call
-    `raise_for_failures` on the result to get an error.
+    of its type or of a unique index, does not stop the others: its chunk is halved until the item
+    is alone. At the end, the batch raises `BatchIncomplete`, whose `result` has the `failures`.
 
     `on_progress` is awaited with a `BatchProgress` for each chunk, in the order of the items.
 
     An error that affects all items, such as a full disk or a chunk that reaches the `timeout`,
-    raises `BatchInterrupted`. To continue, pass its `done` as `skip`. An error that the iterable
-    raises is raised after the items before it were written.
+    raises `BatchInterrupted`. To continue, pass its `done` as `skip`. It ends before the first
+    failed item, so the next run reports that item again. An error that the iterable raises is
+    raised after the items before it were written.
 
     `skip` is the number of items to leave out. Items that were in flight when a batch was
     interrupted may be written or not, and the next run writes them again. No other program should
@@ -369,6 +375,7 @@ class _Batch:
         if not 1 <= check_count("in_flight", in_flight) <= MAX_IN_FLIGHT:
             raise InvalidArgument(f"in_flight must be an int from 1 to {MAX_IN_FLIGHT}")
         self._kv = check_store(kv)
+        refuse_in_transaction(kv)
         self._encode = encode
         self._skip = check_count("skip", skip)
         self._in_flight = in_flight
@@ -406,14 +413,12 @@ class _Batch:
             cause = failures.exceptions[0]
             if not isinstance(cause, KvorumError):
                 raise cause from None
-            done = self._result.done
-            raise BatchInterrupted(f"{cause} (continue with skip={done})", done=done) from cause
-        finally:
-            if self._result.failed:  # A program that ignores the result would never notice this.
-                log.warning("%s", _describe_failures(self._result))
-        if failure is not None:
-            raise failure
-        return self._result
+            raise _interrupted(self._result, cause) from cause
+        if failure is None:
+            return self._result.raise_for_failures()
+        if self._result.failed:
+            failure.add_note(_describe_failures(self._result))
+        raise failure
 
     async def _read_source(self, source: Iterable[Any] | AsyncIterable[Any]) -> Exception | None:
         """Take all items. Return the error that the source has raised, if any."""
@@ -566,6 +571,14 @@ async def _in_each_partition(
         if isinstance(result, BaseException):
             raise result
     return cast("list[R]", results)
+
+
+def _interrupted(result: BatchResult, cause: KvorumError) -> BatchInterrupted:
+    done = result.failures[0].position if result.failed else result.done
+    failed = f"; {_describe_failures(result)}" if result.failed else ""
+    error = BatchInterrupted(f"{cause} (continue with skip={done}){failed}", done=done)
+    error.result = result
+    return error
 
 
 def _describe_failures(result: BatchResult) -> str:

@@ -8,19 +8,19 @@ Rule of this file: the store performs each addition. No client reads a count to 
 """
 
 from collections.abc import Iterable
-from contextlib import suppress
 from datetime import datetime
 from random import SystemRandom
 from typing import Any, Final, Self
 
 from kvorum import keys
+from kvorum._toolkit.transactions import ensure_ttl, ensure_ttl_after
 from kvorum.atomic import Atomic, SyncAtomic
 from kvorum.durations import Duration, ttl_to_milliseconds
 from kvorum.entry import Entry
-from kvorum.errors import InvalidArgument, KvorumError, NotAnInteger, OutOfBounds
+from kvorum.errors import InvalidArgument, NotAnInteger, OutOfBounds
 from kvorum.kv import KV
 from kvorum.model import Sum
-from kvorum.patterns.shared.arguments import Id, check_id, check_writes
+from kvorum.patterns.shared.arguments import Id, check_id, check_type, check_writes
 from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.toolkit import (
     Deadline,
@@ -69,8 +69,8 @@ class Counter:
     addition, and later additions do not extend it. After the counter has expired, the next addition
     starts from 0. Use this for daily counts and quotas.
 
-    If the counter exists without a TTL, `add` sets it with two more round trips, even if it refuses
-    the addition.
+    If the counter exists without a TTL, an addition sets it with two more round trips, even if it
+    is refused.
     """
 
     def __init__(
@@ -80,8 +80,7 @@ class Counter:
         self._key = keys.build("counter", keys.check_name(name, "a counter"))
         if of is not None:
             self._key = keys.below(self._key + keys.SEPARATOR, check_id("of", of))
-        ttl_to_milliseconds(ttl)  # raises `InvalidArgument` for an invalid TTL
-        self._ttl = ttl
+        self._ttl, self._ttl_ms = ttl, ttl_to_milliseconds(ttl)
 
     @property
     def key(self) -> str:
@@ -111,19 +110,11 @@ class Counter:
             )
         except OutOfBounds as error:
             if self._ttl is not None and "has_ttl" not in error.metadata:
-                await self._ensure_ttl(self._ttl, deadline)
+                await ensure_ttl(self._kv, self._key, self._ttl_ms, deadline)
             raise
         if self._ttl is not None and not total.has_ttl:
-            await self._ensure_ttl(self._ttl, deadline)
+            await ensure_ttl(self._kv, self._key, self._ttl_ms, deadline)
         return total
-
-    async def _ensure_ttl(self, ttl: Duration, deadline: Deadline) -> None:
-        """Let a count expire that a program without a `ttl` has created."""
-        # An error must not hide the outcome of the addition. The next addition tries again.
-        with suppress(KvorumError):
-            entry = await self._kv.get(self._key, type="bytes", timeout=deadline.left())
-            if entry is not None and entry.expires_at is None:
-                await self._kv.touch(self._key, ttl, timeout=deadline.left())
 
     def add_to(
         self,
@@ -136,15 +127,24 @@ class Counter:
     ) -> None:
         """Add as a part of a transaction: `kv.atomic()` or an attempt of `kv.transaction()`.
 
-        If the count would leave its bounds, the whole transaction fails. A counter that exists
-        without a TTL gets it only from `add`, so call `add(0)` after you have added a `ttl`.
+        If the count would leave its bounds, the whole transaction fails.
         """
         check_writes(transaction)
         transaction.add(self._key, n, min=min, max=max, saturate=saturate, ttl=self._ttl)
+        if self._ttl is not None:
+            ensure_ttl_after(transaction, self._key)
 
     async def get(self, *, timeout: float | None = None) -> Count:
         """Return the count with the time of its last change. An absent counter is 0."""
         return _count([await self._kv.get(self._key, type="json", timeout=timeout)])
+
+    async def get_from(self, transaction: Transaction) -> Count:
+        """Read the count in the body of `KV.transaction`, before `add_to`.
+
+        If the count changes before the commit, the body runs again.
+        """
+        check_type("the transaction", transaction, Transaction, "from kv.transaction()")
+        return _count([await transaction.get(self._key, type="json")])
 
     async def reset(self, to: int = 0, *, timeout: float | None = None) -> Count:
         """Set the count. Return the previous one, which includes all earlier additions.
@@ -202,6 +202,12 @@ class ShardedCounter:
         return _count(
             await self._kv.list(self._prefix, limit=MAX_SHARDS, type="json", timeout=timeout)
         )
+
+    async def get_from(self, transaction: Transaction) -> Count:
+        """Read the count in the body of `KV.transaction`, like `Counter.get_from`."""
+        check_type("the transaction", transaction, Transaction, "from kv.transaction()")
+        check_partition_of_writes(self._kv, transaction)
+        return _count(await transaction.list(self._prefix, limit=MAX_SHARDS, type="json"))
 
     async def reset(self, to: int = 0, *, timeout: float | None = None) -> Count:
         """Set the count. Return the previous one, which includes all earlier additions."""

@@ -9,11 +9,13 @@ import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, replace
 from itertools import groupby
+from types import EllipsisType
 from typing import Final, get_args
 
 from kvorum import codecs, keys, limits
+from kvorum._toolkit import paging
 from kvorum.entry import Entry, Page
-from kvorum.errors import DecodeError, InvalidArgument, InvalidCursor
+from kvorum.errors import DecodeError, InvalidArgument, InvalidCursor, LimitExceeded
 from kvorum.kv import KV
 from kvorum.patterns.lock import Caller, LineKind, NamedLine
 from kvorum.patterns.shared.arguments import Id, check_id, check_text
@@ -21,7 +23,6 @@ from kvorum.patterns.shared.wait_queue import LEADS, MAX_CALLERS, LockPartition,
 from kvorum.toolkit import (
     NO_REVISION,  # noqa: F401 - released versions have this name here
     Deadline,
-    check_limit,
     check_store,
     has_hash_tag,
     partition_of,
@@ -68,23 +69,25 @@ async def list_lines(
     kind: LineKind = "lock",
     *,
     prefix: str = "",
-    limit: int = 100,
-    cursor: str | None = None,
+    limit: int | None = None,
+    cursor: str | EllipsisType | None = ...,
     timeout: float | None = None,
 ) -> LinePage:
-    """List up to `limit` locks, semaphores or elections whose names begin with `prefix`.
+    """List the locks, semaphores or elections whose names begin with `prefix`.
 
         for line in (await list_lines(kv, "lock", prefix="invoice:")).lines:
             print(line.name, line.holders[0].owner, len(line.waiting))
 
-    The lines are in the order of their keys. Each line shows one moment. Only the `cursor` says
-    whether more lines can follow. `timeout` applies to each read.
+    The lines are in the order of their keys. Each line shows one moment. `timeout` applies to each
+    read. Without `limit` and `cursor`, this returns all lines, or raises `LimitExceeded`. Otherwise
+    it returns a page, and only its `cursor` says whether more lines can follow.
 
     Cost: one round trip for up to 500 callers, and at most 20 round trips. In a partitioned
     namespace, this applies to each partition. Several partitions can have a line with the same
     name (`NamedLine.partition`). Such lines are on one page, even if they exceed the `limit`.
     """
-    kv, limit = check_store(kv), check_limit(limit)
+    kv = check_store(kv)
+    limit, cursor, must_be_complete = paging(limit, cursor)
     escaped = keys.escape(prefix) if check_text("prefix", prefix) else ""
     start = codecs.encode_bound(keys.prefix(_check_kind(kind)) + escaped)
     end = _after(start)
@@ -93,7 +96,14 @@ async def list_lines(
     pages = await asyncio.gather(
         *(_page(one, kind, start, end, limit=limit, timeout=timeout) for one in stores)
     )
-    return pages[0] if len(pages) == 1 else _merge(pages, limit)
+    page = pages[0] if len(pages) == 1 else _merge(pages, limit)
+    if must_be_complete and page.cursor is not None:
+        raise LimitExceeded(
+            "there are too many callers for one call: pass a limit, and the cursor of each page",
+            limit="MAX_PAGE_RECORDS",
+            maximum=limits.MAX_PAGE_RECORDS,
+        )
+    return page
 
 
 def _merge(pages: Sequence[LinePage], limit: int) -> LinePage:

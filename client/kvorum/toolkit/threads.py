@@ -26,6 +26,7 @@ from typing import Any, Generic, ParamSpec, Self, TypeVar, overload
 from kvorum._calls.deadline import Deadline
 from kvorum._platform.greenlets import caller_id, mailbox, starter
 from kvorum._platform.primitives import RLock
+from kvorum._threads.bodies import act_for_caller
 from kvorum._threads.caller import run_for, start_in_caller
 from kvorum._threads.loop_thread import awaited_by
 from kvorum._threads.together import stay_alone
@@ -100,7 +101,8 @@ def iterate_ahead(kv: SyncKV, items: AsyncIterator[T]) -> Iterator[T]:
         return False
 
     def start(batch: Batch[T]) -> asyncio.Task[bool]:
-        return asyncio.create_task(fill(batch))
+        act_for_caller(filling := fill(batch))
+        return asyncio.create_task(filling)
 
     async def batches() -> AsyncIterator[list[T]]:
         try:

@@ -5,7 +5,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from kvorum import KV, CrossPartition, IndexEntry, InvalidArgument, UniqueViolation
+from kvorum import KV, BatchIncomplete, CrossPartition, IndexEntry, InvalidArgument, UniqueViolation
 from kvorum.patterns import BatchProgress, Put, batch_delete, batch_get, batch_put, chunked
 from tests.conformance.helpers import A, B, C, T, present, values
 from tests.conformance.stores import Store
@@ -24,7 +24,9 @@ async def test_batches_of_any_keys(kv: KV, store: Store) -> None:
         threads.add(threading.get_ident())
         positions.extend(result.position for result in progress.results)
 
-    written = await batch_put(kv, source(), on_progress=report)
+    with pytest.raises(BatchIncomplete) as raised:
+        await batch_put(kv, source(), on_progress=report)
+    written = raised.value.result
     assert (written.done, written.changed, written.failed) == (41, 40, 1)
     assert [(one.key, type(one.error)) for one in written.failures] == [("nan", InvalidArgument)]
     assert (positions, threads) == (list(range(41)), {threading.get_ident()})

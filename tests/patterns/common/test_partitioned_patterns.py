@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+import kvorum
 from kvorum import KV, CrossPartition, IndexEntry
 from kvorum.patterns import (
     Counter,
@@ -95,7 +96,9 @@ async def test_the_lines_of_all_partitions_are_merged(kv: KV, limit: int) -> Non
 async def test_batches_are_split(kv: KV) -> None:
     items = {f"k{number}": number for number in range(600)}
     refused = Put("unique", 1, index_entries=(IndexEntry("email", "a", unique=True),))
-    written = await batch_put(kv, [*items.items(), refused, ("\ud800", 1)])
+    with pytest.raises(kvorum.BatchIncomplete) as raised:
+        await batch_put(kv, [*items.items(), refused, ("\ud800", 1)])
+    written = raised.value.result
     assert (written.changed, written.failed, written.revision) == (600, 2, -1)
     assert isinstance(written.failures[0].error, CrossPartition)
     assert sum([(await one.list()).revision for one in await kv.partitions()]) < 30  # transactions

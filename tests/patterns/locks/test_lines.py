@@ -78,8 +78,10 @@ async def test_a_call_skips_a_long_prefix_and_reads_a_limited_number_of_pages(
     for number in range(40):
         writes.put(f"lock:a:{number}", 1).put(f"lock:c{number}", 1)
     await writes.commit()
+    with pytest.raises(kvorum.LimitExceeded, match="pass a limit"):
+        await list_lines(memory)
     with counting(memory) as trips:
-        page = await list_lines(memory)
+        page = await list_lines(memory, limit=100)
     assert [line.name for line in page.lines] == ["b"]
     assert page.cursor is not None
     assert trips.count <= 20

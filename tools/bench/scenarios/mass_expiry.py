@@ -28,7 +28,7 @@ async def measure_phase(kv: KV, phase: str, until: Coroutine[None, None, None]) 
     calls = {
         "put": lambda: kv.put("cart:1", VALUE),
         "get": lambda: kv.get("cart:1"),
-        "list": lambda: kv.list("cart:"),
+        "list": lambda: kv.list("cart:", limit=100),
     }
     took_ms = {name: list[float]() for name in calls}
     began = time.perf_counter()

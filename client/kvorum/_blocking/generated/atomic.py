@@ -159,17 +159,20 @@ class SyncAtomic(Blocking):
         *,
         start: Key | None = None,
         end: Key | None = None,
-        limit: int = 100,
+        limit: int | None = None,
         reverse: bool = False,
         keys_only: bool = False,
         count: bool = False,
         revision: int | None = None,
         type: ValueType | None = None,
     ) -> Self:
-        """Read up to `limit` entries, in the order of their keys.
+        """Read all entries of a range, or up to `limit`, in the order of their keys.
 
         They include the changes of the operations before this one. `reverse` begins with the last
         entry. `keys_only` leaves out values and metadata.
+
+        Without `limit`, `commit` raises `LimitExceeded` for more than `limits.MAX_PAGE_RECORDS`
+        entries. If the transaction has writes, they are applied, and the error has `maybe_applied`.
 
         Args:
             count: also count all entries of the range. A transaction can list and count up to

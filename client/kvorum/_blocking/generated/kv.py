@@ -152,7 +152,7 @@ class BlockingKV(BlockingReader):
         """Delete the keys with a prefix, or from `start` to `end`, and return how many existed.
 
         All keys are deleted at the same revision. To delete all keys of the store, pass `start=""`.
-        An empty prefix is refused, because it can be a mistake.
+        An empty prefix is refused, because it can be a mistake. So is a str that ends in `*`.
 
         Args:
             start: the first key.
@@ -347,6 +347,9 @@ class BlockingKV(BlockingReader):
         is written, and the body runs again after a short pause.
 
         If the body raises an exception, the transaction ends and nothing is written.
+
+        The body has to use the store through its argument. Its other calls of this namespace raise
+        `InvalidArgument`, except those of caches and flags, and reads of an earlier revision.
 
         Args:
             attempts: how often the body may run.

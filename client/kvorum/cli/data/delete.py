@@ -17,7 +17,7 @@ from kvorum._cli_base.options import FAILED, JsonOption, TargetOption, TimeoutOp
 from kvorum._cli_base.progress import show_progress
 from kvorum._cli_base.store import with_store
 from kvorum.cli.data import entry_view
-from kvorum.codecs.codecs import encode_key
+from kvorum.codecs.codecs import encode_bound, encode_key
 from kvorum.errors import InvalidArgument, RangeTooLarge
 from kvorum.json_lines import json_text
 
@@ -138,7 +138,7 @@ async def _delete_all(kv: "KV", prefix: str, count: Callable[[int], None]) -> No
     # never end while another client keeps adding some.
     while True:
         with suppress(RangeTooLarge):
-            return count(await kv.delete_range(prefix))
+            return count(await kv.delete_range(encode_bound(prefix)))
         await _Remainder(kv, prefix).delete_all(count)
 
 

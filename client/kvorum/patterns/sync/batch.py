@@ -101,15 +101,15 @@ def batch_put(
 
     Without `atomic`, the number of items is not limited. They are written in chunks of up to 512,
     of which `in_flight` are sent concurrently. An item that cannot be written, for example because
-    of its type or of a unique index, is added to the `failures`. Its chunk is halved until the
-    item is alone, so the other items are written. The batch then logs one warning. Call
-    `raise_for_failures` on the result to get an error.
+    of its type or of a unique index, does not stop the others: its chunk is halved until the item
+    is alone. At the end, the batch raises `BatchIncomplete`, whose `result` has the `failures`.
 
     `on_progress` is called with a `BatchProgress` for each chunk, in the order of the items.
 
     An error that affects all items, such as a full disk or a chunk that reaches the `timeout`,
-    raises `BatchInterrupted`. To continue, pass its `done` as `skip`. An error that the iterable
-    raises is raised after the items before it were written.
+    raises `BatchInterrupted`. To continue, pass its `done` as `skip`. It ends before the first
+    failed item, so the next run reports that item again. An error that the iterable raises is
+    raised after the items before it were written.
 
     `skip` is the number of items to leave out. Items that were in flight when a batch was
     interrupted may be written or not, and the next run writes them again. No other program should

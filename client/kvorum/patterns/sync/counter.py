@@ -35,8 +35,8 @@ class Counter:
     addition, and later additions do not extend it. After the counter has expired, the next addition
     starts from 0. Use this for daily counts and quotas.
 
-    If the counter exists without a TTL, `add` sets it with two more round trips, even if it refuses
-    the addition.
+    If the counter exists without a TTL, an addition sets it with two more round trips, even if it
+    is refused.
     """
 
     def __init__(
@@ -83,14 +83,22 @@ class Counter:
     ) -> None:
         """Add as a part of a transaction: `kv.atomic()` or an attempt of `kv.transaction()`.
 
-        If the count would leave its bounds, the whole transaction fails. A counter that exists
-        without a TTL gets it only from `add`, so call `add(0)` after you have added a `ttl`.
+        If the count would leave its bounds, the whole transaction fails.
         """
         self._inner.add_to(threads.same(transaction), n, min=min, max=max, saturate=saturate)
 
     def get(self, *, timeout: float | None = None) -> Count:
         """Return the count with the time of its last change. An absent counter is 0."""
         return self._kv.run(lambda _: self._inner.get(timeout=timeout), start_here=True)
+
+    def get_from(self, transaction: SyncTransaction) -> Count:
+        """Read the count in the body of `KV.transaction`, before `add_to`.
+
+        If the count changes before the commit, the body runs again.
+        """
+        return self._kv.run(
+            lambda _: self._inner.get_from(toolkit.unwrap(transaction)), start_here=True
+        )
 
     def reset(self, to: int = 0, *, timeout: float | None = None) -> Count:
         """Set the count. Return the previous one, which includes all earlier additions.
@@ -142,6 +150,12 @@ class ShardedCounter:
     def get(self, *, timeout: float | None = None) -> Count:
         """Return the count at one revision, with the time of its last change."""
         return self._kv.run(lambda _: self._inner.get(timeout=timeout), start_here=True)
+
+    def get_from(self, transaction: SyncTransaction) -> Count:
+        """Read the count in the body of `KV.transaction`, like `Counter.get_from`."""
+        return self._kv.run(
+            lambda _: self._inner.get_from(toolkit.unwrap(transaction)), start_here=True
+        )
 
     def reset(self, to: int = 0, *, timeout: float | None = None) -> Count:
         """Set the count. Return the previous one, which includes all earlier additions."""

@@ -1,0 +1,166 @@
+"""Which calls the body of a transaction may make beside its transaction."""
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
+from typing import Any
+
+import pytest
+
+import kvorum
+from kvorum import KV, InvalidArgument, SyncKV, patterns
+from kvorum.patterns import sync
+
+Use = Callable[[Any, Any], Any]
+"""Makes a call with a store and its module of patterns."""
+
+REFUSED: dict[str, tuple[Use, str]] = {
+    "get": (lambda kv, _: kv.get("a"), r"txn\.get"),
+    "exists": (lambda kv, _: kv.exists("a"), r"txn\.get"),
+    "scan": (lambda kv, _: kv.scan(), r"txn\.list"),
+    "history": (lambda kv, _: kv.history("a"), r"txn\.get"),
+    "put": (lambda kv, _: kv.put("b", 1), r"txn\.put"),
+    "delete": (lambda kv, _: kv.delete("a"), r"txn\.delete"),
+    "atomic": (lambda kv, _: kv.atomic().put("b", 1).put("c", 1).commit(), "methods of txn"),
+    "nested": (lambda kv, _: kv.transaction(), "methods of txn"),
+    "same namespace": (lambda kv, _: kv.namespace("default").get("a"), r"txn\.get"),
+    "partition": (lambda kv, _: kv.partition("a").get("a"), r"txn\.get"),
+    "read a counter": (lambda kv, p: p.Counter(kv, "n").get(), "get_from"),
+    "add": (lambda kv, p: p.Counter(kv, "n").add(), "add_to"),
+    "batch_get": (lambda kv, p: p.batch_get(kv, ["a"]), "methods of txn"),
+    "batch_put": (lambda kv, p: p.batch_put(kv, {"b": 1}), "methods of txn"),
+    "record": (lambda kv, p: p.Collection(kv, "user").get(1), "txn"),
+    "count": (lambda kv, p: p.Collection(kv, "user").count(), "txn"),
+    "records": (lambda kv, p: p.Collection(kv, "user").scan(), "txn"),
+    "put a record": (lambda kv, p: p.Collection(kv, "user").put(1, {}), "txn"),
+    "put_many": (lambda kv, p: p.Collection(kv, "user").put_many({1: {}}), "txn"),
+    "update": (lambda kv, p: p.Collection(kv, "user").update(1, dict, default={}), "txn"),
+    "delete_all": (lambda kv, p: p.Collection(kv, "user").delete_all(), "txn"),
+    "job": (lambda kv, p: p.Queue(kv, "mail").put(1), "put_to"),
+    "lock": (lambda kv, p: p.Lock(kv, "a").acquire(), "txn"),
+    "limit": (lambda kv, p: p.RateLimiter(kv, "a", limit=1, window=1).check("a"), "txn"),
+    "session": (lambda kv, p: p.SessionStore(kv, ttl=60).create("ann"), "txn"),
+    "expiring": (lambda kv, p: p.Expiring(kv, "a", ttl=60).put("a", 1), "txn"),
+    "chunked": (lambda kv, p: p.chunked.write(kv, "file", b"data"), "txn"),
+}
+ALLOWED: dict[str, Use] = {
+    "revision": lambda kv, _: kv.get("a", revision=1),
+    "namespace": lambda kv, _: kv.namespace("other").put("a", 1),
+    "cache": lambda kv, p: p.Cache(kv, "pages", ttl=60).set("a", 1),
+    "computation": lambda kv, p: p.Cache(kv, "pages", ttl=60).get_or_compute(
+        "a", lambda: kv.get_value("a")
+    ),
+    "near cache": lambda kv, p: p.NearCache(kv, "a").get("a"),
+    "flags": lambda kv, p: p.FeatureFlags(kv).get("sale"),
+}
+
+
+@pytest.fixture
+def blocking() -> Iterator[SyncKV]:
+    with kvorum.open_sync("memory:") as kv:
+        kv.put("a", 1)
+        kv.namespaces.create("other")
+        yield kv
+
+
+def in_blocking_body(kv: SyncKV, use: Use) -> None:
+    def body(_: object) -> None:
+        if isinstance(result := use(kv, sync), Iterator):
+            list(result)
+
+    kv.transaction().run(body)
+
+
+def in_asynchronous_body(blocking: SyncKV, use: Use) -> None:
+    async def run(kv: KV) -> None:
+        async def body(_: object) -> None:
+            if inspect.isawaitable(result := use(kv, patterns)):
+                await result
+            else:
+                await anext(result, None)
+
+        await kv.transaction().run(body)
+
+    blocking.run(run)
+
+
+BODIES = pytest.mark.parametrize("in_body", [in_blocking_body, in_asynchronous_body])
+
+
+@BODIES
+def test_calls_of_the_store_are_refused(blocking: SyncKV, in_body: Any) -> None:
+    wrong = {}
+    for name, (use, advice) in REFUSED.items():
+        try:
+            with pytest.raises(InvalidArgument, match=f"no part of the transaction.*{advice}"):
+                in_body(blocking, use)
+        except (Exception, pytest.fail.Exception) as error:  # noqa: BLE001 - all are reported
+            wrong[name] = error
+    assert wrong == {}
+    assert [entry.key for entry in blocking.list()] == ["a"]
+
+
+@BODIES
+@pytest.mark.parametrize("name", ALLOWED)
+def test_other_calls_are_allowed(blocking: SyncKV, in_body: Any, name: str) -> None:
+    in_body(blocking, ALLOWED[name])
+    assert blocking.get_value("a") == 1
+
+
+def test_together_is_a_part_of_the_body(blocking: SyncKV) -> None:
+    blocking.transaction().run(lambda txn: blocking.together(txn.list, lambda: txn.get("a")))
+    with pytest.raises(InvalidArgument, match="no part"):
+        in_blocking_body(blocking, lambda kv, _: kv.together(kv.list, lambda: kv.get("a")))
+
+
+def test_other_threads_stores_and_logging_handlers_are_allowed(blocking: SyncKV) -> None:
+    class Counting(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            sync.Counter(blocking, "logged").add()
+
+    def body(_: object) -> None:
+        pool.submit(copy_context().run, blocking.add, "n").result()
+        blocking.submit(lambda kv: kv.add("n")).result()
+        other.put("a", 1)
+        Counting().handle(logging.makeLogRecord({}))
+
+    with ThreadPoolExecutor(1) as pool, kvorum.open_sync("memory:") as other:
+        blocking.transaction().run(body)
+    assert (blocking.get_value("n"), sync.Counter(blocking, "logged").get()) == (2, 1)
+
+
+async def test_other_tasks_are_allowed(memory: KV) -> None:
+    await memory.transaction().run(lambda _: asyncio.create_task(memory.add("n")))
+    assert await memory.get_value("n") == 1
+
+
+def test_a_transaction_within_a_cached_function_is_checked(blocking: SyncKV) -> None:
+    with pytest.raises(InvalidArgument, match="no part"):
+        sync.Cache(blocking, "pages", ttl=60).get_or_compute(
+            "a", lambda: in_blocking_body(blocking, REFUSED["get"][0])
+        )
+
+
+def test_put_to_may_create_the_catalog(blocking: SyncKV) -> None:
+    users: Any = sync.Collection(blocking, "user", indexes={"city": "city"})
+    blocking.transaction().run(lambda txn: users.put_to(txn, 1, {"city": "Oslo"}))
+    assert len(users.find("city", "Oslo")) == 1
+
+
+@pytest.mark.parametrize("kind", [sync.Counter, sync.ShardedCounter])
+def test_a_count_that_get_from_has_read_is_checked(blocking: SyncKV, kind: Any) -> None:
+    balance, seen = kind(blocking, "balance"), []
+    balance.add(10)
+
+    def spend(txn: kvorum.SyncTransaction) -> None:
+        seen.append(count := balance.get_from(txn))
+        if count >= 10:
+            pool.submit(balance.add, -10).result()
+            balance.add_to(txn, -10)
+
+    with ThreadPoolExecutor(1) as pool:
+        blocking.transaction().run(spend)
+    assert (seen, balance.get()) == ([10, 0], 0)
