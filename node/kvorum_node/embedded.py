@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from kvorum import limits
+from kvorum._platform import clocks
 from kvorum._platform.system import steady_ns
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum._shared.namespaces import group_reference
@@ -51,11 +52,15 @@ logger = logging.getLogger("kvorum.node")
 class _WallClock:
     """The clock of the system, until a test moves the time. Then it counts from the moved time."""
 
-    epoch_ns: int | None = None
-    """The moved time when `steady_ns` was 0."""
+    def __init__(self, *, is_in_memory: bool) -> None:
+        # A store in memory begins at the date that a test has frozen. A directory would take that
+        # date for the end of a long downtime, and its records would expire.
+        self._time_ns = (lambda: time.time_ns()) if is_in_memory else clocks.time_ns  # noqa: PLW0108 - freezegun replaces it
+        self.epoch_ns: int | None = None
+        """The moved time when `steady_ns` was 0."""
 
     def read_ms(self) -> int:
-        now_ns = time.time_ns() if self.epoch_ns is None else self.epoch_ns + steady_ns()
+        now_ns = self._time_ns() if self.epoch_ns is None else self.epoch_ns + steady_ns()
         return now_ns // 1_000_000
 
 
@@ -139,7 +144,10 @@ class EmbeddedNode(EmbeddedGroup):
         else:
             storage = Storage.open(directory, None)
         try:
-            alone, wall_clock = {storage.identity.node_id: ""}, _WallClock()
+            alone, wall_clock = (
+                {storage.identity.node_id: ""},
+                _WallClock(is_in_memory=directory is None),
+            )
             node = Node(
                 storage,
                 alone,

@@ -3,6 +3,7 @@
 import asyncio
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
+from pathlib import Path
 
 import pytest
 from freezegun import freeze_time
@@ -73,6 +74,12 @@ def test_a_jump_of_the_date_ends_nothing(blocking: SyncKV, freeze) -> None:
                 assert held.is_held
                 assert flags.is_enabled("sale")
                 assert 0 < blocking.ttl("code") <= 600
+
+
+def test_a_directory_reads_the_real_clock(tmp_path: Path) -> None:
+    with freeze_time("2099-01-01"), kvorum.open_sync(tmp_path) as kv:
+        written = kv.atomic().put("a", 1).commit()
+    assert written.at.year < 2099
 
 
 def test_kvorum_can_be_imported_while_the_time_is_frozen() -> None:

@@ -19,7 +19,7 @@ from kvorum._calls.target import Cluster, Directory, Memory, parse_target
         (Path("data:1"), Directory(Path("data:1"))),
         ("./data\r\n", Directory(Path("data"))),
         ("kvorum://h1:1\r", Cluster(("h1:1",))),
-        ("data:old", Directory(Path("data:old"))),
+        ("./data:old", Directory(Path("data:old"))),
         ("backups/data:1", Directory(Path("backups/data:1"))),
         (Path("x"), Directory(Path("x"))),
         ("kvorum://h1", Cluster(("h1:7100",))),
@@ -127,3 +127,16 @@ def test_a_timeout_is_a_positive_number(timeout: float) -> None:
 def test_the_value_type_is_known() -> None:
     with pytest.raises(kvorum.InvalidArgument, match=r'type must be "json", .*, not \'xml\''):
         kvorum.open("memory:", type="xml")  # type: ignore[arg-type]  # what is tested
+
+
+@pytest.mark.parametrize("name", ["kvorum", "kvorum.shop.svc.cluster.invalid", "data:old"])
+def test_a_text_without_a_slash_is_a_directory_only_if_it_exists(
+    name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(InvalidTarget, match=f'"kvorum://{name}" for a cluster, or "./{name}"'):
+        parse_target(name)
+    for target in f"./{name}", f"{name}/", Path(name):
+        assert parse_target(target) == Directory(Path(name))
+    Path(name).mkdir()
+    assert parse_target(name) == Directory(Path(name))

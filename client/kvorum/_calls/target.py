@@ -9,7 +9,8 @@
 Everything else raises `InvalidTarget`, and the message says what is wrong.
 
 Rule: an address must never be mistaken for the name of a directory. Otherwise a program for a
-cluster would write to an empty store on its own disk, without an error.
+cluster would write to an empty store on its own disk, without an error. A text without a slash is
+therefore a directory only if it exists.
 """
 
 import os
@@ -100,6 +101,11 @@ def parse_target(target: str | os.PathLike[str]) -> Target:
         )
     if _ADDRESSES.fullmatch(target.strip()):
         return _parse_addresses(target.strip())
+    if os.path.basename(target) == target and not os.path.exists(target):  # noqa: PTH110, PTH119 - Path drops "./"
+        raise InvalidTarget(
+            f'{target!r} is ambiguous: give "kvorum://{target}" for a cluster, or "./{target}" for'
+            " a new directory"
+        )
     return Directory(Path(target))
 
 

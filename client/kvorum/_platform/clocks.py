@@ -1,4 +1,4 @@
-"""Clocks for durations that keep running in a test that has frozen the time.
+"""Clocks that keep running in a test that has frozen the time.
 
 freezegun replaces the functions of `time`, and every global variable that refers to one of them.
 Timers and timeouts would then never end, or all end at once when the test changes the date. A
@@ -17,3 +17,4 @@ _unpatched: Final = module_from_spec(time.__spec__)
 monotonic: Final[Callable[[], float]] = _unpatched.monotonic
 monotonic_ns: Final[Callable[[], int]] = _unpatched.monotonic_ns
 perf_counter: Final[Callable[[], float]] = _unpatched.perf_counter
+time_ns: Final[Callable[[], int]] = _unpatched.time_ns

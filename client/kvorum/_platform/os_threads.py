@@ -140,8 +140,10 @@ class _LastHandlers(dict[Callable[[], object], None]):
     still write to a store, and a daemon thread may still use its lock while they run.
     """
 
+    were_called = False
+
     def __call__(self) -> None:
-        pass
+        _LastHandlers.were_called = True
 
     def __del__(self) -> None:
         with ExitStack() as calls:  # Each function runs, also after an exception of another one.
@@ -163,6 +165,11 @@ def after_exit_handlers(function: Callable[[], object]) -> None:
     """
     if (handlers := _last_handlers()()) is not None:
         handlers[function] = None
+
+
+def is_exiting() -> bool:
+    """Whether the `atexit` handlers have run. Under gevent, the main thread never seems to end."""
+    return _LastHandlers.were_called
 
 
 def _halt_workers() -> None:

@@ -19,7 +19,6 @@ import asyncio
 import faulthandler
 import os
 import signal
-import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from signal import SIG_DFL, SIGTERM
@@ -28,7 +27,7 @@ from weakref import WeakSet
 
 from kvorum._platform import system
 from kvorum._platform.clocks import monotonic
-from kvorum._platform.os_threads import OSThread, after_exit_handlers
+from kvorum._platform.os_threads import OSThread, after_exit_handlers, is_exiting
 from kvorum._platform.primitives import Empty, RLock, SimpleQueue
 from kvorum._platform.process_stamp import PerProcess
 from kvorum._platform.signals import set_signal_handler
@@ -104,7 +103,7 @@ _process: Final = PerProcess(_Process)
 
 def _at_exit() -> None:
     """Run the hooks. Directly after this, the interpreter stops all daemon threads."""
-    if threading.main_thread().is_alive():
+    if not is_exiting():
         return  # No exit: `multiprocessing` frees the `atexit` handlers when a child begins.
     if (terminating := _process.get().terminating) is not None:
         terminating.join()

@@ -67,7 +67,7 @@ async def test_a_directory_stays_where_it_was(
 ) -> None:
     """Programs can change their working directory, for example background servers."""
     monkeypatch.chdir(tmp_path)
-    kv = kvorum.open("data")
+    kv = kvorum.open("./data")
     monkeypatch.chdir("/")
     async with kv:
         await kv.put("a", 1)

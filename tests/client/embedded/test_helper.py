@@ -231,7 +231,9 @@ def test_commands_that_run_for_long_do_not_stall_others(tmp_path: Path, command:
     """The module of the handler opens its store before the command does."""
     data = tmp_path / "data"
     kvorum.open_sync(data).close()
-    (tmp_path / "tasks.py").write_text("import kvorum\nkv = kvorum.open_sync('data')\nrun = print")
+    (tmp_path / "tasks.py").write_text(
+        "import kvorum\nkv = kvorum.open_sync('./data')\nrun = print"
+    )
     words = [sys.executable, "-m", "kvorum", *command.split()]
     variables = os.environ | {"KVORUM_TARGET": str(data)}
     with subprocess.Popen(words, cwd=tmp_path, env=variables) as process:

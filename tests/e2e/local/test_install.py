@@ -44,7 +44,7 @@ asyncio.run(main())
 DIRECTORY = """
 import kvorum
 try:
-    kvorum.open_sync("data")
+    kvorum.open_sync("./data")
 except kvorum.StorageError as error:
     print(error)
 """

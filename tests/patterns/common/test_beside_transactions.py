@@ -44,7 +44,7 @@ REFUSED: dict[str, tuple[Use, str]] = {
     "limit": (lambda kv, p: p.RateLimiter(kv, "a", limit=1, window=1).check("a"), "txn"),
     "session": (lambda kv, p: p.SessionStore(kv, ttl=60).create("ann"), "txn"),
     "expiring": (lambda kv, p: p.Expiring(kv, "a", ttl=60).put("a", 1), "txn"),
-    "chunked": (lambda kv, p: p.chunked.write(kv, "file", b"data"), "txn"),
+    "chunked": (lambda kv, p: p.chunked.put(kv, "file", b"data"), "txn"),
 }
 ALLOWED: dict[str, Use] = {
     "revision": lambda kv, _: kv.get("a", revision=1),
@@ -145,7 +145,7 @@ def test_a_transaction_within_a_cached_function_is_checked(blocking: SyncKV) -> 
 
 
 def test_put_to_may_create_the_catalog(blocking: SyncKV) -> None:
-    users: Any = sync.Collection(blocking, "user", indexes={"city": "city"})
+    users: Any = sync.Collection(blocking, "user", indexes={"city": sync.Index("city")})
     blocking.transaction().run(lambda txn: users.put_to(txn, 1, {"city": "Oslo"}))
     assert len(users.find("city", "Oslo")) == 1
 
