@@ -488,7 +488,9 @@ class KV(Reader):
 
     def atomic(self) -> Atomic:
         """Begin a transaction of checks and operations, which `commit` runs in one round trip."""
-        return Atomic(self._commit, self._codec, self.timeout, self._indexed)
+        return Atomic(
+            self._commit, self._codec, self.timeout, self._indexed, self._backend.reference
+        )
 
     def transaction(
         self,
@@ -527,6 +529,7 @@ class KV(Reader):
             attempts=attempts,
             timeout_seconds=seconds,
             count_partitions=self._partition_count,
+            namespace=self._backend.reference,
         )
         return Attempts(loop, self._codec, self._indexed, body_for(self._backend))
 

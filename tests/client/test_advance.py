@@ -229,3 +229,13 @@ with kvorum.open_sync(target) as kv:
     print(kv.get("code"))
 """
     assert run_program(program, "memory:") == ["None"]
+
+
+async def test_the_time_of_a_job_counts_by_the_moved_clock(kv: KV) -> None:
+    jobs: patterns.Queue[str] = patterns.Queue(kv, "jobs")
+    await advance(kv, DAY)
+    now = (await kv.atomic().put("a", 1).commit()).at
+    await jobs.put("reminder", at=now + timedelta(hours=1))
+    assert (await jobs.statistics()).waiting == 0
+    await advance(kv, timedelta(minutes=61))
+    assert (await jobs.statistics()).waiting == 1

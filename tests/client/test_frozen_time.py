@@ -40,7 +40,7 @@ def wait_in_every_way(kv: SyncKV) -> None:
 
         def body(tx: SyncTransaction) -> None:
             tx.get("count")
-            kv.add("count")
+            kv.submit(lambda store: store.add("count")).result()
             tx.put("count", 0)
 
         kv.transaction(timeout=0.2).run(body)

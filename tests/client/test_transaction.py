@@ -23,7 +23,7 @@ async def test_a_write_to_an_empty_store_is_a_conflict(kv: KV) -> None:
     async def body(txn: Transaction) -> None:
         assert await txn.get("a") is None
         if counted.runs == 1:
-            await kv.put("b", 1)
+            await asyncio.create_task(kv.put("b", 1))
         found = await txn.get("b")
         assert (found is None) == (counted.runs == 1)
         txn.put("a", 1)

@@ -36,7 +36,7 @@ async def kv() -> AsyncIterator[KV]:
 
 async def hopeless(kv: KV, txn: Transaction) -> None:
     await txn.get("a")
-    await kv.put("a", "other")
+    await asyncio.create_task(kv.put("a", "other"))
     txn.put("a", "mine")
 
 

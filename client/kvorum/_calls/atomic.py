@@ -11,6 +11,7 @@ from kvorum._calls.guards import Begun, Guard, check_awaited, send_guarded
 from kvorum._calls.headroom import send_with_headroom
 from kvorum._calls.indexed_keys import NO_COLLECTIONS, IndexedKeys
 from kvorum._calls.ranges import encode_range
+from kvorum._shared.namespaces import DEFAULT
 from kvorum._shared.operations import READING, is_read_only
 from kvorum.codecs import Codec, Key, ValueType, codec_of, decode_key, encode_value
 from kvorum.durations import Duration
@@ -49,7 +50,9 @@ class Atomic:
         default_codec: Codec[Any],
         default_timeout: float = DEFAULT_TIMEOUT_SECONDS,
         indexed: IndexedKeys = NO_COLLECTIONS,
+        namespace: str = DEFAULT,
     ) -> None:
+        self._namespace = namespace
         self._indexed = indexed
         self._default_timeout = default_timeout
         self._carry_out = carry_out

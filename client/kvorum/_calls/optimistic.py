@@ -27,7 +27,7 @@ from kvorum._calls.guards import Begun, check_awaited
 from kvorum._calls.headroom import send_with_headroom
 from kvorum._calls.instant import Instant
 from kvorum._calls.ranges import contains
-from kvorum._shared.namespaces import partition_of
+from kvorum._shared.namespaces import DEFAULT, partition_of
 from kvorum._shared.partitions import in_different_partitions, key_of_atomic_range
 from kvorum.codecs import decode_key
 from kvorum.errors import Compacted, Conflict, InvalidArgument
@@ -38,7 +38,10 @@ from kvorumpb.v1.kv_pb2 import LINEARIZABLE, Call, GetResponse, ListResponse, Re
 class Attempt:
     """The reads and writes of one run of the body, which runs inside `with attempt`."""
 
-    def __init__(self, send: Callable[[Call], Awaitable[Reply]], partitions: int) -> None:
+    def __init__(
+        self, send: Callable[[Call], Awaitable[Reply]], partitions: int, namespace: str
+    ) -> None:
+        self.namespace = namespace
         self._is_open = False
         self.revision: int | None = None
         """The revision of the commit."""
@@ -198,9 +201,11 @@ class RetryLoop:
         attempts: object,
         timeout_seconds: float,
         count_partitions: Callable[[float], Awaitable[int]] | None = None,
+        namespace: str = DEFAULT,
     ) -> None:
         """`send` and `count_partitions` get a timeout in seconds as their last argument."""
         self._count_partitions = count_partitions
+        self._namespace = namespace
         self._partitions = 0
         self._has_begun = self._must_retry = False
         self._send = send
@@ -218,7 +223,7 @@ class RetryLoop:
         elif not self._must_retry:
             raise InvalidArgument("this transaction has ended: begin a new one with transaction()")
         self._must_retry = False
-        return Attempt(self._call, self._partitions)
+        return Attempt(self._call, self._partitions, self._namespace)
 
     async def commit(self, attempt: Attempt) -> bool:
         """Commit the attempt. After a conflict, pause and return False.

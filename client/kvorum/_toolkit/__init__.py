@@ -6,7 +6,7 @@ belong here: import a name below, or write a module in this package. Any release
 A helper that needs only the public API belongs to patterns/shared/ instead.
 """
 
-from kvorum._calls.pages import paging
+from kvorum._calls.pages import paging, too_long
 from kvorum._calls.target import Cluster, Directory, Memory, parse_target, split_namespace
 from kvorum._platform.clocks import monotonic
 from kvorum._platform.pipes import writing_output
@@ -18,4 +18,4 @@ from kvorum.toolkit.partitions import with_precondition
 
 __all__ = ["Cluster", "Directory", "Memory", "parse_target", "split_namespace", "stay_alone"]
 __all__ += ["differences", "field_names", "types_at", "with_precondition"]
-__all__ += ["monotonic", "moved_time", "paging", "writing_output"]
+__all__ += ["monotonic", "moved_time", "paging", "too_long", "writing_output"]

@@ -129,7 +129,7 @@ class Counter:
 
         If the count would leave its bounds, the whole transaction fails.
         """
-        check_writes(transaction)
+        check_partition_of_writes(self._kv, check_writes(transaction))
         transaction.add(self._key, n, min=min, max=max, saturate=saturate, ttl=self._ttl)
         if self._ttl is not None:
             ensure_ttl_after(transaction, self._key)
@@ -144,6 +144,7 @@ class Counter:
         If the count changes before the commit, the body runs again.
         """
         check_type("the transaction", transaction, Transaction, "from kv.transaction()")
+        check_partition_of_writes(self._kv, transaction)
         return _count([await transaction.get(self._key, type="json")])
 
     async def reset(self, to: int = 0, *, timeout: float | None = None) -> Count:

@@ -11,7 +11,7 @@ from kvorum._calls.transaction import Transaction
 from kvorum._shared import namespaces
 from kvorum._shared.partitions import key_of_prefix
 from kvorum.codecs import Key, encode_bound
-from kvorum.errors import CrossPartition
+from kvorum.errors import CrossPartition, InvalidArgument
 from kvorum.kv import KV
 from kvorum.toolkit.eviction import evicts, known_evicts, needs_its_keys
 from kvorum.toolkit.stores import check_store, unwrap
@@ -76,11 +76,20 @@ async def require_one_partition(kv: KV, name: str, what: str, timeout: float | N
 def check_partition_of_writes(kv: KV, writes: object) -> None:
     """Apply the check of `check_one_partition`, which has returned `kv`, to a transaction.
 
-    An attempt of `KV.transaction` raises the error here, and an `Atomic` in its `commit`.
+    An attempt of `KV.transaction` raises the error here, and an `Atomic` in its `commit`. A
+    transaction of another namespace raises `InvalidArgument`, because the pattern would never find
+    its writes.
     """
+    writes = unwrap(writes)
+    if isinstance(writes, Atomic | Transaction):
+        other = writes._namespace if isinstance(writes, Atomic) else writes._attempt.namespace  # noqa: SLF001 - only patterns need this
+        if other.partition("/")[0] != kv.namespace_name.partition("/")[0]:
+            raise InvalidArgument(
+                f"the pattern uses the namespace {kv.namespace_name!r}, but the transaction uses"
+                f" {other!r}: create both from the same store"
+            )
     if not isinstance(kv, _PatternStore):
         return
-    writes = unwrap(writes)
     if isinstance(writes, Transaction):
         kv.check_known(writes._attempt.partitions, bool(known_evicts(kv)))  # noqa: SLF001 - only patterns need this
     if isinstance(writes, Atomic) and kv.check not in (checks := writes._before_commit):  # noqa: SLF001 - as above

@@ -1,5 +1,6 @@
 """Transactions that read before they write: what they see, and which anomalies they prevent."""
 
+from collections.abc import Awaitable, Callable
 from typing import Any
 
 import pytest
@@ -22,6 +23,11 @@ from tests.conformance.helpers import (
 from tests.conformance.with_tasks import Barrier, concurrently
 
 
+async def elsewhere(call: Callable[[], Awaitable[Any]]) -> Any:
+    """Make a call in another task or thread, because a body may not make it."""
+    return (await concurrently(lambda _: call(), [None]))[0]
+
+
 async def test_a_transaction_commits_after_its_body(kv: KV) -> None:
     await kv.put(A, 1)
 
@@ -41,7 +47,7 @@ async def test_a_transaction_commits_after_its_body(kv: KV) -> None:
         with pytest.raises(InvalidArgument, match=f"written '{A}', which is in the range"):
             await txn.list(A)
         assert len(await txn.list(C)) == 0
-        assert await concurrently(lambda key: value_of(kv, key), [A]) == [1]
+        assert await elsewhere(lambda: value_of(kv, A)) == 1
         return txn
 
     txn = await kv.transaction().run(body)
@@ -54,8 +60,8 @@ async def test_a_record_that_expires_after_the_first_read_is_found(kv: KV) -> No
 
     async def body(txn: Transaction) -> None:
         await txn.get(A)
-        await kv.touch(B, 0.01)
-        await until_absent(kv, B)
+        await elsewhere(lambda: kv.touch(B, 0.01))
+        await elsewhere(lambda: until_absent(kv, B))
         assert (await value_of(txn, B), values(await txn.list(T))) == (2, [1, 2])
 
     await kv.transaction(attempts=1).run(body)
@@ -91,7 +97,7 @@ async def test_a_change_of_what_was_read_repeats_the_body(kv: KV) -> None:
         runs.append(txn)
         await txn.get(B), await txn.get(C), await txn.list(A, limit=2)
         if unwritten:
-            await concurrently(lambda key: kv.put(key, 0), [unwritten.pop()])
+            await elsewhere(lambda: kv.put(unwritten.pop(), 0))
         txn.put(f"{T}result", 1)
         txn.add(N)  # An addition without a read causes no conflict.
 
@@ -108,7 +114,7 @@ async def test_all_reads_are_of_one_revision(kv: KV) -> None:
 
     async def only_read(txn: Transaction) -> list[object]:
         page = await txn.list(A, limit=2)
-        await kv.atomic().put(f"{A}3", "new").put(B, "new").put(C, "new").commit()
+        await elsewhere(kv.atomic().put(f"{A}3", "new").put(B, "new").put(C, "new").commit)
         rest = await txn.list(A, limit=2, cursor=page.cursor)
         assert await txn.get(B) == await txn.get(B)
         return [*values(page), *values(rest), await value_of(txn, B), await value_of(txn, C)]
@@ -122,7 +128,7 @@ async def test_a_failed_transaction_writes_nothing(kv: KV) -> None:
     async def conflict(txn: Transaction) -> None:
         runs.append("conflict")
         await txn.get(A)
-        await kv.put(A, "other")
+        await elsewhere(lambda: kv.put(A, "other"))
         txn.put(B, 1)
 
     async def fail(txn: Transaction) -> None:

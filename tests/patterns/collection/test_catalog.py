@@ -192,10 +192,13 @@ async def test_own_transactions_check_the_catalog(kv: KV) -> None:
     await atomic.commit()
     assert await ids(users(kv, EMAIL), "email") == ["ann"]
 
-    async def body(txn: Transaction) -> None:
-        await script.put_to(txn, "ann", ANN, ttl=600)
+    async def reindex_once() -> None:
         if not await kv.exists("once"):
             await kv.put("once", (await cities.reindex()).seen)
+
+    async def body(txn: Transaction) -> None:
+        await script.put_to(txn, "ann", ANN, ttl=600)
+        await asyncio.create_task(reindex_once())
 
     await kv.transaction().run(body)
     assert await ids(cities, "city") == await ids(users(kv, EMAIL), "email") == ["ann"]

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 import kvorum
-from kvorum import KV, InvalidArgument, SyncKV, patterns
+from kvorum import KV, InvalidArgument, SyncKV, patterns, toolkit
 from kvorum.patterns import sync
 
 Use = Callable[[Any, Any], Any]
@@ -164,3 +164,25 @@ def test_a_count_that_get_from_has_read_is_checked(blocking: SyncKV, kind: Any) 
     with ThreadPoolExecutor(1) as pool:
         blocking.transaction().run(spend)
     assert (seen, balance.get()) == ([10, 0], 0)
+
+
+@pytest.mark.parametrize(
+    "add",
+    [
+        lambda kv, writes: patterns.Counter(kv, "n", ttl=60).add_to(writes),
+        lambda kv, writes: patterns.ShardedCounter(kv, "n").add_to(writes),
+        lambda kv, writes: patterns.Queue(kv, "mail").put_to(writes, 1),
+        lambda kv, writes: patterns.Cache(kv, "pages", ttl=60).invalidate_in(writes, "tag"),
+    ],
+)
+def test_a_pattern_takes_any_transaction_of_its_namespace(blocking: SyncKV, add: Any) -> None:
+    """The pattern is asynchronous, and the transaction is blocking."""
+    kv, other = toolkit.async_store(blocking), blocking.namespace("other")
+    add(kv, atomic := blocking.atomic())
+    assert atomic.commit().revision == 2
+    blocking.transaction().run(lambda txn: add(kv, txn))
+    assert blocking.revision() == 3
+    with pytest.raises(InvalidArgument, match="create both from the same store"):
+        add(kv, other.atomic())
+    with pytest.raises(InvalidArgument, match="create both from the same store"):
+        other.transaction().run(lambda txn: add(kv, txn))

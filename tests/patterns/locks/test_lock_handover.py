@@ -388,14 +388,13 @@ async def lifespan(app):
 application = Starlette(lifespan=lifespan)
 """
 GUNICORN = "gunicorn program:application --bind fd://{fd}"
-GEVENT_LIMIT = pytest.mark.xfail(sys.version_info >= (3, 14), reason="see docs/patterns/lock.md")
 
 
 @pytest.mark.parametrize(
     ("program", "server", "status", "last_words"),
     [
         (WSGI, GUNICORN, 0, ""),
-        pytest.param(WSGI, f"{GUNICORN} --worker-class gevent", 0, "", marks=GEVENT_LIMIT),
+        (WSGI, f"{GUNICORN} --worker-class gevent", 0, ""),
         (ASGI, "uvicorn program:application --fd {fd}", -signal.SIGTERM, "shut down"),
     ],
     ids=["gunicorn", "gunicorn-gevent", "uvicorn"],

@@ -13,17 +13,18 @@ from copy import deepcopy
 from dataclasses import replace
 from functools import partial
 from types import EllipsisType
-from typing import Any, Generic, Literal, TypeVar, overload
+from typing import Any, Final, Generic, Literal, TypeVar, overload
 
-from kvorum._toolkit import with_precondition
+from kvorum._toolkit import paging, too_long, with_precondition
 from kvorum._toolkit.guarded_puts import Indexed, needed_by_commit, put_guarded, refuse_plain_puts
+from kvorum._toolkit.transactions import refuse_in_transaction
 from kvorum.atomic import Atomic
 from kvorum.codecs import JSON, Typed, codec_of, decode_value, encode_value
 from kvorum.durations import Duration
 from kvorum.entry import Entry, IndexEntry, Page
 from kvorum.errors import Conflict, InvalidArgument, UniqueViolation
 from kvorum.kv import KV
-from kvorum.limits import DEFAULT_PAGE_RECORDS, MAX_PAGE_RECORDS
+from kvorum.limits import DEFAULT_PAGE_RECORDS
 from kvorum.patterns.batch import batch_get
 from kvorum.patterns.collection import bulk
 from kvorum.patterns.collection.catalog import Catalog
@@ -68,6 +69,8 @@ K = TypeVar("K", bound=Id)
 
 Bound = IndexValue
 """A value of an index. For an index of tuples, the first values of a tuple are enough."""
+
+_SCAN: Final = "iterate with scan, or pass limit to get a page"
 
 
 class Collection(Generic[T]):
@@ -160,8 +163,8 @@ class Collection(Generic[T]):
     async def get_from(self, transaction: Transaction, id: Id) -> Entry[T] | None:
         """Read a record in an attempt of `KV.transaction`. Return None if the id does not exist.
 
-        If the record changes before the commit, the body runs again. The commit does not check a
-        record that `get` has read. Write the new value with `put_to`.
+        If the record changes before the commit, the body runs again.
+        Write the new value with `put_to`.
         """
         check_type("the transaction", transaction, Transaction, "from kv.transaction()")
         check_partition_of_writes(self._kv, transaction)
@@ -287,6 +290,7 @@ class Collection(Generic[T]):
                 deadline = Deadline.of(self._kv, timeout)
                 await self._write(value, None, None, deadline, ttl=ttl, keep_ttl=False)
 
+        refuse_in_transaction(self._kv)
         return await bulk.put_each(prepared(source, encode, lambda one: len(one.data)), put)
 
     async def update(
@@ -431,7 +435,7 @@ class Collection(Generic[T]):
         self,
         *,
         limit: int | None = None,
-        cursor: str | None = None,
+        cursor: str | EllipsisType | None = ...,
         reverse: bool = False,
         snapshot: bool = False,
         timeout: float | None = None,
@@ -442,10 +446,12 @@ class Collection(Generic[T]):
         Other keys between the records, such as `user:1:profile`, need further round trips.
         """
         deadline = Deadline.of(self._kv, timeout)
+        limit, cursor, must_be_complete = paging(limit, cursor)
         page = await self._records.page(
-            _size(limit, cursor), cursor, deadline.left, reverse=reverse, snapshot=snapshot
+            limit, cursor, deadline.left, reverse=reverse, snapshot=snapshot
         )
-        _check_whole(page, limit, cursor)
+        if must_be_complete and not page.complete:
+            raise too_long(_SCAN)
         return replace(page, entries=tuple(map(self._decode, page)))
 
     async def find(
@@ -457,7 +463,7 @@ class Collection(Generic[T]):
         end: Bound | None = None,
         prefix: Bound | None = None,
         limit: int | None = None,
-        cursor: str | None = None,
+        cursor: str | EllipsisType | None = ...,
         reverse: bool = False,
         timeout: float | None = None,
     ) -> Page[T]:
@@ -479,15 +485,17 @@ class Collection(Generic[T]):
         and for a date in another format, such as "2030-2-1".
         """
         bounds = _bounds(index, value, start, end, prefix)
+        limit, cursor, must_be_complete = paging(limit, cursor)
         options = {
-            "limit": _size(limit, cursor),
+            "limit": limit,
             "distinct": True,
             "cursor": cursor,
             "reverse": reverse,
             "type": codec_of(self._type),
         }
         page = await self._search(index, bounds, Deadline.of(self._kv, timeout), options)
-        _check_whole(page, limit, cursor)
+        if must_be_complete and not page.complete:
+            raise too_long(_SCAN)
         return replace(page, entries=tuple(map(self._schema.entry, page)))
 
     async def scan(
@@ -672,17 +680,6 @@ class Collection(Generic[T]):
         text = check_id("an id", id)
         message = error.message.replace(repr(self.key(id)), f"{self._schema.name} {text!r}")
         return Conflict(message, check=error.check, key=text)
-
-
-def _size(limit: int | None, cursor: str | None) -> int:
-    return (100 if cursor else MAX_PAGE_RECORDS) if limit is None else limit
-
-
-def _check_whole(page: Page[Any], limit: int | None, cursor: str | None) -> None:
-    if limit is None and not cursor and not page.complete:
-        raise InvalidArgument(
-            "the result does not fit into one page: iterate with scan, or pass limit to get a page"
-        )
 
 
 def _bounds(index: str | None, value: Any, start: Any, end: Any, prefix: Any) -> dict[str, Any]:

@@ -165,9 +165,8 @@ class Queue(Generic[T]):
         check_partition_of_writes(self._kv, check_writes(atomic))
         check_type("priority", priority, int, "an int")
         key = None if key is None else check_key(check_id("key", key))
-        ahead = moved_time(self._kv).ahead()
-        time = distinct(datetime.now(UTC) + ahead)
-        if wait := delay_of(time - ahead, delay, at):
+        time = distinct(datetime.now(UTC) + moved_time(self._kv).ahead())
+        if wait := delay_of(time, delay, at):
             time += wait
         area: Area = "ready" if wait is None else "later"
         place = JobPlace(area, urgency(priority), keys.time(time), 0, new_id())

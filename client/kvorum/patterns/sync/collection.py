@@ -105,8 +105,8 @@ class Collection(Generic[T]):
     def get_from(self, transaction: SyncTransaction, id: Id) -> Entry[T] | None:
         """Read a record in an attempt of `KV.transaction`. Return None if the id does not exist.
 
-        If the record changes before the commit, the body runs again. The commit does not check a
-        record that `get` has read. Write the new value with `put_to`.
+        If the record changes before the commit, the body runs again.
+        Write the new value with `put_to`.
         """
         return self._kv.run(lambda _: self._inner.get_from(toolkit.unwrap(transaction), id))
 
@@ -281,7 +281,7 @@ class Collection(Generic[T]):
         self,
         *,
         limit: int | None = None,
-        cursor: str | None = None,
+        cursor: str | EllipsisType | None = ...,
         reverse: bool = False,
         snapshot: bool = False,
         timeout: float | None = None,
@@ -306,7 +306,7 @@ class Collection(Generic[T]):
         end: Bound | None = None,
         prefix: Bound | None = None,
         limit: int | None = None,
-        cursor: str | None = None,
+        cursor: str | EllipsisType | None = ...,
         reverse: bool = False,
         timeout: float | None = None,
     ) -> Page[T]:
