@@ -15,6 +15,7 @@ from kvorum._platform.fork_handlers import import_grpc
 from kvorum._shared.namespaces import DEFAULT
 from kvorum._shared.switches import BLOCKING_SESSIONS_VARIABLE, HELPER_VARIABLE, read_switch
 from kvorum._threads.clean_up import running_for, wait_briefly
+from kvorum._toolkit.preparation import prepare_patterns
 from kvorum._transport.backend import RootBackend
 from kvorum._transport.circuit_breaker import Peers
 from kvorum._transport.connection import Connection, Opener
@@ -103,6 +104,11 @@ class Opening(KV):
         await wait_briefly(running_for(self._backend.connection))  # such as a cancelled `close`
         self._open_blocks.is_closing = False
         await self._backend.connection.open()
+        try:
+            await prepare_patterns(self)
+        except BaseException:  # The caller was cancelled, and gets no store that it could close.
+            await self.close()
+            raise
         return self
 
 

@@ -14,6 +14,7 @@ from kvorum.patterns import (
     NearCache,
     Paginator,
     Queue,
+    Session,
     SessionStore,
     Unique,
     batch_get,
@@ -31,7 +32,9 @@ def value() -> dict[str, Any]:
 
 def change(result: object) -> None:
     """Put the mark into every list, dict and set that a result contains."""
-    if isinstance(result, dict):
+    if isinstance(result, Session):  # Its data is read-only, but a shallow copy is not.
+        change(dict(result.data))
+    elif isinstance(result, dict):
         change(tuple(result.values()))
         result[MARK] = 1
     elif isinstance(result, list | set):

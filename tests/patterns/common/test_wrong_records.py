@@ -136,10 +136,11 @@ async def test_wrong_flags(kv: KV, caplog: Log) -> None:
         for name, value in records.items():
             await kv.put(f"flag:{name}", value, type="bytes")
         await watching.turn_on("good")
+        assert watching.is_enabled("good")
         check_log()
     async with FeatureFlags(kv) as loaded:
         check_log()
-        assert (watching.is_enabled("good"), loaded.is_enabled("good")) == (True, True)
+        assert loaded.is_enabled("good")
         assert [flag.name for flag in await loaded.list()] == ["good"]
         check_log()
 

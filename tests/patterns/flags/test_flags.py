@@ -3,7 +3,6 @@
 import asyncio
 import math
 import pickle
-import warnings
 from collections.abc import Callable
 from enum import Enum, StrEnum
 from typing import Any
@@ -18,7 +17,6 @@ from kvorum import (
     DeadlineExceeded,
     DecodeError,
     InvalidArgument,
-    Unavailable,
     UnknownFlag,
     limits,
 )
@@ -153,86 +151,58 @@ async def test_all_flags_are_evaluated_without_the_store(kv: KV, round_trips: Ro
         round_trips.reset()
         assert flags.evaluate_all({"user_id": 7}) == {"beta": True, "colour": "#f00"}
         assert flags.evaluate_all() == {"beta": False, "colour": None}
-        assert flags.evaluate_all({"user_id": 1.5}) == {}
         assert round_trips.count == 0
 
 
-async def test_enabled_alone_causes_a_warning(memory: KV) -> None:
-    async with FeatureFlags(memory) as flags:
-        with pytest.warns(UserWarning, match=r"off for all users.*turn_on\('a'\)"):
-            await flags.set("a", enabled=True)
-        assert not flags.is_enabled("a")
-        with warnings.catch_warnings(action="error"):
-            await flags.set("a")
-            await flags.set("a", enabled=False)
-            await flags.set("a", enabled=True, percentage=0)
-            await flags.set("a", enabled=True, users=iter(["alice"]))
-            await flags.set("a", enabled=True, where={"plan": ["pro"]})
-
-
-async def test_variants_alone_cause_a_warning(memory: KV, caplog: pytest.LogCaptureFixture) -> None:
-    warn_once.cache_clear()
+@pytest.mark.parametrize("intent", [{"enabled": True}, {"variants": {"a": 1}}])
+async def test_a_flag_that_would_be_off_for_all_needs_a_rule(memory: KV, intent: Any) -> None:
     flags = FeatureFlags(memory)
-    for rule in ({"percentage": 0}, {"enabled": False}, {"users": [1]}, {"where": {"a": [1]}}):
-        await flags.set("intended", variants={"a": 1}, **rule)
-    for _ in range(2):
-        await flags.set("button", variants={"a": 1})
-    [warning] = caplog.messages
-    assert "'button' is off for all users" in warning
+    with pytest.raises(InvalidArgument, match=r"off for all users.*turn_on\('a'\)"):
+        await flags.set("a", **intent)
+    assert await flags.get("a") is None
+    for rule in {"percentage": 0}, {"users": iter([1])}, {"users": []}, {"where": {"a": [1]}}:
+        await flags.set("a", **intent, **rule)
+    await flags.set("a", **intent | {"enabled": False})
+    await flags.set("a", description="later")
 
 
-BY_ID = {"user_id": [7]}
-WRITES = [
-    ({"enabled": False}, lambda flags: flags.update("a", enabled=True), "off for all"),
-    ({}, lambda flags: flags.update("a", enabled=True), "off for all"),
-    ({}, lambda flags: flags.update("a", variants={"b": 1}), "off for all"),
-    (
-        {"enabled": False},
-        lambda flags: flags.edit("a", lambda old: old.replace(enabled=True)),
-        "off for all",
-    ),
-    ({}, lambda flags: flags.set("a", where=BY_ID), None),
-    ({}, lambda flags: flags.update("a", where=BY_ID), None),
-    ({}, lambda flags: flags.edit("a", lambda old: old.replace(where=BY_ID)), None),
-    ({"percentage": 100}, lambda flags: flags.remove_users("a", [7]), "stays on"),
-    ({"percentage": 100, "users": [7]}, lambda flags: flags.remove_users("a", [7]), "stays on"),
-    ({"percentage": 100, "enabled": False}, lambda flags: flags.remove_users("a", [7]), None),
-    ({"percentage": 100}, lambda flags: flags.add_users("a", [7]), None),
-    ({"users": [7]}, lambda flags: flags.remove_users("a", [7]), None),
-    ({"percentage": 5, "enabled": False}, lambda flags: flags.update("a", enabled=True), None),
-    ({"percentage": 5}, lambda flags: flags.update("a", enabled=True, percentage=0), None),
-    ({}, lambda flags: flags.update("a", description="later"), None),
-    ({"enabled": False}, lambda flags: flags.turn_on("a"), None),
-    ({}, lambda flags: flags.turn_off("a"), None),
-]
+async def test_an_update_enables_only_a_flag_with_a_rule(memory: KV) -> None:
+    flags = FeatureFlags(memory)
+    revision = await flags.turn_off("a")
+    with pytest.raises(InvalidArgument, match="off for all users"):
+        await flags.update("a", enabled=True)
+    assert await memory.revision() == revision
+    await flags.update("a", variants={"b": 1})
+    await flags.update("a", enabled=True, percentage=0)
+    await flags.update("a", enabled=False, users=[7])
+    await flags.update("a", enabled=True)
+    assert flags.is_enabled("a", {"user_id": 7})
 
 
-async def test_a_rule_for_user_id_warns_only_of_a_context_that_cannot_match_it(
-    memory: KV, caplog: pytest.LogCaptureFixture
-) -> None:
-    """OpenFeature has a targeting key, so `user_id` is an ordinary attribute there."""
+async def test_where_matches_the_id_of_the_user(memory: KV) -> None:
     async with FeatureFlags(memory) as flags:
-        await flags.wait_for(await flags.set("a", where=BY_ID))
-        assert flags.is_enabled("a", Context("account-1", {"user_id": 7}))
-        assert not flags.is_enabled("a", Context("account-1"))
-        assert not flags.is_enabled("a", {"plan": "pro"})
-        assert caplog.messages == []
-        for _ in range(2):
-            assert not flags.is_enabled("a", {"user_id": 7})
-    [warning] = caplog.messages
-    assert "the user_id of a dict is not an attribute" in warning
+        await flags.set("a", where={"user_id": [7, ID, None], "plan": ["pro"]})
+        for user, expected in (7, True), ("7", True), (ID, True), (8, False), (None, False):
+            assert flags.is_enabled("a", {"user_id": user, "plan": "pro"}) is expected
+            assert flags.is_enabled("a", Context(user, {"plan": "pro"})) is expected
+            assert not flags.is_enabled("a", {"user_id": user, "plan": "free"})
+        # OpenFeature has a targeting key, so `user_id` can be an ordinary attribute there.
+        assert flags.is_enabled("a", Context("account-1", {"user_id": 7, "plan": "pro"}))
+        assert not flags.is_enabled("a", Context(7, {"user_id": 8, "plan": "pro"}))
 
 
-@pytest.mark.parametrize(("before", "write", "warning"), WRITES)
-async def test_a_write_says_if_it_has_no_effect(
-    memory: KV, caplog: pytest.LogCaptureFixture, before: Any, write: Any, warning: str | None
+@pytest.mark.parametrize(
+    ("before", "warns"),
+    [({"percentage": 100}, True), ({"percentage": 100, "enabled": False}, False), ({}, False)],
+)
+async def test_removing_a_user_says_if_the_flag_stays_on(
+    memory: KV, caplog: pytest.LogCaptureFixture, before: Any, warns: bool
 ) -> None:
     warn_once.cache_clear()
     flags = FeatureFlags(memory)
-    await flags.set("a", **before)
-    await write(flags)
-    assert len(caplog.messages) == (warning is not None)
-    assert (warning or "") in caplog.text
+    await flags.set("a", users=[7], **before)
+    await flags.remove_users("a", [7])
+    assert ("stays on" in caplog.text) is warns
 
 
 async def test_rules_match_the_elements_of_lists_and_the_text_of_uuids(memory: KV) -> None:
@@ -326,7 +296,7 @@ async def test_a_value_has_the_type_of_the_default(kv: KV) -> None:
         await flags.set("limit", percentage=100, variants={"many": 100})
         await flags.set("colour", percentage=100, variants={"red": "#f00"})
         await flags.set("plan", percentage=100, variants={"new": {"price": 5}})
-        await flags.set("off", variants={"a": 1})
+        await flags.set("off", percentage=0, variants={"a": 1})
         await flags.wait_for(await flags.set("plain", percentage=100))
         assert flags.value("limit", None, 10) == 100
         assert flags.value("limit", None, 1.5) == 100
@@ -375,34 +345,31 @@ async def test_an_id_of_a_user_may_be_a_number(kv: KV) -> None:
             assert flags.explain("all", {"user_id": user}).bucket is not None
 
 
-async def test_an_invalid_context_is_logged_once(kv: KV, caplog: pytest.LogCaptureFixture) -> None:
+@pytest.mark.parametrize(
+    ("wrong", "advice"),
+    [({"user_id": 5.5}, "not float"), ({"userId": 1}, "as user_id"), ({"id": iter([1])}, "list")],
+)
+async def test_a_default_does_not_hide_an_invalid_context(kv: KV, wrong: Any, advice: str) -> None:
     async with FeatureFlags(kv) as flags:
-        await flags.wait_for(await flags.set("checkout", percentage=100))
-        wrong: Any = {"user_id": 5.5}
-        with pytest.raises(InvalidArgument):
-            flags.is_enabled("checkout", wrong)
-        assert flags.is_enabled("checkout", wrong, default=False) is False
-        assert flags.explain("checkout", wrong).reason is Reason.ERROR
-        # The default hides the error from the program, so it is logged: once, and without the
-        # value.
-        [record] = [one for one in caplog.records if one.name == "kvorum.patterns.flags"]
-        assert "not float" in record.getMessage()
-        assert "5.5" not in record.getMessage()
+        await flags.set("half", percentage=50, where={"id": [1]})
+        for check in (
+            lambda: flags.is_enabled("half", wrong, default=False),
+            lambda: flags.value("half", wrong, False),
+            lambda: flags.evaluate_all(wrong),
+        ):
+            with pytest.raises(InvalidArgument, match=advice):
+                check()
+        assert flags.explain("half", wrong).reason is Reason.ERROR
 
 
-async def test_a_misnamed_user_id_is_logged_once(
-    memory: KV, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_context_needs_no_user(memory: KV) -> None:
     async with FeatureFlags(memory) as flags:
         await flags.turn_on("all")
         await flags.set("half", percentage=50, where={"id": [1]})
-        flags.is_enabled("all", {"userId": "ann"})
-        for fine in (None, {"country": "NL"}, {"id": 2}, {"user_id": 1, "userId": 1}):
-            flags.is_enabled("half", fine)
-        assert caplog.messages == []
-        assert not any(flags.is_enabled("half", {"userId": user}) for user in range(9))
-        [warning] = caplog.messages
-        assert "'userId'" in warning
+        assert flags.is_enabled("all", {"userId": "ann"})
+        anonymous: list[Any] = [None, {"country": "NL"}, {"id": 2}, {"user": None}]
+        for context in *anonymous, {"user_id": None, "uid": 1}, Context("", {"uid": 1}):
+            assert not flags.is_enabled("half", context)
 
 
 async def test_an_invalid_record_is_an_error_and_does_not_affect_other_flags(kv: KV) -> None:
@@ -505,11 +472,13 @@ async def test_invalid_flags_are_not_written(
 # Updates of the copy.
 
 
-async def test_a_check_without_a_default_needs_loaded_flags(kv: KV) -> None:
+async def test_a_check_needs_loaded_flags(kv: KV) -> None:
     flags = FeatureFlags(kv)
     assert (flags.revision, flags.staleness, flags.is_stale) == (0, math.inf, True)
-    with pytest.raises(Unavailable, match="not loaded"):
-        flags.is_enabled("a")
+    with pytest.raises(InvalidArgument, match="wait_for"):
+        flags.is_enabled("a", default=True)
+    with pytest.raises(InvalidArgument, match="wait_for"):
+        flags.value("a", None, 1)
     async with flags:
         with pytest.raises(InvalidArgument, match="already opened"):
             await flags.__aenter__()
@@ -552,24 +521,22 @@ async def test_closing_flags_immediately_closes_the_watch(
         await flags.wait_for(10**9)
 
 
-async def test_after_closing_the_copy_becomes_stale(
-    kv: KV, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+async def test_a_copy_becomes_stale_and_ends_with_its_block(
+    kv: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with FeatureFlags(kv) as flags:
         await flags.wait_for(await flags.set("checkout", percentage=100))
         assert flags.explain("checkout").reason is Reason.STATIC
-    later = flags._copy._last_message_at - 15.1
-    monkeypatch.setattr(flags._copy, "_last_message_at", later)
-    assert flags.is_enabled("checkout")
-    explained = flags.explain("checkout")
-    assert (explained.reason, explained.decided_by, explained.stale) == (
-        Reason.STALE,
-        Reason.STATIC,
-        True,
-    )
-    assert explained.staleness > 15
-    assert flags.explain("nothing").reason is Reason.ERROR
-    assert caplog.text.count("their `with` block has ended") == 1
+        later = flags._copy._last_message_at - 15.1
+        monkeypatch.setattr(flags._copy, "_last_message_at", later)
+        assert flags.is_enabled("checkout")
+        explained = flags.explain("checkout")
+        assert (explained.reason, explained.decided_by) == (Reason.STALE, Reason.STATIC)
+        assert explained.stale
+        assert explained.staleness > 15
+        assert flags.explain("nothing").reason is Reason.ERROR
+    with pytest.raises(Closed, match="without `with`"):
+        flags.is_enabled("checkout", default=False)
 
 
 async def test_flags_are_loaded_again_after_a_compaction(

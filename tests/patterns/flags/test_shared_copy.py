@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 
 import kvorum
-from kvorum import KV, Closed, NamespaceNotFound, Unavailable
+from kvorum import KV, Closed, InvalidArgument, NamespaceNotFound, Unavailable
 from kvorum.patterns import FeatureFlags, sync
 from kvorum.patterns.flags import flags as module
 from kvorum.patterns.flags import local_copy
@@ -33,8 +33,7 @@ async def test_objects_share_one_task_that_ends_with_the_store(
     flags = FeatureFlags(kv)
     async with kv:
         await flags.turn_on("sale")
-        assert tasks() <= others
-        await eventually(lambda: FeatureFlags(kv).is_enabled("sale", default=False))
+        assert FeatureFlags(kv).is_enabled("sale", default=False)
         await FeatureFlags(kv.namespace("default")).turn_off("sale")
         assert not flags.is_enabled("sale")
         [task] = tasks() - others
@@ -88,13 +87,15 @@ def test_a_directory_that_is_opened_again_keeps_its_copy_and_shows_writes(tmp_pa
 
 
 async def test_checks_see_recent_writes_before_the_copy_is_loaded(memory: KV) -> None:
-    flags = FeatureFlags(memory)
+    flags, others = FeatureFlags(memory), tasks()
     for name in "set", "updated", "deleted":
         await flags.set(name, percentage=100)
     await flags.update("updated", enabled=False)
     await flags.delete("deleted")
+    assert tasks() <= others
     assert (flags.is_enabled("set"), flags.is_enabled("updated")) == (True, False)
-    assert flags.evaluate_all() == {"set": True, "updated": False}
+    with pytest.raises(InvalidArgument, match="not loaded"):  # The store may have other flags.
+        flags.evaluate_all()
     with pytest.raises(kvorum.UnknownFlag):
         flags.is_enabled("deleted")
     later = local_copy.monotonic() + module.DEFAULT_STALE_SECONDS
@@ -112,6 +113,8 @@ async def test_checks_return_defaults_until_an_outage_ends(
     await FeatureFlags(memory).turn_on("sale")
     kv, connection = connect(memory)
     connection.is_down = True
+    with pytest.raises(kvorum.DeadlineExceeded):
+        await FeatureFlags(kv).wait_for(0, timeout=0.001)
     await eventually(lambda: FeatureFlags(kv).value("sale", None, False) or connection.refused > 3)
     with pytest.raises(Unavailable, match="the test has ended"):
         FeatureFlags(kv).is_enabled("sale")
@@ -122,10 +125,44 @@ async def test_checks_return_defaults_until_an_outage_ends(
     await eventually(lambda: FeatureFlags(kv).is_enabled("sale", default=False))
 
 
+async def test_opening_loads_the_flags_that_exist_by_then(tmp_path: Path) -> None:
+    kv = kvorum.open(tmp_path)
+    flags = FeatureFlags(kv)
+    with patch.object(module, "BRIEF_WAIT_SECONDS", DEADLINE_SECONDS):
+        for is_on in False, True:
+            async with kvorum.open(tmp_path) as other:
+                await FeatureFlags(other).set("payments", percentage=100 * is_on)
+            async with kv:
+                assert flags.is_enabled("payments", default=not is_on) is is_on
+
+
+async def test_opening_waits_only_briefly_and_can_be_cancelled() -> None:
+    async def silent(*_: object) -> None:
+        has_begun.set()
+        await answers.wait()
+        raise Closed("the test has ended")
+
+    kv, has_begun, answers = kvorum.open("memory:"), asyncio.Event(), asyncio.Event()
+    flags = FeatureFlags(kv)
+    with patch.object(Records, "read", silent):
+        with patch.object(module, "BRIEF_WAIT_SECONDS", DEADLINE_SECONDS):
+            opening = asyncio.ensure_future(kv)
+            await has_begun.wait()
+            opening.cancel()
+            await asyncio.wait([opening])
+        with pytest.raises(Closed):
+            await kv.get("a")
+        with patch.object(module, "BRIEF_WAIT_SECONDS", 0.01):
+            async with kv:
+                assert flags.is_enabled("payments", default=True)
+        answers.set()
+
+
 async def test_checks_do_not_wait_for_the_watch(memory: KV) -> None:
     await FeatureFlags(memory).turn_on("sale")
     with patch.object(kvorum.Watch, "begin", asyncio.Event().wait):
-        await eventually(lambda: FeatureFlags(memory).is_enabled("sale", default=False))
+        await FeatureFlags(memory).wait_for(0)
+        assert FeatureFlags(memory).is_enabled("sale", default=False)
 
 
 async def test_a_refused_watch_does_not_cause_a_load_for_each_check(
@@ -135,7 +172,7 @@ async def test_a_refused_watch_does_not_cause_a_load_for_each_check(
     flags, others = FeatureFlags(memory), tasks()
     with patch.object(kvorum.Watch, "begin", side_effect=kvorum.PermissionDenied("no")) as begin:
         for _ in range(5):
-            flags.is_enabled("sale", default=False)
+            flags.explain("sale")
             await eventually(lambda: begin.called and tasks() <= others)
     assert begin.call_count == 1
 
@@ -146,6 +183,9 @@ async def test_the_task_ends_with_its_namespace(memory: KV) -> None:
         flags = FeatureFlags(memory.namespace("shop"))
         with pytest.raises(NamespaceNotFound):
             await flags.wait_for(0)
+        if name == "first":  # Later, checks use the last copy.
+            with pytest.raises(NamespaceNotFound):
+                flags.is_enabled("sale", default=False)
         await memory.namespaces.create("shop")
         await flags.wait_for(await flags.turn_on(name))
         assert flags.is_enabled(name)
@@ -155,6 +195,7 @@ async def test_the_task_ends_with_its_namespace(memory: KV) -> None:
 
 def test_the_copy_outlasts_the_event_loop_of_a_view() -> None:
     async def view() -> bool:
+        await FeatureFlags(kv).wait_for(0)
         return FeatureFlags(kv).is_enabled("sale", default=False)
 
     kv = kvorum.open("memory:")

@@ -86,8 +86,7 @@ def on(
     To give the flag to everyone, also run `kvorum flag set NAME --percentage 100`.
     """
     flags = flag_store.Flags(target, namespace, timeout, prefix)
-    with console.without_warnings("kvorum.patterns.flags"):
-        flag = flags.edit(name, lambda old: old.replace(enabled=True))
+    flag = flags.edit(name, lambda old: old.replace(enabled=True))
     flag_view.print_result(flag, as_json=as_json)
 
 

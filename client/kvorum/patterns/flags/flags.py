@@ -1,7 +1,6 @@
 """`FeatureFlags`: changes flags in the store, and evaluates them with the local copy."""
 
 import marshal
-import warnings
 from collections.abc import AsyncIterable, Callable, Hashable, Iterable, Mapping
 from contextlib import suppress
 from copy import copy as copy_of
@@ -12,6 +11,7 @@ from typing import Any, Final, Self, TypeVar, cast
 from uuid import UUID
 
 from kvorum import limits
+from kvorum._toolkit.preparation import prepare_at_opening
 from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds
 from kvorum.errors import (
     Closed,
@@ -23,7 +23,14 @@ from kvorum.errors import (
 )
 from kvorum.kv import KV
 from kvorum.patterns.flags import rules
-from kvorum.patterns.flags.local_copy import LocalCopy, log, log_invalid, shared_copy
+from kvorum.patterns.flags.local_copy import (
+    BRIEF_WAIT_SECONDS,
+    MISTAKES,
+    LocalCopy,
+    log,
+    log_invalid,
+    shared_copy,
+)
 from kvorum.patterns.flags.records import FlagSet, Records
 from kvorum.patterns.flags.rules import Context, Decision, Flag, Reason, Scalar, UserId
 from kvorum.patterns.shared.arguments import check_function, check_ids, check_type
@@ -43,14 +50,6 @@ T = TypeVar("T")
 
 DEFAULT_STALE_SECONDS: Final = 15.0
 """Three times the interval in which the store confirms that nothing has changed."""
-
-BRIEF_WAIT_SECONDS: Final = 2.0
-"""How long blocking checks with a default wait for the flags, from the beginning of the loading."""
-
-_OFF_FOR_ALL: Final = (
-    "the feature flag %r is off for all users, because it has no percentage, users or where: "
-    "call turn_on(%r), or pass percentage=0 if this is intended"
-)
 
 Asking = Context | Mapping[str, Any] | None
 """The user for whom a flag is evaluated: a `Context`, or attributes with an optional `user_id`."""
@@ -93,16 +92,17 @@ class FeatureFlags:
         await flags.set("checkout", percentage=10, users=["alice"])
         if flags.is_enabled("checkout", {"user_id": "bob"}, default=False): ...
 
-    The first check or `wait_for` in a process loads a local copy, which is updated until the store
-    is closed. All objects with the same store and name share it. Checks return their defaults until
-    the copy is loaded. With `open_sync`, they wait during the first two seconds of the loading, and
-    `is_enabled` without a default waits during the timeout of the store.
+    Each process has a local copy, which is updated until the store is closed. All objects with the
+    same store and name share it. With `open_sync`, the first check loads it, and waits up to two
+    seconds. `is_enabled` without a default waits during the timeout of the store. If the store does
+    not answer in this time, checks return their defaults until the copy is loaded.
 
-    With asyncio, a check cannot wait. `await flags.wait_for(0)` waits for the copy. Without a copy,
-    checks only know the flags that this object has written within `stale_after`.
+    With asyncio, a check cannot wait. Opening the store waits up to two seconds for the flags that
+    were created before, and `await flags.wait_for(0)` waits for others. An earlier check raises
+    `InvalidArgument`, unless this object has written its flag within `stale_after`.
 
     An object in an `async with` block has its own copy. The block begins when the copy is loaded,
-    raises an error if that fails, and ends the updates at its end.
+    and raises an error if that fails. After the block, checks raise `Closed`.
 
     Guarantee: the local copy has the state of the store at `revision`. It gets all changes in
     order, also after the loss of nodes and connections. If the cluster is unavailable, the last
@@ -128,7 +128,9 @@ class FeatureFlags:
                 "store sends messages"
             )
         self._own: LocalCopy | None = None
+        self._has_ended = False
         self._shared = store_identity(self._kv), shared_copy(self._records)
+        prepare_at_opening(self._kv, self)
 
     @property
     def _copy(self) -> LocalCopy:
@@ -144,18 +146,17 @@ class FeatureFlags:
     def is_enabled(self, name: str, context: Asking = None, *, default: bool | None = None) -> bool:
         """Whether the flag is on for the context.
 
-        If the flag cannot be evaluated, return the `default`. Without a default, raise
-        `UnknownFlag`, `DecodeError` for a stored flag that is invalid, or `InvalidArgument` for an
-        invalid context. While the flags are not loaded, raise the error of the last attempt to load
-        them, or `Unavailable`.
+        Return the `default` if the flag does not exist, if it is invalid, or if an outage keeps the
+        flags from being loaded. Without a default, raise `UnknownFlag`, `DecodeError`, or the error
+        of the outage. An invalid context and a missing permission always raise their errors.
         """
         check_type("the name of a feature flag", name, Hashable, "str")
         local = self._started_copy()
         try:
-            return self._decide(_flag(local.state(name), name), context).enabled
+            return _decide(_flag(local.state(name), name), context).enabled
         except KvorumError as failure:
             error = failure.with_traceback(None)
-        if default is None:
+        if default is None or isinstance(error, MISTAKES):
             raise error
         return default
 
@@ -165,8 +166,12 @@ class FeatureFlags:
         Return the `default` if the flag is unknown, if it has variants and is off, or if its value
         has another type than the `default`, which logs one warning. `explain` tells the reason. A
         flag without variants is True or False. Each caller gets its own copy of a list or a dict.
+        Raises the same errors as `is_enabled` with a default.
         """
-        return cast("T", self.explain(name, context, default).value)
+        explained = self.explain(name, context, default)
+        if isinstance(explained.error, MISTAKES):
+            raise explained.error
+        return cast("T", explained.value)
 
     def explain(self, name: str, context: Asking = None, default: Any = None) -> Explanation:
         """Evaluate a flag, and explain the result. Invalid flags and contexts raise no error."""
@@ -174,7 +179,7 @@ class FeatureFlags:
         local, copy = self._started_copy(), None
         try:
             copy = local.state(name)
-            decision = self._decide(_flag(copy, name), context)
+            decision = _decide(_flag(copy, name), context)
             value = default if decision.variant is None else _own(decision.value)
             _check_value(self._records.prefix + name, value, default)
             error = None
@@ -202,49 +207,27 @@ class FeatureFlags:
         A flag without variants is True or False. A flag with variants has the value of its variant,
         or None if it is off. Like other checks, this uses the local copy, also in an outage.
 
-        A flag is left out where `is_enabled` would return its default: if the flag or the context
-        is invalid, or if the flags are not loaded.
+        A flag is left out where `is_enabled` would return its default: if it is invalid, or if an
+        outage keeps the flags from being loaded.
         """
-        values = {}
-        for name, flag in sorted(self._started_copy().all_flags().items()):
-            with suppress(InvalidArgument):
-                values[name] = _own(self._decide(flag, context).value)
-        return values
+        flags = sorted(self._started_copy().all_flags().items())
+        return {name: _own(_decide(flag, context).value) for name, flag in flags}
 
     def _started_copy(self) -> LocalCopy:
         local = self._copy
         if local.is_shared:
             local.start(self._records)
+        elif self._has_ended:
+            raise Closed(
+                "the feature flags are not updated after their `with` block: create them without "
+                "`with` to follow changes as long as the store is open"
+            )
         elif local.is_inherited():
             raise Closed(
                 "the feature flags were opened before a fork, and are not updated in this process: "
                 "open them in each worker, or use them without `async with`"
             )
         return local
-
-    def _decide(self, flag: Flag, given: Asking) -> Decision:
-        try:
-            context = rules.read_context(given)
-        except InvalidArgument as error:
-            # The default would otherwise hide an error of the program in all requests.
-            self._copy.warn_once(
-                "the flag %r was evaluated for an invalid context: %s", flag.name, str(error)
-            )
-            raise
-        if name := rules.misnamed_user_id(flag, context):
-            self._copy.warn_once(
-                "the flag %r selects users by their user_id, but its context has only the attribute"
-                " %r, so the user is unknown",
-                flag.name,
-                name,
-            )
-        if "user_id" in flag.where and isinstance(given, Mapping) and "user_id" in given:
-            self._copy.warn_once(
-                "the flag %r has user_id in where, but the user_id of a dict is not an attribute:"
-                " list the ids in users, or use an attribute with another name",
-                flag.name,
-            )
-        return rules.decide(flag, context)
 
     @property
     def revision(self) -> int:
@@ -281,7 +264,7 @@ class FeatureFlags:
         name: str,
         *,
         percentage: float | None = None,
-        users: Iterable[UserId] = (),
+        users: Iterable[UserId] | None = None,
         where: Mapping[str, Iterable[Scalar | UUID | Enum]] | None = None,
         variants: Mapping[str, Any] | None = None,
         weights: Mapping[str, float] | None = None,
@@ -294,9 +277,9 @@ class FeatureFlags:
         """Write a flag, and replace the existing one. Return the revision.
 
         The flag is on for all `users` of the list, for all contexts that match `where`, and for a
-        `percentage` of the others. By default, it is off for all. This also applies with
-        only `enabled=True` or `variants`, which causes a warning: add a `percentage`. `Flag`
-        describes the fields. The default of `salt` is the name.
+        `percentage` of the others. By default, it is off for all. `enabled=True` and `variants`
+        select no users, so they need one of these three arguments. `Flag` describes the fields. The
+        default of `salt` is the name.
 
         `revision` is a condition: the flag must still have this revision (0: it must not exist).
         Otherwise this raises `Conflict`. Use it to detect that another client has changed the flag
@@ -305,7 +288,7 @@ class FeatureFlags:
         flag = rules.make(
             name,
             percentage=0 if percentage is None else percentage,
-            users=users,
+            users=() if users is None else users,
             where=where or {},
             variants=variants or {},
             weights=weights or {},
@@ -313,9 +296,9 @@ class FeatureFlags:
             salt=salt,
             description=description,
         )
-        if percentage is None and enabled and not (flag.users or flag.where):
-            warnings.warn(_OFF_FOR_ALL % (name, name), stacklevel=2)
-        _warn_of_no_effect(flag, enables=percentage is None and not enabled and bool(flag.variants))
+        has_no_rule = percentage is None and users is None and where is None
+        if has_no_rule and (enabled or (flag.variants and flag.enabled)):
+            raise _off_for_all(name)
         return await self._put(flag, revision, Deadline.of(self._kv, timeout))
 
     async def turn_on(self, name: str, *, timeout: float | None = None) -> int:
@@ -349,7 +332,8 @@ class FeatureFlags:
         """Change some fields of a flag, and keep the others. Return the revision.
 
         Concurrent updates of different fields are all kept. An update needs two round trips, and
-        two more for each conflict. Raises `UnknownFlag` if the flag does not exist.
+        two more for each conflict. Raises `UnknownFlag` if the flag does not exist, and
+        `InvalidArgument` if `enabled=True` alone would leave it off for all users.
         """
         # Check the arguments before the first read. An iterator can be used only once.
         to_check = _given(percentage=percentage, users=users, where=where, salt=salt)
@@ -358,9 +342,18 @@ class FeatureFlags:
         changed |= _given(
             variants=variants, weights=weights, enabled=enabled, description=description
         )
-        flag = await self.edit(name, lambda old: old.replace(**changed), timeout=timeout)
-        _warn_of_no_effect(flag, enables=percentage is None and bool(enabled or variants))
-        return flag.revision
+
+        def change(old: Flag) -> Flag:
+            has_rule = old.percentage or old.users or old.where
+            if (
+                enabled
+                and not has_rule
+                and changed.keys().isdisjoint(("percentage", "users", "where"))
+            ):
+                raise _off_for_all(name)
+            return old.replace(**changed)
+
+        return (await self.edit(name, change, timeout=timeout)).revision
 
     async def add_users(
         self,
@@ -389,7 +382,9 @@ class FeatureFlags:
         """
         removed = frozenset(await check_ids("users", users))
         flag = await self._change_users(name, lambda old: old - removed, timeout)
-        _warn_of_no_effect(flag, removes_users=bool(removed))
+        if removed and flag.enabled and flag.percentage == 100:
+            message = "the feature flag %r stays on for the removed users, as its percentage is 100"
+            warn_once(log, message, flag.name)
         return flag.revision
 
     async def edit(
@@ -414,7 +409,7 @@ class FeatureFlags:
         check_function("the change", change)
         deadline = Deadline.of(self._kv, timeout)
 
-        async def write(txn: Transaction) -> tuple[Flag, Flag, Transaction]:
+        async def write(txn: Transaction) -> tuple[Flag, Transaction]:
             entry = await txn.get(key, type="bytes")
             if entry is None and not create:
                 raise _unknown(name)
@@ -427,10 +422,9 @@ class FeatureFlags:
             txn.put(key, new.encode(), type="bytes")
             if not new.enabled:
                 txn.use_headroom()
-            return old, new, txn
+            return new, txn
 
-        old, new, committed = await self._kv.transaction(timeout=deadline.left()).run(write)
-        _warn_of_no_effect(new, enables=not old.enabled and new == replace(old, enabled=True))
+        new, committed = await self._kv.transaction(timeout=deadline.left()).run(write)
         revision = await self._on_write(name, new, committed.revision or 0, deadline)
         return replace(new, users=frozenset(new.users), revision=revision)
 
@@ -513,9 +507,15 @@ class FeatureFlags:
         return self
 
     async def __aexit__(self, *outcome: object) -> None:
-        """Stop updating the copy. Further checks use its last state, and log one warning."""
+        """Stop updating the copy. Further checks raise `Closed`."""
         if not self._copy.is_shared:
+            self._has_ended = True
             await self._copy.close()
+
+    async def _prepare(self) -> None:
+        if (local := self._copy).is_shared:
+            local.start(self._records, at_once=True)
+            await local.wait_for_attempt(local.seconds_to_wait(BRIEF_WAIT_SECONDS))
 
     def _begin_loading(self, *, briefly: bool) -> float:
         """Return how many seconds a blocking caller should wait for the copy."""
@@ -524,6 +524,12 @@ class FeatureFlags:
 
     async def _wait_for_loading(self, seconds: float) -> None:
         await self._copy.wait_for_attempt(seconds)
+
+
+def _decide(flag: Flag, given: Asking) -> Decision:
+    context = rules.read_context(given)
+    rules.check_user_id(flag, given, context)
+    return rules.decide(flag, context)
 
 
 def _flag(copy: FlagSet, name: str) -> Flag:
@@ -541,15 +547,11 @@ def _given(**fields: Any) -> dict[str, Any]:
     return {field: value for field, value in fields.items() if value is not None}
 
 
-def _warn_of_no_effect(flag: Flag, *, enables: bool = False, removes_users: bool = False) -> None:
-    """Log a warning if the written flag does not do what its writer expects."""
-    if not flag.enabled:
-        return
-    if enables and not (flag.percentage or flag.users or flag.where):
-        warn_once(log, _OFF_FOR_ALL, flag.name, flag.name)
-    if removes_users and flag.percentage == 100:
-        message = "the feature flag %r stays on for the removed users, as its percentage is 100"
-        warn_once(log, message, flag.name)
+def _off_for_all(name: str) -> InvalidArgument:
+    return InvalidArgument(
+        f"the feature flag {name!r} would be off for all users, because it has no percentage, "
+        f"users or where: call turn_on({name!r}), or pass percentage=0 if this is intended"
+    )
 
 
 def _unknown(name: str) -> UnknownFlag:

@@ -10,6 +10,8 @@ Rules of this file:
   task ends with the store or the namespace. A later check starts another one if it can.
 - A write does not load the copy, because programs that only write need no watch. Until the copy is
   loaded, checks see the recent writes of this process instead.
+- Checks use their defaults in place of the copy only if the store is unavailable or slow. If
+  nothing has waited for the copy, the store may be healthy, so a check raises an error.
 - A check that uses no copy, or one that cannot be updated, causes one warning.
 """
 
@@ -28,7 +30,10 @@ from kvorum.errors import (
     Compacted,
     DeadlineExceeded,
     DecodeError,
+    InvalidArgument,
     KvorumError,
+    PermissionDenied,
+    Unauthenticated,
     Unavailable,
 )
 from kvorum.patterns.flags.records import FlagSet, Records
@@ -38,6 +43,12 @@ from kvorum.toolkit import Mutex, ProcessStamp, start_in_background, store_ident
 from kvorum.watching import Changes, Watch
 
 log = logging.getLogger(__package__)
+
+BRIEF_WAIT_SECONDS: Final = 2.0
+"""From the beginning of the loading, how long it takes until checks may use their defaults."""
+
+MISTAKES: Final = (InvalidArgument, PermissionDenied, Unauthenticated)
+"""Errors of the program or its settings. A default would hide them in all requests."""
 
 _PAUSE_SECONDS: Final = 0.5
 """The time between two attempts to load the flags."""
@@ -80,6 +91,8 @@ class LocalCopy:
         """Whether the last task has loaded the flags. `_state` can be from an earlier one."""
         self._is_attempted = False
         """Whether the first attempt of the last task to load the flags has ended."""
+        self._was_awaited = False
+        """Whether a caller has stopped waiting for the last task."""
         self._failure: KvorumError | None = None
         """Why the last attempt to load the flags has failed."""
         self._watch: Watch[bytes] | None = None
@@ -109,30 +122,37 @@ class LocalCopy:
             written, outdated_at = self._written[name]
             if monotonic() < outdated_at:
                 return written
+        if state is None and isinstance(failure, MISTAKES):
+            raise copy_of(failure)
         if failure is not None:
             used = "their defaults" if state is None else "the last copy"
             self.warn_once(
                 "the feature flags cannot be loaded, and checks use %s: %s", used, failure
             )
-        elif state is None:
-            self.warn_once("the feature flags are not loaded yet, and checks use their defaults")
-        elif self._running is None:
-            self.warn_once(
-                "the feature flags are no longer updated, because their `with` block has ended: "
-                "create them without `with` to follow changes as long as the store is open"
+        if state is not None:
+            return state
+        if failure is not None:
+            raise copy_of(failure)
+        if not self._was_awaited and monotonic() < self._started_at + BRIEF_WAIT_SECONDS:
+            raise InvalidArgument(
+                "the feature flags are not loaded yet, and a check cannot wait: create them before "
+                "`async with store`, or first call `await flags.wait_for(0)`"
             )
-        if state is None:
-            raise copy_of(failure) or Unavailable(
-                "the feature flags are not loaded yet: pass a default, or call wait_for(0) first"
-            )
-        return state
+        self.warn_once("the feature flags are not loaded yet, and checks use their defaults")
+        raise Unavailable(
+            "the feature flags are not loaded yet, because the store has not answered"
+        )
 
     def all_flags(self) -> dict[str, Flag]:
         """Return the valid flags that checks use now."""
         states = list[FlagSet]()
         for name in ("", *self._written) if self._state is None else ("",):
-            with suppress(KvorumError):  # `state` logs the reason.
+            try:
                 states.append(self.state(name))
+            except MISTAKES:
+                raise
+            except KvorumError:  # `state` logs the reason.
+                continue
         flags = (item for state in states for item in state.flags.items())
         return {name: flag for name, flag in flags if isinstance(flag, Flag)}
 
@@ -163,7 +183,7 @@ class LocalCopy:
                 self._waiters, self._warnings, self._failure = {}, set(), None
             self._records, self._watch, self._updating = records, None, None
             self._started_at, self._is_loaded, self._is_attempted = monotonic(), False, False
-            self._running = ProcessStamp()
+            self._running, self._was_awaited = ProcessStamp(), False
         try:
             start_in_background(records.kv, self._keep_up_to_date)
         except Closed as error:
@@ -234,6 +254,7 @@ class LocalCopy:
                         changed.clear()
         finally:
             del waiters[changed]
+            self._was_awaited = True
         return condition()
 
     async def _load(self) -> Watch[bytes]:

@@ -5,6 +5,7 @@ The first rule that applies decides:
 1. A flag that is not `enabled` is off for all users.
 2. The flag is on for the `users` of its list, and for a context whose attributes match `where`.
    A list matches if one of its elements does. A UUID is compared as text, an enum by its value.
+   Unless the context has an attribute `user_id`, this name in `where` means the id of the user.
 3. The flag is on for a percentage of the users: for none at 0, for all at 100, and otherwise for
    those whose bucket is below the percentage. A higher percentage therefore keeps the flag on for
    all previous users. Between 0 and 100, the flag is off for an unknown user.
@@ -116,11 +117,19 @@ class _AttributeRule:
 
     where: Mapping[str, tuple[Scalar, ...]]
 
-    def matches(self, attributes: Mapping[str, Any]) -> bool:
-        """Whether the attributes match `where`. An empty `where` matches nothing."""
+    def matches(self, attributes: Mapping[str, Any], user: str | None = None) -> bool:
+        """Whether the attributes and the user match `where`. An empty `where` matches nothing."""
         return bool(self.where) and all(
-            name in attributes and _has_one_of(attributes[name], values)
+            _has_one_of(name, attributes[name], values)
+            if name in attributes
+            else name == "user_id" and user in self._user_ids
             for name, values in self._sets.items()
+        )
+
+    @cached_property
+    def _user_ids(self) -> frozenset[str]:
+        return frozenset(
+            text for text in map(_as_text, self.where["user_id"]) if isinstance(text, str)
         )
 
     @cached_property
@@ -322,7 +331,7 @@ def decide(flag: Flag, context: Context) -> Decision:
     is_targeted = bool(flag.users or flag.where)
     if not flag.enabled:
         enabled, reason = False, Reason.DISABLED
-    elif user in flag.users or flag.matches(context.attributes):
+    elif user in flag.users or flag.matches(context.attributes, user):
         enabled, reason = True, Reason.TARGETING_MATCH
     elif flag.percentage in (0, 100):
         enabled = flag.percentage == 100
@@ -341,17 +350,25 @@ def decide(flag: Flag, context: Context) -> Decision:
     return Decision(True, variant, flag.variants[variant], reason, bucket)
 
 
-def misnamed_user_id(flag: Flag, context: Context) -> str | None:
-    """Return an attribute such as `userId`, if the flag needs the `user_id` and there is none.
+def check_user_id(flag: Flag, given: object, context: Context) -> None:
+    """Raise `InvalidArgument` if the flag needs a `user_id`, and the context has `userId` instead.
 
     Other contexts without a user are no mistake, because a visitor may be anonymous.
     """
-    if context.user_id or not (0 < flag.percentage < 100 or flag.users or len(flag.variants) > 1):
-        return None
-    for name in context.attributes:
-        if str(name).lower().replace("_", "") in _NAMES_OF_IDS and name not in flag.where:
-            return name
-    return None
+    if context.user_id is not None or not flag.enabled:
+        return
+    selects_users = flag.users or ("user_id" in flag.where and "user_id" not in context.attributes)
+    if not (selects_users or 0 < flag.percentage < 100 or len(flag.variants) > 1):
+        return
+    if isinstance(given, Mapping) and "user_id" in given:
+        return
+    for name, value in context.attributes.items():
+        is_id = str(name).lower().replace("_", "") in _NAMES_OF_IDS
+        if is_id and value is not None and name not in flag.where:
+            raise InvalidArgument(
+                f"the flag {flag.name!r} selects users by their user_id, but its context has only "
+                f'the attribute {name!r}: pass the id as user_id, or "" for an unknown user'
+            )
 
 
 def _as_text(user: object) -> Any:
@@ -389,10 +406,16 @@ def _as_scalar(value: object) -> Any:
     return str(value) if isinstance(value, UUID) else value
 
 
-def _has_one_of(attribute: object, values: frozenset[_Comparable]) -> bool:
-    # Other iterables could be used up by the first check, or query a database.
+def _has_one_of(name: str, attribute: object, values: frozenset[_Comparable]) -> bool:
     if isinstance(attribute, list | tuple | set | frozenset):
         return any(_is_among(element, values) for element in attribute)
+    # Other iterables could be used up by the first check, or query a database.
+    is_plain = isinstance(attribute, Scalar | Enum | bytes | Mapping)
+    if not is_plain and isinstance(attribute, Iterable):
+        raise InvalidArgument(
+            f"the attribute {name!r} of the context is a {type(attribute).__name__}, which no rule "
+            "can match: convert it to a list or to text"
+        )
     return _is_among(attribute, values)
 
 

@@ -188,10 +188,11 @@ def _by_list(flag: Flag, context: Context) -> tuple[bool, str]:
 
 def _by_attributes(flag: Flag, context: Context) -> tuple[bool, str]:
     for name, values in flag.where.items():
-        if name not in context.attributes:
+        attributes = {"user_id": context.user_id} if context.user_id else {}
+        if name not in (attributes := {**attributes, **context.attributes}):
             return False, f"The attribute {name} is not given, but must be {_one_of(values)}."
         if not Flag(flag.name, where={name: values}, salt=flag.salt).evaluate(context).enabled:
-            given = show_value(context.attributes[name])
+            given = show_value(attributes[name])
             return False, f"The attribute {name} is {given}, but must be {_one_of(values)}."
     return (True, f"The attributes match: {show_where(flag.where)}.") if flag.where else (False, "")
 

@@ -31,13 +31,13 @@ class FeatureFlags:
         flags.set("checkout", percentage=10, users=["alice"])
         if flags.is_enabled("checkout", {"user_id": "bob"}, default=False): ...
 
-    The first check or `wait_for` in a process loads a local copy, which is updated until the store
-    is closed. All objects with the same store and name share it. Checks return their defaults until
-    the copy is loaded. With `open_sync`, they wait during the first two seconds of the loading, and
-    `is_enabled` without a default waits during the timeout of the store.
+    Each process has a local copy, which is updated until the store is closed. All objects with the
+    same store and name share it. With `open_sync`, the first check loads it, and waits up to two
+    seconds. `is_enabled` without a default waits during the timeout of the store. If the store does
+    not answer in this time, checks return their defaults until the copy is loaded.
 
     An object in a `with` block has its own copy. The block begins when the copy is loaded,
-    raises an error if that fails, and ends the updates at its end.
+    and raises an error if that fails. After the block, checks raise `Closed`.
 
     Guarantee: the local copy has the state of the store at `revision`. It gets all changes in
     order, also after the loss of nodes and connections. If the cluster is unavailable, the last
@@ -62,10 +62,9 @@ class FeatureFlags:
     def is_enabled(self, name: str, context: Asking = None, *, default: bool | None = None) -> bool:
         """Whether the flag is on for the context.
 
-        If the flag cannot be evaluated, return the `default`. Without a default, raise
-        `UnknownFlag`, `DecodeError` for a stored flag that is invalid, or `InvalidArgument` for an
-        invalid context. While the flags are not loaded, raise the error of the last attempt to load
-        them, or `Unavailable`.
+        Return the `default` if the flag does not exist, if it is invalid, or if an outage keeps the
+        flags from being loaded. Without a default, raise `UnknownFlag`, `DecodeError`, or the error
+        of the outage. An invalid context and a missing permission always raise their errors.
         """
         threads.load(self._kv, self._inner, briefly=default is not None)
         return self._inner.is_enabled(name, context, default=default)
@@ -76,6 +75,7 @@ class FeatureFlags:
         Return the `default` if the flag is unknown, if it has variants and is off, or if its value
         has another type than the `default`, which logs one warning. `explain` tells the reason. A
         flag without variants is True or False. Each caller gets its own copy of a list or a dict.
+        Raises the same errors as `is_enabled` with a default.
         """
         threads.load(self._kv, self._inner)
         return self._inner.value(name, context, default)
@@ -91,8 +91,8 @@ class FeatureFlags:
         A flag without variants is True or False. A flag with variants has the value of its variant,
         or None if it is off. Like other checks, this uses the local copy, also in an outage.
 
-        A flag is left out where `is_enabled` would return its default: if the flag or the context
-        is invalid, or if the flags are not loaded.
+        A flag is left out where `is_enabled` would return its default: if it is invalid, or if an
+        outage keeps the flags from being loaded.
         """
         threads.load(self._kv, self._inner)
         return self._inner.evaluate_all(context)
@@ -129,7 +129,7 @@ class FeatureFlags:
         name: str,
         *,
         percentage: float | None = None,
-        users: Iterable[UserId] = (),
+        users: Iterable[UserId] | None = None,
         where: Mapping[str, Iterable[Scalar | UUID | Enum]] | None = None,
         variants: Mapping[str, Any] | None = None,
         weights: Mapping[str, float] | None = None,
@@ -142,9 +142,9 @@ class FeatureFlags:
         """Write a flag, and replace the existing one. Return the revision.
 
         The flag is on for all `users` of the list, for all contexts that match `where`, and for a
-        `percentage` of the others. By default, it is off for all. This also applies with
-        only `enabled=True` or `variants`, which causes a warning: add a `percentage`. `Flag`
-        describes the fields. The default of `salt` is the name.
+        `percentage` of the others. By default, it is off for all. `enabled=True` and `variants`
+        select no users, so they need one of these three arguments. `Flag` describes the fields. The
+        default of `salt` is the name.
 
         `revision` is a condition: the flag must still have this revision (0: it must not exist).
         Otherwise this raises `Conflict`. Use it to detect that another client has changed the flag
@@ -197,7 +197,8 @@ class FeatureFlags:
         """Change some fields of a flag, and keep the others. Return the revision.
 
         Concurrent updates of different fields are all kept. An update needs two round trips, and
-        two more for each conflict. Raises `UnknownFlag` if the flag does not exist.
+        two more for each conflict. Raises `UnknownFlag` if the flag does not exist, and
+        `InvalidArgument` if `enabled=True` alone would leave it off for all users.
         """
         return self._kv.run(
             lambda _: self._inner.update(
@@ -281,5 +282,5 @@ class FeatureFlags:
 
     @toolkit.exit_method
     def __exit__(self, *outcome: object) -> None:
-        """Stop updating the copy. Further checks use its last state, and log one warning."""
+        """Stop updating the copy. Further checks raise `Closed`."""
         toolkit.leave_block(self._kv, self._inner, *outcome)
