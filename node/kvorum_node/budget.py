@@ -7,12 +7,16 @@ their replies therefore cannot block the writes of others.
 Replies and events are separate shares of their pool. Each can always use an eighth of the budget,
 because a watch may stay unread for any time, and gRPC cannot take its last message back.
 
+Open watches have memory of their own, but take a quarter of it from the budget.
+
 A call that does not fit waits or is refused with `Overloaded`. The reply to a read and the event of
 a watch wait until there is room, and are created then. Every reservation must be released.
 """
 
 import asyncio
 from collections import Counter, deque
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from kvorum import limits
 from kvorum.errors import Overloaded
@@ -26,22 +30,70 @@ be committed."""
 SMALL_BYTES = 16 * limits.KIB
 """A stream may always send a message of this size, which is less than gRPC needs for the stream."""
 
+WATCH_STREAM_BYTES = 32 * limits.KIB
+"""The memory of an idle stream of watches, in Python and in gRPC."""
+WATCH_BYTES = limits.KIB
+"""The memory of an idle watch on a stream, without its keys."""
+
+
+class WatchMemory:
+    """The memory of the open watches of all groups, and of their streams."""
+
+    def __init__(self, maximum_bytes: int) -> None:
+        self.maximum_bytes = maximum_bytes
+        self.reserved_bytes = 0
+        self.refusals = 0
+        self.added_bytes = 0
+        """The sum of all reservations, including those that have ended."""
+
+    def reserve(self, size_bytes: int) -> None:
+        """Count a new watch. Raises Overloaded if it does not fit."""
+        if self.reserved_bytes + size_bytes > self.maximum_bytes:
+            self.refusals += 1
+            raise Overloaded(
+                f"the watches of this node use all their memory ({self.maximum_bytes // limits.MIB}"
+                " MiB): watch one prefix instead of many keys, close watches, or raise the setting"
+                " memory_bytes of the nodes",
+                limit="memory_bytes",
+                maximum=self.maximum_bytes,
+            )
+        self._add(size_bytes)
+
+    def _add(self, size_bytes: int) -> None:
+        self.reserved_bytes += size_bytes
+        self.added_bytes += size_bytes
+
+    def release(self, size_bytes: int) -> None:
+        self.reserved_bytes -= size_bytes
+
+    @contextmanager
+    def stream(self) -> Iterator[None]:
+        """Count a stream. Only its watches are refused, so that others on it can continue."""
+        self._add(WATCH_STREAM_BYTES)
+        try:
+            yield
+        finally:
+            self.release(WATCH_STREAM_BYTES)
+
 
 class Budget:
     """The budget of one node."""
 
     def __init__(self, budget_bytes: int = DEFAULT_BUDGET_BYTES) -> None:
         shares: list[Share] = []
-        self.calls = Share("MAX_CALL_BYTES_UNDER_WAY", budget_bytes, shares)
-        self.arrivals = Share("MAX_ARRIVAL_BYTES", budget_bytes, shares)
-        self.replies = Share("MAX_REPLY_BYTES_UNDER_WAY", budget_bytes, shares)
-        self.events = Share("MAX_REPLY_BYTES_UNDER_WAY", budget_bytes, shares)
+        self.watches = watches = WatchMemory(budget_bytes * 4 // 3)  # a third of memory_bytes
+        self.calls = Share("MAX_CALL_BYTES_UNDER_WAY", budget_bytes, shares, watches)
+        self.arrivals = Share("MAX_ARRIVAL_BYTES", budget_bytes, shares, watches)
+        self.replies = Share("MAX_REPLY_BYTES_UNDER_WAY", budget_bytes, shares, watches)
+        self.events = Share("MAX_REPLY_BYTES_UNDER_WAY", budget_bytes, shares, watches)
 
 
 class Share:
     """A part of a budget, in which bytes can be reserved. For one event loop."""
 
-    def __init__(self, limit: str, budget_bytes: int, shares: "list[Share]") -> None:
+    def __init__(
+        self, limit: str, budget_bytes: int, shares: "list[Share]", watches: WatchMemory
+    ) -> None:
         """Join the `shares` of a budget. `limit` names the most that this share may ever use.
 
         Shares with the same `limit` form a pool.
@@ -53,17 +105,19 @@ class Share:
         self._budget_bytes: int = budget_bytes
         self._least_bytes: int = min(self._limit_bytes, budget_bytes // 8)
         self._shares = shares
+        self._watches = watches
         self._waiting: deque[tuple[int, asyncio.Future[Reservation]]] = deque()
         shares.append(self)
 
     @property
     def maximum_bytes(self) -> int:
         """The size of the share, which depends on how much the other shares use now."""
-        pools, quarter = Counter[str](), self._budget_bytes // 4
+        budget_bytes = self._budget_bytes - self._watches.reserved_bytes // 4
+        pools, quarter = Counter[str](), budget_bytes // 4
         for share in self._shares:
             pools[share._limit] += share.reserved_bytes  # noqa: SLF001 - an object of this class
         rest_of_pool = pools.pop(self._limit) - self.reserved_bytes
-        left = self._budget_bytes - sum(max(used, quarter) for used in pools.values())
+        left = budget_bytes - sum(max(used, quarter) for used in pools.values())
         return max(self._least_bytes, min(self._limit_bytes, max(left, quarter) - rest_of_pool))
 
     @property

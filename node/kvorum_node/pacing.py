@@ -10,6 +10,8 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
 from functools import cached_property
+from heapq import heappop, heappush
+from itertools import count
 from typing import Final
 from weakref import WeakKeyDictionary
 
@@ -144,3 +146,31 @@ class Pacer:
         self._crowd.busy_pacers -= 1
         if self._waiting:
             self._work()
+
+
+class Trickle:
+    """Calls a few functions in each iteration of the event loop, and all that are overdue.
+
+    This is for functions that only wake a task, so that a Pacer cannot measure their cost.
+    """
+
+    def __init__(self, per_iteration: int) -> None:
+        self._per_iteration = per_iteration
+        self._waiting: list[tuple[float, int, Callable[[], None]]] = []
+        """A heap by deadline."""
+        self._numbers = count()
+
+    def add(self, function: Callable[[], None], *, within_seconds: float) -> None:
+        loop = asyncio.get_running_loop()
+        if not self._waiting:
+            loop.call_soon(self._work)
+        heappush(self._waiting, (loop.time() + within_seconds, next(self._numbers), function))
+
+    def _work(self) -> None:
+        loop, waiting, due = asyncio.get_running_loop(), self._waiting, list[Callable[[], None]]()
+        while waiting and (len(due) < self._per_iteration or waiting[0][0] <= loop.time()):
+            due.append(heappop(waiting)[2])
+        if waiting:
+            loop.call_soon(self._work)
+        for function in due:
+            function()

@@ -219,7 +219,11 @@ class Replica:
             guests_history_seconds=partial(guests_history_seconds, storage.path),
         )
         self.watches = WatchHub(
-            group.machine, connected=self.hears_leader, fail=driver.fail, stats=stats
+            group.machine,
+            connected=self.hears_leader,
+            fail=driver.fail,
+            stats=stats,
+            memory=shared.admission.watches,
         )
         throttle, wall_ms = shared.snapshot_throttle, shared.environment.wall_ms
         self.backups = Backups(group, storage, throttle, shared.exports, wall_ms=wall_ms)

@@ -308,3 +308,16 @@ async def test_events_and_progress_continue_without_gap_or_repeat_when_a_node_is
         while client.reported < written[-1]:
             await client.progress()
         assert client.revisions == dict.fromkeys(range(20), written)
+
+
+async def test_a_node_without_room_refuses_only_the_new_watch(
+    kv: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with client_of(kv) as client:
+        await client.create(key=b"a")
+        monkeypatch.setattr("kvorum_node.watches.hub.WATCH_BYTES", 1 << 60)
+        refused = await client.create(key=b"b")
+        assert refused.canceled
+        assert "too many requests" in refused.cancel_reason
+        await kv.put("a", 1)
+        assert (await client.read()).events

@@ -442,15 +442,15 @@ class _NodeCollector(Collector):
         labels = ["budget"]
         reserved = _gauge(
             "server_admission_reserved_bytes",
-            "Memory that messages have reserved, by share: calls, arrivals, replies, events.",
+            "Reserved memory, by share: calls, arrivals, replies, events, watches.",
             labels=labels,
         )
         refusals = CounterMetricFamily(
             "kvorum_server_admission_refusals",
-            "Messages that were refused because their share of the budget was exhausted.",
+            "Messages and watches that were refused because their share was exhausted.",
             labels=labels,
         )
-        for name in ("calls", "arrivals", "replies", "events"):
+        for name in ("calls", "arrivals", "replies", "events", "watches"):
             budget = getattr(admission, name)
             reserved.add_metric([name], budget.reserved_bytes)
             refusals.add_metric([name], budget.refusals)

@@ -8,5 +8,6 @@ shared_port.py     one port for connections with and without TLS
 copies.py          keeps a copied data directory away from the original cluster
 certificates.py    the certificate of the node
 exposure.py        security warnings
+garbage.py         keeps the pauses of the garbage collector short
 logs.py            log lines as text or JSON
 """

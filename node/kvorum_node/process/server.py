@@ -17,7 +17,6 @@ One process serves one node on one event loop. A fork after the start is not sup
 """
 
 import asyncio
-import gc
 import logging
 import os
 import socket
@@ -63,6 +62,7 @@ from kvorum_node.process import logs
 from kvorum_node.process.copies import CopyGuard
 from kvorum_node.process.empty_port import EmptyPort
 from kvorum_node.process.exposure import OpenCluster, refuse_open_cluster, warn_daily
+from kvorum_node.process.garbage import WatchFreezer, freeze_imports
 from kvorum_node.process.ports import Ports, address_in_use
 from kvorum_node.process.termination import (
     DRAIN_SECONDS,
@@ -112,11 +112,7 @@ def run(config: NodeConfig, warnings: Sequence[str] = ()) -> int:
     descriptors.raise_limit()
     # Load the version now: an upgrade may replace the package while this node runs.
     installed_version()
-    # Exclude all imported objects from garbage collection. Otherwise, each full collection would
-    # scan them and block the event loop for 30 ms or more.
-    gc.freeze()
-    # With the default of 700, collections mostly scan the objects of calls that are still running.
-    gc.set_threshold(10_000)
+    freeze_imports()
     try:
         _run_loop(config)
     except KvorumError as error:
@@ -339,6 +335,7 @@ async def _wait_for_stop(
         _warn_without_leader(node),
         measure_load(node.reports.announce_load),
         monitor_clocks(node),
+        WatchFreezer(node.admission.watches).run(),
         log_slowness(str(node), node.stats.slow_calls),
         LinkMonitor(node, probes.behind_seconds).run(),
     )

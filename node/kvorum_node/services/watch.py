@@ -62,7 +62,8 @@ class WatchService:
     async def _watch(self, requests: Requests, context: Context) -> None:
         group = await group_of_stream(self._node, _METHOD, context)
         try:
-            await _Rpc(self._node, self._audit, context, group).serve(requests)
+            with self._node.admission.watches.stream():
+                await _Rpc(self._node, self._audit, context, group).serve(requests)
         except KvorumError as error:
             await abort(context, to_status(error))
         except grpc.aio.InternalError:

@@ -60,7 +60,7 @@ def main() -> None:
     system.name_process(_NAME)
     with suppress(OSError, ValueError):
         system.raise_open_files_limit()
-    gc.freeze()  # as in a node (process/server.py)
+    gc.freeze()  # as in a node (process/garbage.py)
     gc.set_threshold(10_000)
     run = asyncio.run
     with suppress(ModuleNotFoundError):

@@ -8,6 +8,7 @@ groups share the budget of one engine.
     memory for RocksDB         half of (memory_bytes - PROCESS_BYTES). The rest is for the
                                interpreter, messages and values in progress, and the allocator
     budget for messages        a quarter of memory_bytes (budget.py)
+    memory for watches         up to a third of memory_bytes, partly from that budget
 
     write buffer of an engine  1/12 of the memory for RocksDB, at most DEFAULT_WRITE_BUFFER_BYTES:
                                larger ones only make flushes longer

@@ -22,10 +22,10 @@ from kvorum.errors import (
     ShuttingDown,
     StorageError,
 )
-from kvorum_node.budget import Budget, Share
+from kvorum_node.budget import WATCH_BYTES, Budget, Share, WatchMemory
 from kvorum_node.machine import Machine, Transition
 from kvorum_node.machine.steps import Steps
-from kvorum_node.pacing import Pacer
+from kvorum_node.pacing import Pacer, Trickle
 from kvorum_node.stats import Stats
 from kvorum_node.storage.layout import EventKind
 from kvorum_node.watches.cache import Cache, size_of
@@ -46,6 +46,10 @@ _LEADER_CHECKS: Final = 3
 _POSTPONE_SECONDS: Final = 0.1
 """How often a node without a leader checks whether it can answer the requests for progress."""
 
+_REPORTS_PER_ITERATION: Final = 2
+"""After a pause, the reports of thousands of streams are due together. gRPC needs several
+iterations of the event loop to accept one call, so long iterations would keep new watches out."""
+
 _ACTIVE_SECONDS: Final = 0.1
 _MIN_PAUSE_SECONDS: Final = 0.0015
 _MAX_PAUSE_SECONDS: Final = 0.048
@@ -64,6 +68,7 @@ class WatchHub:
         connected: Callable[[], bool],
         fail: Callable[[Exception], None],
         stats: Stats | None = None,
+        memory: WatchMemory | None = None,
     ) -> None:
         """Create a hub without watches. The caller reports all changes of `machine` to `observe`.
 
@@ -71,6 +76,7 @@ class WatchHub:
             connected: whether this node is in contact with the leader. Only then may it report
                 that nothing has changed.
             fail: called with an error after which the node must stop.
+            memory: shared by all hubs of the node.
         """
         self._machine = machine
         self.connected: Final = connected
@@ -89,8 +95,12 @@ class WatchHub:
         """Whether `_skip_all` waits for its turn. It also covers the revisions until then."""
         self.sending: Final = Pacer()
         """The pacer that all streams share to limit the time that they spend creating messages."""
+        self.intervals: Final = Trickle(_REPORTS_PER_ITERATION)
+        """The streams whose regular progress reports are due."""
         self._live: Index[Watch] = Index()
-        self._watches: dict[Watch, None] = {}
+        self._memory = memory or Budget().watches
+        self._watches: dict[Watch, int] = {}
+        """All watches, with the memory that they have reserved."""
         self._early: dict[Watch, asyncio.TimerHandle] = {}
         self._asking: dict[Watch, int] = {}
         """The revision that a client waits for. Until then, each advance is reported."""
@@ -224,7 +234,9 @@ class WatchHub:
         if after < self._machine.oldest_watch_revision:
             raise compacted(after, self._machine.oldest_revision)
         watch = Watch(begin, stream, scanned=after, budget=self._budget)
-        self._watches[watch] = None
+        size_bytes = WATCH_BYTES + 2 * begin.ByteSize()
+        self._memory.reserve(size_bytes)
+        self._watches[watch] = size_bytes
         if self._leader_check is None:
             self._check_leader(0)
         if after > newest:
@@ -238,7 +250,7 @@ class WatchHub:
 
     def remove(self, watch: Watch) -> None:
         """Remove a watch that has ended."""
-        self._watches.pop(watch, None)
+        self._memory.release(self._watches.pop(watch, 0))
         self._asking.pop(watch, None)
         if not self._watches and self._leader_check is not None:
             self._leader_check.cancel()

@@ -224,8 +224,17 @@ class WatchStream:
 
     def _start_timer(self, interval_ms: int) -> None:
         self._timers[interval_ms] = asyncio.get_running_loop().call_later(
-            interval_ms / 1000, self._on_interval, interval_ms
+            interval_ms / 1000, self._queue_report, interval_ms
         )
+
+    def _queue_report(self, interval_ms: int) -> None:
+        def report() -> None:
+            if self._timers.get(interval_ms) is timer:  # Otherwise, its watches have ended.
+                self._on_interval(interval_ms)
+
+        timer = self._timers[interval_ms]
+        # A client leaves after three intervals without a message.
+        self._hub.intervals.add(report, within_seconds=interval_ms / 1000)
 
     def _on_interval(self, interval_ms: int) -> None:
         self._start_timer(interval_ms)

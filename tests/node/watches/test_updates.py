@@ -1,6 +1,7 @@
 """The changes that a watch receives, its start and end, and progress updates."""
 
 import asyncio
+from itertools import pairwise
 from typing import Any
 
 import pytest
@@ -359,3 +360,24 @@ async def test_active_streams_send_at_common_times(
         assert again == pytest.approx(last + 0.048)
         now += 1.0
         assert hub.next_message_time(streams[0]) < now + 0.004
+
+
+async def test_the_reports_of_many_streams_are_spread_over_iterations(hub: WatchHub) -> None:
+    clients = [Client(hub) for _ in range(100)]
+    for client in clients:
+        await client.begin(1, progress_interval_ms=600_000)
+    for client in clients:  # as if a pause had made all timers due
+        [(interval_ms, timer)] = client.stream._timers.items()
+        timer.cancel()
+        client.stream._queue_report(interval_ms)
+    clients.pop().stream.close()
+    counts = [0]
+    while counts[-1] < len(clients):
+        await asyncio.sleep(0)
+        counts.append(sum(bool(client.stream._due) for client in clients))
+    assert max(after - before for before, after in pairwise(counts)) <= 2
+    overdue: list[int] = []
+    for _ in range(50):
+        hub.intervals.add(lambda: overdue.append(1), within_seconds=0)
+    await asyncio.sleep(0)
+    assert len(overdue) == 50

@@ -8,6 +8,8 @@ Rules:
 
 - The client reads one message ahead, and continues when the caller has taken all changes. For a
   caller that polls, it reads more, because that caller would otherwise fall behind.
+- Only some watches connect at a time (watch_turns.py). The time in which a new watch waits for
+  others that do begin does not count towards its timeout.
 - Watches have their own channels, so that large changes do not delay calls.
 - The client leaves a node that has sent nothing for SILENT_INTERVALS progress intervals: the node
   has lost its leader, or the connection is broken. Time in which the caller takes no changes does
@@ -25,6 +27,7 @@ Rules:
 
 import asyncio
 import logging
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -44,6 +47,7 @@ from kvorum._transport.assembly import Assembly
 from kvorum._transport.backend import Feed
 from kvorum._transport.cluster.connections import Connections
 from kvorum._transport.cluster.watch_timeouts import WatchTimeouts
+from kvorum._transport.cluster.watch_turns import Turn, WatchTurns, more_helpful
 from kvorum._transport.pending import check_loop
 from kvorum.errors import (
     Closed,
@@ -54,6 +58,7 @@ from kvorum.errors import (
     NamespaceNotFound,
     NoNodeReachable,
     NotLeader,
+    Overloaded,
     ShuttingDown,
     Unauthenticated,
     Unavailable,
@@ -110,6 +115,7 @@ class ClusterWatches:
         self.channels: Final = connections.watches
         self.loop: Final = asyncio.get_running_loop()
         self.may_connect: Final = connections.may_watch
+        self.turns: Final = WatchTurns()
         self._feeds: set[ClusterFeed] = set()
         self._closed = False
 
@@ -222,6 +228,7 @@ class ClusterFeed(Feed):
         self._tried: set[str] = set()
         self._attempts = 0
         """The number of attempts since a node last began the watch."""
+        self._first_turn_at = math.inf
         self._silences = 0
         """How many silent nodes the watch has left since its last progress report. Each doubles
         the patience, because the cause may be a large message on a slow link."""
@@ -230,7 +237,8 @@ class ClusterFeed(Feed):
         self._max_ahead_bytes = 0
         self._changed = asyncio.Event()
         self._taken = asyncio.Event()
-        self._last_failure: KvorumError | None = None
+        self._obstacle: KvorumError | None = None
+        """Why the attempts have failed since a node last began the watch."""
         self._failure: KvorumError | None = None
         self._task: asyncio.Task[None] | None = None
 
@@ -242,11 +250,14 @@ class ClusterFeed(Feed):
             raise self._failure.with_traceback(None)
         if self._task is None:
             self._task = asyncio.create_task(self._run(), name="kvorum watch")
-        try:
-            async with asyncio.timeout(self._timeout_seconds):
-                return await self._wait_begun()
-        except TimeoutError:
-            error = self._not_begun()
+        now = self._watches.loop.time
+        since = now()
+        while (seconds := since + self._timeout_seconds - now()) > 0:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(seconds):
+                    return await self._wait_begun()
+            since = max(since, min(self._first_turn_at, self._watches.turns.begun_at))
+        error = self._not_begun()
         await self.end(error)
         raise error
 
@@ -325,15 +336,20 @@ class ClusterFeed(Feed):
             await self._wait_change()
         return self._begun
 
-    def _not_begun(self) -> NoNodeReachable:
+    def _not_begun(self) -> NoNodeReachable | Overloaded:
+        failure = self._obstacle or self._watches.turns.failure
+        if isinstance(failure, Overloaded):
+            refusal = Overloaded(f"no node has room for the watch: {failure.message}")
+            refusal.metadata = failure.metadata
+            return refusal
         asked = tuple(self._watches.cluster.within_reach())
-        because = "" if self._last_failure is None else f" ({self._last_failure})"
+        because = "" if failure is None else f" ({failure})"
         error = NoNodeReachable(
             f"no node has begun the watch within {self._timeout_seconds:g} s: asked"
             f" {', '.join(asked)}{because}",
             nodes=asked,
         )
-        error.__cause__ = self._last_failure
+        error.__cause__ = failure
         return error
 
     async def _wait_change(self) -> None:
@@ -348,46 +364,58 @@ class ClusterFeed(Feed):
         self._changed.set()
 
     async def _run(self) -> None:
+        watches = self._watches
+        turn = Turn(watches.turns)
         try:
             if self._position is None:
                 self._position = await self._watches.newest_revision(
                     self._request, self._timeout_seconds
                 )
                 self._is_confirmed, self._history = True, self._watches.identity.history
-            watches = self._watches
             while True:
+                await turn.take()
+                self._first_turn_at = min(self._first_turn_at, watches.loop.time())
                 while not watches.may_connect.is_set():
                     await watches.may_connect.wait()
                 address = watches.cluster.choose_for_watch(self._tried, watches.replicas)
-                failure = self._last_failure = await self._follow(address, "", self._position)
+                failure = await self._follow(address, "", self._position, turn)
                 if isinstance(failure, NotLeader) and watches.may_connect.is_set():
                     watches.replicas.discard(address)
                     named = (failure.metadata.get(key, "") for key in ("leader", "address"))
                     route = watches.cluster.route_to_leader(*named, named_by=address)
-                    self._last_failure = await self._follow(*route, self._position)
-                logger.debug("a watch leaves the node %s (%s)", address, self._last_failure)
-                self._tried.add(address)
-                if self._attempts >= len(watches.cluster.endpoints):
-                    watches.channels.doubt(address)
-                await self._pause()
+                    failure = await self._follow(*route, self._position, turn)
+                await self._leave(address, failure, turn)
         except KvorumError as error:
             self._fail(error)
         except Exception as error:  # noqa: BLE001 - callers must not wait forever
             failure = KvorumError(f"the watch failed: {error}")
             failure.__cause__ = error
             self._fail(failure)
+        finally:
+            turn.give_back()
 
-    async def _pause(self) -> None:
+    async def _leave(self, address: str, failure: KvorumError, turn: Turn) -> None:
         """Wait before the next attempt. The first pauses are short: another node probably works."""
-        doublings = min(self._attempts, 10)
-        pause = min(MIN_PAUSE_SECONDS * 2**doublings, MAX_PAUSE_SECONDS)
-        pause *= SystemRandom().uniform(0.5, 1.0)
+        logger.debug("a watch leaves the node %s (%s)", address, failure)
+        watches, attempts = self._watches, self._attempts
+        self._tried.add(address)
+        self._obstacle = more_helpful(self._obstacle, failure)
         self._attempts += 1
-        failure = self._last_failure
-        asked_seconds = None if failure is None else failure.retry_delay_seconds
-        await asyncio.sleep(max(pause, asked_delay(asked_seconds)))
+        if turn.is_held:
+            attempts = max(attempts, watches.turns.attempts)
+            watches.turns.note_failure(failure)
+        if attempts >= len(watches.cluster.endpoints):
+            watches.channels.doubt(address)
+        has_tried_all = self._tried.issuperset(watches.cluster.within_reach())
+        if has_tried_all and self._begun is not None and isinstance(self._obstacle, Overloaded):
+            watches.turns.warn_of_refusal(self._obstacle)
+        pause = min(MIN_PAUSE_SECONDS * 2 ** min(attempts, 10), MAX_PAUSE_SECONDS)
+        pause *= SystemRandom().uniform(0.5, 1.0)
+        await asyncio.sleep(max(pause, asked_delay(failure.retry_delay_seconds)))
+        if has_tried_all:
+            turn.give_back()
 
-    async def _follow(self, address: str, member: str, position: int) -> KvorumError:
+    async def _follow(self, address: str, member: str, position: int, turn: Turn) -> KvorumError:
         """Pass on the changes from one node. Returns why the node cannot continue.
 
         Raises errors that another node would return as well.
@@ -418,7 +446,7 @@ class ClusterFeed(Feed):
                     self._check_origin(address, response)
                 timeouts.note_answer()
                 ahead_bytes = response.ByteSize() + (ahead_bytes if self._heard else 0)
-                self._receive(response, assembly, stream.write)
+                self._receive(response, assembly, stream.write, turn)
                 del response  # an idle watch must not keep its last message
                 has_heard, limit_seconds = True, self._idle_seconds
                 if self._heard and ahead_bytes >= self._max_ahead_bytes:
@@ -470,6 +498,7 @@ class ClusterFeed(Feed):
         response: WatchResponse,
         assembly: Assembly,
         write: Callable[[WatchRequest], Awaitable[None]],
+        turn: Turn,
     ) -> None:
         for update in response.updates:
             heard = assembly.add(update)
@@ -477,7 +506,9 @@ class ClusterFeed(Feed):
                 continue
             if isinstance(heard, int):
                 self._tried.clear()
-                self._attempts = 0
+                self._attempts, self._obstacle = 0, None
+                self._watches.turns.note_begun()
+                turn.give_back()
                 self._requests.connect(write, answers=update.begun.answers_progress)
                 if self._begun is None:
                     self._begun = heard

@@ -8,7 +8,7 @@ from typing import Final
 
 from kvorum import limits
 from kvorum.codecs import encode_bound
-from kvorum.errors import Compacted, KvorumError, PermissionDenied
+from kvorum.errors import Compacted, KvorumError, Overloaded, PermissionDenied
 from kvorum.etcd.caller import Caller
 from kvorum.etcd.errors import EtcdError, Known, translate
 from kvorum.etcd.memory import WATCH_BYTES, Reservation
@@ -36,7 +36,7 @@ _MEMORY_RETRY_SECONDS: Final = 0.5
 
 
 class NoRoom(EtcdError):
-    """The gateway has no memory for another watch."""
+    """The gateway or the nodes have no memory for another watch."""
 
 
 class Barrier:
@@ -141,8 +141,11 @@ class Watcher:
                 await self._kv.get(self._span.start, revision=self.position, type="bytes")
             except Compacted:  # Kubernetes recognizes this case by the missing records.
                 self._without_previous = self.start
-        with suppress(Compacted):
-            await self._connect()
+        try:
+            with suppress(Compacted):
+                await self._connect()
+        except Overloaded as error:  # The other watches of the stream can continue.
+            raise NoRoom(*Known.TOO_MANY_REQUESTS.value) from error
         self._postpone_notification()
 
     async def run(self) -> None:
