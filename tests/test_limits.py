@@ -164,7 +164,7 @@ ASKED: Final = {
     "MAX_TTL_MS": Asked(lambda ttl_ms: _put(ttl_ms=ttl_ms)),
     "MAX_PAGE_RECORDS": Asked(lambda size: Call(id=1, list=ListRequest(page_size=size))),
     "MAX_RANGE_RECORDS": Asked(
-        lambda limit: txn(Operation(delete_range=DeleteRangeOperation(limit=limit)))
+        lambda limit: txn(Operation(delete_range=DeleteRangeOperation(range={}, limit=limit)))
     ),
     "MAX_RATE_LIMITS": Asked(_takes, InvalidArgument),
     "MAX_RATE_LIMIT": Asked(lambda limit: _take(limit=limit), InvalidArgument),
@@ -244,7 +244,7 @@ def test_records_of_a_range(monkeypatch: pytest.MonkeyPatch, maximum: int) -> No
     monkeypatch.setattr(limits, "MAX_RANGE_RECORDS", maximum)
     machine = _machine()
     check = Check(range=KeyRange(), version=1)
-    remove = Operation(delete_range=DeleteRangeOperation())
+    remove = Operation(delete_range=DeleteRangeOperation(range={}))
     for number in range(maximum):
         run_one(machine, put(b"%d" % number))
     assert run_one(machine, checks=[check]).succeeded
@@ -554,7 +554,8 @@ async def test_a_range_and_a_key_of_it_are_written_one_after_the_other(
         txn(put(b"a"), Operation(list=ListOperation(limit=-1))),
         txn(put(b"a"), Operation(list=ListOperation(limit=limits.MAX_PAGE_RECORDS + 1))),
         txn(put(b"a"), Operation(list=ListOperation(range=KeyRange(start=b"b", end=b"a")))),
-        txn(put(b"a"), Operation(delete_range=DeleteRangeOperation(limit=-1))),
+        txn(put(b"a"), Operation(delete_range=DeleteRangeOperation(range={}, limit=-1))),
+        txn(put(b"a"), Operation(delete_range=DeleteRangeOperation())),
         txn(
             put(b"a"),
             Operation(delete_range=DeleteRangeOperation(range=KeyRange(start=b"b", end=b"a"))),

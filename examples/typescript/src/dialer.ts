@@ -132,6 +132,8 @@ export class Dialer {
 
 export function metadataOf(token: string): Metadata {
   const metadata = new Metadata();
+  // A call must have the same result as on a session, which accepts a cost or an amount of 0.
+  metadata.set("kvorum-allow-unset", "true");
   if (token) metadata.set("authorization", `Bearer ${token}`);
   return metadata;
 }

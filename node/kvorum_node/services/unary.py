@@ -35,6 +35,7 @@ from kvorum_node.services.forwarder import Forwarder
 from kvorum_node.services.running_calls import RunningCalls
 from kvorum_node.services.sampling import AddBytes, Sample
 from kvorum_node.unknown_fields import is_all_known
+from kvorum_node.validation import validate_fields_are_set
 from kvorumpb.v1 import kv_pb2
 from kvorumpb.v1.kv_pb2 import Call, Reply
 
@@ -95,6 +96,8 @@ class _Request:
         self.writes = method.writes and not only_reads(call, method.field)
         metadata = dict(context.invocation_metadata() or ())
         self.may_forward = FORWARDED not in metadata
+        if method.field == "txn" and self.writes and self.may_forward:
+            validate_fields_are_set(call.txn, metadata)
         self.reference = ""
         """The namespace that the call selects."""
         if method.field not in MAP_REQUESTS:

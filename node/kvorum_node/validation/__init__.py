@@ -6,6 +6,7 @@ Rules:
 - An error says what is wrong and how to correct it. It names the key, shortened if it is long.
 
     parts.py         keys, values, ranges and index entries, which are parts of many requests
+    unset_fields.py  fields whose default would do harm if a generated client forgot them
     reads.py, writes.py, rate_limits.py, watches.py
 """
 
@@ -22,6 +23,7 @@ from kvorum_node.validation.parts import (
 )
 from kvorum_node.validation.rate_limits import validate_rate_limit
 from kvorum_node.validation.reads import validate_get, validate_list, validate_page_size
+from kvorum_node.validation.unset_fields import validate_fields_are_set
 from kvorum_node.validation.watches import validate_begin_watch
 from kvorum_node.validation.writes import (
     validate_client,
@@ -36,6 +38,7 @@ __all__ = [
     "shown",
     "validate_begin_watch",
     "validate_client",
+    "validate_fields_are_set",
     "validate_get",
     "validate_index_name",
     "validate_index_value",

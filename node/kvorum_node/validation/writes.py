@@ -18,7 +18,14 @@ from kvorum_node.validation.parts import (
 )
 from kvorum_node.validation.rate_limits import validate_rate_limit
 from kvorum_node.validation.reads import validate_page_size, validate_revision
-from kvorumpb.v1.command_pb2 import AddOperation, Check, Operation, PutOperation, Transaction
+from kvorumpb.v1.command_pb2 import (
+    AddOperation,
+    Check,
+    DeleteRangeOperation,
+    Operation,
+    PutOperation,
+    Transaction,
+)
 from kvorumpb.v1.kv_pb2 import Origin, PutRequest
 
 
@@ -199,8 +206,7 @@ def _validate_branch(branch: str, operations: Sequence[Operation]) -> None:  # n
                 validate_revision(operation.list.revision)
                 continue
             case "delete_range":
-                validate_range(operation.delete_range.range)
-                _validate_range_limit(operation.delete_range.limit, where)
+                _validate_delete_range(operation.delete_range, where)
                 continue
             case "rate_limit":
                 validate_rate_limit(operation.rate_limit, where, limited)
@@ -282,7 +288,11 @@ def _validate_add(add: AddOperation, where: str) -> None:
         )
 
 
-def _validate_range_limit(limit: int, where: str) -> None:
+def _validate_delete_range(deletion: DeleteRangeOperation, where: str) -> None:
+    if not deletion.HasField("range"):
+        raise InvalidArgument(f"{where} of the transaction has no range: set the keys to delete")
+    validate_range(deletion.range)
+    limit = deletion.limit
     if limit < 0:
         raise InvalidArgument(
             f"{where} of the transaction has the limit {limit}: give at least 1, or 0 for all"

@@ -18,7 +18,9 @@ import kvorum
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.local_cluster.partition import CannotPartition, Partition
 from kvorum.local_cluster.rolling_restart import wait_until_ready
+from kvorum_node.services.kv import SERVICE
 from kvorum_node.services.options import SERVER_OPTIONS
+from kvorum_node.services.unary import METHODS
 from kvorumpb.v1.cluster_pb2 import GetStatusResponse
 from kvorumpb.v1.kv_pb2 import GetRequest, GetResponse, PutRequest, TxnRequest
 from tests.support.cluster.clusters import LASTING_LEADER
@@ -33,6 +35,11 @@ PAGE = (ROOT / "docs/writing-a-client.md").read_text()
 BLOCKS = dict(re.findall(r"^```(\w+)\n(.*?)^```", PAGE, re.M | re.S))
 NUMBERS = {name: int(number) for name, number in re.findall(r'"(grpc\.\S+)": ([\d_]+)', PAGE)}
 OPTIONS = [("grpc.service_config", BLOCKS["json"]), ("grpc.enable_http_proxy", 0), *NUMBERS.items()]
+RETRYING_WRITES = json.loads(BLOCKS["json"])
+"""The service config for a client that numbers its writes."""
+RETRYING_WRITES["methodConfig"][-1]["name"] += [
+    {"service": "kvorumpb.v1.KV", "method": method} for method in ("Put", "Delete", "Txn")
+]
 WRITERS = ("default", "shop") * 4
 """The namespace of each writer. A node forwards the calls of `default` in another way."""
 BACKOFF_SECONDS = 6
@@ -41,7 +48,8 @@ longer."""
 
 
 def connect(addresses: Sequence[str]) -> grpc.aio.Channel:
-    return grpc.aio.insecure_channel(f"ipv4:{','.join(addresses)}", OPTIONS)
+    options = dict(OPTIONS) | {"grpc.service_config": json.dumps(RETRYING_WRITES)}
+    return grpc.aio.insecure_channel(f"ipv4:{','.join(addresses)}", list(options.items()))
 
 
 def send(channel: grpc.aio.Channel, request: Message) -> Any:
@@ -205,6 +213,27 @@ async def test_the_timeout_does_not_end_a_session(empty_cluster: LocalCluster) -
         await asyncio.sleep(0.5)
         await session.done_writing()
         assert await session.code() is grpc.StatusCode.OK
+
+
+async def test_only_reads_are_sent_again_if_their_outcome_is_unknown() -> None:
+    attempts = Counter[bytes]()
+
+    async def fail_once(request: bytes, context: Any) -> bytes:
+        attempts[request] += 1
+        if attempts[request] == 1:
+            await context.abort(grpc.StatusCode.UNAVAILABLE, "the connection broke")
+        return b""
+
+    names = [method.name for method in METHODS]
+    handlers = dict.fromkeys(names, grpc.unary_unary_rpc_method_handler(fail_once))
+    server = grpc.aio.server(handlers=[grpc.method_handlers_generic_handler(SERVICE, handlers)])
+    port = server.add_insecure_port("127.0.0.1:0")
+    await server.start()
+    async with grpc.aio.insecure_channel(f"127.0.0.1:{port}", OPTIONS) as channel:
+        for name in names:
+            await channel.unary_unary(f"/{SERVICE}/{name}")(name.encode()).code()
+    await server.stop(None)
+    assert attempts == {method.name.encode(): 1 if method.writes else 2 for method in METHODS}
 
 
 def test_the_successes_of_two_nodes_pay_for_the_retries_of_a_third() -> None:

@@ -32,7 +32,7 @@ NEW: list[dict[str, Any]] = [
     {"operations": [{"put": {"key": b"a", "lease": 1}}]},
     {"operations": [{"put": {"key": b"a", "keep_value": True}}]},
     {"otherwise": [{"put": {"key": b"a", "keep_lease": True}}]},
-    {"operations": [{"delete_range": {"return_previous": True}}]},
+    {"operations": [{"delete_range": {"range": {}, "return_previous": True}}]},
     {"operations": [{"list": {"count": True}}]},
     {"operations": [{"list": {"revision": 1}}]},
     {"operations": [{"compact": {"revision": 1}}]},

@@ -389,6 +389,9 @@ class Transaction(_message.Message):
 
     Up to 1,024 checks and operations, and 32 MiB. `operations` and `otherwise` may each write a
     key only once. An operation on leases must be the only one of its branch.
+
+    Some fields are "required by Txn": the method Txn refuses 0 or an empty value, unless the call has
+    the metadata `kvorum-allow-unset: true`. A Session accepts these values.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -422,9 +425,8 @@ class KeyRange(_message.Message):
     """Keys from start (included) to end (excluded), in the order of their bytes. If start is empty,
     the range begins with the first key. If end is empty, it includes the last key.
 
-    Warning: a missing or empty range means ALL keys, and `start` alone is not a prefix. For a prefix,
-    set `end` to the prefix with its last byte increased by 1: from "user:" to "user;". Remove
-    trailing bytes 0xFF first.
+    `start` alone is not a prefix. For a prefix, set `end` to the prefix with its last byte increased
+    by 1: from "user:" to "user;". Remove trailing bytes 0xFF first.
     """
 
     DESCRIPTOR: _descriptor.Descriptor
@@ -792,7 +794,7 @@ class AddOperation(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     amount: _builtins.int
-    """Can be negative. Warning: the default adds 0, not 1."""
+    """Can be negative. Required by Txn."""
     min: _builtins.int
     """The bounds of the sum. If it would leave them, the operation fails with OUT_OF_BOUNDS, or
     with `saturate` adds only as much as they allow. A value outside the bounds can still move
@@ -897,9 +899,7 @@ class DeleteRangeOperation(_message.Message):
     """Return the deleted records in DeleteRangeResult. Feature level 6."""
     @_builtins.property
     def range(self) -> Global___KeyRange:
-        """Warning: without a range, ALL records of the namespace are deleted. Without `end`, all records
-        from `start` on are deleted. KeyRange explains how to select a prefix.
-        """
+        """Must be set, and both its bounds are required by Txn. KeyRange explains how to select a prefix."""
 
     def __init__(
         self,
@@ -926,7 +926,9 @@ class TouchOperation(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     ttl_ms: _builtins.int
-    """The record expires after this time, in milliseconds. Warning: with 0, it no longer expires."""
+    """The record expires after this time, in milliseconds. With 0, it no longer expires.
+    Required by Txn.
+    """
     def __init__(
         self,
         *,
@@ -1067,8 +1069,8 @@ class RateLimit(_message.Message):
     """How much can be taken in `window_ms`."""
     window_ms: _builtins.int
     cost: _builtins.int
-    """How much to take, usually 1. Warning: the default 0 is ALWAYS allowed. It takes nothing, and
-    returns the state of the limit.
+    """How much to take, usually 1. Required by Txn, except with `reset`. 0 is always allowed: it
+    takes nothing, and returns the state of the limit.
     """
     burst: _builtins.int
     """Only for GCRA: how much can be taken at once, at most `limit`. 0 is the same as `limit`."""

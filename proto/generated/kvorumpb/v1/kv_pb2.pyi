@@ -146,8 +146,8 @@ class Origin(_message.Message):
     If a write gets no answer, the client sends it again with the same number. If the first
     attempt was applied, the node returns its result and does not apply the write again.
 
-    Warning: a write without an origin can be applied twice if it is retried after a broken
-    connection, also by the retry policy of gRPC.
+    After a broken connection, retry only writes that have an origin. Others could be applied twice,
+    so a retry policy of gRPC must not cover them.
 
     If RegisterClient gets no answer, register a new ID. A delayed copy of the first request
     could otherwise register the ID a second time after the cluster has forgotten its results.
