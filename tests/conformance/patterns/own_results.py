@@ -127,6 +127,7 @@ async def reads_of_flags(flags: FeatureFlags, given: Any, label: str) -> Reads:
 
         return call
 
+    await flags.wait_for(0)
     await flags.set("menu", percentage=100, variants={"new": given})
     change(await flags.edit("other", lambda old: old.replace(variants={"a": []}), create=True))
     flag = present(await flags.get("menu"))
