@@ -40,7 +40,8 @@ class Operator:
     async def apply(self, *options: str, error: str = "", token: str = "", **content: Any) -> str:
         """Also checks that a second run changes nothing."""
         path = self.folder / "file.json"
-        path.write_text(json.dumps(content))
+        owner = {"owner": "unnamed"} if content.keys() & {"roles", "users"} else {}
+        path.write_text(json.dumps(owner | content))
         ran = await self.run("apply", str(path), *options, token=token)
         assert ran.status == bool(error), ran.err
         assert error in " ".join(ran.err.split())
@@ -114,7 +115,11 @@ async def test_tokens_are_replaced_and_move_to_a_renamed_user(operator: Operator
     await operator.apply(error="belongs to the user a", users={"b": user})
     printed += await operator.apply(owner="ops", users={"b": user})
     assert await operator.user_of(new) == "b"
-    await operator.run("token", "revoke", new)  # by mistake, instead of its ID
+    assert (await operator.run("token", "revoke", new)).status == 0
+    assert "stays revoked" in await operator.apply(owner="ops", users={"b": user})
+    assert await operator.user_of(new) == ""
+    for wrong in (new, new[:-1], f"'{new[:30]}"):
+        printed += (await operator.run("token", "revoke", wrong)).err
     with pytest.raises(InvalidToken, match="the file with this name"):
         read_token(Path(new))
     audit = operator.folder / "audit"
@@ -128,9 +133,9 @@ async def test_an_administrator_declares_and_replaces_its_own_token(operator: Op
     old = operator.token("t", operator.node.tokens["administrator"])
     user = {"roles": ["administrator"], "token_files": ["t"]}
     await operator.apply(error="belongs to the user administrator", users={"other": user})
-    await operator.apply(token=old, users={"administrator": user})
+    await operator.apply(token=old, owner="ops", users={"administrator": user})
     same_id = operator.token("t", old[:-43] + secrets.token_urlsafe(32))
-    await operator.apply(token=old, users={"administrator": user})
+    await operator.apply(token=old, owner="ops", users={"administrator": user})
     assert [await operator.user_of(token) for token in (old, same_id)] == ["", "administrator"]
     for name in ("administrator", "renamed"):
         await operator.apply(token=same_id, owner="ops", users={name: user})
@@ -178,7 +183,9 @@ async def test_an_unusable_file_ends_its_token_on_request(
     options = ("--revoke-unusable", "--grace=5m")
     await operator.apply(*options, error="users.shop: token_files[0]", owner="ops", users=users)
     assert await operator.user_of(tokens[0]) == ("" if content else "shop")
-    await operator.apply("--revoke-unusable", error="users.shop: token_files[0]", users=users)
+    await operator.apply(
+        "--revoke-unusable", error="users.shop: token_files[0]", owner="ops", users=users
+    )
     assert [await operator.user_of(token) for token in tokens] == ["", "shop"]
 
 
@@ -196,7 +203,7 @@ async def test_the_caller_keeps_its_access_until_it_has_a_replacement(operator: 
         assert await operator.user_of(second) == ""
     new, path = operator.token("own"), operator.folder / "file.json"
     users = {"ann": own, "broken": {"token_files": ["missing"]}}
-    path.write_text(json.dumps({"users": users, "namespaces": {"new": {}}}))
+    path.write_text(json.dumps({"owner": "ops", "users": users, "namespaces": {"new": {}}}))
     ran = await operator.run("apply", str(path), "--nodes=2", "--wait=0", token=old)
     assert "only 1 of 2 voters" in ran.err
     assert [await operator.user_of(token) for token in (old, new)] == ["", "ann"]
@@ -213,14 +220,16 @@ async def test_a_revision_applies_each_version_of_an_entry_once(operator: Operat
         f"token revoke {token_id(revoked)}",
     ):
         assert (await operator.run(*command.split())).status == 0
-    assert await operator.apply("--revision=1", **file) == "the file is applied\n"
+    assert (await operator.apply("--revision=1", **file)).startswith("the file is applied\n")
 
     for token in (secrets.token_hex(32), first):
         operator.token("a", token)
         printed = await operator.apply("--revision=1", **file)
-        assert [line.split()[0] for line in printed.splitlines()] == ["revoked", "added", "the"]
+        assert [line.split()[0] for line in printed.splitlines()][:3] == ["revoked", "added", "the"]
     printed = await operator.apply("--revision=2", **file)
-    assert all(text in printed for text in ("set namespace shop", "set role web", "of b"))
+    assert all(text in printed for text in ("set namespace shop", "set role web", "stays revoked"))
+    operator.token("b")
+    assert "of b" in await operator.apply("--revision=2", **file)
 
     await operator.apply("--revision=2", error="declare the role", **file | {"roles": {}})
     assert await operator.apply("--revision=2", **file) == "the file is applied\n"
@@ -246,23 +255,26 @@ async def test_a_waiting_run_ends_access_and_follows_the_file(operator: Operator
 def test_clients_read_the_token_that_a_file_declares(tmp_path: Path, encoding: str) -> None:
     token = secrets.token_hex(32)
     (tmp_path / "t").write_text(f"{token}\r\n", encoding=encoding)
-    (tmp_path / "file.toml").write_text('users.a.token_files = ["t"]')
+    (tmp_path / "file.toml").write_text('owner = "ops"\nusers.a.token_files = ["t"]')
     assert [*declaration.read(str(tmp_path / "file.toml")).users["a"].tokens] == [token_id(token)]
     assert read_token(tmp_path / "t") == token
 
 
-async def test_wildcards_and_placeholders_cause_warnings(operator: Operator) -> None:
+async def test_placeholders_are_no_tokens_and_odd_prefixes_cause_warnings(
+    operator: Operator,
+) -> None:
     name = "TOKEN_OF_THE_WEB_SHOP_IN_PRODUCTION"
     forms = ("${N}", "web-${N:-x}", "$N", "$(N)", "$env:N", "%N%", "{{.Values.N}}", "<N>", "a$N%")
     for number, form in enumerate(forms):
         operator.token(str(number), form.replace("N", name))
     permissions = {"write": ["shop:*", "cart:"], "read": ["${APP}:"], "patterns": ["lock:a:*"]}
     printed = await operator.apply(
+        error="users.a: token_files[0]: the token is a placeholder",
         roles={"web": {"namespaces": {"default": permissions}}},
         users={"a": {"token_files": [str(number) for number in range(9)]}},
     )
-    assert printed.count("warning:") == 10
-    assert printed.count("the token looks like a placeholder") == 8
+    assert printed.count("warning:") == 2
+    assert printed.count("added token") == 1
     assert "roles.web: the prefix '${APP}:' looks like a placeholder" in printed
     assert "roles.web: * is not a wildcard in the prefix 'shop:*': use 'shop:'" in printed
     assert name not in printed
@@ -343,6 +355,8 @@ TOKENS = {
         ("", "invalid JSON"),
         ("[roles.web]", "TOML needs a file name that ends with .toml"),
         ("[]", "expected a table with owner, namespaces"),
+        ('{"owner": "", "users": {"a": {}}}', "need an owner"),
+        ('{"owner": null, "roles": {"a": {}}}', "need an owner"),
         ('{"user": null}', "unknown key 'user': use owner, namespaces, roles, users"),
         ('{"users": {"a": {}, "a": {}}}', "the key 'a' is repeated"),
         ('{"users": {"a b": {}}}', "is not a name for a user"),
@@ -368,6 +382,8 @@ TOKENS = {
 def test_a_mistake_is_found_without_a_cluster(tmp_path: Path, content: str, message: str) -> None:
     for name, token in TOKENS.items():
         (tmp_path / name).write_text(token)
+    if content.startswith(('{"users', '{"roles')):
+        content = f'{{"owner": "ops", {content[1:]}'
     (tmp_path / "file").write_text(content.replace("TOKEN", TOKENS["good"]))
     ran = kvorum("apply", str(tmp_path / "file"), "--target=memory://")
     assert ran.status == 1

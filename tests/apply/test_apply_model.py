@@ -354,3 +354,60 @@ async def test_the_record_of_version_0_6_is_still_valid(leader: Cluster) -> None
     leader.write("a1")
     assert not await leader.apply(**shop())
     assert (len(leader.stored.roles), len(leader.stored.users)) == (1, 0)  # All were skipped.
+
+
+@pytest.mark.parametrize("revision", ["", "2"])
+async def test_a_revoked_token_never_returns(leader: Cluster, revision: str) -> None:
+    """The model is the declared tokens without those that a command has ever ended."""
+    for seed in range(10):
+        random, leader.stored, revoked = Random(seed), AccessRules(), set()
+        facts: Facts = set()
+        for _ in range(6):
+            facts = random_facts(random, facts) if random.random() < 0.7 or not facts else facts
+            assert not await leader.apply(revision, **declare(leader, facts)), seed
+            assert leader.tokens() == {what for _, what in facts if what in TOKENS} - revoked, seed
+            assert not {token for step in leader.history for token, _ in step} & revoked, seed
+            if (held := leader.tokens()) and random.random() < 0.7:
+                await leader.change(AccessChange(revoke_token=TOKENS[random.choice(sorted(held))]))
+            elif not revision:
+                await leader.change(
+                    AccessChange(remove_user=random.choice(leader.stored.users).name)
+                )
+            revoked |= held - leader.tokens()
+
+
+async def test_a_missing_file_brings_back_only_a_token_that_it_has_ended(leader: Cluster) -> None:
+    leader.write("a1", "b1")
+    await leader.apply(**shop("ab"))
+    await leader.change(AccessChange(revoke_token=TOKENS["a1"]))
+    for file in "ab":
+        (leader.folder / file).unlink()
+    for _ in range(3):
+        leader.now += GRACE
+        await leader.apply(**shop("ab"))
+    assert leader.tokens() == set()
+    leader.write("a1", "b1")
+    assert not await leader.apply(**shop("ab"))
+    assert leader.tokens() == {"b1"}
+
+
+async def test_a_token_that_the_cluster_has_refused_is_not_revoked(leader: Cluster) -> None:
+    def refuse(change: AccessChange) -> None:
+        if change.HasField("batch") or change.HasField("add_tokens"):
+            raise InvalidArgument("too large")
+
+    leader.write("a1")
+    leader.before_change = refuse
+    assert await leader.apply(**shop()) == {"users.shop"}
+    leader.before_change = lambda _: None
+    assert not await leader.apply(**shop())
+    assert leader.tokens() == {"a1"}
+
+
+async def test_a_token_that_was_revoked_under_version_0_12_stays_revoked(leader: Cluster) -> None:
+    files = b"files 65128eb814487b64:7837738c512d:0"
+    marks = [{"namespace": "managed-by", "prefix": one, "level": "READ"} for one in (files, b"ops")]
+    leader.stored = AccessRules(roles=[{"name": "applied-by-ops", "permissions": marks}])
+    leader.write("a1", "b1")
+    assert not await leader.apply(**shop("ab"))
+    assert leader.tokens() == {"b1"}

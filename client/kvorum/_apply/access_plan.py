@@ -5,14 +5,16 @@ declaration clearly withdraws ends, whatever else is wrong in it. The result the
 
 * the rights that the valid parts of the declaration grant, and
 * the present rights that an unclear part may stand for. An unclear part grants nothing new.
+
+A declared token that was ended without `kvorum apply` is *revoked*, and is never added again.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Self
+from typing import Final, NamedTuple, Self
 
 from kvorum import limits
-from kvorum._apply.applied_entries import KnownFile, Record, digest
+from kvorum._apply.applied_entries import NO_TOKEN, KnownFile, Record, digest
 from kvorum._apply.declaration import MANAGED_BY, Declaration, Mistake, Role, User
 from kvorumpb.v1.access_pb2 import (
     AccessChange,
@@ -22,6 +24,9 @@ from kvorumpb.v1.access_pb2 import (
     AccessUser,
     Permission,
 )
+
+_MAX_REVOKED: Final = 2000
+"""How many revoked tokens are remembered in addition to those that are still in a file."""
 
 
 class Step(NamedTuple):
@@ -75,13 +80,19 @@ class Access:
 
 
 class TokenFiles:
-    """Decides which tokens stay although no file contains them."""
+    """Decides which tokens stay although no file contains them, and which ones stay revoked."""
 
     def __init__(
-        self, declared: Declaration, record: Record, grace: float | None, now: int
+        self, declared: Declaration, record: Record, present: Access, grace: float | None, now: int
     ) -> None:
         """`grace` is the seconds until an unusable file ends its token. None means never."""
         self._before = record.files
+        held = {NO_TOKEN, *present.holders()}
+        for user in declared.users.values():  # A token may not have its derived ID yet.
+            held.update(token.id for original, token in user.tokens.items() if original in held)
+        known_ids = [*record.revoked, *sorted(file.token for file in record.files.values())]
+        self.revoked = dict.fromkeys(one for one in known_ids if one not in held)
+        """The IDs of the revoked tokens, as an ordered set."""
         self._listed: dict[str, KnownFile] = {}
         self._user_of: dict[str, str] = {}
         self.awaited: dict[str, set[str]] = {name: set() for name in declared.users}
@@ -111,17 +122,19 @@ class TokenFiles:
             return listed <= awaited
         return not sources or bool(awaited - self._before.keys())
 
-    def to_record(self, access: Access) -> dict[str, KnownFile]:
-        """Return the files to remember. A file is not the source of another user's token."""
+    def to_record(self, entries: set[str], access: Access) -> Record:
+        """Return what to remember. A file is not the source of another user's token."""
         holders = access.holders()
+        added = holders.keys() | self.revoked.keys()
         listed = {
-            key: file
+            key: file if file.token in added else file._replace(token=NO_TOKEN)
             for key, file in self._listed.items()
             if holders.get(file.token) in (None, self._user_of[key])
         }
         # A file that is no longer listed stays known while its token waits for a new file.
         waiting = holders.keys() - {file.token for file in listed.values()}
-        return {key: one for key, one in self._before.items() if one.token in waiting} | listed
+        files = {key: one for key, one in self._before.items() if one.token in waiting} | listed
+        return Record(entries, files, [*self.revoked][-_MAX_REVOKED:])
 
 
 class Plan:
@@ -229,7 +242,7 @@ class Plan:
                 yield token
 
     def _add_tokens(self, users: dict[str, User]) -> None:
-        holders = self.goal.holders()
+        holders, revoked = self.goal.holders(), self._files.revoked
         for name, user in users.items():
             tokens = self.goal.users[name].tokens
             for original_id, token in user.tokens.items():
@@ -237,7 +250,7 @@ class Plan:
                 if (holder := holders.get(known_as, name)) != name:
                     reason = f"the token {known_as} belongs to the user {holder}"
                     self.mistakes.append(Mistake(f"users.{name}", reason))
-                elif token.id not in holders and token.id not in user.shared:
+                elif not (token.id in holders or token.id in user.shared or token.id in revoked):
                     tokens.append(token)
             if len(tokens) > limits.MAX_USER_TOKENS:
                 del tokens[limits.MAX_USER_TOKENS :]

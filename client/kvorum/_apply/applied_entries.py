@@ -8,6 +8,7 @@ Each other prefix of the role has one of these forms:
 
     DIGESTDIGEST...                     the entries that `--revision` skips
     files DIGEST:TOKEN_ID:SECONDS ...   the token files
+    revoked TOKEN_ID ...                the declared tokens that a command has revoked
 """
 
 import re
@@ -23,6 +24,9 @@ from kvorumpb.v1.access_pb2 import AccessRole, Permission
 _DIGITS: Final = 16
 _WIDTH: Final = limits.MAX_KEY_BYTES // _DIGITS * _DIGITS
 _FILES: Final = "files "
+_REVOKED: Final = "revoked "
+
+NO_TOKEN: Final = "0"  # noqa: S105 - not a token
 
 
 def digest(*parts: object) -> str:
@@ -31,7 +35,8 @@ def digest(*parts: object) -> str:
 
 class KnownFile(NamedTuple):
     token: str
-    """The ID of the last token that the file has contained."""
+    """The ID of the last token that the file has contained. It is NO_TOKEN if a run has ended that
+    token, or could not add it, because the token would otherwise count as revoked."""
     missing_since: int = 0
     """The Unix time in seconds at which the grace period began, or 0."""
 
@@ -42,6 +47,8 @@ class Record:
     """The digests of the applied entries."""
     files: dict[str, KnownFile] = field(default_factory=dict)
     """By the digest of the user's name and the path."""
+    revoked: list[str] = field(default_factory=list)
+    """The IDs of the tokens that no run may add again. The newest is last."""
 
     @classmethod
     def from_role(cls, owner: Owner, role: AccessRole) -> Self:
@@ -51,6 +58,8 @@ class Record:
             if text.startswith(_FILES):
                 for key, token, since in re.findall(r"(\w+):(\w+):(\d+)", text):
                     record.files[key] = KnownFile(token, int(since))
+            elif text.startswith(_REVOKED):
+                record.revoked.extend(text.split()[1:])
             elif permission != owner.permission:
                 record.entries.update(wrap(text, _DIGITS))
         return record
@@ -58,7 +67,8 @@ class Record:
     def to_role(self, owner: Owner) -> AccessRole:
         files = sorted(f"{key}:{token}:{since}" for key, (token, since) in self.files.items())
         texts = wrap("".join(sorted(self.entries)), _WIDTH)
-        texts += wrap(" ".join(files), _WIDTH, initial_indent=_FILES, subsequent_indent=_FILES)
+        for kind, words in ((_FILES, files), (_REVOKED, self.revoked)):
+            texts += wrap(" ".join(words), _WIDTH, initial_indent=kind, subsequent_indent=kind)
         permissions = [
             Permission(namespace=MANAGED_BY, prefix=text.encode(), level=Permission.READ)
             for text in texts

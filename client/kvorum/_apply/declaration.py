@@ -97,8 +97,8 @@ class User:
     """None if they are unclear."""
     tokens: dict[str | None, AccessToken]
     """By `token_id`, which differs from the stored ID for a token of `kvorum token add`."""
-    placeholders: list[int]
-    """The positions of the token files whose content looks like a placeholder."""
+    placeholders: list[int] = field(default_factory=list, init=False)
+    """Always empty. It is part of the stored digests."""
     is_complete: bool
     """False if a token file is unusable."""
     files: list[TokenFile] | None = field(repr=False)
@@ -138,6 +138,7 @@ class Declaration:
     """The content of a file. The roles and users include the marks of the owner."""
 
     owner: Owner | None
+    """None only without roles and users."""
     namespaces: dict[str, Namespace | None]
     """None for a namespace with a mistake."""
     roles: dict[str, Role]
@@ -149,13 +150,6 @@ class Declaration:
         for name, role in self.roles.items():
             for warning in prefix_warnings(one.prefix.decode() for one in role.valid.permissions):
                 yield f"roles.{name}: {warning}"
-        for name, user in self.users.items():
-            for number in user.placeholders:
-                yield (
-                    f"users.{name}: token_files[{number}]: the token looks like a placeholder, but"
-                    " is used as it is, so it could be guessed: put a random token into the file,"
-                    " and apply again"
-                )
 
 
 def read(file: str) -> Declaration:
@@ -171,12 +165,19 @@ def read(file: str) -> Declaration:
                 raise InvalidArgument("its arrays or tables are nested too deeply") from None
         table = _table(document, owner=str, namespaces=dict, roles=dict, users=dict)
         owner = Owner(table["owner"]) if table.get("owner") else None
+        if owner is None and (table.get("roles") or table.get("users")):
+            raise InvalidArgument(
+                'roles and users need an owner, such as owner = "ops" in the first line. Otherwise,'
+                " those that you delete from the file would keep their access"
+            )
         mistakes: list[Mistake] = []
         valid = _entries(table, "namespaces", lambda name, one, _: _namespace(name, one), mistakes)
         spaces = {name: valid.get(name) for name in sorted(table.get("namespaces", ()))}
+        if owner is None:
+            return Declaration(None, spaces, {}, {}, mistakes)
         roles = _entries(table, "roles", partial(_role, owner), mistakes)
         users = _entries(table, "users", partial(_user, owner, Path(file).parent), mistakes)
-        if owner and users:
+        if users:
             with _at("owner"):
                 roles[owner.role] = _role(owner, owner.role, {}, [])
         _mark_shared_tokens(users, mistakes)
@@ -217,7 +218,7 @@ def _namespace(name: str, value: object) -> Namespace:
     return Namespace(replicas, partitions, history, quota, table.get("evict", False))
 
 
-def _role(owner: Owner | None, name: str, value: object, reasons: list[str]) -> Role:
+def _role(owner: Owner, name: str, value: object, reasons: list[str]) -> Role:
     check_name(name, "role")
     table = _clear_parts(value, reasons, admin=bool, namespaces=dict)
     admin, spaces = table.get("admin", False), table.get("namespaces", {})
@@ -235,7 +236,7 @@ def _role(owner: Owner | None, name: str, value: object, reasons: list[str]) -> 
         reasons.append("admin allows everything everywhere: remove admin or namespaces")
     if admin and reasons:
         admin = None
-    permissions += [owner.permission] if owner else []
+    permissions.append(owner.permission)
     valid = AccessRole(name=name, administrator=bool(admin), permissions=permissions)
     return Role(valid, admin is None, None if spaces is None else unclear)
 
@@ -256,28 +257,36 @@ def _permissions(namespace: str, value: object) -> list[Permission]:
     return permissions
 
 
-def _user(owner: Owner | None, folder: Path, name: str, value: object, reasons: list[str]) -> User:
+def _user(owner: Owner, folder: Path, name: str, value: object, reasons: list[str]) -> User:
     check_name(name, "user")
     table = _clear_parts(value, reasons, roles=list, token_files=list)
     roles, paths = table.get("roles", []), table.get("token_files", [])
-    tokens, placeholders, files = {}, [], []
+    tokens, files = {}, []
     for number, path in enumerate(paths or ()):
         token = None
         try:
             token = read_token_file(folder / path)
-            stored = tokens[token_id(token)] = imported_token(token)
+            stored = tokens[token_id(token)] = _declared_token(token)
         except (OSError, ValueError) as error:
             cause = getattr(error, "strerror", None) or "it is not a text file"
             reason = f"cannot read the file: {cause}" if token is None else error
             reasons.append(f"token_files[{number}]: {reason}")
             files.append(TokenFile(path, is_missing=isinstance(error, OSError) or token == ""))
         else:
-            placeholders += [number] if has_placeholder(token) else []
             files.append(TokenFile(path, stored.id))
-    if owner and roles is not None:
+    if roles is not None:
         roles = [*roles, owner.role]
     is_complete = all(file.token for file in files)
-    return User(roles, tokens, placeholders, is_complete, None if paths is None else files)
+    return User(roles, tokens, is_complete, None if paths is None else files)
+
+
+def _declared_token(token: str) -> AccessToken:
+    if has_placeholder(token):
+        raise InvalidArgument(
+            "the token is a placeholder that nothing has replaced, so others can know it: write the"
+            " output of `openssl rand -hex 32` into the file"
+        )
+    return imported_token(token)
 
 
 def _table(value: object, **types: type | tuple[type, ...]) -> dict[str, Any]:

@@ -15,6 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import asdict, dataclass
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -113,7 +114,7 @@ class _Attempt:
         elif self._options.revision or self._options.grace:
             option = "--revision" if self._options.revision else "--grace"
             raise errors.InvalidArgument(f"{option} needs a file with an owner")
-        files = TokenFiles(declared, self._record, self._options.grace, int(time.time()))
+        files = TokenFiles(declared, self._record, present, self._options.grace, int(time.time()))
         digests = await self._digests(files) if self._options.revision else {}
         skipped = {place for place in digests if digests[place] in self._record.entries}
         self._unfinished -= skipped
@@ -126,10 +127,11 @@ class _Attempt:
 
         def record(applied: set[str], access: Access) -> Record:
             entries = {digests[place] for place in applied}
-            kept = entries if self._options.revision else self._record.entries
-            return Record(kept, files.to_record(access))
+            return files.to_record(
+                entries if self._options.revision else self._record.entries, access
+            )
 
-        await self._commit([*present.steps_to(first)], record(skipped, first))
+        await self._commit(present, first, partial(record, skipped))
         try:
             await self._set_namespaces(target, overview)
         finally:
@@ -140,8 +142,17 @@ class _Attempt:
                 last = []
             # If the caller is renamed, separate steps would end its token before they add it again.
             is_divisible = not any(step.change.HasField("add_tokens") for step in last)
-            final = record(digests.keys() - pending, plan.goal if last else first)
-            await self._commit(last, final, is_divisible=is_divisible)
+            final = partial(record, digests.keys() - pending)
+            await self._commit(
+                first, plan.goal if last else first, final, is_divisible=is_divisible
+            )
+        for name, user in declared.users.items():
+            for number, file in enumerate(user.files or ()):
+                if file.token in files.revoked:
+                    console.hint(
+                        f"users.{name}: token_files[{number}]: the token {file.token} stays"
+                        " revoked. Write a new token into the file"
+                    )
         if declared.users and not rules.enabled:
             console.hint("access control is disabled: `kvorum auth enable`")
         return self._failed
@@ -177,28 +188,46 @@ class _Attempt:
         return any(place.startswith(("roles.", "users.")) for place in failed)
 
     async def _commit(
-        self, steps: list[Step], record: Record, *, is_divisible: bool = True
+        self,
+        old: Access,
+        new: Access,
+        record: Callable[[Access], Record],
+        *,
+        is_divisible: bool = True,
     ) -> None:
-        """Make the steps, and replace the record, in one change if the cluster accepts it."""
-        if (owner := self._declared.owner) and record != self._record:
-            change = AccessChange(put_role=record.to_role(owner))
-            if record == Record():
-                change = AccessChange(remove_role=owner.record)
-            steps, self._record = [Step("owner", "", change), *steps], record
-        if not steps:
+        """Make the differences, and replace the record, in one change if the cluster accepts it."""
+        recorded, steps = self._record, [*old.steps_to(new)]
+        if not (together := [*self._replace_record(record(new)), *steps]):
             return
-        batch = AccessBatch(version=self._version, changes=[step.change for step in steps])
+        batch = AccessBatch(version=self._version, changes=[step.change for step in together])
         try:
-            await self._send(AccessChange(batch=batch), steps)
+            await self._send(AccessChange(batch=batch), together)
         except (errors.InvalidArgument, errors.AccessChangeRefused):
             if (await self._admin.rules()).version != self._version:
                 raise _RulesChanged from None
             if not is_divisible:
                 raise
             # The leader is older than version 0.7, or refuses a step, which must not stop the rest.
-            for step in steps:
-                with self._separately(step.place):
-                    await self._send(step.change, [step])
+            # The record never has a token that was not added, because it would count as revoked.
+            self._record = recorded
+            await self._send_each([*self._replace_record(record(old)), *steps])
+            await self._send_each(
+                self._replace_record(record(Access.of(await self._admin.rules())))
+            )
+
+    def _replace_record(self, record: Record) -> list[Step]:
+        """Return the step that stores the record, unless it is unchanged."""
+        if not (owner := self._declared.owner) or record == self._record:
+            return []
+        self._record = record
+        if record == Record():
+            return [Step("owner", "", AccessChange(remove_role=owner.record))]
+        return [Step("owner", "", AccessChange(put_role=record.to_role(owner)))]
+
+    async def _send_each(self, steps: list[Step]) -> None:
+        for step in steps:
+            with self._separately(step.place):
+                await self._send(step.change, [step])
 
     async def _send(self, change: AccessChange, steps: list[Step]) -> None:
         await self._admin.change(change)

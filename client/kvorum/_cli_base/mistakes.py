@@ -4,8 +4,9 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-_VARIABLE: Final = re.compile(r"\$\{\w.*\}|\$\(\w+\)|\{\{.+\}\}")
-"""The variables of shells, Kubernetes and templates, which can be a part of a text."""
+_VARIABLE: Final = re.compile(r"\$\{\w+([.:?=+-][\w.:/?=+#-]*)?\}|\$\(\w+\)|\{\{[\w .:/|()$-]+\}\}")
+"""The variables of shells, Kubernetes and templates, which can be a part of a text. They contain
+only the characters of names, because random tokens with symbols must rarely match."""
 _PLACEHOLDER: Final = re.compile(r"\$(env:)?\w+|%\w+%|<[\w-]+>")
 """These forms count only as a whole text, because random tokens can contain them."""
 
