@@ -562,7 +562,7 @@ class LocalCluster:
     def _exclusively(self, *, create: bool = False) -> Iterator[IO[str]]:
         """Hold the lock. Two commands that start nodes at the same time would lose processes."""
         if create:
-            self.directory.mkdir(parents=True, exist_ok=True)
+            self.directory.mkdir(0o700, parents=True, exist_ok=True)
         else:
             self._file()  # raises an error before it creates a lock file without a cluster
         with self._lock_path.open("w") as lock:

@@ -58,6 +58,7 @@ def start(command: Sequence[str], log_file: Path) -> ProcessIdentity:
         for name, value in os.environ.items()
         if not name.startswith(client) and name not in place
     }
+    log_file.touch(0o600)
     with log_file.open("ab") as log:
         child = system.start_detached(
             command, environment, stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT

@@ -20,7 +20,11 @@ Reach = Callable[[Path], Path]
 
 
 def make_directory(path: Path) -> list[Path]:
-    """Create a directory durably. Returns the directories that were missing, innermost first."""
+    """Create a directory durably. Returns the directories that were missing, innermost first.
+
+    A new directory is private, which protects all files in it. An existing one keeps its mode, and
+    files follow the umask, so that users can share a directory that they have created.
+    """
     if path.exists() and not path.is_dir():
         raise StorageError(f"the data directory {path} is a file")
     for link in (path, *path.parents):
@@ -30,7 +34,7 @@ def make_directory(path: Path) -> list[Path]:
                 f" {link.readlink()}, which does not exist. Is its disk mounted?"
             )
     missing = [ancestor for ancestor in (path, *path.parents) if not ancestor.exists()]
-    path.mkdir(parents=True, exist_ok=True)
+    path.mkdir(0o700, parents=True, exist_ok=True)
     for created in missing:
         sync_directory(created.parent)
     return missing
