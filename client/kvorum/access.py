@@ -127,7 +127,7 @@ class AccessAdmin(ClusterAdmin):
     async def revoke_token(self, token_id: str) -> None:
         """Revoke a token.
 
-        The ID is the middle part of the token, `kvorum_ID_SECRET`. `rules` lists all IDs.
+        Pass the whole token, or one of the IDs that `rules` lists.
         """
         await self.change(AccessChange(revoke_token=token_id))
 

@@ -135,13 +135,21 @@ class Namespaces:
         return await self._change(call, self._seconds(timeout))
 
     async def drop(
-        self, name: str, *, if_id: int | None = None, timeout: float | None = None
+        self,
+        name: str,
+        *,
+        if_id: int | None = None,
+        keep_permissions: bool = False,
+        timeout: float | None = None,
     ) -> None:
         """Delete a namespace with all its data. This cannot be undone.
 
         The calls and watches of its stores raise `NamespaceNotFound` from then on, also if the name
         is used again. Raises `NamespaceNotFound` if there is no such namespace, or if `if_id` is
         given and is not its `NamespaceInfo.id`.
+
+        Roles lose their permissions in the namespace. With `keep_permissions`, these apply to the
+        next namespace with the same name.
         """
         seconds, began = self._seconds(timeout), monotonic()
         dropped = await self._look_up(name, seconds, linearizable=True)
@@ -152,6 +160,7 @@ class Namespaces:
             )
         call = Call()
         call.change_namespaces.drop.name, call.change_namespaces.drop.id = name, dropped.id
+        call.change_namespaces.drop.keep_permissions = keep_permissions
         await self._change(call, remaining_seconds(seconds, monotonic() - began))
         await self._forget(name, below=dropped.id + 1)
 

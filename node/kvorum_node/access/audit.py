@@ -9,7 +9,8 @@ Rules:
 - Other calls on data and watches are logged only with the setting `audit_data`. Without it, they
   run no code of this module.
 - Values, metadata and tokens are never logged.
-- A line that cannot be written to the file goes to the log of the node.
+- A line that cannot be written to the file goes to the log of the node. More people can read that
+  log, so it gets only the beginning of each key, unless `audit_data` is set.
 
 Fields:
 
@@ -40,7 +41,7 @@ from typing import Final, NamedTuple
 from kvorum._shared.namespaces import DEFAULT
 from kvorum._shared.status import from_status
 from kvorum.errors import KvorumError, PermissionDenied, Unauthenticated
-from kvorum_node.access.audit_fields import call_keys, namespace_fields, watch_fields
+from kvorum_node.access.audit_fields import call_keys, namespace_fields, shorten_keys, watch_fields
 from kvorum_node.access.audit_file import AuditFile
 from kvorum_node.access.authorizer import Caller, Origin
 from kvorumpb.v1.kv_pb2 import Call, Reply
@@ -155,10 +156,8 @@ class Audit:
             **action.fields,
             **more,
         }
-        line = json.dumps(fields, ensure_ascii=False)
-        if not line.isprintable():  # JSON allows some control characters and line separators
-            line = json.dumps(fields)
-        if self._file is None or not self._append(self._file, line):
+        if self._file is None or not self._append(self._file, _to_line(fields)):
+            line = _to_line(fields if self.includes_data else _with_short_keys(fields))
             _logger.handle(_logger.makeRecord(_logger.name, logging.INFO, "", 0, line, (), None))
 
     def _append(self, file: AuditFile, line: str) -> bool:
@@ -199,6 +198,19 @@ class _Limit:
         if self._count == MAX_REJECTIONS_PER_SECOND + 1:
             _logger.warning("%s: the audit log does not contain all of them", self._problem)
         return self._count <= MAX_REJECTIONS_PER_SECOND
+
+
+def _to_line(fields: Mapping[str, object]) -> str:
+    line = json.dumps(fields, ensure_ascii=False)
+    # JSON allows some control characters and line separators.
+    return line if line.isprintable() else json.dumps(fields)
+
+
+def _with_short_keys(fields: Mapping[str, object]) -> Mapping[str, object]:
+    if not isinstance(keys := fields.get("keys"), list):
+        return fields
+    reason = shorten_keys(str(fields.get("reason", "")))
+    return {**fields, "keys": [*map(shorten_keys, keys)], "reason": reason}
 
 
 def _namespace(caller: Caller | None) -> dict[str, str]:

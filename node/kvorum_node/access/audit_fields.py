@@ -1,5 +1,6 @@
 """Describes requests for the audit log, without values, metadata and secrets."""
 
+import re
 from collections.abc import Iterable
 from typing import Any, Final
 
@@ -29,9 +30,24 @@ _MAX_KEYS: Final = 20
 """How many keys of a transaction are logged."""
 
 _MAX_NAME: Final = 80
+_ID_CHARACTERS: Final = 12
+
+_QUOTED: Final = re.compile(r"""(['"])((?:\\.|(?!\1)[^\\])*)\1""")
+_BEGINNING: Final = re.compile(r"(?:[^:/]{0,20}[:/])?.{0,4}")
 
 _LAST_TIME_MS: Final = 253_402_300_799_999
 """The end of the year 9999. A Timestamp cannot be later."""
+
+
+def shorten_keys(text: str) -> str:
+    """Keep only the first part of each key in quotes, because the rest can be a session ID."""
+
+    def shorten(quoted: re.Match[str]) -> str:
+        quote, key = quoted.groups()
+        kept = _BEGINNING.findall(key)[0]
+        return quoted[0] if kept == key else f"{quote}{kept}{quote}…"
+
+    return _QUOTED.sub(shorten, text)
 
 
 def request_fields(request: Message) -> Fields:
@@ -49,8 +65,8 @@ def request_fields(request: Message) -> Fields:
 def _access_fields(change: AccessChange) -> Fields:
     kind = change.WhichOneof("change") or "nothing"
     value = "" if kind == "batch" else getattr(change, kind, "")
-    # An administrator may give a complete token instead of its ID.
-    value = token_id(change.revoke_token.strip()) or value
+    if revoked := change.revoke_token.strip():  # It may be a token, or a part of one.
+        value = token_id(revoked) or revoked[:_ID_CHARACTERS]
     fields: Fields = {"details": without_secrets(f"{kind} {getattr(value, 'name', value)}")}
     match kind:
         case "put_role":

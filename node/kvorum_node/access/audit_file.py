@@ -3,6 +3,7 @@
 Rules:
 
 - The file contains only complete lines.
+- Only its owner can read a new file. An existing file keeps its permissions.
 - A file that was moved or deleted, for example by logrotate, is created again.
 - After an error the file is closed, so that deleting it frees its space. The next line opens the
   file again.
@@ -14,11 +15,15 @@ from io import FileIO
 from pathlib import Path
 
 
+def _open_privately(path: str, flags: int) -> int:
+    return os.open(path, flags, 0o600)
+
+
 class AuditFile:
     def __init__(self, path: Path) -> None:
         """Open the file for appending. Raise `OSError` if that fails."""
         self.path = path
-        self._file = FileIO(path, "a")
+        self._file = FileIO(path, "a", opener=_open_privately)
         self._has_partial_line = False
         """Whether the file ends with an incomplete line, for example because it is append-only."""
 
@@ -27,7 +32,7 @@ class AuditFile:
         try:
             if not self._is_current():
                 self._file.close()
-                self._file = FileIO(self.path, "a")
+                self._file = FileIO(self.path, "a", opener=_open_privately)
             self._write(f"{line}\n".encode())
         except OSError:
             self.close()

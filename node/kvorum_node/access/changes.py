@@ -8,6 +8,7 @@ from kvorum import limits
 from kvorum._shared import namespaces
 from kvorum.errors import AccessChangeRefused, InvalidArgument, LimitExceeded
 from kvorum.security.names import check_name
+from kvorum.security.tokens import token_hash, token_id
 from kvorumpb.v1.access_pb2 import (
     AccessChange,
     AccessRole,
@@ -68,6 +69,17 @@ def change_rules(
     return changed
 
 
+def without_namespace(rules: AccessRules, namespace: str) -> AccessRules:
+    """Return the rules without the permissions in a namespace other than `default`."""
+    changed = AccessRules()
+    changed.CopyFrom(rules)
+    for role in changed.roles:
+        for permission in [one for one in role.permissions if one.namespace == namespace]:
+            role.permissions.remove(permission)
+            changed.version = rules.version + 1
+    return changed
+
+
 def names_a_namespace(change: AccessChange) -> bool:
     """Whether the change grants something outside `default`. Older nodes would grant it there."""
     roles = (step.put_role for step in (change, *change.batch.changes))
@@ -106,7 +118,7 @@ class _Draft:
             case "add_tokens":
                 self._add_tokens(change.add_tokens)
             case "revoke_token":
-                self._revoke_token(change.revoke_token)
+                self._revoke_token(self._find_token(change.revoke_token.strip()))
             case "enabled" | "batch" as kind:
                 raise InvalidArgument(f"a batch cannot contain `{kind}`")
             case _:
@@ -147,10 +159,22 @@ class _Draft:
             self._revoke_token(expired)
         _check_count(len(user.tokens), "MAX_USER_TOKENS", limits.MAX_USER_TOKENS)
 
-    def _revoke_token(self, token_id: str) -> None:
-        if (user := self._holders.pop(token_id, None)) is None:
-            raise AccessChangeRefused(f"there is no token {token_id!r}")
-        user.tokens.remove(next(token for token in user.tokens if token.id == token_id))
+    def _find_token(self, text: str) -> str:
+        """Return the stored ID for an ID or a whole token. No error may show a secret."""
+        if text in self._holders:
+            return text
+        wanted = token_hash(text)
+        for user in self.users.values():
+            for token in user.tokens:
+                if token.hash == wanted:
+                    return token.id
+        if (named := text if _TOKEN_ID.fullmatch(text) else token_id(text)) is None:
+            raise AccessChangeRefused("there is no token like this: give its ID, or all of it")
+        raise AccessChangeRefused(f"there is no token {named!r}")
+
+    def _revoke_token(self, stored_id: str) -> None:
+        user = self._holders.pop(stored_id)
+        user.tokens.remove(next(token for token in user.tokens if token.id == stored_id))
 
     def _user(self, name: str) -> AccessUser:
         if name not in self.users:

@@ -10,6 +10,7 @@ members.py               the current members; member_changes.py adds and removes
 handover.py              transfers the leadership to a voter that has applied its log
 log_limits.py            log compaction: how much of each log to delete
 feature_level.py         raises the feature level when all members support it
+access_rules.py          commits changes of the users and roles
 newest_state.py          waits until a node has applied all committed entries
 housekeeping.py          deletes expired records and old history
 eviction.py              deletes records and history near the quota of a namespace that evicts

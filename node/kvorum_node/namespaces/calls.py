@@ -11,6 +11,8 @@ from kvorum.errors import InvalidArgument, KvorumError, PermissionDenied
 from kvorum_node import validation
 from kvorum_node.access.audit import Audit
 from kvorum_node.access.authorizer import Caller
+from kvorum_node.access.changes import without_namespace
+from kvorum_node.group.access_rules import update_rules
 from kvorum_node.group.newest_state import wait_for_newest_state
 from kvorum_node.namespaces import changes, recovery
 from kvorum_node.namespaces.gate import Gate
@@ -20,6 +22,7 @@ from kvorum_node.namespaces.store import NamespaceMapStore
 from kvorum_node.namespaces.view import groups_of
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId, NodeId, node_name, node_of
 from kvorumpb.v1 import namespace_pb2 as pb
+from kvorumpb.v1.access_pb2 import AccessRules
 from kvorumpb.v1.kv_pb2 import Call, Reply
 
 _LEADERS_SECONDS: Final = 5.0
@@ -108,6 +111,10 @@ class NamespaceCalls:
         if request.HasField("create") or request.HasField("recover"):
             await self._map.require_level_of(request.create, deadline=deadline)
             await wait_for_reports(self._default, self._reports)
+        if request.HasField("drop") and not request.drop.keep_permissions:
+            # This comes first, so that no failure leaves the permissions to a later namespace.
+            remove = partial(self._without_permissions, request.drop, caller)
+            await update_rules(self._default, remove, deadline=deadline)
         await self._map.update(partial(self._apply, request, caller), deadline=deadline)
         if not (request.HasField("create") or request.HasField("set")):
             return pb.ChangeNamespacesResponse()
@@ -115,6 +122,16 @@ class NamespaceCalls:
         if request.HasField("create"):
             await self._wait_for_leaders(groups_of(namespace), deadline)
         return pb.ChangeNamespacesResponse(namespace=self._describe(namespace))
+
+    def _without_permissions(
+        self, request: pb.DropNamespace, caller: Caller | None, rules: AccessRules
+    ) -> AccessRules:
+        """Remove the permissions in a namespace, if the request will drop it."""
+        _require_administrator(caller)
+        present, dropped = self._map.current.message, pb.Catalogue()
+        dropped.CopyFrom(present)
+        changes.drop(dropped, request)
+        return rules if dropped == present else without_namespace(rules, request.name)
 
     def _apply(
         self,

@@ -7,22 +7,19 @@ import grpc
 import grpc.aio
 
 from kvorum._shared.status import to_status
-from kvorum.errors import AccessChangeRefused, FeatureUnavailable, KvorumError, Overloaded
+from kvorum.errors import AccessChangeRefused, FeatureUnavailable, KvorumError
 from kvorum_node.access.authorizer import Caller
 from kvorum_node.access.changes import change_rules, names_a_namespace
+from kvorum_node.group.access_rules import update_rules
 from kvorum_node.machine import levels
-from kvorum_node.machine.commands import ACCESS_FORMAT
 from kvorum_node.node import Node
 from kvorum_node.services.authentication import current_caller, require_administrator
 from kvorum_node.services.errors import Context, abort
 from kvorumpb.v1 import access_pb2
-from kvorumpb.v1.command_pb2 import Command, CommandBatch, SetAccess
 
 SERVICE: Final = "kvorumpb.v1.Access"
 
 _CHANGE_SECONDS: Final = 10.0
-_ATTEMPTS: Final = 10
-"""How often a change is tried. An attempt fails only if another change was committed first."""
 
 
 class AccessService:
@@ -61,7 +58,8 @@ class AccessService:
         self, request: access_pb2.GetAccessRequest, context: Context
     ) -> access_pb2.GetAccessResponse:
         del request, context
-        rules = self._rules()
+        rules = access_pb2.AccessRules.FromString(self._node.replica.group.machine.rules)
+        rules.enabled |= self._node.replica.authorizer.is_required
         for user in rules.users:
             for token in user.tokens:
                 token.ClearField("hash")
@@ -104,20 +102,11 @@ class AccessService:
                 )
         except FeatureUnavailable as error:
             raise AccessChangeRefused(str(error)) from None
-        for _ in range(_ATTEMPTS):
-            await group.read(deadline=deadline)
-            require_administrator(caller)  # another change may have removed the caller's role
-            rules = self._rules()
-            changed = change_rules(rules, change, now_ms=group.now_ms(), is_certified=is_certified)
-            command = SetAccess(previous_version=rules.version, rules=changed.SerializeToString())
-            batch = CommandBatch(format=ACCESS_FORMAT, commands=[Command(set_access=command)])
-            [result] = await group.submit(batch.SerializeToString(), 1, deadline=deadline)
-            if result.succeeded:
-                return group.machine.applied
-        raise Overloaded("other changes of the users and roles are in progress: try again")
 
-    def _rules(self) -> access_pb2.AccessRules:
-        """The rules as this node enforces them. The next change stores them in this form."""
-        rules = access_pb2.AccessRules.FromString(self._node.replica.group.machine.rules)
-        rules.enabled |= self._node.replica.authorizer.is_required
-        return rules
+        def apply(rules: access_pb2.AccessRules) -> access_pb2.AccessRules:
+            require_administrator(caller)  # another change may have removed the caller's role
+            rules.enabled |= self._node.replica.authorizer.is_required
+            return change_rules(rules, change, now_ms=group.now_ms(), is_certified=is_certified)
+
+        await update_rules(group, apply, deadline=deadline)
+        return group.machine.applied

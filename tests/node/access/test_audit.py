@@ -5,6 +5,7 @@ import json
 import logging
 import shutil
 from collections import Counter
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,8 @@ from kvorum.local_cluster.processes import free_ports
 from kvorum_node.access.audit import MAX_REJECTIONS_PER_SECOND, Audit
 from kvorum_node.access.audit_fields import request_fields
 from kvorum_node.access.authorizer import Authorizer, Caller, Credentials
+from kvorum_node.access.calls import require_call
+from kvorum_node.access.permissions import NOTHING
 from kvorum_node.process.server import serve
 from kvorum_node.services.authentication import Throttle
 from kvorumpb.v1.access_pb2 import ChangeAccessRequest
@@ -96,7 +99,7 @@ async def test_the_default_log_has_denials_and_grants(tmp_path: Path) -> None:
                 async with kv.watch("b:", since=0):
                     pass
             with pytest.raises(AccessChangeRefused):
-                await admin.revoke_token(token)  # instead of its ID
+                await admin.revoke_token(token[:-1])
             with pytest.raises(InvalidArgument):
                 await admin.put_user("\x9b2J\u2028")
             await admin.revoke_token(token.split("_")[1])
@@ -118,7 +121,7 @@ async def test_the_default_log_has_denials_and_grants(tmp_path: Path) -> None:
     }
     assert changes["put_user writer"]["granted"] == {"roles": ["writer"]}
     assert changes["add_tokens writer"]["tokens"] == [{"id": token.split("_")[1], "expires": None}]
-    assert token not in file.read_text()
+    assert token[:-1] not in file.read_text()
     assert file.read_text().replace("\n", "").isprintable()
 
 
@@ -254,3 +257,21 @@ async def test_a_file_that_cannot_be_opened_again_stops_nobody(
         audit.administration("Cluster/Compact", caller, "OK")
     assert "Cluster/Compact" in caplog.text
     audit.close()
+
+
+@pytest.mark.parametrize("key", ["session:{}", "session:{}:data", "{}", "a'b/{}", "s:'\"{}"])
+async def test_only_the_private_file_has_the_whole_key_of_a_denial(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, key: str
+) -> None:
+    secret = "Zq81LmT0vWx5Rk2PbN7cYd"
+    call = Call(get={"key": key.format(secret).encode()})
+    with pytest.raises(PermissionDenied) as denial:
+        require_call(NOTHING, call)
+    with caplog.at_level(logging.INFO, "kvorum.audit"):
+        for path in (None, tmp_path / "audit.log"):
+            with closing(Audit("n1", path)) as audit:
+                audit.refuse(call, None, denial.value)
+    assert "allows to read" in caplog.text
+    assert secret[:5] not in caplog.text
+    assert secret in (tmp_path / "audit.log").read_text()
+    assert (tmp_path / "audit.log").stat().st_mode & 0o777 == 0o600

@@ -111,7 +111,7 @@ def test_it_is_not_enabled_without_an_administrator() -> None:
         ({"put_role": {"name": "x", "permissions": [{}]}}, InvalidArgument, "no level"),
         ({"remove_role": "no"}, AccessChangeRefused, "no role 'no'"),
         ({"remove_user": "no"}, AccessChangeRefused, "no user 'no'"),
-        ({"revoke_token": "no"}, AccessChangeRefused, "no token 'no'"),
+        ({"revoke_token": "no"}, AccessChangeRefused, "no token like this"),
         ({"add_tokens": {"name": "no"}}, AccessChangeRefused, "no user 'no'"),
         ({"add_tokens": {"name": "web", "tokens": [{"id": "0" * 12}]}}, InvalidArgument, "hash"),
         ({"add_tokens": {"name": "web", "tokens": [token(1)]}}, InvalidArgument, "expired"),

@@ -263,14 +263,14 @@ async def test_a_watch_reports_a_refusal_that_comes_before_its_request(
             await anext(shop.watch("a:", since=0))
 
 
-async def test_permissions_belong_to_the_name_and_changes_are_logged(cluster: Cluster) -> None:
+async def test_permissions_can_stay_with_the_name_and_changes_are_logged(cluster: Cluster) -> None:
     await cluster.add_user("early", "again")
     client = await cluster.client("early")
     for _ in range(2):
         await cluster.create("again")
         assert (await unary(client, kv_pb2.PutRequest(namespace="again", key=b"a:1"))).revision == 1
         await cluster.change(set={"name": "again", "settings": {"quota_bytes": 1 << 30}})
-        await cluster.change(drop={"name": "again"})
+        await cluster.change(drop={"name": "again", "keep_permissions": True})
     lines = cluster.audited(operation="KV/ChangeNamespaces", namespace="again")
     assert [(line["user"], line["details"], line.get("settings")) for line in lines] == 2 * [
         ("administrator", "create again", {"replicas": 1}),

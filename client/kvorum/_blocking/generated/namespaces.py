@@ -91,14 +91,26 @@ class SyncNamespaces(Blocking):
             self._inner.set(name, replicas=replicas, history=history, quota=quota, timeout=timeout)
         )
 
-    def drop(self, name: str, *, if_id: int | None = None, timeout: float | None = None) -> None:
+    def drop(
+        self,
+        name: str,
+        *,
+        if_id: int | None = None,
+        keep_permissions: bool = False,
+        timeout: float | None = None,
+    ) -> None:
         """Delete a namespace with all its data. This cannot be undone.
 
         The calls and watches of its stores raise `NamespaceNotFound` from then on, also if the name
         is used again. Raises `NamespaceNotFound` if there is no such namespace, or if `if_id` is
         given and is not its `NamespaceInfo.id`.
+
+        Roles lose their permissions in the namespace. With `keep_permissions`, these apply to the
+        next namespace with the same name.
         """
-        self._run(self._inner.drop(name, if_id=if_id, timeout=timeout))
+        self._run(
+            self._inner.drop(name, if_id=if_id, keep_permissions=keep_permissions, timeout=timeout)
+        )
 
     def pause_moves(self, *, timeout: float | None = None) -> None:
         """Let the cluster begin no further moves of replicas and leaders."""

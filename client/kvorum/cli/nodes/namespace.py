@@ -183,13 +183,21 @@ def drop(
     name: NameArgument,
     *,
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for the name again.")] = False,
+    keep_permissions: Annotated[
+        bool,
+        typer.Option(
+            "--keep-permissions",
+            help="Let roles keep their permissions, for the next namespace with this name.",
+        ),
+    ] = False,
     as_json: JsonOption = False,
     target: TargetOption = None,
     timeout: TimeoutOption = _TIMEOUT,
 ) -> None:
     """Delete a namespace with all its data. Only a backup can bring it back.
 
-    The command asks for the name again. Without a terminal, it needs --yes.
+    Roles lose their permissions in the namespace. The command asks for the name again. Without a
+    terminal, it needs --yes.
     """
     if name == namespaces.DEFAULT:
         raise InvalidArgument("the namespace 'default' cannot be dropped")
@@ -200,7 +208,11 @@ def drop(
         shown = _run(target, timeout, lambda api: api.get(name))
         _confirm(shown, with_path(choose_target(target), ""))
         confirmed_id = shown.id
-    _run(target, timeout, lambda api: api.drop(name, if_id=confirmed_id))
+    _run(
+        target,
+        timeout,
+        lambda api: api.drop(name, if_id=confirmed_id, keep_permissions=keep_permissions),
+    )
     print(json.dumps({"dropped": name}) if as_json else f"dropped {name}")
 
 

@@ -273,7 +273,10 @@ def add_token(
 
 @token.command("revoke")
 def revoke_token(
-    token_id: Annotated[str, typer.Argument(metavar="ID", help="The ID from `kvorum user list`.")],
+    token_id: Annotated[
+        str,
+        typer.Argument(metavar="ID", help="The ID from `kvorum user list`, or the whole token."),
+    ],
     *,
     target: ClusterOption = None,
 ) -> None:

@@ -177,7 +177,7 @@ class AccessChange(_message.Message):
     remove_user: _builtins.str
     """Deletes a user with all tokens."""
     revoke_token: _builtins.str
-    """Revokes the token with this ID."""
+    """Revokes the token with this ID. It can also be the whole token."""
     enabled: _builtins.bool
     """Enables or disables access control."""
     only_namespace: _builtins.str

@@ -251,20 +251,24 @@ class DropNamespace(_message.Message):
 
     NAME_FIELD_NUMBER: _builtins.int
     ID_FIELD_NUMBER: _builtins.int
+    KEEP_PERMISSIONS_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     id: _builtins.int
     """NamespaceInfo.id, or 0. With an ID, a repeated request succeeds, and cannot drop a later
     namespace with the same name.
     """
+    keep_permissions: _builtins.bool
+    """Roles keep their permissions in the namespace, which then apply to the next one with its name."""
     def __init__(
         self,
         *,
         name: _builtins.str = ...,
         id: _builtins.int = ...,
+        keep_permissions: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "name", b"name"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "keep_permissions", b"keep_permissions", "name", b"name"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
