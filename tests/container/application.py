@@ -6,7 +6,7 @@ from typing import Final
 
 import yaml
 
-from tests.container.images import IMAGE
+from tests.container.images import IMAGE, PREVIOUS_IMAGE
 from tests.kubernetes.control_plane import ControlPlane
 from tests.support.polling import wait_for
 from tools.support.ledger import Ledger
@@ -16,17 +16,18 @@ LEDGER: Final = Path(__file__).with_name("ledger.py")
 
 class Application:
     def __init__(self, plane: ControlPlane, notes: str) -> None:
+        """Begin with the client of the last release, because nodes are upgraded first."""
         self._plane = plane
-        self.start(notes)
+        self.start(notes, PREVIOUS_IMAGE)
 
-    def start(self, notes: str) -> None:
+    def start(self, notes: str, image: str = IMAGE) -> None:
         """Create the pod, or replace it."""
         [block] = re.findall(r"^ {4}metadata:\n(?: {4}.*\n)+", notes, re.M)
         pod = {"apiVersion": "v1", "kind": "Pod", **yaml.safe_load(block)}
         pod["metadata"]["name"] = "ledger"
         pod["spec"]["restartPolicy"] = "Never"
         pod["spec"]["containers"][0] |= {
-            "image": IMAGE,
+            "image": image,
             "command": ["python", "-c", LEDGER.read_text()],
             "resources": {"requests": {"cpu": "100m"}},
         }

@@ -6,11 +6,13 @@ from typing import Final
 
 import kvorum
 from tests.container.podman import Podman, run
-from tests.support.deploy.image import DOCKERFILE, pairs
+from tests.support.deploy.image import DOCKERFILE, instruction, pairs
 from tests.support.deploy.manifests import program
 from tests.support.deploy.sandbox import ROOT
+from tests.support.releases import PREVIOUS, extract
 
 IMAGE: Final = f"localhost/kvorum:{kvorum.__version__}"
+PREVIOUS_IMAGE: Final = "localhost/kvorum:previous"
 BASE: Final = f"docker.io/library/{pairs('ARG')['PYTHON']}"
 PACKAGES: Final = ("python-is-python3", "python3-pip")
 PATH: Final = "/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -23,18 +25,36 @@ def build_image(podman: Podman, directory: Path) -> None:
     options = ("--variant=minbase", f"--include={','.join(PACKAGES)}")
     run("mmdebstrap", *options, suite, archive, _mirror())  # It is faster than debootstrap.
     podman("import", "--change", f"ENV PATH={PATH}", archive, BASE)
+    _build(podman, IMAGE, DOCKERFILE, ROOT)
+
+
+def _build_previous_image(podman: Podman, directory: Path) -> None:
+    """The last release on top of the current image, which saves installing its dependencies."""
+    sources = extract(PREVIOUS, directory)
+    (file := directory / "Dockerfile").write_text(f"""
+        FROM {IMAGE}
+        USER 0
+        COPY . /src
+        RUN pip --python /opt/kvorum/bin/python install --no-deps --force-reinstall /src
+        USER {instruction("USER")}
+    """)
+    _build(podman, PREVIOUS_IMAGE, file, sources)
+
+
+def _build(podman: Podman, image: str, file: Path, context: Path) -> None:
     # The build downloads packages as this machine does. Its settings do not get into the image.
     settings = [path for path in ("/etc/pip.conf", "/etc/ssl/certs") if Path(path).exists()]
     podman(
-        *("build", "--format", "docker", "--file", DOCKERFILE, "--tag", IMAGE),
+        *("build", "--format", "docker", "--file", file, "--tag", image),
         *("--network", "host", "--isolation", "chroot", "--layers=false"),
         *(f"--volume={path}:{path}:ro" for path in settings),
-        ROOT,
+        context,
     )
 
 
 def save_images(podman: Podman, directory: Path) -> Path:
     """Write an archive with kvorum, rclone, and the image that holds the namespaces of a pod."""
+    _build_previous_image(podman, directory)
     shutil.copy("/usr/bin/catatonit", directory)
     shutil.copy(program("rclone"), directory)
     others = {
@@ -45,7 +65,7 @@ def save_images(podman: Podman, directory: Path) -> Path:
         (directory / "Dockerfile").write_text(instructions)
         podman("build", "--layers=false", "--tag", name, directory)
     archive = directory / "images.tar"
-    podman("save", "--multi-image-archive", "--output", archive, IMAGE, *others)
+    podman("save", "--multi-image-archive", "--output", archive, IMAGE, PREVIOUS_IMAGE, *others)
     return archive
 
 

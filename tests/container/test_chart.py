@@ -1,6 +1,7 @@
 """The Helm chart under a real kubelet, while an application writes a ledger.
 
-The tests share one release, and each must leave three working nodes. After each test, no call of
+The tests share one release, which is installed with the last version and then upgraded. Each
+ must leave three working nodes. After each test, no call of
 the application may have failed, and no acknowledged write may be missing. Continuous integration
 leaves out the slow tests.
 """
@@ -17,6 +18,7 @@ from pathlib import Path
 import pytest
 
 import kvorum
+from kvorum.security.tokens import token_id
 from tests.container.application import Application
 from tests.container.release import CHART, WAIT, Release
 from tests.kubernetes.control_plane import ControlPlane
@@ -28,6 +30,10 @@ from tests.support.releases import PREVIOUS, extract
 
 pytestmark = pytest.mark.timeout(3600)
 
+REVOKED = secrets.token_hex(32)
+VALUES = (
+    "--values values.yaml --set users.former.roles[0]=web,users.former.tokenSecrets[0].name=former"
+)
 FILL = """
 import os, kvorum
 with kvorum.open_sync(os.environ["KVORUM_TARGET"], timeout=120) as kv:
@@ -40,6 +46,7 @@ with kvorum.open_sync(os.environ["KVORUM_TARGET"], timeout=120) as kv:
 
 @pytest.fixture(scope="module")
 def release(plane: ControlPlane) -> Release:
+    extract(PREVIOUS, plane.directory, CHART)
     token = secrets.token_hex(32)
     plane.must(f"""
         for namespace in kvorum shop; do
@@ -50,7 +57,8 @@ def release(plane: ControlPlane) -> Release:
         kubectl config set-context --current --namespace kvorum
         kubectl create secret generic s3 \
             --from-literal AWS_ACCESS_KEY_ID=operator --from-literal AWS_SECRET_ACCESS_KEY=password
-        helm install kvorum {CHART} --values values.yaml {WAIT}
+        kubectl create secret generic former --from-literal token={REVOKED}
+        helm install kvorum {PREVIOUS}/{CHART} {VALUES} --set image.tag=previous {WAIT}
     """)
     return Release(plane, "kvorum")
 
@@ -58,6 +66,18 @@ def release(plane: ControlPlane) -> Release:
 @pytest.fixture(scope="module")
 def application(release: Release) -> Application:
     return Application(release.plane, release.plane.must("helm get notes kvorum"))
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _upgrade(release: Release, application: Application) -> None:
+    voters, pods = release.until_complete(), release.uids()
+    ca = release.execute("cat /certs/ca.crt")
+    assert application.accepts(REVOKED)
+    release.execute(f"kvorum token revoke {token_id(REVOKED)}")
+    release.plane.must(f"helm upgrade kvorum {CHART} {VALUES} {WAIT}")
+    assert set(release.uids()).isdisjoint(pods)
+    assert release.execute("cat /certs/ca.crt") == ca
+    assert release.until_complete() == voters
 
 
 @pytest.fixture(autouse=True)
@@ -78,6 +98,26 @@ def test_the_installation_is_complete_and_secure(plane: ControlPlane, release: R
     assert "no role of the user" in plane.run(get.format(default)).stderr
 
 
+def test_a_token_that_was_revoked_before_the_upgrade_stays_revoked(
+    plane: ControlPlane, application: Application
+) -> None:
+    assert "stays revoked" in plane.must("kubectl logs deployment/kvorum-apply")
+    assert not application.accepts(REVOKED)
+
+
+def test_only_new_volumes_must_spread_or_can_restore(plane: ControlPlane) -> None:
+    """The volumes of the release are from a chart that did not enforce the spread."""
+    other = f"helm install other {CHART} --values values.yaml --dry-run=server"
+    assert "nodeTaintsPolicy" in plane.must(other)
+    assert "nodeTaintsPolicy" not in plane.must("helm get manifest kvorum")
+    restore = "--set restore.file=a,restore.claim=b"
+    plane.must(f"{other} {restore}")
+    for command in ("upgrade kvorum", "install other --set fullnameOverride=kvorum"):
+        refusal = plane.must_fail(f"helm {command} {CHART} {VALUES} {restore}")
+        assert "the nodes already have volumes" in refusal
+
+
+@pytest.mark.slow
 def test_an_upgrade_replaces_all_pods_and_keeps_the_ca(release: Release) -> None:
     voters, pods = release.until_complete(), release.uids()
     ca = release.execute("cat /certs/ca.crt")
@@ -89,10 +129,10 @@ def test_an_upgrade_replaces_all_pods_and_keeps_the_ca(release: Release) -> None
 
 
 @pytest.mark.slow
-def test_a_rollback_returns_to_the_installation(plane: ControlPlane, release: Release) -> None:
+def test_a_rollback_returns_to_the_first_settings(plane: ControlPlane, release: Release) -> None:
     release.upgrade(f"--set settings.history_seconds=7200 {WAIT}")  # if this test runs alone
     voters, pods = release.until_complete(), release.uids()
-    plane.must(f"helm rollback kvorum 1 {WAIT}")
+    plane.must(f"helm rollback kvorum 2 {WAIT}")
     assert set(release.uids()).isdisjoint(pods)
     assert release.execute("printenv KVORUM_HISTORY_SECONDS") == "3600\n"
     assert release.until_complete() == voters
@@ -371,17 +411,19 @@ def test_a_subchart_is_installed_and_restored_after_the_loss_of_all_volumes(
     commands = re.findall(r"kubectl delete [^\n\\]+", plane.must_fail(upgrade))
     plane.must("\n".join([*commands, upgrade]))
     assert plane.must(f"{in_application} get started --timeout 2m") == "1"
-    assert "has NOT restored" in plane.must(f"{upgrade} --render-subchart-notes")
+    plane.must(upgrade)
     plane.must("helm uninstall store -n store")
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("version", ["0.4.0", PREVIOUS])
 def test_an_installation_of_an_earlier_chart_is_upgraded(plane: ControlPlane, version: str) -> None:
-    extract(version, plane.directory, str(CHART))
+    (folder := plane.directory / "earlier").mkdir(exist_ok=True)
+    extract(version, folder, str(CHART))
     release = Release(plane, f"kvorum-{version.replace('.', '-')}")
-    values = f"--values values.yaml --set image.tag={kvorum.__version__}"
-    plane.must(f"helm install {release.name} {version}/{CHART} {values} {WAIT}")
+    values = "--values values.yaml"
+    earlier = f"earlier/{version}/{CHART} --set image.tag=previous"
+    plane.must(f"helm install {release.name} {earlier} {values} {WAIT}")
     release.execute("kvorum put greeting 1 --namespace shop")
 
     def state() -> tuple[object, ...]:
@@ -389,7 +431,7 @@ def test_an_installation_of_an_earlier_chart_is_upgraded(plane: ControlPlane, ve
         return release.until_complete(), *map(release.execute, commands)
 
     before = state()
-    release.upgrade(WAIT)
+    release.upgrade(f"--set image.tag={kvorum.__version__} {WAIT}")
     assert state() == before
     peers = f"{release.name}-peers.kvorum.svc.cluster.local"
     release.execute(f"kvorum get greeting --target kvorum://{peers}:7100/shop")

@@ -195,7 +195,7 @@ def test_the_values_for_a_platform_reach_all_pods_and_containers() -> None:
 
 
 def test_zones_can_be_required() -> None:
-    [rule] = node_pod(render_chart({"requiredZones": 3}))["topologySpreadConstraints"]
+    rule, _ = node_pod(render_chart({"requiredZones": 3}))["topologySpreadConstraints"]
     assert (rule["whenUnsatisfiable"], rule["minDomains"]) == ("DoNotSchedule", 3)
     own = render_chart({"topologySpreadConstraints": [without(rule, "labelSelector")]})
     assert node_pod(own)["topologySpreadConstraints"] == [rule]

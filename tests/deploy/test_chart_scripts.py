@@ -14,6 +14,8 @@ import pytest
 
 from deploy.helm.kvorum.files import check, reconcile, restore
 from kvorum.security.certificates import CertificateDirectory, Kind
+from kvorum_node.raft.types import NodeId
+from kvorum_node.storage.data_directory import Identity, Storage
 
 
 @pytest.mark.parametrize(
@@ -165,3 +167,16 @@ def test_only_a_complete_backup_from_a_node_is_stored(
         with pytest.raises(OSError, match=told) if told else nullcontext():
             restore.store(receiving, file)
     assert not file.exists() if told else file.read_bytes() == data
+
+
+@pytest.mark.parametrize(
+    ("cluster", "runs", "starts"), [("c", False, False), ("c", True, True), ("c.new", False, True)]
+)
+def test_an_old_volume_does_not_start_in_place_of_a_backup(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path, cluster: str, runs: bool, starts: bool
+) -> None:
+    Storage.open(tmp_path, Identity(cluster_id=cluster, node_id=NodeId(1))).close()
+    monkeypatch.setattr(restore, "IDENTITY", tmp_path / restore.IDENTITY.name)
+    monkeypatch.setattr(restore, "cluster_runs", lambda _: runs)
+    with nullcontext() if starts else pytest.raises(SystemExit, match="Nothing is restored"):
+        restore.main("receive", "file", "service", "first")

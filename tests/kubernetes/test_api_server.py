@@ -100,3 +100,24 @@ def test_nine_pods_get_their_own_machines_and_learn_their_zones(plane: ControlPl
     }
     [zone] = [variable for variable in container["env"] if variable["name"] == "KUBERNETES_ZONE"]
     assert zone["valueFrom"]["fieldRef"]["fieldPath"] == f"metadata.labels['{ZONE}']"
+
+    # By default, pods of the chart share a machine only if there is no other. Two here are full.
+    plane.must("kubectl delete pods -n kvorum --all --force --grace-period 0")
+    for release, label, value, full, expected in (
+        ("one", "kubernetes.io/hostname", "machine-1", (), 3),
+        ("three", ZONE, "zone-0", ("machine-3", "machine-6"), 1),
+    ):
+        for name in full:
+            patch = json.dumps({"status": {"allocatable": {"cpu": "100m"}}})
+            plane.must(f"kubectl patch node {name} --subresource status --patch '{patch}'")
+        objects = render_chart({"nodeSelector": {label: value}}, release)
+        template = find(objects, "StatefulSet", f"{release}-kvorum")["spec"]["template"]
+        pods = [
+            {**template, "apiVersion": "v1", "kind": "Pod"}
+            | {"metadata": {**template["metadata"], "name": f"{release}-{ordinal}"}}
+            for ordinal in range(3)
+        ]
+        template["spec"]["volumes"].append({"name": "data", "emptyDir": {}})
+        plane.must("kubectl create -n kvorum -f -", yaml.safe_dump_all(pods))
+        own = [pod for pod in wait_for(decided) if pod["metadata"]["name"].startswith(release)]
+        assert sum("nodeName" in pod["spec"] for pod in own) == expected

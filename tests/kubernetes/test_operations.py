@@ -63,6 +63,7 @@ def test_the_component_automatic_start_needs_no_script(
     files = "auto/ca.crt,auto/tls.crt,auto/tls.key"
     auto.kubectl(f"create secret generic kvorum-certificates --from-file {files}")
     auto.kubectl(f"apply --kustomize {overlay}")
+    auto.plane.must(documented("backup/claim.yaml").replace("namespace kvorum", "namespace auto"))
     auto.until_complete()
     stranger = "exec kvorum-1 -- env -u KVORUM_TLS_CERT -u KVORUM_TLS_KEY kvorum get a"
     assert "requires a token" in auto.plane.run(f"kubectl --namespace auto {stranger}").stderr
@@ -75,7 +76,8 @@ def test_the_component_automatic_start_needs_no_script(
     labels = auto.get("pods?labelSelector=job-name=now")["items"][0]["metadata"]["labels"]
     assert rule["from"][0]["podSelector"]["matchLabels"].items() <= labels.items()
     assert rule["ports"] == [{"port": "peer", "protocol": "TCP"}]
-    auto.kubectl("delete statefulset kvorum")
+    auto.kubectl(f"delete --kustomize {overlay}")
+    assert "deletionTimestamp" not in auto.get("persistentvolumeclaims/kvorum-backups")["metadata"]
 
 
 def test_init_needs_all_pods_and_no_old_volume(in_namespace: Callable[[str], Cluster]) -> None:
@@ -120,6 +122,14 @@ def test_init_reports_each_voter_and_hides_the_token(first_start: tuple[Cluster,
     token = base64.b64decode(cluster.get("secrets/kvorum-admin")["data"]["token"]).decode()
     assert token.startswith("kvorum_")
     assert token not in said
+
+
+def test_a_caller_without_credentials_is_refused(cluster: Cluster) -> None:
+    """The command runs outside of the network namespaces of the pods."""
+    target = f"{cluster.pods()[0]['status']['podIP']}:7100"
+    variables = "KVORUM_TLS_CA=certs/ca.crt KVORUM_TLS_SERVER_NAME=kvorum"
+    ran = cluster.plane.run(f"{variables} kvorum get key --target {target}")
+    assert "requires a token" in ran.stderr
 
 
 def test_prometheus_gets_the_metrics_of_the_alerts(cluster: Cluster) -> None:

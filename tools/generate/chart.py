@@ -68,6 +68,7 @@ SPECIAL: Final[dict[str, Schema]] = {
     "image.tag": {"type": ["string", "integer"]},
     "image.pullPolicy": {"enum": ["Always", "IfNotPresent", "Never"]},
     "imagePullSecrets": array(fields("name", name=TEXT)),
+    "oneNodePerMachine": {"enum": ["auto", True, False]},
     "requiredZones": NATURAL,
     "minReadySeconds": NATURAL,
     "storage.size": VOLUME_SIZE,
@@ -108,7 +109,7 @@ SPECIAL: Final[dict[str, Schema]] = {
 }
 """The values whose schema does not follow from their default."""
 
-OPTIONAL: Final = {"activeDeadlineSeconds", "progressDeadlineSeconds"}
+OPTIONAL: Final = {"oneNodePerMachine", "activeDeadlineSeconds", "progressDeadlineSeconds"}
 """The templates repeat these defaults. `helm upgrade --reuse-values` of an older release lacks
 the values."""
 

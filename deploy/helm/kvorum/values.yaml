@@ -18,9 +18,10 @@ imagePullSecrets: []
 # The number of nodes. Before you lower it, run deploy/kubernetes/scale-down.sh.
 replicas: 3
 
-# Set this in production: two nodes on one machine fail together. A pod without its own machine then
-# stays Pending. With false, pods only prefer different machines, so that one machine is enough.
-oneNodePerMachine: false
+# Two nodes on one machine fail together. With auto, the nodes spread evenly over all machines that
+# they may use, so one machine is enough. With true, a pod without its own machine stays Pending.
+# With false, or with auto and volumes that were created otherwise, pods only prefer to spread.
+oneNodePerMachine: auto
 # The nodes must spread evenly over at least this number of zones, or stay Pending. With 0, they only
 # prefer different zones. Set it at the installation, because a volume stays in its zone.
 requiredZones: 0

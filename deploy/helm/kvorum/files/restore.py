@@ -5,6 +5,7 @@ one machine at a time. So a Job sends the file to an init container of the first
 need the certificate of a node. Both end as soon as a cluster runs, even if the backup is gone.
 """
 
+import json
 import shutil
 import socket
 import ssl
@@ -92,13 +93,28 @@ def store(plain: socket.socket, file: Path) -> None:
     part.rename(file)
 
 
+def refuse_other_data(service: str) -> None:
+    """Keep an old volume from starting in place of the backup. A restored cluster's ID has a dot.
+
+    Helm notices such volumes earlier, but `helm template` and Argo CD cannot see them.
+    """
+    if "." not in json.loads(IDENTITY.read_text())["cluster_id"] and not cluster_runs(service):
+        sys.exit(
+            "Nothing is restored, because this volume has the data of another cluster. Remove the"
+            " value `restore` to continue with it, or delete the volumes of all nodes:"
+            " docs/operations/kubernetes-runbooks.md"
+        )
+
+
 def main(step: str, file: str, service: str, first_node: str) -> None:
     is_first = socket.gethostname() == first_node.partition(".")[0]
     if step == "look" and cluster_runs(service):
         Path(file).touch()  # prevents the download from S3
     elif step == "send":
         send(Path(file), service, first_node)
-    elif step == "receive" and is_first and not IDENTITY.exists():
+    elif step == "receive" and IDENTITY.exists():
+        refuse_other_data(service)
+    elif step == "receive" and is_first:
         receive(Path(file), service)
 
 

@@ -34,6 +34,7 @@ data:
   # The check compares the next revision with these. Unlike `lookup`, this works in rollbacks and in Argo CD.
   checksum: {{ include "kvorum.nodeChecksum" . }}
   restore: {{ default "" .Values.restore.file | toJson }}
+  spreads: {{ include "kvorum.spreads" . | quote }}
 ---
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -49,6 +50,23 @@ spec:
 StatefulSet if they change, but accepts the ConfigMap. */}}
 {{- define "kvorum.nodeChecksum" -}}
 {{ print (include "kvorum.pod" (list . "node")) (toJson .Values.storage) | sha256sum | quote }}
+{{- end }}
+
+{{- /* "true" if the nodes must spread evenly over the machines. Volumes that were placed without this
+rule may not satisfy it, and cannot move, so their pods would stay Pending. */}}
+{{- define "kvorum.spreads" -}}
+{{- if and (eq (toString .Values.oneNodePerMachine) "auto") (not .Values.topologySpreadConstraints) -}}
+{{- $name := include "kvorum.name" . -}}
+{{- $spread := lookup "v1" "ConfigMap" .Release.Namespace (print $name "-nodes") | dig "data" "spreads" "" -}}
+{{- if or $spread (not (include "kvorum.hasVolumes" .)) }}true{{ end -}}
+{{- end -}}
+{{- end }}
+
+{{- define "kvorum.hasVolumes" -}}
+{{- range until (int .Values.replicas) -}}
+{{- $claim := lookup "v1" "PersistentVolumeClaim" $.Release.Namespace (printf "data-%s-%d" (include "kvorum.name" $) .) -}}
+{{- if and $claim (not $claim.metadata.deletionTimestamp) }}true{{ end -}}
+{{- end -}}
 {{- end }}
 
 {{- define "kvorum.pod.node" -}}
@@ -77,9 +95,18 @@ spec:
       labelSelector:
         matchLabels: {{ $nodes }}
     {{- end }}
+    {{- if include "kvorum.spreads" . }}
+    - maxSkew: 1
+      topologyKey: kubernetes.io/hostname
+      whenUnsatisfiable: DoNotSchedule
+      # Machines of the control plane and drained machines do not count.
+      nodeTaintsPolicy: Honor
+      labelSelector:
+        matchLabels: {{ $nodes }}
+    {{- end }}
   {{- $kind := "requiredDuringSchedulingIgnoredDuringExecution" }}
   {{- $rule := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" (fromJson $nodes)) }}
-  {{- if not .Values.oneNodePerMachine }}
+  {{- if ne (toString .Values.oneNodePerMachine) "true" }}
   {{- $kind = "preferredDuringSchedulingIgnoredDuringExecution" }}
   {{- $rule = dict "weight" 100 "podAffinityTerm" $rule }}
   {{- end }}

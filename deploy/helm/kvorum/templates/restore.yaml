@@ -4,8 +4,15 @@
 {{- if or (not $restore.file) (eq (empty $restore.claim) (empty $restore.s3Path)) }}
 {{- fail "a restore needs restore.file, and either restore.claim or restore.s3Path" }}
 {{- end }}
+{{- $name := include "kvorum.name" . }}
+{{- $runs := lookup "apps/v1" "StatefulSet" .Release.Namespace $name | dig "status" "readyReplicas" 0 }}
+{{- $before := lookup "v1" "ConfigMap" .Release.Namespace (print $name "-nodes") | dig "data" "restore" "" }}
+{{- /* The volumes of a restore that has not succeeded are empty, so its file can be corrected. */}}
+{{- if and (ne $before $restore.file) (or $runs (not $before)) (include "kvorum.hasVolumes" .) }}
+{{- fail (printf "%s cannot be restored, because the nodes already have volumes. To continue with their data, remove the value `restore`.\n%s" $restore.file (include "kvorum.restoreHelp" .)) }}
+{{- end }}
 {{- /* A running cluster needs no new Job, whose claim or Secret may be gone. Without `lookup`, the Job still needs them to start. */}}
-{{- if not (lookup "apps/v1" "StatefulSet" .Release.Namespace (include "kvorum.name" .) | dig "status" "readyReplicas" 0) }}
+{{- if not $runs }}
 {{ include "kvorum.job" (list . "restore" "") }}
 {{- else }}
 {{- include "kvorum.finishedJob" (list . "restore") }}
