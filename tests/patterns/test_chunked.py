@@ -15,6 +15,7 @@ from kvorum import (
     DeadlineExceeded,
     DecodeError,
     InvalidArgument,
+    KeyNotFound,
     LimitExceeded,
     SyncKV,
     limits,
@@ -318,3 +319,11 @@ async def test_an_id_has_the_data_of_its_text(kv: KV, key: int | UUID) -> None:
     assert [part async for part in chunked.read(kv, key)] == [b"video"]
     assert await chunked.head(kv, key)
     assert await chunked.delete(kv, key)
+
+
+async def test_absent_data_differs_from_empty_data(kv: KV) -> None:
+    await chunked.put(kv, "a", b"")
+    assert [part async for part in chunked.read(kv, "a")] == []
+    await chunked.delete(kv, "a")
+    with pytest.raises(KeyNotFound, match=r"chunked\.head"):
+        await anext(chunked.read(kv, "a"))

@@ -33,6 +33,7 @@ from kvorum.errors import (
     DeadlineExceeded,
     DecodeError,
     InvalidArgument,
+    KeyNotFound,
     LimitExceeded,
 )
 from kvorum.keys import build, escape
@@ -120,7 +121,7 @@ async def put(
 
 
 async def get(kv: KV, key: Id, *, timeout: float | None = None) -> bytes | None:
-    """Return all data in memory, or None if the key is absent. Raises the errors of `read`."""
+    """Return all data in memory, or None if the key is absent. `read` describes the errors."""
     key = check_id("the key", key)
     found = await _find(kv, key, timeout)
     if found is None:
@@ -129,7 +130,7 @@ async def get(kv: KV, key: Id, *, timeout: float | None = None) -> bytes | None:
 
 
 async def read(kv: KV, key: Id, *, timeout: float | None = None) -> AsyncIterator[bytes]:
-    """Iterate over the chunks of the data. There are none if the key is absent.
+    """Iterate over the chunks of the data. The first step raises `KeyNotFound` if it is absent.
 
     All chunks come from the same write, even if the data is replaced in the meantime. This needs
     one round trip for the head and one for each chunk. If the revision of the head leaves the
@@ -141,9 +142,13 @@ async def read(kv: KV, key: Id, *, timeout: float | None = None) -> AsyncIterato
     """
     key = check_id("the key", key)
     found = await _find(kv, key, timeout)
-    if found is not None:
-        async for part in _read(kv, key, *found, timeout):
-            yield part
+    if found is None:
+        raise KeyNotFound(
+            f"there is no chunked data with the key {key!r}: test chunked.head(kv, key) first",
+            key=key,
+        )
+    async for part in _read(kv, key, *found, timeout):
+        yield part
 
 
 async def head(kv: KV, key: Id, *, timeout: float | None = None) -> Head | None:

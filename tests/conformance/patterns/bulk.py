@@ -5,7 +5,15 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from kvorum import KV, BatchIncomplete, CrossPartition, IndexEntry, InvalidArgument, UniqueViolation
+from kvorum import (
+    KV,
+    BatchIncomplete,
+    CrossPartition,
+    IndexEntry,
+    InvalidArgument,
+    KeyNotFound,
+    UniqueViolation,
+)
 from kvorum.patterns import BatchProgress, Put, batch_delete, batch_get, batch_put, chunked
 from tests.conformance.helpers import A, B, C, T, present, values
 from tests.conformance.stores import Store
@@ -67,7 +75,8 @@ async def test_chunks(kv: KV) -> None:
         yield b"er"
 
     assert await chunked.get(kv, A) is await chunked.head(kv, A) is None
-    assert [part async for part in chunked.read(kv, A)] == []
+    with pytest.raises(KeyNotFound):
+        [part async for part in chunked.read(kv, A)]
     assert await chunked.delete(kv, A) is False
     await chunked.put(kv, A, b"older", chunk_bytes=2)
     head = present(await chunked.head(kv, A))

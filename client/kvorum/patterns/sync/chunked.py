@@ -57,14 +57,14 @@ def put(
 
 
 def get(kv: SyncKV, key: Id, *, timeout: float | None = None) -> bytes | None:
-    """Return all data in memory, or None if the key is absent. Raises the errors of `read`."""
+    """Return all data in memory, or None if the key is absent. `read` describes the errors."""
     return toolkit.check_sync_store(kv).run(
         lambda store: asynchronous.get(store, key, timeout=timeout)
     )
 
 
 def read(kv: SyncKV, key: Id, *, timeout: float | None = None) -> Iterator[bytes]:
-    """Iterate over the chunks of the data. There are none if the key is absent.
+    """Iterate over the chunks of the data. The first step raises `KeyNotFound` if it is absent.
 
     All chunks come from the same write, even if the data is replaced in the meantime. This needs
     one round trip for the head and one for each chunk. If the revision of the head leaves the
