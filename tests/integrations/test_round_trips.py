@@ -171,7 +171,7 @@ CALLS: dict[str, dict[str, tuple[Callable[[Any], Any], str]]] = {
         "clear": (lambda cache: cache.clear(), "list delete"),
     },
     "flask_user": {
-        "write": (lambda browser: browser.get("/visit"), "get put"),
+        "write": (lambda browser: browser.get("/visit"), "get txn"),
         "logout": (lambda browser: browser.get("/log_out"), "get delete"),
     },
     "fixed_window": {

@@ -14,6 +14,8 @@ They share these modules:
     shared_store.py     one store for each target in a process
     cache_store.py      the common part of the caches for Django and cachelib
     evicting_store.py   the evicting namespace of a cache with `max_size`
+    loaded_session.py   saves only the changes of a request to a session of Django or Flask
+    flask_sessions.py   recognizes the calls of Flask-Session in the cache of cachelib
     prefix_option.py    the option `prefix` and its old name
     circuit_breaker.py  lets calls wait for a failover, but not for a long outage
     errors.py           the errors of an unavailable store and of a missing library

@@ -18,6 +18,7 @@ Rules of this module:
 import asyncio
 import os
 import pickle
+import re
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
@@ -150,17 +151,21 @@ class CacheStore:
         """Return the value, or None. Unlike `get`, this needs no coroutine for a local record."""
         if self._near_options is not None and not is_session:
             return self.get([key], is_session=False).get(key)
+        entry = self.get_entry(key, is_session=is_session)
+        return None if entry is None else entry.value
+
+    def get_entry(self, key: str, *, is_session: bool) -> Entry[bytes] | None:
+        """Read a record from the store, even if there is a near cache."""
         if is_session:  # Django loads it lazily, so another function must not begin meanwhile.
             stay_alone()
         consistency = self._consistency_for(is_session)
-        entry = self._run_for(
+        return self._run_for(
             key,
             lambda kv: kv.get(
                 self._key(key), type="bytes", consistency=consistency, timeout=self._timeout
             ),
             None,
         )
-        return None if entry is None else entry.value
 
     def get(self, wanted: Collection[str], *, is_session: bool) -> dict[str, bytes]:
         """Return the values of the keys that exist."""
@@ -241,6 +246,43 @@ class CacheStore:
         if _has_expired(ttl):
             return any(self.delete([key]).values())
         return self._put_if(key, value, ttl, exists=True, if_ignored=False)
+
+    def update(
+        self,
+        key: str,
+        value: bytes,
+        ttl: float | None,
+        revision: int,
+        merge: Callable[[bytes], bytes],
+    ) -> int | None:
+        """Store the value if the key has this revision, and return the new revision.
+
+        If the key has changed, store `merge(current value)` instead, and return the given revision.
+        If it does not exist, return None.
+        """
+        if _has_expired(ttl):
+            return revision if any(self.delete([key]).values()) else None
+        name, lifetime = self._key(key), _lifetime(ttl)
+
+        def write_merged(transaction: "SyncTransaction") -> int | None:
+            if (entry := transaction.get(name, type="bytes")) is None:
+                return None
+            transaction.put(name, merge(entry.value), ttl=lifetime, type="bytes")
+            return revision
+
+        def write(kv: SyncKV) -> int | None:
+            with suppress(Conflict):
+                return kv.put(
+                    name,
+                    value,
+                    ttl=lifetime,
+                    revision=revision,
+                    type="bytes",
+                    timeout=self._timeout,
+                )
+            return kv.transaction(timeout=self._timeout).run(write_merged)
+
+        return self._run_for(key, write, None)
 
     def _put_if(
         self, key: str, value: bytes, ttl: float | None, *, exists: bool, if_ignored: bool
@@ -329,11 +371,11 @@ class CacheStore:
 
         return self._run_for(key, add, None)
 
-    def clear(self) -> bool:
-        """Delete all keys of this cache. Return False if an error was ignored."""
-        return self.delete_matching("*") is not None
+    def clear(self, spared: re.Pattern[bytes] | None = None) -> bool:
+        """Delete all keys, except those that contain `spared`. False if an error was ignored."""
+        return self.delete_matching("*", spared) is not None
 
-    def delete_matching(self, pattern: str) -> int | None:
+    def delete_matching(self, pattern: str, spared: re.Pattern[bytes] | None = None) -> int | None:
         """Delete the keys that match a pattern. Return their number; None for an ignored error.
 
         key_patterns.py describes the patterns. A key that is stored as its hash counts as empty.
@@ -343,7 +385,7 @@ class CacheStore:
 
         def matches(entry: Entry[None]) -> bool:
             key = encode_key(entry.key).removeprefix(self._prefix).partition(b"\xff")[0]
-            return expression.match(key) is not None
+            return bool(expression.match(key)) and not (spared and spared.search(key))
 
         # A loop of `delete_range` would not end while other processes fill the cache again.
         async def remove_all(kv: KV) -> int:

@@ -7,14 +7,15 @@ cache.set("greeting", "hello", timeout=60)
 import inspect
 import math
 import os
-import sys
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final, Never, cast
 
 from kvorum.durations import Duration
-from kvorum.integrations import missing
+from kvorum.integrations import flask_sessions, missing
 from kvorum.integrations.cache_store import DEFAULT_CALL_SECONDS, CacheStore, dump, load
+from kvorum.integrations.flask_sessions import is_session
+from kvorum.integrations.loaded_session import LoadedSession
 from kvorum.integrations.prefix_option import choose_prefix
 from kvorum.integrations.shared_store import DEFAULT_HISTORY_SECONDS
 from kvorum.patterns import NearCacheOptions
@@ -32,9 +33,6 @@ if TYPE_CHECKING:
 _FLASK_DEFAULT_PREFIX: Final = "flask_cache_"
 """The CACHE_KEY_PREFIX of an application that has not set one. It is not added to keys, so that
 such an application finds the entries that earlier versions of kvorum have stored."""
-
-_SESSION_PREFIX: Final = "session:"
-"""The default SESSION_KEY_PREFIX of Flask-Session."""
 
 
 class Serializer:
@@ -69,7 +67,8 @@ class KvorumCache(BaseCache):
 
     `consistency` is "lease" or "linearizable", as in `KV.get`. With `near_cache`, a `NearCache` in
     this process answers reads. The option is True, or a dict with `max_staleness` and `max_bytes`.
-    The sessions of Flask-Session are always read from the store, with `session_consistency`.
+    The sessions of Flask-Session are always read from the store, with `session_consistency`. A
+    request stores only its own changes of its session, and never restores a deleted one.
 
     `tls` and `token` are for clusters, and `history` is for the other stores, as for `kvorum.open`.
     The default `history` is one second. `store_namespace` is the `namespace` of `kvorum.open`.
@@ -112,6 +111,7 @@ class KvorumCache(BaseCache):
             options = config.get("CACHE_OPTIONS") or {}
             ignore_delete_many_errors = options.get("ignore_delete_many_errors", True)
         super().__init__(default_timeout)
+        self._flask_caching_config = config
         self.ignore_delete_many_errors = ignore_delete_many_errors
         self._store = CacheStore(
             target,
@@ -131,16 +131,27 @@ class KvorumCache(BaseCache):
 
     def get(self, key: str) -> Any:
         """Return the value; None if the key does not exist."""
-        value = self._store.get_one(key, is_session=_is_session(key))
-        return None if value is None else self.serializer.loads(value)
+        if not is_session(key):
+            value = self._store.get_one(key, is_session=False)
+            return None if value is None else self.serializer.loads(value)
+        if (entry := self._store.get_entry(key, is_session=True)) is None:
+            return None
+        dumps, loads = self.serializer.dumps, self.serializer.loads
+        flask_sessions.remember(LoadedSession(self._store, key, entry, dumps, loads))
+        return loads(entry.value)
 
     def get_many(self, *keys: str) -> list[Any]:
         """Return the value of each key; None for those that do not exist."""
-        found = self._store.get(keys, is_session=any(map(_is_session, keys)))
+        found = self._store.get(keys, is_session=any(map(is_session, keys)))
         return [self.serializer.loads(found[key]) if key in found else None for key in keys]
 
     def set(self, key: str, value: Any, timeout: int | timedelta | None = None) -> bool:
-        """Store a value. Return False if an error was ignored."""
+        """Store a value. Return False if an error was ignored, or if it is an ended session."""
+        if isinstance(value, dict) and (session := self._session_of_request(key)):
+            if key == session.loaded.key:
+                return session.loaded.save(value, self._ttl(timeout))
+            if session.is_successor(key):
+                value = session.loaded.merge(value, session.last_stored)
         return bool(self.set_many({key: value}, timeout))
 
     def set_many(
@@ -159,6 +170,8 @@ class KvorumCache(BaseCache):
 
     def delete(self, key: str) -> bool:
         """Delete a key, and return whether it existed."""
+        if (session := self._session_of_request(key)) and key == session.loaded.key:
+            session.before_delete()
         return any(self._store.delete([key]).values())
 
     def delete_many(self, *keys: str) -> list[str]:
@@ -175,11 +188,18 @@ class KvorumCache(BaseCache):
 
     def has(self, key: str) -> bool:
         """Return whether the key exists, without reading its value."""
-        return self._store.exists(key, is_session=_is_session(key))
+        return self._store.exists(key, is_session=is_session(key))
 
     def clear(self) -> bool:
-        """Delete all keys that begin with the `prefix` and the `key_prefix` of this cache."""
-        return self._store.clear()
+        """Delete all keys that begin with the `prefix` and the `key_prefix` of this cache.
+
+        The sessions of Flask-Session stay if this is the cache of Flask-Caching, or if the current
+        application has another cache for them.
+        """
+        config = self._flask_caching_config
+        if config is None and flask_sessions.session_cache() in (None, self):
+            return self._store.clear()
+        return self._store.clear(spared=flask_sessions.session_keys(config or {}))
 
     def inc(self, key: str, delta: int = 1) -> int | None:
         """Add to a number atomically, and return the sum.
@@ -206,13 +226,10 @@ class KvorumCache(BaseCache):
         # cachelib converts a timedelta only since 0.17.
         return (math.ceil(given.total_seconds()) if isinstance(given, timedelta) else given) or None
 
-
-def _is_session(key: str) -> bool:
-    """Whether the key has the prefix of Flask-Session: its default, or that of the current app."""
-    prefix = _SESSION_PREFIX
-    if "flask_session" in sys.modules and (flask := sys.modules["flask"]).has_app_context():
-        prefix = getattr(flask.current_app.session_interface, "key_prefix", prefix)
-    return key.startswith((_SESSION_PREFIX, prefix))
+    def _session_of_request(self, key: str) -> flask_sessions.CookieSession | None:
+        """The session that the request has loaded from this cache, if the key is of any session."""
+        session = flask_sessions.of_request() if is_session(key) else None
+        return session if session and session.loaded.store is self._store else None
 
 
 def _flask_caching_config() -> Mapping[str, Any] | None:

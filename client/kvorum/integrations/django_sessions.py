@@ -7,7 +7,8 @@ middleware then deletes the cookie. This engine distinguishes the two cases. Bot
 same keys and values, so an application can switch between them without losing sessions.
 
 Django's engine reads a session before it saves it, and a logout between these two calls is undone.
-This engine saves a session with one write, which the store refuses if the session has ended.
+This engine saves a session with one write, which the store refuses if the session has ended. If
+another request has changed the session, the changes of both are kept (loaded_session.py).
 """
 
 from contextlib import nullcontext
@@ -16,9 +17,11 @@ from typing import Any, Final
 from kvorum.errors import KvorumError
 from kvorum.integrations import missing
 from kvorum.integrations.django import KvorumCache, in_thread
+from kvorum.integrations.loaded_session import LoadedSession
 from kvorum.integrations.outage import Outage
 
 try:
+    from django.contrib.auth import SESSION_KEY
     from django.contrib.sessions.backends import cache
     from django.contrib.sessions.backends.base import VALID_KEY_CHARS, UpdateError
     from django.utils.crypto import get_random_string
@@ -45,6 +48,9 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         self._unread_key: str | None = None
         """The key of the session if an error was ignored when it was loaded."""
         self._is_login = False
+        self._loaded: LoadedSession | None = None
+        self._had_ended = False
+        """Whether the last `delete` has found no session."""
         # The settings for tests often have another backend.
         self._ignores_errors = isinstance(self._cache, KvorumCache) and self._cache.ignores_errors
         if self._ignores_errors:
@@ -75,7 +81,7 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         with _OUTAGE if may_drop else nullcontext():
             if must_create or self._session_key is None or not isinstance(self._cache, KvorumCache):
                 super().save(must_create)
-            elif not self._cache.replace(self.cache_key, data, self.get_expiry_age()):
+            elif not self._save_existing(data):
                 raise UpdateError
         # The middleware needs a key for the cookie, also if a new session was not stored.
         self._session_key = self._session_key or self._get_new_session_key()
@@ -90,8 +96,15 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
             raise
 
     def cycle_key(self) -> None:
+        has_user, self._had_ended = SESSION_KEY in self, False
         super().cycle_key()
+        if has_user and self._had_ended:
+            self.delete()  # The new key must not undo a logout. Saving then raises `UpdateError`.
         self._is_login = True  # Django adds the user afterwards, and the middleware saves it.
+
+    def delete(self, session_key: str | None = None) -> None:
+        if (key := self._session_key if session_key is None else session_key) is not None:
+            self._had_ended = not self._cache.delete(self.cache_key_prefix + key)
 
     acycle_key = in_thread("cycle_key")
     aload = in_thread("load")
@@ -103,9 +116,19 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         key: str = get_random_string(32, VALID_KEY_CHARS)
         return key
 
+    def _save_existing(self, data: Any) -> bool:
+        """Return False if the session has ended."""
+        key, ttl = self.cache_key, self.get_expiry_age()
+        if self._loaded is not None and self._loaded.key == self._cache.make_key(key):
+            return self._loaded.save(data, ttl)
+        return bool(self._cache.replace(key, data, ttl))
+
     def _read(self) -> Any:
         try:
-            data = self._cache.get(self.cache_key)
+            if isinstance(self._cache, KvorumCache):
+                data, self._loaded = self._cache._load_session(self.cache_key)  # noqa: SLF001 - only for this engine
+            else:
+                data = self._cache.get(self.cache_key)
         except KvorumError:
             raise
         except Exception:  # noqa: BLE001 - a pickle that cannot be loaded can raise any error

@@ -9,6 +9,7 @@ CACHES = {
 }
 """
 
+import re
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import cached_property
@@ -17,6 +18,7 @@ from typing import Any, Final, Self
 
 from asgiref.sync import sync_to_async
 from django import conf
+from django.core.cache import caches
 from django.core.cache.backends.base import DEFAULT_TIMEOUT, BaseCache
 
 from kvorum.errors import InvalidArgument
@@ -25,6 +27,7 @@ from kvorum.integrations.cache_store import CacheStore, dump, load
 from kvorum.integrations.django.cache_lock import CacheLock
 from kvorum.integrations.django.project import cache_arguments, get_store, has_store, sized_caches
 from kvorum.integrations.key_patterns import escape
+from kvorum.integrations.loaded_session import LoadedSession
 from kvorum.integrations.prefix_option import choose_prefix
 from kvorum.patterns.shared.arguments import check_text
 
@@ -38,6 +41,8 @@ _MISSING: Final = object()
 
 _SESSION_PREFIX: Final = "django.contrib.sessions."
 """The keys of the session engines `cache` and `cached_db` begin with this."""
+_SESSION_KEYS: Final = re.compile(rb"django\.contrib\.sessions\.cache[a-z0-9]{32}")
+"""The sessions that exist only in the cache. Those of `cached_db` are copies."""
 
 
 def in_thread(name: str) -> Callable[..., Awaitable[Any]]:
@@ -110,6 +115,13 @@ class KvorumCache(BaseCache):  # type: ignore[misc]  # Django has no types
         name = self.make_and_validate_key(key, version)
         value = self._store.get_one(name, is_session=self._is_session(key))
         return default if value is None else load(value)
+
+    def _load_session(self, key: str) -> tuple[Any, LoadedSession | None]:
+        """Like `get`, and return the object that saves the changes of the session."""
+        name = self.make_and_validate_key(key)
+        if (entry := self._store.get_entry(name, is_session=True)) is None:
+            return None, None
+        return load(entry.value), LoadedSession(self._store, name, entry, dump, load)
 
     def get_or_set(
         self,
@@ -272,8 +284,15 @@ class KvorumCache(BaseCache):  # type: ignore[misc]  # Django has no types
         return total
 
     def clear(self) -> None:
-        """Delete all keys with the option `prefix`, whatever their `KEY_PREFIX` and version."""
-        self._store.clear()
+        """Delete all keys with the option `prefix`, whatever their `KEY_PREFIX` and version.
+
+        Sessions stay, unless this is the `SESSION_CACHE_ALIAS` and not the default cache.
+        """
+        alias = conf.settings.SESSION_CACHE_ALIAS if conf.settings.configured else "default"
+        if alias != "default" and alias in conf.settings.CACHES and caches[alias] is self:
+            self._store.clear()
+        else:
+            self._store.clear(spared=_SESSION_KEYS)
 
     aget = in_thread("get")
     aget_many = in_thread("get_many")
