@@ -136,3 +136,12 @@ async def test_a_scan_does_not_return_a_record_again_that_its_loop_has_moved(mem
     async for one in staff.scan("pay", end=100, page_size=2):
         await staff.update(one.key, {"pay": one.value["pay"] + 10})
     assert [one.value["pay"] for one in await staff.list()] == [10, 11, 12, 13, 14]
+
+
+async def test_a_transaction_refuses_a_search_which_its_commit_would_not_check(
+    users: Collection[User], memory: KV
+) -> None:
+    await users.count("age", 30)  # Later searches make all their calls in other tasks.
+    for call in (users.find, users.count, users.delete_all):
+        with pytest.raises(InvalidArgument, match="no part of the transaction"):
+            await memory.transaction().run(lambda _, call=call: call("age", 30))

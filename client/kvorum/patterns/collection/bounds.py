@@ -133,7 +133,7 @@ class Bounds:
         """Note a part that has neither the type of the catalog, nor that of the model."""
         index, kind, annotated = self._index, self._kind(at), self._unchecked.get(at)
         has_changed = self._rule.role is Role.OTHER_MODEL and at in self._unchecked
-        if kind is None or at in index.lenient_positions:
+        if kind is None or at in index.lenient_positions or (at and part is None):
             return
         for one in (kind, annotated) if has_changed else (kind,):
             with suppress(ArithmeticError, ValueError):
@@ -188,6 +188,8 @@ class Bounds:
         pairs = enumerate(zip(stored_parts(stored), stored_parts(entry), strict=False))
         at, ours, theirs = next(((at, a, b) for at, (a, b) in pairs if a != b), (0, "", ""))
         kind, part = self._kind(at), parts_of(bound)[at]
+        if "a" in (ours, theirs):  # None in a later field fits every type.
+            return
         if ours[:1] != theirs[:1]:
             may_be_open = any(self._index.types) or stored[0] == entry[:1] == TYPED
             is_checked = kind and self._index.fields

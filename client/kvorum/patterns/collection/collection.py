@@ -399,6 +399,7 @@ class Collection(Generic[T]):
             is_own = key.startswith(self._schema.prefix)  # `KV.put` can add any key to an index.
             return is_own and await self._kv.delete(key, revision=revision, timeout=timeout)
 
+        refuse_in_transaction(self._kv)
         try:
             return await bulk.delete_each(read_checked, delete)
         except Conflict as error:
@@ -428,6 +429,8 @@ class Collection(Generic[T]):
         """Read the record with this value of a unique index. Return None if there is none."""
         if not self._schema.index_of(index).unique:
             raise InvalidArgument(f"the index {index!r} is not unique: use find")
+        if isinstance(value, tuple) and None in value:
+            raise InvalidArgument("a value with None is not unique: use find")
         page = await self.find(index, value, limit=1, timeout=timeout)
         return page.entries[0] if page.entries else None
 
@@ -485,6 +488,7 @@ class Collection(Generic[T]):
         and for a date in another format, such as "2030-2-1".
         """
         bounds = _bounds(index, value, start, end, prefix)
+        refuse_in_transaction(self._kv)
         limit, cursor, must_be_complete = paging(limit, cursor)
         options = {
             "limit": limit,
@@ -550,6 +554,7 @@ class Collection(Generic[T]):
         bounds = _bounds(index, value, start, end, prefix)
         if index is None:
             return await self._records.count(timeout)
+        refuse_in_transaction(self._kv)
         options = {"limit": 1, "keys_only": True, "count": True, "distinct": True}
         page = await self._search(index, bounds, Deadline.of(self._kv, timeout), options)
         return page.count or 0
