@@ -2,7 +2,6 @@
 
 import gc
 import weakref
-from collections.abc import Iterator
 
 import pytest
 
@@ -23,12 +22,11 @@ class Cycle:
 
 
 @pytest.fixture
-def memory(monkeypatch: pytest.MonkeyPatch) -> Iterator[WatchMemory]:
+def memory(monkeypatch: pytest.MonkeyPatch) -> WatchMemory:
     monkeypatch.setattr(garbage, "_MIN_FROZEN_OBJECTS", 500)
     gc.collect()
     gc.freeze()
-    yield WatchMemory(1024 * MIB)
-    gc.unfreeze()
+    return WatchMemory(1024 * MIB)
 
 
 def test_many_watches_are_not_scanned_and_garbage_among_them_is_freed_later(
