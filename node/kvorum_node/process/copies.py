@@ -11,6 +11,9 @@ many spellings, and may belong to a proxy. The node therefore probes where the a
   nodes probe each other.
 - The only member of a cluster has no peer to wait for. If it does not reach itself, it gives its
   clients the address from its settings.
+- The only voter needs no vote, so it would serve even if its directory is an old copy from before
+  the cluster has grown. It first asks the nodes at `join`, and its learners, whether its log lacks
+  something. If none of them answers, it must start. raft/sole_voter.py then stops it later.
 """
 
 import asyncio
@@ -20,10 +23,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
+from kvorum._shared.network.survey import Status
 from kvorum.errors import DataDirectoryMismatch
-from kvorum_node.config import NodeConfig
+from kvorum_node.bootstrap.resolving import resolve
+from kvorum_node.config import NodeConfig, parse_name
 from kvorum_node.node import Node
+from kvorum_node.peers.client import PeerClient
+from kvorum_node.raft.core import Raft
 from kvorum_node.raft.types import NodeId
+from kvorumpb.v1.cluster_pb2 import Member
 
 _PAUSE_SECONDS: Final = 1.0
 
@@ -48,12 +56,15 @@ class CopyGuard:
     async def check(self) -> None:
         """Look for signs that the data directory is a copy, before the ports open.
 
-        Raises `DataDirectoryMismatch` if another process answers as this member. If the settings
-        lack the stored address, the node refuses calls until `wait` has returned.
+        Raises `DataDirectoryMismatch` if another process answers as this member, or if the
+        directory is outdated. If the settings lack the stored address, the node refuses calls until
+        `wait` has returned.
         """
         node, config = self._node, self._config
         if not self._stored:  # The node is joining.
             return
+        if node.replica.group.raft.configuration.all_voters == {node.id}:
+            await self._refuse_outdated()
         if config.address not in (self._stored, ""):
             logger.warning(
                 "the settings of %s contain the address %s, but the other members use %s",
@@ -82,6 +93,25 @@ class CopyGuard:
             else:
                 await self._wait_for_call()
         inbound.refusal = ""
+
+    async def _refuse_outdated(self) -> None:
+        node, config = self._node, self._config
+        others = {*config.join, *self._members.values()} - {self._stored, config.listen}
+        if not (resolved := await resolve(sorted(others))):
+            return
+        if (security := config.peer_security) is not None:
+            security.names = resolved
+        async with PeerClient(resolved, security=security) as peers:
+            survey = await peers.survey()
+        for status in survey.answers.values():
+            is_peer = status.cluster_id == node.cluster_id and status.name != str(node)
+            if is_peer and knows_more(status, node.replica.group.raft):
+                raise DataDirectoryMismatch(
+                    f"{config.data_dir} is an old copy: {node} is the only voter according to its"
+                    f" log, but {status.name} has a newer state of the cluster. Start the node with"
+                    " its current directory. If that is lost, replace the node:"
+                    " docs/operations/members.md#replace-a-node"
+                )
 
     async def _wait_for_call(self) -> None:
         inbound = self._node.inbound
@@ -125,3 +155,13 @@ class CopyGuard:
                 f"{self._config.data_dir} is a copy: {self._node} of this cluster already runs at"
                 f" {originals[0]}. {self._advice}"
             )
+
+
+def knows_more(status: Status, sole_voter: Raft) -> bool:
+    """Whether a peer knows of a commit that the only voter would have had to store.
+
+    The view of a removed member proves nothing, because it is older than the log.
+    """
+    voters = (parse_name(one.name) for one in status.members if one.kind == Member.VOTER)
+    has_unknown_voter = any(voter > sole_voter.configuration.last_id for voter in voters)
+    return has_unknown_voter or status.commit_index > sole_voter.log.last_index

@@ -106,3 +106,33 @@ async def test_nodes_behind_port_forwards_start(
             await running.enter_async_context(serving(hidden))
         async with store(nodes[0]) as kv:
             assert (await kv.get("price")).value == 1
+
+
+async def test_an_old_copy_of_the_only_voter_asks_the_nodes_at_join(tmp_path: Path) -> None:
+    one, two = free_ports(2)
+    [n1] = await stopped_cluster(tmp_path, [one])
+    join = [n1.listen, f"127.0.0.1:{two}"]
+    old = config_at(shutil.copytree(n1.data_dir, tmp_path / "old"), one, cluster={}, join=join)
+    current = config_at(n1.data_dir, one, cluster={}, join=join)
+    n2 = config_at(tmp_path / "n2", two, name="", cluster={}, join=join)
+    async with AsyncExitStack() as second:
+        async with serving(current):  # Nobody answers yet.
+            client, _ = await second.enter_async_context(serving(n2))
+            await until_serving(client)
+        with pytest.raises(DataDirectoryMismatch, match=r"is an old copy.*n2 has a newer state"):
+            await asyncio.wait_for(serve(old), DEADLINE_SECONDS)
+        async with serving(current), store(current) as kv:
+            assert await kv.get_value("price") == 1
+
+
+async def test_the_only_voter_starts_beside_its_learner(tmp_path: Path) -> None:
+    one, two = free_ports(2)
+    [n1] = await stopped_cluster(tmp_path, [one])
+    n2 = config_at(tmp_path / "n2", two, name="n2", cluster={}, join=[n1.listen])
+    async with AsyncExitStack() as second:
+        async with serving(n1), ClusterAdmin([n1.listen]) as admin:
+            await admin.add_member(n2.listen, learner=True)
+            client, _ = await second.enter_async_context(serving(n2))
+            await until_serving(client)
+        async with serving(n1), store(n1) as kv:
+            assert await kv.add("price") == 2
