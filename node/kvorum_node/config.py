@@ -108,9 +108,8 @@ class NodeConfig(BaseModel):
     """The members of a new cluster: n1=host:port,n2=...
 
     In a file, it is a table. It must be the same on each of these members. The first start needs
-    `cluster` or `join`. Later, the node takes the members from its data directory. Prefer
-    `bootstrap_nodes`, or remove this setting after the first start: with it, a majority that has
-    lost its directories forms a new, empty cluster while the other nodes are down."""
+    `cluster` or `join`. Later, the node takes the members from its data directory. The cluster
+    begins when all these members run. Afterward, a majority is enough."""
 
     join: Annotated[tuple[str, ...], Metavar("host:port,...")] = ()
     """Join the cluster of these nodes.

@@ -35,6 +35,7 @@ from kvorum_node.namespaces.reports import Degradation, Reports
 from kvorum_node.namespaces.restores import Restores
 from kvorum_node.namespaces.router import Router
 from kvorum_node.namespaces.store import NamespaceMapStore
+from kvorum_node.peers.first_contacts import FirstContacts
 from kvorum_node.peers.inbound import Inbound
 from kvorum_node.peers.security import PeerSecurity
 from kvorum_node.peers.transport import Transport
@@ -136,6 +137,7 @@ class Node:
             announce=self._announce,
         )
         self._open_groups(addresses, placement)
+        self.first_contacts = FirstContacts(storage.known_peers, self.replica.group.raft)
         self._disk_monitor = DiskMonitor(
             self.driver.groups,
             self.reports,
@@ -471,7 +473,7 @@ class Node:
             raise data_directory_lost(peer)
         if not known:
             try:
-                self.storage.known_peers.add(peer, directory_id)
+                self.first_contacts.add(peer, directory_id)
             except StorageError as error:
                 self.driver.fail(error)
                 raise

@@ -9,7 +9,8 @@ At the first start, one of these settings is needed:
 Rule: a node that has run before must not start with a new data directory. With the old directory,
 it has lost its votes and its log. It could vote twice in a term, and acknowledged entries could be
 lost. Such a node has to be replaced by a new member. A node with the setting `cluster` cannot check
-this at its start. It is rejected by the first peer that knows its old directory (`Node.admit`).
+this at its start. It waits for all members (peers/first_contacts.py), and is rejected by the first
+peer that knows its old directory (`Node.admit`).
 """
 
 import asyncio

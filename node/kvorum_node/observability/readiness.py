@@ -21,6 +21,7 @@ Rules:
 
 import asyncio
 import math
+from collections.abc import Iterable
 from typing import Final
 
 from kvorum.errors import KvorumError
@@ -73,6 +74,8 @@ class Readiness:
             why.append(f"{node} is joining: it is not a voter yet")
         elif node.id not in configuration.members:
             why.append(f"{node} does not know yet that it is a member")
+        elif awaited := node.first_contacts.awaited:
+            why.append(f"a new cluster needs all its members, and {_nodes(awaited)} must start")
         elif self._awaits_copies and _awaits_second_voter(node):
             why.append("the cluster has only one voter, and waits for the other bootstrap_nodes")
         self._is_new |= bool(why)
@@ -98,8 +101,7 @@ class Readiness:
         now = asyncio.get_running_loop().time()
         self._connect_until = min(self._connect_until, now + CONNECT_SECONDS)
         if now < self._connect_until and (peers := _unconnected_voters(node)):
-            names = ", ".join(map(node_name, peers))
-            return [f"{node} is not connected to {names} in both directions yet"]
+            return [f"{node} is not connected to {_nodes(peers)} in both directions yet"]
         self._connect_until = 0.0
         return []
 
@@ -239,6 +241,10 @@ def _unconnected_voters(node: Node) -> list[NodeId]:
         if not all(ways) and (any(ways) or node.reports.is_heard_by_a_peer(peer)):
             unconnected.append(peer)
     return unconnected
+
+
+def _nodes(nodes: Iterable[NodeId]) -> str:
+    return ", ".join(map(node_name, sorted(nodes)))
 
 
 def _names(node: Node, groups: list[GroupId]) -> str:

@@ -360,6 +360,13 @@ async def _warn_without_leader(node: Node) -> None:
         looks = 0 if node.replica.hears_leader() else looks + 1
         if looks % 6 == 2:
             logger.warning("%s hears no leader. %s", node, await _explain_connections(node))
+            if node.first_contacts.awaited:
+                logger.warning(
+                    "%s has an empty data directory, so it waits for all members of the setting"
+                    " cluster: one of them may have the data. If the node has run before, check"
+                    " that its volume is mounted",
+                    node,
+                )
 
 
 async def _explain_connections(node: Node) -> str:

@@ -23,7 +23,7 @@ from google.protobuf.message import Message
 
 from kvorum._shared.network.cluster_identity import are_related
 from kvorum._shared.status import to_status
-from kvorum.errors import FeatureUnavailable, KvorumError
+from kvorum.errors import FeatureUnavailable, KvorumError, StorageError
 from kvorum_node.group.feature_level import Report
 from kvorum_node.group.members import removed_from_cluster
 from kvorum_node.group.snapshots.stream import Chunk, SnapshotFailed
@@ -31,6 +31,8 @@ from kvorum_node.node import Node
 from kvorum_node.peers import wire
 from kvorum_node.peers.flow_control import PeerWindow, ReceiveWindow
 from kvorum_node.peers.transport import KNOWN_ADDRESS, NO_DIRECTORY, SNAPSHOT_FAILURES
+from kvorum_node.raft.messages import Message as RaftMessage
+from kvorum_node.raft.messages import RequestVote, RequestVoteReply
 from kvorum_node.raft.types import GroupId, NodeId, node_name, node_of
 from kvorum_node.services.errors import Context, abort
 from kvorum_node.stats import clock
@@ -131,8 +133,22 @@ class RaftService:
         last = len(message.messages)
         for number, encoded in enumerate(message.messages[:], start=1):
             decoded = wire.decode(encoded)
-            if decoded is not None and node_of(decoded.recipient) == self._node.id:
-                self._node.driver.receive(GroupId(encoded.group), decoded, is_last=number == last)
+            if decoded is None or node_of(decoded.recipient) != self._node.id:
+                continue
+            if self._node.first_contacts.awaited and not self._ends_wait(decoded):
+                continue
+            self._node.driver.receive(GroupId(encoded.group), decoded, is_last=number == last)
+
+    def _ends_wait(self, message: RaftMessage) -> bool:
+        """Whether a node that waits for the other first members takes the message."""
+        if isinstance(message, RequestVote | RequestVoteReply):
+            return False
+        try:
+            self._node.first_contacts.end_wait()
+        except StorageError as error:
+            self._node.driver.fail(error)
+            return False
+        return True
 
     async def _install_snapshot(
         self, messages: AsyncIterator[Sized[raft_pb2.SnapshotMessage]], context: Context

@@ -167,14 +167,17 @@ async def test_a_copy_from_before_a_namespace_got_further_replicas_stops(tmp_pat
 
 
 async def test_an_initial_member_can_start_late() -> None:
+    """Versions up to 0.12.0 have begun a cluster without waiting for all members."""
     async with NodeGroup(0) as group:
         members = [await group.make(number) for number in (1, 2, 3)]
         addresses = {one.id: one.address for one in members}
         for member in members[:2]:
             await member.start(addresses)
+            member.node.first_contacts.end_wait()
         await (await group.leader()).put(b"k", b"v")
+        await next(one for one in members[:2] if not one.leads).stop()
         await members[2].start(addresses)
-        await group.same()
+        await eventually(lambda: members[2].get(b"k"))
         assert members[2].get(b"k") == b"v"
 
 

@@ -461,7 +461,7 @@ async def test_health_follows_readiness_and_notifies_all_watchers(tmp_path: Path
         gone = leaver.watch_health("kvorumpb.v1.KV")
         await gone.read()
         gone.cancel()
-        async with serving(configs[1]):
+        async with serving(configs[1]), serving(configs[2]):
             for watch in watches:
                 await told(watch, SERVING)
         for watch in watches:
