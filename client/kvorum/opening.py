@@ -233,7 +233,8 @@ def open(
     `KVORUM_TOKEN_FILE` apply.
 
     Raises:
-        InvalidTarget: the target is not valid.
+        InvalidTarget: the target is not valid, or is a name such as "data" that could be a host
+            or a new directory. Write "kvorum://data" or "./data".
         DataDirectoryInUse: this or another process needs the directory for itself.
         StorageError: the directory cannot be opened.
         Closed: gRPC cannot be used, because this process was forked.

@@ -55,6 +55,9 @@ class Verification:
         """True if a majority has the same data, and no member is known to have other data."""
         return bool(self.hash) and Verdict.CORRUPT not in self.members.values()
 
+    def __bool__(self) -> bool:
+        return self.is_sound
+
 
 def _verdict(member: VerifyResponse.MemberHash) -> Verdict:
     match member.verdict:

@@ -222,7 +222,7 @@ async def test_a_verification_is_asked_of_the_leader(three: list[FakeCluster]) -
 async def test_is_sound(three: list[FakeCluster], answer: Answer, sound: bool) -> None:
     three[1].answers["Verify"] = lambda: answer
     async with ClusterAdmin([three[0].address]) as admin:
-        assert (await admin.verify()).is_sound is sound
+        assert bool(verified := await admin.verify()) is verified.is_sound is sound
 
 
 async def test_a_verification_is_begun_again_at_a_new_leader(three: list[FakeCluster]) -> None:
