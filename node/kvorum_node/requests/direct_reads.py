@@ -23,6 +23,7 @@ import traceback
 from collections.abc import Callable, Iterable
 from typing import Final, TypeVar
 
+from kvorum import limits
 from kvorum._shared.declined import DECLINED, Declined
 from kvorum.errors import KvorumError
 from kvorum_node.group.group import Group
@@ -140,7 +141,9 @@ class DirectReads:
 
     def _list(self, call: Call) -> Reply | Declined:
         request = call.list
-        if request.count or request.HasField("touched_after") or request.page_size > MAX_RECORDS:
+        # A list without a limit asks for the largest page, but usually has few records.
+        is_long = MAX_RECORDS < request.page_size < limits.MAX_PAGE_RECORDS
+        if is_long or request.count or request.HasField("touched_after"):
             return DECLINED
         if request.sizes or not self._admit(call, "list"):
             return DECLINED

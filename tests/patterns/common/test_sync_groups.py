@@ -51,7 +51,11 @@ def test_patterns_take_and_return_items_in_batches(kv: SyncKV, switches: list[ob
     keys = [f"user:{number:03}" for number in range(ITEMS)]
     users = patterns.Collection(kv, "user", indexes={"city": patterns.Index("city")})
     calls: dict[str, Callable[[], int]] = {
-        "put": lambda: patterns.batch_put(kv, ((key, {"city": "Rome"}) for key in keys)).done,
+        "put": lambda: (
+            patterns.batch_put(
+                kv, (patterns.Put(key, {"city": "Rome"}, index_entries=()) for key in keys)
+            ).done
+        ),
         "get": lambda: len(patterns.batch_get(kv, iter(keys)).found),
         "scan": lambda: len(list(users.scan())),
         "verify": lambda: len(list(users.verify())),
