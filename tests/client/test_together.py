@@ -314,7 +314,7 @@ def test_a_later_computation_does_not_count_for_the_timeout_of_a_hit(kv: SyncKV)
 
 
 def test_a_stale_entry_is_refreshed_in_the_background(kv: SyncKV) -> None:
-    pages, threads = Cache(kv, "pages", ttl=60), SimpleQueue[int]()
+    pages, threads = Cache(kv, "pages", ttl=60, refresh="background"), SimpleQueue[int]()
     page = partial(pages.get_or_compute, "home", ttl=0.001, stale_while_revalidate=60)
     page(lambda: "old")
     time.sleep(0.01)

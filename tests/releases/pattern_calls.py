@@ -104,7 +104,8 @@ define(
     lambda p: patterns.Cache(p.kv, p.name, ttl=HOUR),
     lambda cache, p, k, n: nothing(cache.set(f"a:{k}", n, tags=[f"t{k}", "all"])),
     lambda cache, p, k, n: cache.get(f"a:{k}"),
-    lambda cache, p, k, n: cache.get_or_compute(f"a:{k}", lambda: n, tags=[f"t{k}", "all"]),
+    # An entry of 0.12.0 replaces no computation. test_cache_old_version.py has such calls.
+    lambda cache, p, k, n: cache.get_or_compute(f"b:{k}", lambda: k, tags=[f"t{k}", "all"]),
     lambda cache, p, k, n: nothing(cache.delete(f"a:{k}")),
     lambda cache, p, k, n: nothing(cache.invalidate(f"t{k}" if n else "all")),
 )

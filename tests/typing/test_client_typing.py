@@ -258,7 +258,7 @@ async def cached_methods_keep_their_types(cache: Cache[Any]) -> None:
             return item
 
         @property
-        @cache.cached(key="size")
+        @cache.cached(key=str)
         async def size(self) -> int:
             return 1
 

@@ -66,7 +66,7 @@ async def test_entries_are_forgotten_and_cleared(kv: KV) -> None:
     computed, user = [], UUID(int=1)
     pages, other = Cache(kv, PAGES, ttl=60), Cache(kv, f"{PAGES}2", ttl=60, type=list[UUID])
 
-    @pages.cached(tags=lambda number: [number])
+    @pages.cached(ignore=["computed"], tags=lambda number: [number])
     async def double(number: int) -> int:
         computed.append(number)
         return 2 * number
@@ -103,7 +103,7 @@ async def test_forget_deletes_only_the_entry_of_its_call(kv: KV) -> None:
     pages, computed = Cache(kv, PAGES, ttl=60), []
 
     class Shop:
-        @pages.cached(ignore=["self"])
+        @pages.cached(ignore=["self", "computed"])
         async def titles(self, page: int = 1) -> list[int]:
             computed.append(page)
             return [page]

@@ -151,7 +151,7 @@ async def reads_of_cache(cache: Cache[Any], given: Any, label: str) -> Reads:
         f"get of {label}": lambda: cache.get("stored"),
         f"get_many of {label}": lambda: cache.get_many(["stored"]),
         f"get_or_compute of {label}": lambda: cache.get_or_compute("computed", compute),
-        f"cached of {label}": cache.cached(key="decorated")(compute),
+        f"cached of {label}": cache.cached(key=lambda: "decorated")(compute),
     }
 
 

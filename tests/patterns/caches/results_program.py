@@ -138,7 +138,7 @@ def outcome(cache: Cache[Any], key: str, case: Case) -> str:
     """The outcome of one call."""
     hits = cache.statistics.hits
     try:
-        result = cache.cached(key=key)(returning(case))()
+        result = cache.cached(key=lambda: key)(returning(case))()
     except kvorum.InvalidArgument:
         return "refused"
     if cache.statistics.hits == hits:

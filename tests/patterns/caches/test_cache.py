@@ -310,7 +310,7 @@ async def test_decorated_functions(kv: KV) -> None:
         asked.append(user)
         return f"{greeting} {user}"
 
-    @pages.cached(key="all", tags=["user:1"], ttl=5)
+    @pages.cached(key=lambda: "all", tags=["user:1"], ttl=5)
     async def everyone() -> list[int]:
         asked.append(0)
         return [1, 2]
@@ -342,7 +342,7 @@ async def test_tags_of_a_decorated_function_can_be_an_iterator(kv: KV) -> None:
     assert [await render(page) for page in (1, 2)] == [1, 2]
     assert computed == [1, 2, 1, 2]
     with pytest.raises(InvalidArgument, match="tags must be a list"):
-        pages.cached(key="a", tags="site")
+        pages.cached(key=lambda: "a", tags="site")
 
 
 async def test_reprs_and_errors_contain_no_values(kv: KV) -> None:

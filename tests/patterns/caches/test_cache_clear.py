@@ -7,7 +7,7 @@ import pytest
 
 from kvorum import KV, limits
 from kvorum.patterns import Cache, batch_delete, batch_put
-from kvorum.patterns.cache import records
+from kvorum.patterns.cache import writer
 from tests.support.client.caches import Source, keys_of
 
 
@@ -46,7 +46,7 @@ async def test_a_value_that_was_computed_from_an_old_entry_does_not_stay(
                 assert await pages.get("home") == "old"
             return await batch_delete(kv, keys, timeout=timeout)
 
-        monkeypatch.setattr(records, "batch_delete", compute_and_delete)
+        monkeypatch.setattr(writer, "batch_delete", compute_and_delete)
         await pages.set("menu", "old")
         await pages.clear()
         assert (await pages.get("home"), await pages.get("menu")) == (None, None)

@@ -10,7 +10,7 @@ import pytest
 import kvorum
 from kvorum import KV, Closed, InvalidArgument, ResultForgotten, Unavailable
 from kvorum.patterns import Cache
-from kvorum.patterns.cache.records import Records
+from kvorum.patterns.cache.writer import Writer
 from tests.support.client import caches
 from tests.support.client.caches import SHORT_SECONDS, Source, eventually_true, keys_of
 from tests.support.client.outages import connect
@@ -109,13 +109,13 @@ async def test_frequent_invalidations_do_not_prevent_a_computation(
 ) -> None:
     """A tag can be invalidated so often that each round trip sees a new generation."""
     pages, source = Cache(kv, "pages", ttl=300), Source()
-    acquire = Records.acquire
+    acquire = Writer.acquire
 
-    async def late(self: Records[Any], *given: Any) -> Any:
+    async def late(self: Writer, *given: Any) -> Any:
         await pages.invalidate("t")
         return await acquire(self, *given)
 
-    monkeypatch.setattr(Records, "acquire", late)
+    monkeypatch.setattr(Writer, "acquire", late)
     async with asyncio.timeout(DEADLINE_SECONDS):
         assert await pages.get_or_compute("a", source.compute, tags=["t"]) == 1
     assert await pages.get("a") == 1  # computed after the last invalidation
@@ -293,7 +293,7 @@ async def test_processes_stop_waiting_after_two_computations_that_store_nothing(
     kv: KV, fails: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     processes = [Cache(kv, "pages", ttl=300) for _ in range(8)]
-    source, waits, await_release = Source(open=False), [], Records.await_release
+    source, waits, await_release = Source(open=False), [], Writer.await_release
     ends = [asyncio.Event(), asyncio.Event()]
     futile = iter(ends)
 
@@ -310,7 +310,7 @@ async def test_processes_stop_waiting_after_two_computations_that_store_nothing(
         await processes[0].invalidate("t")
         return 0
 
-    monkeypatch.setattr(Records, "await_release", counted)
+    monkeypatch.setattr(Writer, "await_release", counted)
     calls = (pages.get_or_compute("a", compute, tags=["t"]) for pages in processes)
     results = asyncio.gather(*calls, return_exceptions=True)
     await eventually(lambda: len(waits) == 7)
@@ -329,7 +329,7 @@ async def test_a_lease_is_released_after_an_outage(
     kv: KV, step: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store, connection = connect(kv)
-    acquire = Records.acquire
+    acquire = Writer.acquire
 
     async def acquire_before_outage(*given: Any) -> Any:
         connection.lost_answers = int(step == "acquire")
@@ -344,7 +344,7 @@ async def test_a_lease_is_released_after_an_outage(
 
     async with Cache(store, "pages", ttl=300, lease=1000) as pages:
         with monkeypatch.context() as patch:
-            patch.setattr(Records, "acquire", acquire_before_outage)
+            patch.setattr(Writer, "acquire", acquire_before_outage)
             with pytest.raises((ResultForgotten, Unavailable, LookupError)):
                 await pages.get_or_compute("a", compute)
         await eventually(lambda: connection.refused > 2)
@@ -385,7 +385,7 @@ async def test_a_computation_that_has_lost_its_lease_does_not_overwrite_newer_va
 
 async def test_a_stale_value_is_returned_while_it_is_refreshed(kv: KV) -> None:
     source = Source()
-    async with Cache(kv, "pages", ttl=SHORT_SECONDS) as pages:
+    async with Cache(kv, "pages", ttl=SHORT_SECONDS, refresh="background") as pages:
 
         async def get() -> Any:
             return await pages.get_or_compute(
@@ -414,7 +414,7 @@ async def test_a_stale_value_is_returned_while_it_is_refreshed(kv: KV) -> None:
 
 async def test_an_invalidated_value_is_never_returned_as_stale(kv: KV) -> None:
     source = Source()
-    async with Cache(kv, "pages", ttl=SHORT_SECONDS) as pages:
+    async with Cache(kv, "pages", ttl=SHORT_SECONDS, refresh="background") as pages:
 
         async def get() -> Any:
             return await pages.get_or_compute(
@@ -470,7 +470,7 @@ async def test_a_value_becomes_stale_even_if_nothing_is_written(kv: KV) -> None:
 async def test_a_failed_refresh_is_reported_to_the_event_loop(kv: KV) -> None:
     told: list[dict[str, Any]] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: told.append(context))
-    pages, source = Cache(kv, "pages", ttl=SHORT_SECONDS), Source()
+    pages, source = Cache(kv, "pages", ttl=SHORT_SECONDS, refresh="background"), Source()
 
     async def fail() -> int:
         raise LookupError("the source is away")
@@ -500,7 +500,7 @@ async def test_a_failed_refresh_is_reported_to_the_event_loop(kv: KV) -> None:
 
 async def test_closing_the_cache_cancels_its_computations(kv: KV) -> None:
     source = Source()
-    pages = Cache(kv, "pages", ttl=SHORT_SECONDS)
+    pages = Cache(kv, "pages", ttl=SHORT_SECONDS, refresh="background")
 
     async def get() -> Any:
         return await pages.get_or_compute("a", source.compute, stale_while_revalidate=3600)

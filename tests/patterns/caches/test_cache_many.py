@@ -8,7 +8,7 @@ import pytest
 
 from kvorum import KV, InvalidArgument
 from kvorum.patterns import Cache, CacheStatistics
-from kvorum.patterns.cache.records import Records
+from kvorum.patterns.cache.writer import Writer
 from tests.support.client.caches import SHORT_SECONDS, Source, eventually_true, keys_of
 from tests.support.client.round_trips import counting
 from tests.support.seeds import seeds
@@ -76,7 +76,7 @@ async def test_more_entries_than_one_transaction_has(memory: KV) -> None:
 
 
 async def test_an_invalidation_during_the_call_leaves_no_old_value(memory: KV) -> None:
-    cache, capture = Cache(memory, "pages", ttl=60), Records._capture
+    cache, capture = Cache(memory, "pages", ttl=60), Writer._capture
     await cache.set_many({1: "old", 2: "old"})
 
     async def capture_and_invalidate(*arguments: Any) -> Any:
@@ -84,7 +84,7 @@ async def test_an_invalidation_during_the_call_leaves_no_old_value(memory: KV) -
         await cache.invalidate("own:1")
         return read
 
-    with patch.object(Records, "_capture", capture_and_invalidate):
+    with patch.object(Writer, "_capture", capture_and_invalidate):
         assert not await cache.set_many({1: "new", 2: "new"}, tags=tags_of)
     assert await cache.get_many([1, 2]) == {}
     assert cache.statistics.refused == 2

@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections.abc import AsyncIterator
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
@@ -25,7 +26,7 @@ from kvorum.patterns import Cache, sync
 from kvorumpb.v1.kv_pb2 import Call, Reply
 from tests.support.client.caches import Source, eventually_true, keys_of
 from tests.support.client.outages import unreachable_target
-from tests.support.eventually import DEADLINE_SECONDS, eventually
+from tests.support.eventually import DEADLINE_SECONDS, cancel, eventually
 
 OPTIONS: dict[str, Any] = {"ttl": 60, "on_unavailable": "compute"}
 
@@ -117,7 +118,7 @@ async def test_only_the_first_call_waits_and_the_log_shows_the_beginning_and_the
 
     async def request(name: str = "pages") -> bool:
         cache = Cache(link.kv, name, **OPTIONS)
-        await cache.cached(key="home")(source.compute)()
+        await cache.cached(key=lambda: "home")(source.compute)()
         assert cache.statistics.hits + cache.statistics.misses == 1
         return cache.statistics.hits == 1
 
@@ -270,6 +271,43 @@ async def test_the_error_of_a_near_cache_has_no_internal_error_as_its_context(li
     assert raised.value.__context__ is None
 
 
+async def test_calls_that_are_cancelled_before_the_timeout_find_the_outage() -> None:
+    with unreachable_target() as target:
+        kv = kvorum.open(target, timeout=3600)
+        cache = Cache(kv, "pages", **OPTIONS)
+
+        async def is_answered() -> bool:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(0.2):
+                    return await cache.get_or_compute("home", Source().compute) == 1
+            return False
+
+        await eventually_true(is_answered)
+        await kv.close()
+
+
+async def test_a_cancellation_is_no_outage(memory: KV, caplog: pytest.LogCaptureFixture) -> None:
+    cache = Cache(memory, "pages", **OPTIONS)
+    await memory.put("cache:pages:l:home", None, ttl=3600)
+    waiting = asyncio.create_task(cache.get_or_compute("home", Source().compute))
+    await eventually(lambda: cache.statistics.waits)
+    await cancel(waiting)
+    source = Source()
+    assert [await cache.get_or_compute("menu", source.compute) for _ in range(3)] == [1] * 3
+    assert not caplog.messages
+
+
+def test_a_closed_store_is_logged_once_while_others_work(
+    sync_kv: SyncKV, caplog: pytest.LogCaptureFixture
+) -> None:
+    with sync_kv.namespace("default") as store:
+        kept = sync.Cache(store, "pages", **OPTIONS)
+    for cache in (kept, sync.Cache(sync_kv.namespace("default"), "pages", **OPTIONS)) * 3:
+        assert cache.get_or_compute("home", lambda: 1) == 1
+    [warning] = caplog.messages
+    assert "closed" in warning
+
+
 async def test_a_closed_async_store_is_an_outage(kv: KV) -> None:
     await kv.close()
     for near_cache in (False, True):
@@ -289,7 +327,7 @@ def test_a_closed_blocking_store_is_an_outage(
     close("before the cache")
     cache, threads = sync.Cache(sync_kv, "pages", near_cache=near_cache, **OPTIONS), []
 
-    @cache.cached()
+    @cache.cached(ignore=["close", "threads"])
     def page(level: int) -> int:
         threads.append(threading.get_ident())
         close("in the function")

@@ -9,17 +9,18 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Annotated, Any, TypedDict
 
+import flask
 import msgspec
 import pytest
 import typing_extensions
-from fastapi import Depends, FastAPI
+from fastapi import Depends, FastAPI, Response
 from httpx import ASGITransport, AsyncClient
 from pydantic import BaseModel, JsonValue
 from typing_extensions import TypeAliasType
 
 import kvorum
 from kvorum import KV, Codec, InvalidArgument
-from kvorum.codecs import ValueType, is_exact_copy
+from kvorum.codecs import ValueType
 from kvorum.codecs.codecs import _codec_of_annotation
 from kvorum.patterns import Cache, sync
 from kvorum.patterns.shared.mistakes import warn_once
@@ -74,7 +75,7 @@ async def test_a_hit_returns_a_model(
     memory: KV, function: Callable[[], Awaitable[Any]], value_type: ValueType
 ) -> None:
     cache = Cache(memory, "users", ttl=60, type=value_type)
-    cached = cache.cached(key="a")(function)
+    cached = cache.cached(key=lambda: "a")(function)
     assert await cached() == await cached() == await function()
     assert cache.statistics.hits == 1
 
@@ -82,17 +83,17 @@ async def test_a_hit_returns_a_model(
 async def test_other_values_are_read_with_the_type_of_the_cache(memory: KV) -> None:
     shouted = Codec[User]("loud", lambda user: user.name.encode(), lambda _: User(name="ANN"))
     users = Cache(memory, "users", ttl=60, type=shouted)
-    assert await users.cached(key="a")(one)() == ANN
-    assert await users.cached(key="a")(one)() == User(name="ANN")
+    assert await users.cached(key=lambda: "a")(one)() == ANN
+    assert await users.cached(key=lambda: "a")(one)() == User(name="ANN")
     cache = Cache(memory, "plain", ttl=60)
 
-    @cache.cached(key="a")
+    @cache.cached(key=lambda: "a")
     async def without_annotation():
-        return 1, "a"
+        return 1, ("a",)
 
-    assert [await without_annotation() for _ in range(2)] == [(1, "a"), [1, "a"]]
+    assert [await without_annotation() for _ in range(2)] == [(1, ("a",)), (1, ["a"])]
     for _ in range(2):
-        assert await cache.cached(key="b")(known_to_type_checkers_alone)() == 5
+        assert await cache.cached(key=lambda: "b")(known_to_type_checkers_alone)() == 5
     assert cache.statistics.hits == 2
 
 
@@ -121,7 +122,7 @@ async def test_a_json_result_needs_no_pydantic(
 ) -> None:
     monkeypatch.setitem(sys.modules, "pydantic", None)
     cache = Cache(memory, "plain", ttl=60)
-    cached = cache.cached(key="a")(returning(annotation, value))
+    cached = cache.cached(key=lambda: "a")(returning(annotation, value))
     assert repr(await cached()) == repr(await cached()) == repr(value)
     assert cache.statistics.hits == 1
 
@@ -147,10 +148,8 @@ async def test_a_result_that_a_hit_would_change_is_returned_but_not_stored(
 ) -> None:
     warn_once.cache_clear()
     cache = Cache(memory, "inexact", ttl=60, type=value_type)
-    cached = cache.cached(key="a")(returning(annotation, value))
-    first, *copies = await asyncio.gather(cached(), cached(), cached())
-    assert first is value
-    assert all(is_exact_copy(value, one) for one in copies)
+    cached = cache.cached(key=lambda: "a")(returning(annotation, value))
+    assert all(one is value for one in await asyncio.gather(cached(), cached(), cached()))
     assert await cached() is value
     assert not (await memory.list()).entries  # neither an entry nor a lease
     [warning] = caplog.messages
@@ -170,7 +169,7 @@ async def test_the_warning_says_why_a_correct_annotation_cannot_be_used(
 ) -> None:
     _codec_of_annotation.cache_clear()
     monkeypatch.setitem(sys.modules, "pydantic", None)
-    cached = Cache(memory, "plain", ttl=60).cached(key="a")(returning(annotation, (1, 2)))
+    cached = Cache(memory, "plain", ttl=60).cached(key=lambda: "a")(returning(annotation, (1, 2)))
     assert await cached() == (1, 2)
     assert reason in caplog.text
 
@@ -200,7 +199,7 @@ class Office(typing_extensions.TypedDict):
 async def test_the_warning_names_the_field_and_both_classes(
     memory: KV, caplog: pytest.LogCaptureFixture, annotation: object, value: object, reason: str
 ) -> None:
-    cached = Cache(memory, "plain", ttl=60).cached(key="a")(returning(annotation, value))
+    cached = Cache(memory, "plain", ttl=60).cached(key=lambda: "a")(returning(annotation, value))
     assert await cached() is value
     assert reason in caplog.text
 
@@ -218,13 +217,13 @@ async def test_other_keys_of_a_dict_cause_no_further_warning(
 
 async def test_an_alias_of_typing_needs_no_arguments(memory: KV) -> None:
     cache = Cache(memory, "plain", ttl=60)
-    cached = cache.cached(key="a")(returning(typing.Tuple, (1, 2)))  # noqa: UP006 - an old program
+    cached = cache.cached(key=lambda: "a")(returning(typing.Tuple, (1, 2)))  # noqa: UP006 - an old program
     assert await cached() == await cached() == (1, 2)
     assert cache.statistics.hits == 1
 
 
 async def test_a_result_that_cannot_be_encoded_is_refused(memory: KV) -> None:
-    cached = Cache(memory, "plain", ttl=60).cached(key="a")
+    cached = Cache(memory, "plain", ttl=60).cached(key=lambda: "a")
     for annotation in (object, User, Iterator[int]):
         with pytest.raises(InvalidArgument, match="is not valid as"):
             await cached(returning(annotation, iter([1])))()
@@ -234,7 +233,7 @@ async def test_a_route_of_fastapi_is_cached_without_its_dependency(memory: KV) -
     app, cache, sessions = FastAPI(), Cache(memory, "routes", ttl=60), []
 
     @app.get("/users/{name}")
-    @cache.cached(ignore=["session"])
+    @cache.cached(ignore=["session", "sessions"])
     async def read(name: str, session: Annotated[object, Depends(lambda: iter(()))]) -> User:
         sessions.append(session)
         return User(name=name)
@@ -244,6 +243,31 @@ async def test_a_route_of_fastapi_is_cached_without_its_dependency(memory: KV) -
             assert (await client.get(f"/users/{name}")).json() == {"name": name}
     assert len(sessions) == 2
     assert await read.forget("ann")
+
+
+@pytest.mark.parametrize("annotation", [Response, "Response", Annotated[Response, "its headers"]])
+@pytest.mark.parametrize("options", [{}, {"ignore": ["response"]}, {"key": lambda **_: "a"}])
+def test_a_route_that_can_change_its_response_is_refused(
+    annotation: object, options: dict[str, Any]
+) -> None:
+    async def route(response) -> None: ...
+
+    route.__annotations__["response"] = annotation
+    with pytest.raises(InvalidArgument, match=r"lack the status.* returns the data"):
+        Cache(kvorum.open("memory:"), "routes", ttl=60).cached(**options)(route)
+
+
+def test_a_hit_of_a_view_of_flask_has_its_status_and_headers(sync_kv: kvorum.SyncKV) -> None:
+    app, cache = flask.Flask("shop"), sync.Cache(sync_kv, "routes", ttl=60)
+
+    @app.get("/")
+    @cache.cached()
+    def view():
+        return {"error": "gone"}, 410, {"X-Reason": "sold"}
+
+    for response in (app.test_client().get("/") for _ in range(2)):
+        assert (response.status_code, response.headers["X-Reason"]) == (410, "sold")
+    assert cache.statistics.hits == 1
 
 
 async def test_a_computation_can_choose_its_ttl(memory: KV) -> None:
@@ -264,7 +288,7 @@ async def test_a_computation_can_choose_its_ttl(memory: KV) -> None:
 async def test_a_model_that_would_be_read_as_a_dict_is_refused(memory: KV) -> None:
     cache = Cache(memory, "users", ttl=60)
 
-    @cache.cached(key="a")
+    @cache.cached(key=lambda: "a")
     async def load():
         return {"users": [ANN]}
 
@@ -320,14 +344,14 @@ def test_cached_functions_work_in_threads() -> None:
     with kvorum.open_sync("memory:") as kv:
         cache = sync.Cache(kv, "nested", ttl=60)
 
-        @cache.cached(key="a")
+        @cache.cached(key=lambda: "a")
         def load() -> int:
             return load()
 
         with pytest.raises(InvalidArgument, match="waits for itself"):
             load()
 
-        @cache.cached(key="user")
+        @cache.cached(key=lambda: "user")
         def user() -> User:
             return ANN
 
@@ -351,7 +375,7 @@ async def test_an_entry_can_live_longer_than_a_day(memory: KV) -> None:
 async def test_a_function_that_is_not_async_gets_an_error(memory: KV) -> None:
     pages = Cache(memory, "pages", ttl=60)
 
-    @pages.cached(key="cached")  # type: ignore[arg-type]  # it is not async
+    @pages.cached(key=lambda: "cached")  # type: ignore[arg-type]  # it is not async
     def five() -> int:
         return 5
 

@@ -64,7 +64,7 @@ def test_a_computation_can_close_a_store_that_another_thread_is_closing() -> Non
 
 def test_a_refresh_can_close_its_store() -> None:
     kv = kvorum.open_sync("memory:")
-    cache = Cache(kv, "pages", ttl=60)
+    cache = Cache(kv, "pages", ttl=60, refresh="background")
     cache.get_or_compute("home", lambda: "old", stale_while_revalidate=60)
     kv.delete("cache:pages:f:home")
     assert cache.get_or_compute("home", kv.close, stale_while_revalidate=60) == "old"

@@ -37,7 +37,10 @@ def test_all_functions_of_a_library_can_be_decorated(module: ModuleType) -> None
     with kvorum.open_sync("memory:") as kv:
         cache = Cache(kv, "library", ttl=60)
         for function in functions:
-            assert cache.cached()(function).__wrapped__ is function
+            variables = function.__code__.co_freevars
+            assert cache.cached(ignore=variables)(function).__wrapped__ is function
+            if set(variables) <= {"__class__"}:
+                cache.cached()(function)
 
 
 @pytest.mark.parametrize("constant", [slice(10), object()], ids=["slice", "object of a tracer"])

@@ -1,29 +1,30 @@
-"""The default keys of cached functions, and the warnings of a cache."""
+"""The default keys of cached functions, and the decorations and calls that are refused."""
 
 import os
+import re
 import subprocess
 import sys
 from collections import OrderedDict
 from collections.abc import Callable
 from dataclasses import dataclass
-from datetime import UTC, date, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta, timezone, tzinfo
 from decimal import Decimal
 from enum import Enum
-from functools import partial
+from functools import lru_cache, partial, wraps
 from hashlib import sha256
 from http import HTTPStatus
-from itertools import count
+from itertools import count, permutations
 from pathlib import Path
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
 from django.utils.functional import SimpleLazyObject
 from fastapi import Query
+from markupsafe import Markup
 
-import kvorum
 from kvorum import InvalidArgument, SyncKV
-from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.patterns.sync import Cache
 
 
@@ -34,14 +35,13 @@ class Book:
 
 @pytest.fixture
 def cache(sync_kv: SyncKV) -> Cache[Any]:
-    warn_once.cache_clear()
     return Cache(sync_kv, "pages", ttl=60)
 
 
 def test_only_the_same_call_shares_a_result(cache: Cache[Any]) -> None:
     numbers = count()
 
-    @cache.cached()
+    @cache.cached(ignore=["numbers"])
     def number(value: object, page: int = 1, **more: int) -> int:
         return next(numbers)
 
@@ -55,22 +55,25 @@ def test_only_the_same_call_shares_a_result(cache: Cache[Any]) -> None:
         *(date(2026, 1, 2), datetime(2026, 1, 2, tzinfo=UTC), "2026-01-02"),
     ]
     assert [number(one, a=1, b=2) for one in values] == list(range(len(values)))
-    assert [number(b=2, a=1, page=1, value=one) for one in values] == list(range(len(values)))
+    assert [number(a=1, b=2, page=1, value=one) for one in values] == list(range(len(values)))
     assert other(1, a=1, b=2) == -1
 
 
 @pytest.mark.slow
 def test_a_key_is_equal_in_all_processes_and_versions(tmp_path: Path) -> None:
     (tmp_path / "shop.py").write_text(
-        "from kvorum.patterns.cache.function_keys import key_function\n"
-        "def search(words, page=1): ...\n"
-        "print(key_function(search, 'pages', search, None)[0]({'a', 'b', 'c'})[0])"
+        "from kvorum.patterns.cache.functions import FunctionCalls\n"
+        "def search(words, page=1): return [word in {'x', 'y', 'z'} for word in words][:5]\n"
+        "key = FunctionCalls(search, None, (), (), None).key([{'a', 'b', 'c'}], {})\n"
+        "print(key, key.call.digest)"
     )
     digest = sha256(b'{"page": 1, "words": ["set", "a", "b", "c"]}').hexdigest()
+    printed = set()
     for seed, start in enumerate((["shop.py"], ["-m", "shop"], ["-c", "import shop"])):
         environment = os.environ | {"PYTHONHASHSEED": str(seed)}
         key = subprocess.check_output([sys.executable, *start], cwd=tmp_path, env=environment)
-        assert key.decode() == f"shop.search:{digest}\n"
+        printed.add(key.decode())
+    assert [one.split()[0] for one in printed] == [f"shop.search:{digest}"]
 
 
 def test_objects_that_a_key_cannot_describe_are_refused(cache: Cache[Any]) -> None:
@@ -87,67 +90,171 @@ def test_objects_that_a_key_cannot_describe_are_refused(cache: Cache[Any]) -> No
         cache.get(True)
 
 
+class Price(int):
+    currency: object
+
+    @classmethod
+    def of(cls, currency: object) -> "Price":
+        price = cls(5)
+        price.currency = currency
+        return price
+
+    def __repr__(self) -> str:
+        return f"5 {self.currency}"
+
+
+def show(*values: object, **options: object) -> str:
+    return repr((values, options))
+
+
+NOON = datetime(2030, 1, 14, 12, tzinfo=UTC)
+ZONES = UTC, ZoneInfo("Europe/London"), ZoneInfo("Africa/Accra"), timezone(timedelta(), "WET")
+
+
+@pytest.mark.parametrize(
+    "twins",
+    [
+        [*(NOON.replace(tzinfo=zone) for zone in ZONES), NOON.replace(fold=1)],
+        ["<b>", Markup("<b>")],
+        [("a", Markup("a")), (Markup("a"), "a"), ["a", "a"], ("a", "a")],
+        [{"a"}, {Markup("a")}, frozenset("a")],
+        [{"a": 1, "b": 2}, {"b": 2, "a": 1}, {Markup("a"): 1, "b": 2}],
+        [5, Price.of("EUR"), Price.of("USD")],
+    ],
+)
+def test_equal_arguments_with_other_details_have_their_own_results(
+    cache: Cache[Any], twins: list[object]
+) -> None:
+    cached = cache.cached()(show)
+    for first, second in permutations(twins, 2):
+        assert [cached(first), cached(second)] == [show(first), show(second)]
+        hits = cache.statistics.hits
+        assert (cached(second), cache.statistics.hits) == (show(second), hits + 1)
+        assert cached.forget(first)
+
+
+def test_the_order_of_keyword_arguments_counts_if_the_function_sees_it(cache: Cache[Any]) -> None:
+    cached = cache.cached()(show)
+    assert [cached(a=1, b=2), cached(b=2, a=1)] == [show(a=1, b=2), show(b=2, a=1)]
+
+
+def test_an_argument_with_hidden_data_is_refused(cache: Cache[Any]) -> None:
+    class Zone(tzinfo):
+        def utcoffset(self, time: datetime | None) -> timedelta | None:
+            return time and timedelta()
+
+    for value in (Price.of(object()), NOON.replace(tzinfo=Zone())):
+        with pytest.raises(InvalidArgument, match="cannot be a part of a key"):
+            cache.cached()(show)(value)
+
+
 @pytest.mark.parametrize(
     ("options", "advice"),
     [
-        ({"key": "profile:{user}"}, "key=lambda user:"),
-        ({"key": "profile"}, "its key is constant"),
-        ({"tags": ["user:{user.id}"]}, "tags=lambda user:"),
+        ({"key": "profile:{user}"}, "key=lambda user: f'profile:{user}'"),
+        ({"key": "profile"}, "key=lambda *_, **__"),
+        ({"tags": ["user:{user.id}"]}, "tags=lambda user: [f'user:{user.id}']"),
+        ({"tags": ["user:{}"]}, "not templates"),
+        ({"key": lambda user: "profile:{user}"}, "f'profile:{user}'"),
+        ({"tags": lambda user: ["all", "user:{user}"]}, "f'user:{user}'"),
+        ({"tags": lambda user: ["a", "b", "user:{user}"]}, "f'user:{user}'"),
     ],
 )
-def test_a_key_or_tag_that_ignores_an_argument_is_reported_once(
-    cache: Cache[Any], caplog: pytest.LogCaptureFixture, options: dict[str, Any], advice: str
+def test_a_key_or_tag_that_ignores_an_argument_is_refused(
+    cache: Cache[Any], options: dict[str, Any], advice: str
 ) -> None:
-    @cache.cached(**options)
+    def profile(user: str) -> None: ...
+
+    with pytest.raises(InvalidArgument, match=re.escape(advice)):
+        cache.cached(**options)(profile)("ann")
+
+
+def test_other_braces_are_text(cache: Cache[Any]) -> None:
+    @cache.cached(key=lambda user: f"profile:{user}", tags=["{shop}"])
     def profile(user: str) -> str:
         return user
 
-    for user in ("ann", "bob", "eve"):
-        profile(user)
-    [warning] = caplog.messages
-    assert advice in warning
+    @cache.cached(key="{shop}:top", tags=["{}"])
+    def top() -> int:
+        return 1
+
+    assert (profile("{user}"), top(), cache.get("{shop}:top")) == ("{user}", 1, 1)
 
 
-def test_a_constant_key_suits_one_object(
-    cache: Cache[Any], caplog: pytest.LogCaptureFixture
-) -> None:
-    class Shop:
-        @cache.cached(key="{shop}:top", tags=["{shop}"])
-        def top(self, limit: int = 1) -> list[Book]:
-            return [Book("Emma")] * limit
-
-    shop = Shop()
-    assert shop.top() == shop.top(limit=1) == [Book("Emma")]
-    assert vars(Shop.top)["forget"](shop)
-    assert not caplog.messages
-    Shop().top()
-    assert "its key is constant" in caplog.text
+def test_functions_with_one_key_of_their_own_do_not_share_results(cache: Cache[Any]) -> None:
+    text, number = (cache.cached(key=lambda value: value)(one) for one in (show, len))
+    assert (text("a"), number("a"), text("a")) == (show("a"), 1, show("a"))
+    cache.set("a", 7)
+    assert number("a") == 7
 
 
-def test_a_constant_key_loads_no_lazy_argument(cache: Cache[Any]) -> None:
-    @cache.cached(key="menu")
-    def menu(user: object, context: dict[str, object]) -> str:
-        return "home"
+def in_language(language: str) -> Callable[[Any], Any]:
+    def decorate(function: Any) -> Any:
+        @wraps(function)
+        def call() -> str:
+            return f"{language} {function()}"
 
+        return call
+
+    return decorate
+
+
+@in_language("en")
+def title() -> str:
+    return "home"
+
+
+def test_variables_around_a_function_are_refused_unless_they_are_ignored(cache: Cache[Any]) -> None:
     user = SimpleLazyObject(lambda: pytest.fail("the user was loaded"))
-    assert menu(user, {"user": user}) == "home"
+
+    def inbox() -> str:
+        return f"{user}"
+
+    def early() -> str:
+        return late
+
+    for function, names in [
+        (inbox, ["user"]),
+        (early, ["late"]),
+        (in_language("de")(show), ["language"]),
+        (in_language("de")(title), ["language"]),
+        (in_language("de")(inbox), ["language", "user"]),
+        (lru_cache(show), ["_lru_cache_wrapper"]),
+    ]:
+        with pytest.raises(InvalidArgument, match=re.escape(f"pass ignore={names}")):
+            cache.cached()(function)
+        cache.cached(ignore=names)(function)
+        cache.cached(key=lambda: "chosen")(function)
+    with pytest.raises(InvalidArgument, match="whatever the value of user"):
+        cache.cached(key="inbox")(inbox)
+    late = "late"
 
 
-def test_closures_that_share_keys_are_reported(
-    cache: Cache[Any], caplog: pytest.LogCaptureFixture
-) -> None:
-    def view(user: str) -> str:
+def test_what_is_the_same_for_all_callers_needs_no_ignore(cache: Cache[Any]) -> None:
+    scope = {"__name__": "views", "cache": cache, "in_language": in_language}
+    exec("@cache.cached()\n@in_language('de')\ndef page(): return 'home'", scope)
+    assert (scope["page"](), cache.cached()(title)()) == ("de home", "en home")
+    module = os
+
+    @cache.cached()
+    def depth(number: int) -> int:
+        return depth(number - 1) + len(module.sep) if number else 0
+
+    def result_with(helper: Callable[[], str]) -> str:
         @cache.cached()
-        def profile() -> str:
-            return user
+        def result() -> str:
+            return helper()
 
-        return profile()
+        return result()
 
-    assert view("ann") == "ann"
-    assert not caplog.messages
-    assert [view("bob"), view("eve")] == ["bob", "eve"]
-    [warning] = caplog.messages
-    assert "enclosing function" in warning
+    assert (depth(2), result_with(show), result_with(title)) == (2, show(), "en home")
+
+
+def test_a_function_that_is_defined_again_gets_only_its_own_results(cache: Cache[Any]) -> None:
+    scope: dict[str, Any] = {"__name__": "notebook", "cache": cache}
+    for lines, (result, hits) in enumerate([(1, 0), (2, 0), (2, 1), (1, 1)]):
+        exec("\n" * lines + f"@cache.cached()\ndef read(): return {result}", scope)
+        assert (scope["read"](), cache.statistics.hits) == (result, hits)
 
 
 def test_the_same_function_can_be_cached_several_times(cache: Cache[Any]) -> None:
@@ -159,22 +266,6 @@ def test_the_same_function_can_be_cached_several_times(cache: Cache[Any]) -> Non
 
         assert double(1) == 2
     assert cache.statistics.hits == 1
-
-
-def test_functions_of_other_stores_and_caches_are_independent() -> None:
-    def hits_of_application(kv: SyncKV, name: str) -> int:
-        cache = Cache(kv, name, ttl=60)
-
-        @cache.cached()
-        def title() -> str:
-            return name
-
-        assert title() == title() == name
-        return cache.statistics.hits
-
-    for _ in range(2):
-        with kvorum.open_sync("memory:") as kv:
-            assert hits_of_application(kv, "shop") == hits_of_application(kv, "blog") == 1
 
 
 def test_ignored_arguments_are_no_part_of_the_key(cache: Cache[Any]) -> None:
@@ -194,11 +285,11 @@ def test_forget_takes_the_arguments_with_or_without_the_ignored_ones(cache: Cach
     computed = []
 
     class Shop:
-        @cache.cached(ignore=["self"])
+        @cache.cached(ignore=["self", "computed"])
         def titles(self, page: int = 1) -> None:
             computed.append(page)
 
-    @cache.cached(ignore=["database"])
+    @cache.cached(ignore=["database", "computed"])
     def authors(database: object, page: int = 1) -> None:
         computed.append(-page)
 
@@ -279,16 +370,14 @@ def test_a_wrong_ignore_is_refused(cache: Cache[Any], options: dict[str, Any], r
         cache.cached(**options)(page)
 
 
-def test_models_that_are_read_as_dicts_are_reported(
-    sync_kv: SyncKV, cache: Cache[Any], caplog: pytest.LogCaptureFixture
-) -> None:
+def test_models_are_not_returned_as_dicts(sync_kv: SyncKV, cache: Cache[Any]) -> None:
     books = [Book("Emma")]
     with pytest.raises(InvalidArgument, match="would be read as a dict"):
         cache.get_or_compute("top", lambda: books)
     Cache(sync_kv, "pages", ttl=60).set("top", books)
     assert Cache(sync_kv, "pages", ttl=60, type=list[Book]).get("top") == books
     assert cache.get_or_compute("top", list, type=list[Book]) == books
-    assert not caplog.messages
-    assert cache.get("top") == cache.get("top") == [{"title": "Emma"}]
-    [warning] = caplog.messages
-    assert "type=list[Book]" in warning
+    for read in (partial(cache.get, "top"), partial(cache.get_many, ["top"])):
+        with pytest.raises(InvalidArgument, match=r"type=list\[Book\]"):
+            read()
+    assert Cache(sync_kv, "pages", ttl=60, type="json").get("top") == [{"title": "Emma"}]

@@ -5,7 +5,6 @@ import json
 from collections.abc import Callable, Iterator
 from datetime import date
 from decimal import Decimal
-from functools import wraps
 from itertools import count, permutations
 from pprint import pformat
 from typing import Any
@@ -38,23 +37,6 @@ def mirrored(value: Any) -> Any:
     return list(map(mirrored, value)) if isinstance(value, list) else value
 
 
-def from_factory(table: str) -> Function:
-    def read(value: object) -> str:
-        return f"{table} {value!r}"
-
-    return read
-
-
-def from_class(table: str) -> Function:
-    class View:
-        @staticmethod
-        def read(value: object) -> str:
-            return f"{View.__doc__} {value!r}"
-
-    View.__doc__ = table
-    return View.read
-
-
 def from_copied_code(table: str) -> Function:
     scope: dict[str, Any] = {"__name__": "views"}
     exec(f"def read(value): return {json.dumps(table)} + repr(value)", scope)
@@ -63,15 +45,7 @@ def from_copied_code(table: str) -> Function:
 
 
 def show(value: object, **options: object) -> str:
-    return repr((value, sorted(options.items())))
-
-
-def from_decorator(table: str) -> Function:
-    @wraps(show)
-    def read(value: object) -> str:
-        return table + show(value)
-
-    return read
+    return repr((value, options))
 
 
 @pytest.fixture(scope="module")
@@ -80,21 +54,15 @@ def store() -> Iterator[SyncKV]:
         yield kv
 
 
-@settings(max_examples=60)
-@given(
-    makers=st.lists(st.sampled_from([from_factory, from_class, from_copied_code, from_decorator])),
-    calls=st.lists(VALUES, min_size=1, max_size=2),
-    shares_object=st.booleans(),
-)
+@settings(max_examples=30)
+@given(count=st.integers(1, 4), calls=st.lists(VALUES, min_size=1, max_size=2))
 @pytest.mark.slow
 def test_no_function_gets_the_result_of_another(
-    store: SyncKV, makers: list[Callable[[str], Function]], calls: list[Any], shares_object: bool
+    store: SyncKV, count: int, calls: list[Any]
 ) -> None:
-    name, functions = f"views{next(NUMBERS)}", []
-    shared = Cache(store, name, ttl=60)
-    for number, make in enumerate(makers[:4]):
-        cache = shared if shares_object else Cache(store, name, ttl=60)
-        function = make(f"table {number}")
+    cache, functions = Cache(store, f"views{next(NUMBERS)}", ttl=60), []
+    for number in range(count):
+        function = from_copied_code(f"table {number}")
         functions.append((function, cache.cached()(function)))
         for plain, cached in functions:
             assert list(map(cached, calls)) == list(map(plain, calls))
@@ -102,81 +70,23 @@ def test_no_function_gets_the_result_of_another(
         assert (cache.statistics.hits, result) == (hits + 1, function(calls[-1]))
 
 
-@pytest.mark.parametrize("make", [from_factory, from_class, from_copied_code, from_decorator])
-def test_forget_reaches_all_functions_with_one_name(
-    sync_kv: SyncKV, make: Callable[[str], Function]
-) -> None:
+def test_forget_reaches_all_functions_with_one_name(sync_kv: SyncKV) -> None:
     cache = Cache(sync_kv, "views", ttl=60)
-    first, second = (cache.cached()(make(table)) for table in "ab")
+    first, second = (cache.cached()(from_copied_code(table)) for table in "ab")
     for one, other in ((first, second), (second, first)):
         one(1)
         assert other.forget(1)
         assert not one.forget(1)
 
 
-async def test_processes_that_create_functions_in_other_orders_share_no_result(memory: KV) -> None:
-    def process(*tables: str) -> list[Any]:
-        cache = patterns.Cache(memory.namespace("default"), "views", ttl=60)
-        return [cache.cached()(reader_of(table)) for table in tables]
-
-    def reader_of(table: str) -> Callable[[], Any]:
-        async def read() -> str:
-            await asyncio.sleep(0)
-            if table == "broken":
-                raise LookupError
-            return table
-
-        return read
-
-    functions = process("a", "b") + process("b", "a", "broken") + process("c")
-    assert [await one() for one in functions[:4] + functions[5:]] == [*"abbac"]
-    await functions[0].forget()
-    results = await asyncio.gather(*(one() for one in functions[::-1]), return_exceptions=True)
-    assert isinstance(results.pop(1), LookupError)
-    assert results == [*"cabba"]
-
-
-def test_a_reloaded_module_uses_the_cache(sync_kv: SyncKV) -> None:
-    """Each store object stands for a process. Both have loaded both versions of the module."""
-    hits = []
-    for store in (sync_kv.namespace("default"), sync_kv.namespace("default")):
-        cache = Cache(store, "views", ttl=60)
-        scope: dict[str, Any] = {"__name__": "views", "cache": cache}
-        for version in (1, 2):
-            exec(f"@cache.cached()\ndef read(): return [{version}][:1][0]", scope)
-        assert scope["read"]() == scope["read"]() == 2
-        hits.append(cache.statistics.hits)
-    assert hits == [1, 2]
-
-
-@pytest.mark.parametrize("evicts", [False, True])
-def test_a_decoration_leaves_no_record(sync_kv: SyncKV, evicts: bool) -> None:
-    if evicts:
-        sync_kv.namespaces.create("small", quota=1 << 20, evict=True)
-        sync_kv = sync_kv.namespace("small")
-    cache = Cache(sync_kv, "views", ttl=7 * 86_400)
-    for user in map(str, range(5)):
-        read = cache.cached(tags=["all"])(from_factory(user))
-        assert read(1) == read(1) == f"{user} 1"
-    assert cache.statistics.hits == 5
-    assert [entry.key.split(":")[2] for entry in sync_kv.scan(type="bytes")] == ["e", "t"]
-    cache.invalidate("all")
-    read(1)
-    assert cache.statistics.hits == 5
-
-
-def test_a_function_can_call_another_one_with_its_name(sync_kv: SyncKV) -> None:
+def test_a_function_can_call_another_one_with_its_key(sync_kv: SyncKV) -> None:
     cache = Cache(sync_kv, "views", ttl=60, lease=3600)
 
-    def layer(below: Callable[[], int]) -> Callable[[], int]:
-        @cache.cached()
-        def read() -> int:
-            return below() + 1
+    @cache.cached()
+    def length(items: Any) -> int:
+        return length(list(items)) if isinstance(items, tuple) else len(items)
 
-        return read
-
-    top = layer(layer(int))
-    assert (top(), top(), cache.statistics.computations) == (2, 2, 2)
+    assert (length((1, 2)), length((1, 2)), cache.statistics.computations) == (2, 2, 2)
 
 
 @settings(max_examples=30)

@@ -4,6 +4,7 @@ collection and from a cached function."""
 from collections.abc import Iterator
 from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from functools import partial
 from itertools import count
 from typing import Any, NewType
 from uuid import UUID
@@ -106,7 +107,9 @@ NUMBERS = count()
 def call_twice(store: SyncKV, case: Case) -> int:
     """Check both results of a cached function, and return the number of hits."""
     cache = Cache(store, "results", ttl=60)
-    cached = cache.cached(key=next(NUMBERS))(returning(case, session="OnlyForTypeCheckers"))
+    cached = cache.cached(key=partial(str, next(NUMBERS)))(
+        returning(case, session="OnlyForTypeCheckers")
+    )
     assert text_of(cached()) == text_of(cached()) == text_of(case.value)
     return cache.statistics.hits
 
@@ -134,7 +137,7 @@ def test_no_hit_differs_from_the_result(store: SyncKV, case: Case) -> None:
 @pytest.mark.parametrize(("case", "hit"), RESULTS, ids=[str(case) for case, _ in RESULTS])
 def test_which_results_are_stored_is_frozen(store: SyncKV, case: Case, hit: object) -> None:
     cache = Cache(store, "results", ttl=60)
-    cached = cache.cached(key=next(NUMBERS))(returning(case))
+    cached = cache.cached(key=partial(str, next(NUMBERS)))(returning(case))
     assert cached() is case.value
     assert text_of(cached()) == text_of(case.value if hit is NOT_STORED else hit)
     assert cache.statistics.hits == (hit is not NOT_STORED)
@@ -147,11 +150,13 @@ def test_an_equal_subclass_comes_back_as_the_annotated_class(
 ) -> None:
     case, hit = leaf
     assert hit == case.value
+    if type(case.value) is dict:  # It is written without its annotation, so only as plain JSON.
+        nesting = [(key, index) for key, index in nesting if key.annotation in (int, str)]
     for key, index in nesting:
         hit = containers(Case(case.annotation, hit), key)[index].value
         case = containers(case, key)[index]
     cache = Cache(store, "results", ttl=60)
-    cached = cache.cached(key=next(NUMBERS))(returning(case))
+    cached = cache.cached(key=partial(str, next(NUMBERS)))(returning(case))
     assert cached() is case.value
     assert text_of(cached()) == text_of(hit)
     assert cache.statistics.computations == 1

@@ -15,15 +15,12 @@ from tests.support.eventually import DEADLINE_SECONDS, eventually
 from tests.support.polling import wait_for
 
 
-@pytest.mark.parametrize("outcome", ["stored", "invalidated", "inexact", "local class"])
+@pytest.mark.parametrize("outcome", ["stored", "invalidated", "inexact"])
 async def test_the_callers_of_one_miss_get_their_own_objects(memory: KV, outcome: str) -> None:
-    class Size(tuple):
-        """`pickle` does not find this class."""
-
     cache = Cache(memory, "shop", ttl=60)
-    size = {"inexact": (1, 2), "local class": Size((1, 2))}.get(outcome)
+    size = (1, 2) if outcome == "inexact" else None
 
-    @cache.cached(key="tea", tags=["prices"])
+    @cache.cached(key=lambda: "tea", tags=["prices"])
     async def product() -> dict[str, Any]:
         await eventually(lambda: cache.statistics.misses == 3)
         if outcome == "invalidated":
@@ -36,22 +33,7 @@ async def test_the_callers_of_one_miss_get_their_own_objects(memory: KV, outcome
         return found["prices"][0], found["size"]
 
     assert await asyncio.gather(discounted(), discounted(), discounted()) == [(90, size)] * 3
-    assert cache.statistics.computations == (3 if outcome == "local class" else 1)
-
-
-async def test_a_result_is_not_copied_if_nobody_else_waits(memory: KV) -> None:
-    copies = []
-
-    class Row(tuple):
-        def __reduce__(self):
-            copies.append(self)
-            return tuple, (tuple(self),)
-
-    @Cache(memory, "shop", ttl=60).cached(key="rows")
-    async def rows() -> list[Any]:
-        return [Row((1, 2))]
-
-    assert (await rows(), copies) == ([(1, 2)], [])
+    assert cache.statistics.computations == (3 if outcome == "inexact" else 1)
 
 
 def test_the_threads_of_one_miss_get_their_own_objects(sync_kv: SyncKV) -> None:
@@ -120,7 +102,8 @@ async def test_callers_stop_relying_on_requests_that_keep_being_cancelled(memory
 
 async def test_no_caller_gets_the_error_of_a_refresh_for_another_request(memory: KV) -> None:
     asyncio.get_running_loop().set_exception_handler(lambda *_: None)
-    cache, source = Cache[int](memory, "reports", ttl=60), Source(open=False)
+    cache = Cache[int](memory, "reports", ttl=60, refresh="background")
+    source = Source(open=False)
 
     async def with_closed_database() -> int:
         await source.compute()

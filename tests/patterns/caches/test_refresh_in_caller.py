@@ -1,4 +1,4 @@
-"""With `refresh="caller"`, the first caller after the TTL computes, and the others do not wait."""
+"""By default, the first caller after the TTL computes, and the others do not wait."""
 
 import asyncio
 import threading
@@ -20,7 +20,7 @@ FRESH = "cache:pages:f:home"
 
 def asking(kv: KV | SyncKV, **options: object):
     kind = Cache if isinstance(kv, KV) else sync.Cache
-    cache = kind(kv, "pages", ttl=60, refresh="caller", **options)
+    cache = kind(kv, "pages", ttl=60, **options)
     return cache, partial(cache.get_or_compute, "home", stale_while_revalidate=60, tags=["all"])
 
 
@@ -45,7 +45,7 @@ async def test_one_caller_computes_and_all_others_get_the_old_value(kv: KV) -> N
 async def test_a_refresh_has_the_variables_of_its_task(kv: KV) -> None:
     tenant, (cache, _) = ContextVar[str]("tenant"), asking(kv)
 
-    @cache.cached(key="home", stale_while_revalidate=60)
+    @cache.cached(key=lambda: "home", stale_while_revalidate=60)
     async def home() -> str:
         return tenant.get()
 

@@ -1,4 +1,4 @@
-"""A blocking refresh shares no state with its caller."""
+"""A blocking refresh in the background shares no state with its caller."""
 
 import sqlite3
 from collections import defaultdict
@@ -18,7 +18,7 @@ from tests.support.polling import wait_for
 
 def refreshed(kv: SyncKV, name: str, ask: Callable[[Cache], object], values: dict) -> None:
     """Let a request with these variables miss, and then find its entry stale and refresh it."""
-    cache, fresh = Cache(kv, name, ttl=60), f"cache:{name}:f:"
+    cache, fresh = Cache(kv, name, ttl=60, refresh="background"), f"cache:{name}:f:"
 
     def request() -> None:
         for variable, value in values.items():

@@ -5,7 +5,10 @@ import asyncio
 import pytest
 
 from kvorum import KV, Conflict
-from kvorum.patterns.cache.records import Records, WritePlan
+from kvorum.codecs import JSON
+from kvorum.patterns.cache.reader import Reader
+from kvorum.patterns.cache.records import Encoded, Plan, Records
+from kvorum.patterns.cache.writer import Writer
 from kvorum.patterns.shared.single_flight import Flight, Flights
 
 
@@ -56,17 +59,9 @@ async def test_a_kept_flight_continues_without_callers() -> None:
 async def test_a_lease_is_not_acquired_after_an_outdated_read(memory: KV) -> None:
     """Another caller may have computed the value between the read and the lease. It is not computed
     again."""
-    records = Records[int](
-        memory,
-        "pages",
-        max_ttl_ms=60_000,
-        lease_ms=60_000,
-        type=None,
-        consistency="lease",
-        near_cache=None,
-    )
-    plan = WritePlan("a", (), ttl_ms=60_000, stale_ms=0)
-    seen = await records.look("a", (), None)
-    await records.set([(plan, 1)], None)
+    records = Records(memory, "pages", 60_000, None)
+    writer, plan = Writer(records, 60_000), Plan("a", (), ttl_ms=60_000, stale_ms=0, codec=JSON)
+    seen = (await Reader(records, JSON, "lease").read(["a"], plan, None))["a"]
+    await writer.set({plan: Encoded(b"1")}, None)
     with pytest.raises(Conflict, match="cache:pages:e:a"):
-        await records.acquire(plan, seen, "token", None)
+        await writer.acquire(plan, seen, "token", None)

@@ -68,7 +68,7 @@ def test_a_hit_has_the_same_unset_fields() -> None:
     def check(street: Street) -> None:
         cache = Cache(kv, "streets", ttl=60)
         cache.delete("a")
-        cached = cache.cached(key="a")(returning(Case(Street, street)))
+        cached = cache.cached(key=lambda: "a")(returning(Case(Street, street)))
         miss, hit = (ADAPTER.dump_python(cached(), exclude_unset=True) for _ in range(2))
         assert (hit, cached(), cache.statistics.computations) == (miss, street, 1)
         # Readers without the model get all fields.
@@ -83,28 +83,29 @@ def test_workers_with_and_without_a_new_field_share_an_entry(sync_kv: SyncKV) ->
     old, new = create_model("Item", b=(int, 0)), create_model("Item", a=(int, 0), b=(int, 0))
     for key, kinds in ("a", (old, new, old)), ("b", (new, old, new)):
         for kind in kinds:
-            assert cache.cached(key=key)(returning(Case(kind, kind())))() == kind()
+            assert cache.cached(key=lambda: key)(returning(Case(kind, kind())))() == kind()
     assert cache.statistics.computations == 2
 
 
-def test_a_model_needs_one_byte_for_each_field_and_one_more(sync_kv: SyncKV) -> None:
+def test_the_note_is_a_line_of_json_with_two_bytes_for_each_model(sync_kv: SyncKV) -> None:
     cache, dogs = Cache(sync_kv, "sizes", ttl=60), [Dog() for _ in range(1000)]
-    cache.cached(key="a")(returning(Case(list[Dog], dogs)))()
-    entry = sync_kv.get_value("cache:sizes:e:a", type="bytes")
-    assert 3000 < len(entry) - len(entry.rstrip()) < 3100
+    cache.cached(key=lambda: "a")(returning(Case(list[Dog], dogs)))()
+    _, note = sync_kv.get_value("cache:sizes:e:a", type="bytes").splitlines()
+    assert json.loads(note)["unset"] == [["kind", "name"]]
+    assert len(note) < 2100
 
 
 def test_the_marks_of_a_renamed_field_do_not_reach_another_one(sync_kv: SyncKV) -> None:
     cache = Cache(sync_kv, "deploys", ttl=60)
     old, new = (create_model("Item", name=(str, ...), **{one: (int, 0)}) for one in ("a", "z"))
-    cache.cached(key="a")(returning(Case(old, old(name="tea"))))()
-    result = cache.cached(key="a")(returning(Case(new, new(name="tea"))))()
+    cache.cached(key=lambda: "a")(returning(Case(old, old(name="tea"))))()
+    result = cache.cached(key=lambda: "a")(returning(Case(new, new(name="tea"))))()
     assert "name" in result.model_fields_set
 
 
 def test_the_marks_fit_a_generic_model_with_two_parameters(sync_kv: SyncKV) -> None:
     cache, result = Cache(sync_kv, "generic", ttl=60), (Box(item=1), Box(item="a"))
-    cached = cache.cached(key="a")(returning(Case(tuple[Box[int], Box[str]], result)))
+    cached = cache.cached(key=lambda: "a")(returning(Case(tuple[Box[int], Box[str]], result)))
     miss, hit = ([box.model_fields_set for box in cached()] for _ in range(2))
     assert (hit, cache.statistics.computations) == (miss, 1)
 
@@ -119,7 +120,7 @@ class Kennel(BaseModel):
 
 def test_the_marks_do_not_depend_on_the_order_of_a_dict(sync_kv: SyncKV) -> None:
     cache, kennel = Cache(sync_kv, "sorted", ttl=60), Kennel(dogs={"b": Dog(Name="B"), "a": Dog()})
-    cached = cache.cached(key="a")(returning(Case(Kennel, kennel)))
+    cached = cache.cached(key=lambda: "a")(returning(Case(Kennel, kennel)))
     miss, hit = (cached().model_dump(exclude_unset=True) for _ in range(2))
     assert (hit, cache.statistics.computations) == (miss, 1)
 
@@ -129,5 +130,5 @@ def test_a_result_without_room_for_the_marks_is_returned(
 ) -> None:
     size = limits.MAX_VALUE_BYTES - len(Dog(Name="").model_dump_json())
     dog, cache = Dog(Name="x" * size), Cache(sync_kv, "large", ttl=60)
-    assert cache.cached(key="a")(returning(Case(Dog, dog)))() is dog
+    assert cache.cached(key=lambda: "a")(returning(Case(Dog, dog)))() is dog
     assert "too large" in caplog.text

@@ -1,51 +1,31 @@
-"""`Cache`: reads, computes and invalidates values.
+"""`Cache`: the public methods, which check their arguments."""
 
-Rule of this file: only the order of events decides which callers share a computed value. A caller
-gets a value that may be older than its call only if an entry that was read after the call began
-shows that the value is valid.
-"""
-
-import asyncio
-import logging
-import pickle
-import secrets
-from collections import Counter
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping
-from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
-from functools import cache, partial, wraps
-from itertools import count
-from math import inf
-from typing import Any, Final, Generic, Literal, ParamSpec, Self, TypeVar, cast, overload
+from functools import partial, wraps
+from typing import Any, Final, Generic, Literal, ParamSpec, Self, TypeVar, overload
 
 from kvorum import keys
-from kvorum._toolkit.fallback import StoreIsAway, guarded
-from kvorum.codecs import Codec, Typed, ValueType, codec_of, decode_value
+from kvorum._toolkit.fallback import guarded
+from kvorum.codecs import Codec, Typed, ValueType, codec_of
 from kvorum.durations import Duration, to_milliseconds, to_seconds
-from kvorum.entry import Entry
-from kvorum.errors import Conflict, InvalidArgument, LimitExceeded
+from kvorum.errors import InvalidArgument, LimitExceeded
 from kvorum.kv import KV
-from kvorum.patterns.cache.function_keys import check_constant_tags, check_ignore, key_function
+from kvorum.patterns.cache.computations import Computations
 from kvorum.patterns.cache.function_types import CachedFunction, IgnoringFunction
+from kvorum.patterns.cache.functions import CallKey, FunctionCalls, check_ignore
+from kvorum.patterns.cache.reader import Lookup, Reader
 from kvorum.patterns.cache.records import (
-    FUNCTION_TAG,
     MIN_TAG_SECONDS,
-    Lookup,
+    Plan,
     Records,
-    WritePlan,
-    Writes,
     check_key,
     check_size,
     check_tags,
-    has_room,
 )
-from kvorum.patterns.cache.result_types import (
-    StoredModels,
-    check_awaitable,
-    encode_result,
-    result_type,
-)
-from kvorum.patterns.near_cache import NearCacheOptions, near_cache_options
+from kvorum.patterns.cache.result_types import encode_given, is_plain
+from kvorum.patterns.cache.writer import Writer, Writes
+from kvorum.patterns.near_cache import NearCache, NearCacheOptions, near_cache_options
 from kvorum.patterns.shared.arguments import (
     Id,
     check_choice,
@@ -54,8 +34,6 @@ from kvorum.patterns.shared.arguments import (
     check_writes,
 )
 from kvorum.patterns.shared.marks import starts_in_calling_thread
-from kvorum.patterns.shared.releasing import NO_ANSWER
-from kvorum.patterns.shared.single_flight import Flight, Flights, Work
 from kvorum.toolkit import (
     DECLINED,
     Declined,
@@ -64,7 +42,6 @@ from kvorum.toolkit import (
     check_partition_of_writes,
     check_strong_consistency,
     clean_up,
-    enter_event_loop,
     has_hash_tag,
 )
 
@@ -74,17 +51,9 @@ D = TypeVar("D")
 K = TypeVar("K", bound=Id)
 P = ParamSpec("P")
 
-_logger: Final = logging.getLogger("kvorum.patterns")
-
 DEFAULT_MAX_TTL_SECONDS: Final = MIN_TAG_SECONDS
 """The default of `max_ttl`, unless the `ttl` of the cache is longer."""
 DEFAULT_LEASE_SECONDS: Final = 30
-_MAX_FUTILE_WAITS: Final = 2
-"""After so many computations of others that gave it no value, a caller stops waiting for the lease.
-With 1, a single invalidation or crash would let all waiting processes compute at once."""
-_OUTAGE_CHECK_SECONDS: Final = 1.0
-"""With `on_unavailable="compute"`, a caller that waits for another process reads the store this
-often. Its watch would not end in an outage."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,34 +70,10 @@ class CacheStatistics:
     computations: int = 0
     refused: int = 0
     """Values that were not stored. An invalidation, another write or the end of the lease came
-    first, another caller had the lease, a hit would have differed from the result, or the store was
-    unavailable."""
+    first, another caller had the lease, a hit would have differed from the result, the inherited
+    tags did not fit, or the store was unavailable."""
     failed_refreshes: int = 0
     """Refreshes of stale values that raised an error."""
-
-
-@dataclass(slots=True)
-class _Computed(Generic[T]):
-    """A value that this process has computed."""
-
-    plan: WritePlan
-    """The plan of the call whose function has computed the value. Only this call gets `value`."""
-    value: T
-    data: bytes | None
-    """What other calls decode, as for a hit. None if a hit would differ from the value."""
-    started_at: int
-    """The moment at which the computation began."""
-    valid_at: int = 0
-    """A later moment until which none of its tags was invalidated. 0 if none is known."""
-    pickled: bytes = b""
-    """What other calls load if there is no `data`. It never leaves the process."""
-
-    def serves(self, began: int, tags: Iterable[str]) -> bool:
-        """Whether a call with these tags that began at this moment may get the value.
-
-        No earlier invalidation affects a computation that began after the call.
-        """
-        return began < self.started_at or (began < self.valid_at and {*tags} <= {*self.plan.tags})
 
 
 class Cache(Generic[T]):
@@ -145,10 +90,11 @@ class Cache(Generic[T]):
     several callers miss a key at the same time, in any process, only one of them computes the
     value. After two computations that stored nothing, a caller stops waiting for other processes.
 
-    Cost in round trips: a hit 1 (2 for the first `get` of a tagged key by this object); a miss 3,
-    of which 2 write; waiting for a computation in another process 2 and a watch; `set` 1, with tags
-    2; `delete` and `invalidate` 1, regardless of how many entries a tag has. `get_many` and
-    `set_many` need as many as `get` and `set`. The object remembers the tags of 10,000 keys.
+    Cost in round trips: a hit 1; a miss 3, of which 2 write; waiting for a computation in another
+    process 2 and a watch; `set` 1, with tags 2; `delete` and `invalidate` 1, regardless of how many
+    entries a tag has. `get_many` and `set_many` need as many as `get` and `set`. The first hit of a
+    key needs 2 if the entry has tags that the call does not name. The object then remembers them,
+    for 10,000 keys.
 
     `ttl` is the default TTL of the values. No entry can live longer than `max_ttl`, which is one
     day by default, or `ttl` if that is longer. Programs that share a cache can use different
@@ -165,13 +111,13 @@ class Cache(Generic[T]):
 
     `refresh` says who computes a stale value again. With "caller", the first call after the TTL
     computes it as for a miss, and the other calls get the old value. If this fails, the call logs
-    the error and returns the old value.
+    the error and returns the old value. With "background", the function runs after its call has
+    returned, so it must not use a context, an argument or a variable that its caller changes.
 
     With `on_unavailable="compute"`, `get_or_compute` and cached functions return the result of the
     function if the store is unavailable, full or closed. Only the first calls wait for a timeout.
     The log says when the outage begins and ends. All other methods still raise the error.
     Each result of `KV.partition` finds an outage separately, so keep it between requests.
-    If calls use a closed store, the log can wrongly report that it is available again.
 
     `close`, or the end of an `async with`, cancels refreshes in the background, and ends the near
     cache. A cache without them needs neither.
@@ -189,7 +135,7 @@ class Cache(Generic[T]):
         type: Literal["text"],
         consistency: StrongConsistency = "lease",
         near_cache: bool | NearCacheOptions = False,
-        refresh: Literal["background", "caller"] = "background",
+        refresh: Literal["caller", "background"] = "caller",
         on_unavailable: Literal["raise", "compute"] = "raise",
     ) -> None: ...
 
@@ -205,7 +151,7 @@ class Cache(Generic[T]):
         type: Literal["bytes"],
         consistency: StrongConsistency = "lease",
         near_cache: bool | NearCacheOptions = False,
-        refresh: Literal["background", "caller"] = "background",
+        refresh: Literal["caller", "background"] = "caller",
         on_unavailable: Literal["raise", "compute"] = "raise",
     ) -> None: ...
 
@@ -221,7 +167,7 @@ class Cache(Generic[T]):
         type: Typed[T],
         consistency: StrongConsistency = "lease",
         near_cache: bool | NearCacheOptions = False,
-        refresh: Literal["background", "caller"] = "background",
+        refresh: Literal["caller", "background"] = "caller",
         on_unavailable: Literal["raise", "compute"] = "raise",
     ) -> None: ...
 
@@ -237,7 +183,7 @@ class Cache(Generic[T]):
         type: ValueType | None = None,
         consistency: StrongConsistency = "lease",
         near_cache: bool | NearCacheOptions = False,
-        refresh: Literal["background", "caller"] = "background",
+        refresh: Literal["caller", "background"] = "caller",
         on_unavailable: Literal["raise", "compute"] = "raise",
     ) -> None: ...
 
@@ -252,7 +198,7 @@ class Cache(Generic[T]):
         type: ValueType | None = None,
         consistency: StrongConsistency = "lease",
         near_cache: bool | NearCacheOptions = False,
-        refresh: Literal["background", "caller"] = "background",
+        refresh: Literal["caller", "background"] = "caller",
         on_unavailable: Literal["raise", "compute"] = "raise",
     ) -> None:
         self._kv = kv
@@ -264,41 +210,35 @@ class Cache(Generic[T]):
         else:
             self._max_ttl_ms = to_milliseconds("max_ttl", max_ttl)
         self._ttl_ms = self._check_max_ttl("ttl", ttl_ms)
-        self._records: Records[T] = Records(
-            self._store,
-            name,
-            max_ttl_ms=self._max_ttl_ms,
-            lease_ms=self._check_max_ttl("lease", to_milliseconds("lease", lease)),
-            type=type,
-            consistency=check_strong_consistency(consistency),
-            near_cache=near_cache_options(near_cache),
-        )
-        self._refresh_in = check_choice("refresh", refresh, "background", "caller")
-        self._guard: Callable[[], AbstractContextManager[None]] = nullcontext
-        """The block around calls of the store that a computation can do without."""
-        self._max_wait_seconds = inf
+        lease_ms = self._check_max_ttl("lease", to_milliseconds("lease", lease))
+        consistency = check_strong_consistency(consistency)
+        self._codec: Codec[T] = codec_of(kv.value_type if type is None else type)
+        self._refuses_models = type is None and is_plain(self._codec)
+        near = None
+        if (options := near_cache_options(near_cache)) is not None:
+            near = NearCache(self._store, f"cache:{name}:", consistency=consistency, **options)
+        self._records = records = Records(self._store, name, self._max_ttl_ms, near)
+        self._reader = Reader(records, self._codec, consistency)
+        self._writer = Writer(records, lease_ms)
+        guard = None
         if check_choice("on_unavailable", on_unavailable, "raise", "compute") == "compute":
             # The caches of a store learn of an outage together, unless a name selects a partition.
             scope = f"cache {name}" if has_hash_tag(name) else "cache"
-            self._guard = partial(guarded, kv, scope, self._records.entry_key("probe"))
-            self._max_wait_seconds = _OUTAGE_CHECK_SECONDS
-        self._flights: Flights[_Computed[T] | None] = Flights()
-        self._impatient_flights: Flights[_Computed[T] | None] = Flights()
-        """The computations of callers that have stopped waiting for other processes. They are
-        separate because a flight in `_flights` may still wait for another process."""
-        self._models = StoredModels(name, self._records.codec)
-        self._order = count()
-        self._counts: Counter[str] = Counter()
+            guard = partial(guarded, kv, scope, records.entry_key("probe"))
+        check_choice("refresh", refresh, "caller", "background")
+        self._computations = Computations(
+            records, self._reader, self._writer, refresh=refresh, guard=guard
+        )
 
     @property
     def statistics(self) -> CacheStatistics:
         """The counters of this object. They do not include other objects or processes."""
-        return CacheStatistics(**self._counts)
+        return CacheStatistics(**self._computations.counts)
 
     @property
     def value_type(self) -> Codec[T]:
         """The type of the values, unless a call has another one."""
-        return self._records.codec
+        return self._codec
 
     @overload
     async def get(self, key: Id, *, timeout: float | None = None) -> T | None: ...
@@ -308,27 +248,34 @@ class Cache(Generic[T]):
 
     @starts_in_calling_thread
     async def get(self, key: Id, default: Any = None, *, timeout: float | None = None) -> Any:
-        """Return the value, or the default if there is no fresh value."""
-        key = check_key(key)
+        """Return the value, or the default if there is no fresh value.
+
+        Raises `InvalidArgument` if `set` has stored models, and the cache has no `type` for them.
+        """
+        key, seen = check_key(key), None
         if (near := self._records.near) is not None:
-            return self._count(key, await self._records.find(near, key, (), timeout), default)
-        seen = await self._records.look(key, (), timeout)
-        return self._count(key, seen.entry if seen.is_fresh else None, default)
+            seen = await self._reader.load(near, key, None, timeout)
+        if seen is None:
+            seen = (await self._reader.read([key], None, timeout))[key]
+        return self._value(seen, default)
 
     def _get_at_once(self, key: Id, default: Any, _timeout: object) -> Any:
         """The result of `get` if the near cache has it."""
-        if (near := self._records.near) is not None:
-            key = check_key(key)
-            with suppress(KeyError):
-                return self._count(key, self._records.peek(near, key, ()), default)
-        return DECLINED
+        near = self._records.near
+        seen = None if near is None else self._reader.peek(near, check_key(key), None)
+        return DECLINED if seen is None else self._value(seen, default)
 
-    def _count(self, key: str, entry: Entry[T] | None, default: D) -> T | D:
-        self._counts["misses" if entry is None else "hits"] += 1
-        if entry is None:
+    def _value(self, seen: Lookup, default: object) -> Any:
+        if not seen.is_fresh:
+            self._computations.counts["misses"] += 1
             return default
-        self._models.note_get(key)
-        return entry.value
+        if seen.metadata.has_models and self._refuses_models:
+            raise InvalidArgument(
+                f"the cache {self._name!r} would return dicts for the models or dataclasses that "
+                "were stored in it: give it their type, as in Cache(..., type=list[Book]). To get "
+                "dicts, pass type='json'"
+            )
+        return self._computations.hit(seen)
 
     @starts_in_calling_thread
     async def set(
@@ -348,8 +295,7 @@ class Cache(Generic[T]):
         `set` does not detect an invalidation before the call. If the value was computed from data
         that may be invalidated, use `get_or_compute`.
         """
-        key = check_key(key)
-        return await self._set({key: (self._plan(key, tags, ttl), value)}, timeout)
+        return await self._set([(self._plan(key, tags, ttl), value)], timeout)
 
     @starts_in_calling_thread
     async def get_many(self, keys: Iterable[K], *, timeout: float | None = None) -> dict[K, T]:
@@ -362,8 +308,8 @@ class Cache(Generic[T]):
         if isinstance(given, str | bytes) or not isinstance(given, Iterable):
             raise InvalidArgument(f"keys must be a list: pass [{keys!r}], not {keys!r}")
         wanted = [(key, check_key(key)) for key in keys]
-        found = await self._records.get_many({text for _, text in wanted}, timeout)
-        values = {key: self._count(text, found[text], DECLINED) for key, text in wanted}
+        found = await self._reader.read({text for _, text in wanted}, None, timeout)
+        values = {key: self._value(found[text], DECLINED) for key, text in wanted}
         return {key: value for key, value in values.items() if value is not DECLINED}
 
     @starts_in_calling_thread
@@ -388,16 +334,17 @@ class Cache(Generic[T]):
         tags_of = tags if callable(tags) else check_tags(tags)
         entries = {}
         for key, value in values.items():
-            own = tags_of(key) if callable(tags_of) else tags_of
-            plan = self._plan(check_key(key), own, ttl)
+            plan = self._plan(key, tags_of(key) if callable(tags_of) else tags_of, ttl)
             entries[plan.key] = plan, value
-        return await self._set(entries, timeout)
+        return await self._set(entries.values(), timeout)
 
-    async def _set(self, entries: Mapping[str, tuple[WritePlan, T]], timeout: float | None) -> bool:
-        refused = await self._records.set(entries.values(), timeout)
-        for key, (_, value) in entries.items():
-            self._models.note_set(key, value)
-        self._counts["refused"] += refused
+    async def _set(self, entries: Iterable[tuple[Plan, T]], timeout: float | None) -> bool:
+        encoded = {
+            plan: encode_given(self._records.entry_key(plan.key), value, self._codec)
+            for plan, value in entries
+        }
+        refused = await self._writer.set(encoded, timeout)
+        self._computations.counts["refused"] += refused
         return not refused
 
     @starts_in_calling_thread
@@ -414,7 +361,8 @@ class Cache(Generic[T]):
     ) -> T:
         """Return the value. If it is missing, call `fn`, and store the result with the tags.
 
-        An entry that lacks one of the tags counts as missing.
+        An entry that lacks one of the tags counts as missing. The new entry also gets the tags of
+        the cached values that `fn` uses. If it cannot have all of them, it is not stored.
 
         If another caller is already computing the value, this call waits for the result. An error
         of `fn` is raised to all callers in this process that wait for it, and nothing is stored. If
@@ -435,87 +383,10 @@ class Cache(Generic[T]):
         caller is cancelled. This can take one round trip, which releases the lease of the
         computation. If it fails after its own caller was cancelled, another caller computes again.
         """
-        key = check_key(key)
-        codec: Codec[T] = self.value_type if type is None else codec_of(type)
-        plan = self._plan(key, tags, ttl, stale_while_revalidate, codec)
+        plan = self._plan(key, tags, ttl, stale_while_revalidate, type)
         check_function("fn", fn)
-        try:
-            if (near := self._records.near) is not None:
-                entry: Entry[T] | Declined | None = DECLINED
-                # A copy does not show that the store answers, so a guard must not see this hit.
-                # Without a guard, `find` is better: it lets other tasks run in a loop of hits.
-                if self._guard is not nullcontext:
-                    with suppress(KeyError):
-                        entry = self._records.peek(near, key, plan.tags, codec)
-                if entry is DECLINED:
-                    with self._guard():
-                        entry = await self._records.find(near, key, plan.tags, timeout, codec)
-                if entry is not None:
-                    self._counts["hits"] += 1
-                    return entry.value
-            began = next(self._order)
-            with self._guard():
-                seen = await self._records.look(
-                    key, plan.tags, timeout, codec, restart_timeout=True
-                )
-                if seen.entry is not None and seen.is_fresh:
-                    self._counts["hits"] += 1
-                    return seen.entry.value
-                await enter_event_loop()
-        except StoreIsAway:
-            self._counts["misses"] += 1
-        else:
-            if seen.entry is not None and seen.is_valid and plan.stale_ms:
-                self._counts["stale"] += 1
-                computed = await self._refresh(plan, seen, fn, timeout)
-                return seen.entry.value if computed is None else computed.value
-            self._counts["misses"] += 1
-            with suppress(StoreIsAway):
-                if (value := await self._share(plan, seen, fn, began, timeout)) is not DECLINED:
-                    return value
-        self._counts["refused"] += 1
-        return await self._compute(key, fn)
-
-    async def _share(
-        self,
-        plan: WritePlan,
-        seen: Lookup[T],
-        fn: Callable[[], Awaitable[T]],
-        began: int,
-        timeout: float | None,
-    ) -> T | Declined:
-        """Compute a missing value, or wait for it. Decline if the caller has to compute it alone.
-
-        Once `fn` has run, this neither declines nor raises `StoreIsAway`.
-        """
-        codec: Codec[T] = plan.codec or self.value_type
-        self._counts["waits"] += self._is_being_computed(seen, plan)
-        # The lease may be that of another function with this name, even of the calling one.
-        futile_waits = _MAX_FUTILE_WAITS * any(tag.startswith(FUNCTION_TAG) for tag in plan.tags)
-        while True:
-            may_wait = futile_waits < _MAX_FUTILE_WAITS
-            flights = self._flights if may_wait else self._impatient_flights
-            work = self._work(plan, seen, fn, timeout, may_wait=may_wait)
-            computed = await flights.share(plan.flight, work)
-            if computed is None and not may_wait:
-                return DECLINED  # Callers with little time could keep starting doomed computations.
-            if computed is not None and computed.serves(began, plan.tags):
-                if computed.plan is plan:
-                    return computed.value
-                with suppress(Exception):
-                    if computed.data is None:
-                        return cast("T", pickle.loads(computed.pickled))  # noqa: S301 - our own bytes
-                    return decode_value(computed.data, codec, plan.key)
-                return DECLINED
-            with self._guard():
-                before, seen = (
-                    seen,
-                    await self._records.look(plan.key, plan.tags, timeout, codec),
-                )
-            if seen.entry is not None and seen.is_fresh:
-                return seen.entry.value
-            is_replaced = before.lease_revision not in (0, seen.lease_revision)
-            futile_waits += seen.lease_seconds is None or is_replaced
+        value: T = await self._computations.get_or_compute(plan, fn, timeout)
+        return value
 
     def _get_or_compute_at_once(
         self,
@@ -530,12 +401,10 @@ class Cache(Generic[T]):
         """The result of `get_or_compute` if the near cache has it."""
         # An iterator would be empty when `get_or_compute` reads it again.
         if (near := self._records.near) is not None and not isinstance(tags, Iterator):
-            codec = None if type is None else codec_of(type)
-            with suppress(KeyError):
-                entry = self._records.peek(near, check_key(key), check_tags(tags), codec)
-                if entry is not None:
-                    self._counts["hits"] += 1
-                    return entry.value
+            plan = self._plan(key, tags, None, None, type)
+            if (seen := self._reader.peek(near, plan.key, plan)) is not None and seen.is_fresh:
+                value: T = self._computations.hit(seen)
+                return value
         return DECLINED
 
     @overload
@@ -591,18 +460,18 @@ class Cache(Generic[T]):
 
             await home.forget(42)  # deletes the entry of home(42)
 
-        `key` and `tags` are values, or functions of the arguments of the call. They are not
-        templates.
+        The default key consists of the qualified name of the function and its arguments. These can
+        be JSON values, bytes, UUIDs, Decimals, times, enums, tuples and sets. A call with another
+        object, such as `self`, raises `InvalidArgument`. So does the decoration of a function that
+        uses variables of an enclosing function. `ignore` names the parameters and the variables
+        that the result does not depend on, such as a database session.
+
+        `key` is a function of the arguments, which replaces the default key. `tags` is such a
+        function or a list. An entry is a hit only for the function and the code that computed it.
 
         Results are stored as the type of the return annotation, such as `list[User]` or `Decimal`.
         A hit equals the result, and an instance of a subclass comes back as the annotated class. If
         that is impossible, the result is returned but not stored, and a warning is logged.
-
-        The default key consists of the qualified name of the function and its arguments. These can
-        be JSON values, bytes, UUIDs, Decimals, times, enums, tuples and sets. A call with another
-        object, such as `self`, raises `InvalidArgument`. `ignore` names the parameters that the key
-        leaves out, such as a database session. Functions with the same name replace each other's
-        entries, and a warning is logged.
 
         Type checkers know `forget` only for the default key. Pass a key of your own to `delete`.
         """
@@ -610,29 +479,23 @@ class Cache(Generic[T]):
         ignored = check_ignore(ignore, key)
 
         def decorate(function: Callable[..., Any]) -> Any:
-            key_of, keys_to_forget = key_function(self._kv, repr(self), function, key, ignored)
-            check_constant_tags(function, () if callable(tags_of) else tags_of)
-            # Evaluated at the first call, because the annotation can use names that are defined
-            # later.
-            type_of = cache(lambda: result_type(function, self.value_type))
+            calls = FunctionCalls(function, key, ignored, tags_of, self.value_type)
 
             @wraps(function)
             async def call(*args: Any, **kwargs: Any) -> Any:
-                entry, marks = key_of(*args, **kwargs)
-                given = check_tags(tags_of(*args, **kwargs)) if callable(tags_of) else tags_of
-                if not has_room(given, marks):
-                    return await function(*args, **kwargs)
                 return await self.get_or_compute(
-                    entry,
+                    calls.key(args, kwargs),
                     lambda: function(*args, **kwargs),
-                    tags=given + marks,
+                    tags=calls.tags(args, kwargs),
                     ttl=ttl,
                     stale_while_revalidate=stale_while_revalidate,
-                    type=type_of(),
+                    type=calls.type,
                 )
 
             async def forget(*args: Any, **kwargs: Any) -> bool:
-                return sum([await self.delete(one) for one in keys_to_forget(*args, **kwargs)]) > 0
+                return (
+                    sum([await self.delete(one) for one in calls.keys_to_forget(args, kwargs)]) > 0
+                )
 
             vars(call)["forget"] = forget
             return call
@@ -642,7 +505,7 @@ class Cache(Generic[T]):
     @starts_in_calling_thread
     async def delete(self, key: Id, *, timeout: float | None = None) -> bool:
         """Delete an entry. Return whether it existed. A running computation will not be stored."""
-        return await self._records.delete(check_key(key), timeout)
+        return await self._writer.delete(check_key(key), timeout)
 
     async def clear(self, *, timeout: float | None = None) -> None:
         """Delete all entries. Running computations will not be stored, in any process.
@@ -650,7 +513,7 @@ class Cache(Generic[T]):
         The call deletes 1,000 entries at a time, and `timeout` applies to each round trip. After an
         error, some entries may remain: call it again. The records of the tags stay.
         """
-        await self._records.clear(timeout)
+        await self._writer.clear(timeout)
 
     @starts_in_calling_thread
     async def invalidate(self, *tags: Id, timeout: float | None = None) -> None:
@@ -662,7 +525,7 @@ class Cache(Generic[T]):
         try:
             await writing.commit(timeout=timeout)
         finally:
-            self._records.forget(None, check_tags(tags))
+            self._records.forget(None, self._records.tags(tags))
 
     def invalidate_in(self, writes: Writes, *tags: Id) -> None:
         """Invalidate tags together with other writes, in a `kv.atomic()` or `kv.transaction()`.
@@ -675,7 +538,7 @@ class Cache(Generic[T]):
         if any(isinstance(tag, Iterable) and not isinstance(tag, str | bytes) for tag in given):
             raise InvalidArgument("each tag is an argument: unpack a list of tags with *tags")
         check_partition_of_writes(self._store, check_writes(writes))
-        self._records.invalidate_in(writes, check_tags(tags))
+        self._writer.invalidate_in(writes, self._records.tags(tags))
 
     async def close(self) -> None:
         """Cancel all computations of this object, also in the background. Can be repeated."""
@@ -685,7 +548,7 @@ class Cache(Generic[T]):
         near, self._records.near = self._records.near, None
         if near is not None:
             await near.close()
-        await asyncio.gather(self._flights.close(), self._impatient_flights.close())
+        await self._computations.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -696,151 +559,24 @@ class Cache(Generic[T]):
     def __repr__(self) -> str:
         return f"<Cache {self._name!r}>"
 
-    def _is_being_computed(self, seen: Lookup[T], plan: WritePlan) -> bool:
-        """Whether this or another process is computing the value."""
-        return seen.lease_seconds is not None or self._flights.is_under_way(plan.flight)
-
-    async def _compute(self, key: str, fn: Callable[[], Awaitable[T]]) -> T:
-        self._counts["computations"] += 1
-        return await check_awaitable(key, fn())
-
-    async def _refresh(
-        self,
-        plan: WritePlan,
-        seen: Lookup[T],
-        fn: Callable[[], Awaitable[T]],
-        timeout: float | None,
-    ) -> _Computed[T] | None:
-        """Compute a stale value, unless a computation is already running.
-
-        The result is None if the caller gets the old value.
-        """
-        if self._is_being_computed(seen, plan):
-            return None
-        work = self._work(plan, seen, fn, timeout)
-        message = f"a refresh of {plan.key!r} in the cache {self._name!r} failed"
-
-        async def refresh(flight: Flight[_Computed[T] | None]) -> _Computed[T] | None:
-            try:
-                return await work(flight)
-            except StoreIsAway:
-                return None
-            except Exception as error:
-                self._counts["failed_refreshes"] += 1
-                # There may be no caller to which the error can be raised, so the event loop reports
-                # it.
-                asyncio.get_running_loop().call_exception_handler(
-                    {"message": message, "exception": error}
-                )
-                raise
-
-        if self._refresh_in == "background":
-            self._flights.keep(plan.flight, refresh)
-            return None
-        try:
-            return await self._flights.share(plan.flight, work)
-        except StoreIsAway:
-            pass  # The log already shows the outage.
-        except Exception:
-            self._counts["failed_refreshes"] += 1
-            _logger.exception("%s, so the old value is returned", message)
-        return None
-
-    def _work(
-        self,
-        plan: WritePlan,
-        seen: Lookup[T],
-        fn: Callable[[], Awaitable[T]],
-        timeout: float | None,
-        *,
-        may_wait: bool = True,
-    ) -> Work[_Computed[T] | None]:
-        """The work of a flight: wait for a computation in another process, or compute the value.
-
-        The result is None if the caller has to read the store again. Without `may_wait`, the value
-        is also computed if another caller has the lease. It is not stored then.
-        """
-
-        async def work(flight: Flight[_Computed[T] | None]) -> _Computed[T] | None:
-            computed = None
-            if seen.lease_seconds is None:
-                computed = await self._compute_with_lease(
-                    plan, seen, lambda: flight.breakable(self._compute(plan.key, fn)), timeout
-                )
-            elif may_wait:
-                seconds = min(seen.lease_seconds, self._max_wait_seconds)
-                with self._guard():
-                    waiting = self._records.await_release(plan.key, seen.revision, seconds)
-                    await flight.breakable(waiting)
-            if computed is None and not may_wait:
-                started_at = next(self._order)
-                value = await flight.breakable(self._compute(plan.key, fn))
-                self._counts["refused"] += 1
-                codec = plan.codec or self.value_type
-                data = encode_result(self._records.entry_key(plan.key), value, codec)
-                computed = _Computed(plan, value, data, started_at)
-            if computed is not None and computed.data is None and flight.is_shared:
-                with suppress(Exception):  # Each call then runs its own function.
-                    computed.pickled = pickle.dumps(computed.value)
-            return computed
-
-        return work
-
-    async def _compute_with_lease(
-        self,
-        plan: WritePlan,
-        seen: Lookup[T],
-        compute: Callable[[], Awaitable[T]],
-        timeout: float | None,
-    ) -> _Computed[T] | None:
-        """Compute and store the value. Return None if another caller was faster."""
-        records, token = self._records, secrets.token_hex(8)
-        with self._guard():
-            try:
-                lease = await records.acquire(plan, seen, token, timeout)
-            except Conflict:
-                return None
-            except NO_ANSWER:
-                records.release_after_outage(plan.key, token)
-                raise
-        must_release = True
-        try:
-            started_at = next(self._order)
-            value = await compute()
-            computed_at = next(self._order)
-            data = encode_result(records.entry_key(plan.key), value, plan.codec or records.codec)
-            stored = False
-            try:
-                if data is not None:
-                    with self._guard():
-                        stored = await records.fill(plan, data, lease, timeout)
-                must_release = not stored
-            except (*NO_ANSWER, StoreIsAway) as error:
-                must_release = False  # The caller should not wait for a second timeout.
-                records.release_after_outage(plan.key, token)
-                if not isinstance(error, StoreIsAway):
-                    raise
-            self._counts["refused"] += not stored
-            return _Computed(plan, value, data, started_at, computed_at if stored else 0)
-        finally:
-            if must_release and not await records.release(plan.key, lease.revision, timeout):
-                records.release_after_outage(plan.key, token)
-
     def _plan(
         self,
-        key: str,
+        key: Id,
         tags: Iterable[Id],
         ttl: Duration | None,
         stale: Duration | None = None,
-        codec: Codec[Any] | None = None,
-    ) -> WritePlan:
+        type: ValueType | None = None,
+    ) -> Plan:
         """Check the arguments, before anything is computed or written."""
-        checked = check_tags(tags)
+        call = key.call if isinstance(key, CallKey) else None
+        key, checked = check_key(key), self._records.tags(tags)
         check_size(key, checked)
         ttl_ms = self._ttl_ms if ttl is None else to_milliseconds("ttl", ttl)
         stale_ms = 0 if stale is None else to_milliseconds("stale_while_revalidate", stale)
-        self._check_max_ttl(f"ttl and stale_while_revalidate of {key!r}", ttl_ms + stale_ms)
-        return WritePlan(key, checked, ttl_ms, stale_ms, codec)
+        if ttl is not None or stale_ms:
+            self._check_max_ttl(f"ttl and stale_while_revalidate of {key!r}", ttl_ms + stale_ms)
+        codec = self._codec if type is None else codec_of(type)
+        return Plan(key, checked, ttl_ms, stale_ms, codec, call)
 
     def _check_max_ttl(self, what: str, milliseconds: int) -> int:
         if milliseconds > self._max_ttl_ms:

@@ -9,6 +9,9 @@ other hits. `RESULTS` in tests/support/client/annotated_values.py is the table. 
 other result is its annotation.
 
 Without an annotation or a `type`, JSON would turn a model into a dict. Such a result is refused.
+
+What JSON cannot say follows it as a second line of JSON, the *notes*: the unset fields of models,
+and whether a result without an annotation is a tuple, like the body and the status of a view.
 """
 
 import inspect
@@ -18,7 +21,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
 from functools import lru_cache, partial
 from types import SimpleNamespace
-from typing import Any, Final, TypeVar, get_args, get_origin, get_type_hints
+from typing import Any, Final, get_args, get_origin, get_type_hints
 
 from kvorum._toolkit import differences, field_names, types_at
 from kvorum.codecs import (
@@ -33,51 +36,25 @@ from kvorum.codecs import (
 )
 from kvorum.errors import DecodeError, InvalidArgument, LimitExceeded
 from kvorum.limits import MAX_VALUE_BYTES
-from kvorum.patterns.cache.signatures import function_name, signature_of
-from kvorum.patterns.cache.unset_fields import decode_with_unset, levels, unset_lines
+from kvorum.patterns.cache.definitions import signature_of
+from kvorum.patterns.cache.records import Encoded
+from kvorum.patterns.cache.unset_fields import apply_unset, levels, note_unset
 from kvorum.patterns.shared.mistakes import warn_once
-
-T = TypeVar("T")
+from kvorum.toolkit import DECLINED
 
 _logger: Final = logging.getLogger("kvorum.patterns")
 
-_MAX_NOTED_KEYS: Final = 100
-_NOTED_ITEMS: Final = 200
-"""How many items of each level of a value `set` examines, which only serves a warning. Examining
-all of them would add a third to its CPU time."""
+_EXAMINED_ITEMS: Final = 200
+"""How many items of each level of a value `set` examines for models. Examining all of them would
+add a third to its CPU time."""
 _MARKS_OF_MODELS: Final = ("__dataclass_fields__", "__pydantic_fields__", "__struct_config__")
-_UNUSABLE_ANNOTATION: Final[tuple[type[Exception], ...]] = (NameError, SyntaxError, *JSON.errors)
+UNUSABLE_ANNOTATION: Final[tuple[type[Exception], ...]] = (NameError, SyntaxError, *JSON.errors)
 """An annotation can use a name that only type checkers import, or a class without a codec."""
 
-_noted: Final = set[tuple[str, str]]()
-"""The caches and keys that have received models. A program can create a `Cache` for each call."""
 
-
-class StoredModels:
-    """Warns if `get` returns dicts for a key to which `set` has given models.
-
-    The `set` alone is no mistake, because a cached function or `get_or_compute` can know the type.
-    """
-
-    def __init__(self, cache_name: str, codec: Codec[Any]) -> None:
-        self._cache_name = cache_name
-        self._is_plain = _is_plain(codec)
-
-    def note_set(self, key: str, value: object) -> None:
-        _noted.discard((self._cache_name, key))
-        if self._is_plain and _holds_model(value, _NOTED_ITEMS):
-            if len(_noted) >= _MAX_NOTED_KEYS:
-                _noted.clear()
-            _noted.add((self._cache_name, key))
-
-    def note_get(self, key: str) -> None:
-        if self._is_plain and (self._cache_name, key) in _noted:
-            warn_once(
-                _logger,
-                "the cache %r returns dicts for the models or dataclasses that were stored in it: "
-                "give it their type, as in Cache(..., type=list[Book])",
-                self._cache_name,
-            )
+@dataclass(frozen=True)
+class _UnannotatedCodec(Codec[Any]):
+    """The plain codec of a cached function without an annotation."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,31 +71,33 @@ class _ResultCodec(Codec[Any]):
     logged only once. A reason can contain a key of a dict, which can differ for each result."""
 
 
-def result_type(function: Callable[..., Any], default: Codec[Any]) -> Codec[Any]:
+def result_type(function: Callable[..., Any], name: str, default: Codec[Any]) -> Codec[Any]:
     """Return the codec for the results of a function, in a cache with this type."""
     annotation = signature_of(function).return_annotation
-    is_ours = _is_plain(default) or isinstance(default, ModelCodec)
+    if annotation is inspect.Signature.empty and is_plain(default):
+        return _UnannotatedCodec(default.name, default.encode, default.decode, default.errors)
+    is_ours = is_plain(default) or isinstance(default, ModelCodec)
     if annotation is inspect.Signature.empty or not is_ours:
         return default
     codec = default
     advice = "let the return annotation name the classes of the result and of its parts"
     try:
-        returned = _evaluate(annotation, inspect.unwrap(function))
+        returned = evaluate(annotation, inspect.unwrap(function))
         # Earlier versions read the entries of a MessagePack cache as JSON only if they are models.
-        if _is_plain(default) and (
+        if is_plain(default) and (
             not is_json_type(returned) if default is JSON else model_codec(returned)
         ):
             codec = codec_of(returned)
         elif default.name == "msgpack":
             advice = "MessagePack keeps no tuples, enums or subclasses, so return plain values"
-    except _UNUSABLE_ANNOTATION as error:
+    except UNUSABLE_ANNOTATION as error:
         advice, returned = f"the return annotation cannot be used: {error}", Any
     return _ResultCodec(
         codec.name,
         codec.encode,
-        codec.decode if _is_plain(codec) else partial(decode_with_unset, codec.decode),
+        codec.decode,
         codec.errors,
-        function=function_name(function),
+        function=name,
         advice=advice,
         may_replace=lru_cache(maxsize=1024)(partial(_may_replace, returned)),
     )
@@ -135,8 +114,8 @@ def _may_replace(annotation: object, place: object, kind: type, read: type) -> b
     return bool(named) and all(isinstance(one, type) and one not in lost for one in named)
 
 
-def _evaluate(annotation: object, function: object) -> object:
-    """Evaluate only the return annotation, because those of the parameters may be undefined."""
+def evaluate(annotation: object, function: object) -> object:
+    """Evaluate one annotation of a function. Its other annotations may be undefined."""
     variables = {one.__name__: one for one in getattr(function, "__type_params__", ())}
     holder = SimpleNamespace(__annotations__={"return": annotation})
     names = getattr(function, "__globals__", {})
@@ -144,8 +123,8 @@ def _evaluate(annotation: object, function: object) -> object:
     return get_args(returned)[-1] if get_origin(returned) in (Awaitable, Coroutine) else returned
 
 
-def encode_result(key: str, value: object, codec: Codec[Any]) -> bytes | None:
-    """Return the bytes of a computed value, or None if a hit would differ from it.
+def encode_result(key: str, value: object, codec: Codec[Any]) -> Encoded | None:
+    """Encode a computed value. Return None if a hit would differ from it.
 
     Raises `InvalidArgument` if the value cannot be encoded at all, and for a model that would be
     read as a dict.
@@ -161,21 +140,66 @@ def encode_result(key: str, value: object, codec: Codec[Any]) -> bytes | None:
             raise error from None
     change = _change(value, data, codec) if isinstance(codec, _ResultCodec) else None
     if change == "":
-        data += b"" if _is_plain(codec) else unset_lines(value)
-        if len(data) <= MAX_VALUE_BYTES:
-            return data
-        change = "it is too large with the marks of its unset fields"
-    if _is_plain(codec) and _holds_model(value):
+        encoded = _with_notes(data, {} if is_plain(codec) else note_unset(value))
+        if len(data) + len(encoded.notes) <= MAX_VALUE_BYTES:
+            return encoded
+        change = "it is too large with the list of its unset fields"
+    if is_plain(codec) and _holds_model(value):
         raise InvalidArgument(
             f"the computed value for {key!r} is or contains a model, which would be read as a "
             "dict: annotate the return type of the cached function, or pass type="
         )
     if not isinstance(codec, _ResultCodec):
-        return data
+        is_tuple = isinstance(codec, _UnannotatedCodec) and type(value) is tuple
+        return _with_notes(data, {"tuple": True} if is_tuple else {})
     codec.changes[:] = codec.changes or [str(change)]
     message = "a result of %s is not cached, because %s: %s"
     warn_once(_logger, message, codec.function, *codec.changes, codec.advice)
     return None
+
+
+def encode_given(key: str, value: object, codec: Codec[Any]) -> Encoded:
+    """Encode a value for `set`. A cached function or another cache may know the type of models."""
+    data = encode_value(value, codec, key)
+    return Encoded(data, has_models=is_plain(codec) and _holds_model(value, _EXAMINED_ITEMS))
+
+
+def decode_result(key: str, encoded: Encoded, codec: Codec[Any]) -> Any:
+    """Decode an entry. Return `DECLINED` if its value has another type.
+
+    A new version of a program that changes the type thus starts with an empty cache.
+    """
+    try:
+        value = decode_value(encoded.data, codec, key)
+        notes = decode_value(encoded.notes, JSON, key) if encoded.notes else {}
+    except Exception as error:
+        if isinstance(error, DecodeError) or _is_rejection(error, codec, encoded.data):
+            return DECLINED
+        raise
+    if "unset" in notes and not is_plain(codec):
+        apply_unset(value, notes)
+    return tuple(value) if "tuple" in notes and isinstance(codec, _UnannotatedCodec) else value
+
+
+def _with_notes(data: bytes, notes: dict[str, Any]) -> Encoded:
+    return Encoded(data, b"\n" + JSON.encode(notes) if notes else b"")
+
+
+def _is_rejection(error: Exception, codec: Codec[Any], data: bytes) -> bool:
+    """Whether the validator of a model has raised the error, which can have any class.
+
+    A signal handler can raise an error in the same place, for example for a time limit. That error
+    must reach the caller. Only the error of a validator occurs again.
+    """
+    if codec.errors != JSON.errors:  # A codec of the program has named its own errors.
+        return False
+    try:
+        codec.decode(data)
+    except type(error):
+        return True
+    except codec.errors:
+        pass
+    return False
 
 
 def _dump(part: Any) -> Any:
@@ -202,17 +226,7 @@ def _change(value: object, data: bytes, codec: _ResultCodec) -> str:
     return f"the {kind.__name__} at result{path} would be read as {hit}"
 
 
-def check_awaitable(key: str, given: Awaitable[T]) -> Awaitable[T]:
-    """Return the result of the function. Raise `InvalidArgument` if it cannot be awaited."""
-    if not isinstance(given, Awaitable):
-        raise InvalidArgument(
-            f"the function that computes {key!r} returned {given.__class__.__name__}, which cannot "
-            "be awaited: a cache needs an async function"
-        )
-    return given
-
-
-def _is_plain(codec: Codec[Any]) -> bool:
+def is_plain(codec: Codec[Any]) -> bool:
     """Whether this type can write models but not read them."""
     return codec.decode is JSON.decode or codec.name == "msgpack"
 

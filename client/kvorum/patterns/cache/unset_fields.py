@@ -1,58 +1,47 @@
-"""Stores which fields of pydantic models were not set, because `exclude_unset` depends on it.
+"""Notes which fields of pydantic models were not set, because `exclude_unset` depends on it.
 
-The JSON has all fields: a default can come from a clock, or select the member of a union. It is
-followed by a line with a checksum of the names of the fields, and then by one line for each model,
-in the order of `_models`. Such a line has one character for each field, in alphabetical order: a
-tab if the field was not set, and otherwise a space. Other readers of JSON, such as earlier
-versions, ignore this white space. So does a reader whose models have other fields.
+The JSON of a result has all fields: a default can come from a clock, or select the member of a
+union. For two models with the fields `a` and `b`, of which the first has not set `b`, the note is:
+
+    {"fields": [["a", "b"]], "unset": [["b"], []], "models": [0, 1]}
+
+`models` has an index into `unset` for each model, in the order of `_models`. A reader ignores the
+note if its models have other `fields`.
 """
 
 from collections.abc import Callable, Iterator
-from functools import lru_cache
-from itertools import chain, compress, islice
+from itertools import chain, islice
 from operator import attrgetter
 from typing import Any
-from zlib import crc32
 
 from kvorum._toolkit import field_names
 
 
-def unset_lines(value: object) -> bytes:
-    """Return what follows the JSON of a value. Lines after the last tab are left out."""
+def note_unset(value: object) -> dict[str, Any]:
+    """Return the note for a value. It is empty if all fields are set."""
     models = list(chain.from_iterable(_models(value)))
-    lines = [_line(one.__class__, frozenset(one.__pydantic_fields_set__)) for one in models]
-    while lines and b"\t" not in lines[-1]:
-        lines.pop()
-    return b"\n".join([b"", _checksum(models[: len(lines)]), *lines]) if lines else b""
+    forms: dict[tuple[type, frozenset[str]], int] = {}
+    indexes = [
+        forms.setdefault((type(one), frozenset(one.__pydantic_fields_set__)), len(forms))
+        for one in models
+    ]
+    unset = [sorted({*field_names(kind)} - given) for kind, given in forms]
+    return {"fields": _fields(models), "unset": unset, "models": indexes} if any(unset) else {}
 
 
-def decode_with_unset(decode: Callable[[bytes], Any], data: bytes) -> Any:
-    """Decode the JSON, and apply the lines after it, unless the models have changed since."""
-    value = decode(data)
-    if lines := data[len(data.rstrip()) :].split(b"\n")[1:]:
-        models = list(islice(chain.from_iterable(_models(value)), len(lines) - 1))
-        if lines.pop(0) == _checksum(models):
-            given = map(attrgetter("__pydantic_fields_set__"), models)
-            # A loop in Python would take as long as the validation.
-            list(map(set.difference_update, given, map(_unset, map(type, models), lines)))
-    return value
+def apply_unset(value: object, note: dict[str, Any]) -> None:
+    """Mark fields of a decoded value as not set, unless the models have changed since the note."""
+    models = list(chain.from_iterable(_models(value)))
+    if len(models) == len(note["models"]) and _fields(models) == note["fields"]:
+        given = map(attrgetter("__pydantic_fields_set__"), models)
+        # A loop in Python would take as long as the validation.
+        list(map(set.difference_update, given, map(note["unset"].__getitem__, note["models"])))
 
 
-def _checksum(models: list[Any]) -> bytes:
+def _fields(models: list[Any]) -> list[list[str]]:
     """`Page` and `Page[Book]` must count as one, because the first is read as the second."""
-    names = sorted({str(sorted(field_names(kind))) for kind in set(map(type, models))})
-    bits = f"{crc32(str((len(models), names)).encode()):032b}"
-    return bits.replace("0", " ").replace("1", "\t").encode()
-
-
-@lru_cache(maxsize=1024)
-def _line(kind: type, given: frozenset[str]) -> bytes:
-    return b"".join(b" " if name in given else b"\t" for name in sorted(field_names(kind)))
-
-
-@lru_cache(maxsize=1024)
-def _unset(kind: type, line: bytes) -> frozenset[str]:
-    return frozenset(compress(sorted(field_names(kind)), (mark == "\t" for mark in line.decode())))
+    names = {tuple(sorted(field_names(kind))) for kind in set(map(type, models))}
+    return sorted(map(list, names))
 
 
 def _models(value: object) -> Iterator[list[Any]]:

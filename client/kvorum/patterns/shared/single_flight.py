@@ -9,10 +9,11 @@ A running computation is called a flight. Rules of this file:
   are completed. The flight therefore always knows whether it has a lease, and can release it.
 - A caller that cancels a flight waits until the flight has ended.
 - No flight waits for itself. A call that would create such a cycle raises an error.
+- The inputs of a flight include those of the flights that it has waited for.
 """
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Hashable, Iterator, Mapping
 from contextvars import ContextVar
 from typing import Any, Final, Generic, TypeAlias, TypeVar
 
@@ -26,14 +27,41 @@ current_flight: Final[ContextVar["Flight[Any] | None"]] = ContextVar("current_fl
 """The flight that runs the current code. It has to wait for everything that this code awaits."""
 
 
+def running_flight() -> "Flight[Any] | None":
+    """The flight that runs the caller. A task that a flight has started can outlive it."""
+    flight = current_flight.get()
+    return None if flight is None or flight.has_ended else flight
+
+
+def enclosing_flights() -> Iterator["Flight[Any]"]:
+    """The flight that runs the caller, the flight that has started that one, and so on."""
+    flight = running_flight()
+    while flight is not None and not flight.has_ended:
+        yield flight
+        flight = flight.outer
+
+
+def note_inputs(inputs: Mapping[Hashable, object]) -> None:
+    """Tell the flight that runs the caller which versions of some data it uses. Any thread may."""
+    if (flight := running_flight()) is not None:
+        for name, version in inputs.items():
+            if flight.inputs.setdefault(name, version) != version:
+                flight.inputs[name] = None
+
+
 class Flight(Generic[T]):
     """One computation that is running."""
 
     def __init__(self, work: "Work[T]", *, kept: bool = False) -> None:
         """Start the work. With `kept`, the flight continues if no caller waits for it."""
-        self.is_given_up = False
+        self.is_given_up = self.has_ended = False
         self.awaited: list[Flight[Any]] = []
         """The flights that this one waits for."""
+        self.outer: Flight[Any] | None = running_flight()
+        self.subject: Any = None
+        """The work can say here what it computes."""
+        self.inputs: dict[Hashable, object] = {}
+        """The version of the data that the work has used. None if it has used several versions."""
         self._kept = self._is_abandoned = kept
         self._waiting = 0
         self._breakable: asyncio.Task[Any] | None = None
@@ -46,11 +74,6 @@ class Flight(Generic[T]):
         The flights that a forked process inherits never end.
         """
         return self.task.get_loop() is asyncio.get_running_loop()
-
-    @property
-    def is_shared(self) -> bool:
-        """Whether a caller other than the starter waits for the result."""
-        return self._waiting > (0 if self._is_abandoned else 1)
 
     async def breakable(self, part: Coroutine[Any, Any, R]) -> R:
         """Run a part of the work that can be cancelled. `give_up` then raises `CancelledError` in
@@ -82,6 +105,7 @@ class Flight(Generic[T]):
             self._is_abandoned |= is_starter and not self.task.done()
             if around is not None:
                 around.awaited.remove(self)
+                note_inputs(self.inputs.copy())
             self._waiting -= 1
             if not self._waiting and not self._kept:
                 await self.give_up()
@@ -92,7 +116,10 @@ class Flight(Generic[T]):
 
     async def _run(self, work: "Work[T]") -> T:
         current_flight.set(self)
-        return await work(self)
+        try:
+            return await work(self)
+        finally:
+            self.has_ended, self.outer = True, None
 
     async def give_up(self) -> None:
         """Cancel the work, and return when it has ended."""
@@ -130,8 +157,8 @@ class Flights(Generic[T]):
         around = current_flight.get()
         if around is not None and not around.task.done() and flight.waits_for(around):
             raise InvalidArgument(
-                f"the computation of {key!r} waits for itself: a function cannot ask for the key"
-                " that it computes, neither directly nor through other computations"
+                f"the computation of {flight.subject or key} waits for itself: a function cannot"
+                " ask for the key that it computes, neither directly nor through other computations"
             )
         return await flight.join(is_starter=is_starter)
 

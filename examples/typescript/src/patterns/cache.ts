@@ -8,14 +8,26 @@ import {
 } from "../generated/kvorumpb/v1/command.js";
 import { checkArguments } from "../signatures.js";
 import { sleep } from "../timers.js";
+import { type Generation, Inputs } from "./cache-inputs.js";
+import {
+  capturedTags,
+  decodeMetadata,
+  encodeMetadata,
+  FENCE,
+  FORMAT,
+  MAX_METADATA_BYTES,
+} from "./cache-metadata.js";
 import { type Flight, Flights, moment, type Result } from "./flights.js";
 
-type Metadata = { tags?: Record<string, number> | null; at?: number | null; stale?: boolean };
+/** Generations by the keys of their records. */
+type Generations = Map<string, Generation>;
 
 /** The result of a read. */
 type Seen = {
   /** The JSON of the entry, if it is valid. */
   data?: Buffer;
+  /** The tags of a valid entry. */
+  tags?: { cache: string; tag: string }[];
   /** The moment before the read was sent. */
   began: number;
   /** The revision of the entry, valid or not. It is 0n if the entry is absent. */
@@ -35,6 +47,8 @@ const REMEMBERED_TAGS = 10_000;
 const REMEMBERED_ENTRIES = 10_000;
 const POLL_MS = 100;
 const TAGS_PER_TRANSACTION = 512;
+const ELSEWHERE = "the cached calls within them use another client or partition";
+const TOO_MANY = "their tags exceed 4 KiB, with those of the cached calls within them";
 
 /** All Cache objects of a client share their flights, because each request may create one. */
 const FLIGHTS = new WeakMap<Kvorum, Flights>();
@@ -44,6 +58,8 @@ export function storedTag(tag: string): string {
   const size = JSON.stringify(checkText(tag, "a tag")).replace(/[^ -~]/g, "\\u0000").length;
   return size <= MAX_TAG_BYTES ? tag : sha256(tag).toString("hex");
 }
+
+const tagKey = (cache: string, tag: string) => below(`cache:${cache}:t:`, tag);
 
 const reading = (keys: Buffer[]) => ({ operations: keys.map((key) => ({ get: { key } })) });
 
@@ -91,20 +107,21 @@ export class Cache<T> {
 
   async get(id: string): Promise<T | undefined> {
     checkArguments("Cache.get", arguments);
-    const { data } = await this.read(id);
-    return data && fromJson<T>(data);
+    const seen = await this.read(id);
+    return seen.data && this.use(seen, Inputs.around());
   }
 
   /**
    * If several callers miss the entry, one of them computes it, and the others wait. Those in the
    * same process get a copy of its value. If `compute` throws, one of them computes again, and the
-   * others share that outcome. An entry that lacks one of the tags counts as missing.
+   * others share that outcome. An entry that lacks one of the tags counts as missing. The new
+   * entry also gets the tags of the cached values that `compute` uses.
    */
   async getOrCompute(id: string, tags: string[], compute: () => T | Promise<T>): Promise<T> {
     checkArguments("Cache.getOrCompute", arguments);
     const names = [...new Set(listOf(tags, "tag").map(storedTag))];
     const seen = await this.read(id, names);
-    if (seen.data) return fromJson<T>(seen.data);
+    if (seen.data) return this.use(seen, Inputs.around());
     const name = JSON.stringify([this.name, id, names.toSorted()]);
     this.flights.endWithoutLease(name, seen.storeRevision, seen.lease?.revision);
     return this.flights.share(name, seen.began, (flight) =>
@@ -129,7 +146,9 @@ export class Cache<T> {
     const names = [...new Set(listOf(tags, "tag").map(storedTag))];
     const keys = names.map((tag) => this.key("t", tag));
     const read = keys.length ? await this.capture(keys, ttlMs) : TransactionResult.create();
-    const { checks, operations } = this.putEntry(entry, data, names, read, ttlMs);
+    const generations = this.generations(this.own(names), recordsOf(read));
+    Inputs.around()?.add(this.kv, generations);
+    const { checks, operations } = this.putEntry(entry, data, generations, read, ttlMs);
     this.remember(id, keys.map(String));
     const { succeeded } = await this.kv.txn({
       // A tag that was invalidated and has expired since the read has the revision 0 again.
@@ -173,11 +192,16 @@ export class Cache<T> {
   ): Promise<Result<T>> {
     const [entry, lease] = [this.key("e", id), this.key("l", id)];
     const keys = tags.map((tag) => this.key("t", tag));
-    const run = () => flight.compute(compute, Number(this.leaseMs));
+    const run = (records: (StoredRecord | undefined)[]) => {
+      flight.inputs.add(this.kv, this.generations(this.own(tags), records));
+      return flight.compute(compute, Number(this.leaseMs));
+    };
     for (const awaited = new Set<bigint>(); !seen.data; seen = await this.read(id, tags)) {
       if (seen.lease) {
         // If no value can be stored, the processes must not compute one after another.
-        if (awaited.add(seen.lease.revision).size > MAX_FUTILE_WAITS) return run();
+        if (awaited.add(seen.lease.revision).size > MAX_FUTILE_WAITS) {
+          return run(keys.map((key) => seen.records.get(`${key}`)));
+        }
         await sleep(POLL_MS);
         continue;
       }
@@ -205,16 +229,10 @@ export class Cache<T> {
       ];
       let isStored = false;
       try {
-        const result = await run();
-        const { checks, operations } = this.putEntry(entry, result.data, tags, begun, this.ttlMs);
+        const result = await run(recordsOf(begun));
         flight.lease = undefined; // Callers that see its end still share the outcome.
         const validAt = moment();
-        this.remember(id, keys.map(String));
-        const storing = this.kv.txn({
-          checks: [held, ...checks],
-          operations: [...operations, release],
-        });
-        isStored = (await storing).succeeded;
+        isStored = await this.fill(id, result.data, flight.inputs, begun);
         return isStored ? { ...result, validAt } : result;
       } finally {
         flight.lease = undefined;
@@ -222,7 +240,79 @@ export class Cache<T> {
         if (!isStored) await this.kv.txn({ checks: [held], operations: [release] }).catch(() => {});
       }
     }
-    return { value: fromJson<T>(seen.data), data: seen.data, validAt: seen.began };
+    return { value: this.use(seen, flight.inputs), data: seen.data, validAt: seen.began };
+  }
+
+  /** Stores a computed value, unless the lease or one of its own or inherited tags has changed. */
+  private async fill(
+    id: string,
+    data: Buffer,
+    inputs: Inputs,
+    begun: TransactionResult,
+  ): Promise<boolean> {
+    const [entry, lease] = [this.key("e", id), this.key("l", id)];
+    const generations = new Map(inputs.tags);
+    if ([...inputs.clients].some((client) => client !== this.kv)) return this.refuse(ELSEWHERE);
+    if (inputs.isOutdated) return false;
+    const put = () => this.putEntry(entry, data, generations, begun, this.ttlMs);
+    if (!put().fits) return this.refuse(TOO_MANY);
+    try {
+      if (this.needsRecords(this.ttlMs) && !(await this.createAbsent(generations))) return false;
+      const { checks, operations, fits } = put();
+      if (!fits) return this.refuse(TOO_MANY);
+      this.remember(id, [...generations.keys()]);
+      const { succeeded } = await this.kv.txn({
+        checks: [{ key: lease, revision: begun.revision }, ...checks],
+        operations: [...operations, { delete: { key: lease } }],
+      });
+      return succeeded;
+    } catch (error) {
+      if ((error as { reason?: string }).reason !== "CROSS_PARTITION") throw error;
+      return this.refuse(ELSEWHERE);
+    }
+  }
+
+  /** Gives inherited tags their records. Returns false if one may have been invalidated. */
+  private async createAbsent(generations: Generations): Promise<boolean> {
+    const absent = [...generations].filter(([, { revision }]) => !revision);
+    if (!absent.length) return true;
+    if (this.kv.evicts) return false;
+    const keys = absent.map(([key]) => Buffer.from(key));
+    const { succeeded, revision, logTimeMs } = await this.kv.txn(this.creating([], keys));
+    for (const [key, tag] of absent) {
+      generations.set(key, { ...tag, revision, writtenMs: Number(logTimeMs) });
+    }
+    return succeeded;
+  }
+
+  private refuse(reason: string): false {
+    warn(`the cache "${this.name}" does not store some computed values, because ${reason}`);
+    return false;
+  }
+
+  /** Returns the value of a valid entry, and adds its tags to the inputs of a computation. */
+  private use({ data, tags = [], records }: Seen, inputs?: Inputs): T {
+    if (inputs) {
+      const found = tags.map(({ cache, tag }) => records.get(`${tagKey(cache, tag)}`));
+      inputs.add(this.kv, this.generations(tags, found));
+    }
+    return fromJson<T>(data!);
+  }
+
+  private own(tags: string[]) {
+    return tags.map((tag) => ({ cache: this.name, tag }));
+  }
+
+  private generations(
+    tags: { cache: string; tag: string }[],
+    records: (StoredRecord | undefined)[],
+  ): Generations {
+    return new Map(
+      tags.map(({ cache, tag }, i) => {
+        const { revision = 0n, updateTimeMs = 0 } = records[i] ?? {};
+        return [`${tagKey(cache, tag)}`, { cache, tag, revision, writtenMs: Number(updateTimeMs) }];
+      }),
+    );
   }
 
   /**
@@ -246,15 +336,16 @@ export class Cache<T> {
         storeRevision: result.revision,
       };
       if (!entry) return miss;
-      const written = entry.metadata.length ? fromJson<Metadata>(entry.metadata) : {};
-      const [captured, at] = [written.tags ?? {}, written.at ?? Infinity];
-      if (tags?.some((tag) => !Object.hasOwn(captured, tag))) return miss;
-      needed = Object.keys(captured).map((tag) => `${this.key("t", tag)}`);
+      const written = decodeMetadata(entry.metadata);
+      if (tags && (written.v ?? 1) < FORMAT) return miss;
+      if (tags?.some((tag) => !Object.hasOwn(written.tags ?? {}, tag))) return miss;
+      const [captured, at] = [capturedTags(this.name, written), written.at ?? Infinity];
+      needed = captured.map(({ cache, tag }) => `${tagKey(cache, tag)}`);
       if (written.stale) needed.push(`${this.key("f", id)}`);
       this.remember(id, needed);
       if (!needed.every((key) => records.has(key))) continue;
       const ttlMs = entry.expireTimeMs ? entry.expireTimeMs - entry.updateTimeMs : Infinity;
-      const isCurrent = (generation: number, i: number) => {
+      const isCurrent = ({ generation }: { generation: number }, i: number) => {
         const tag = records.get(needed[i]);
         // Versions up to 0.5.0 have stored long entries with the generation 0.
         if (!tag) return !this.kv.evicts && ttlMs <= (generation ? MIN_TAG_MS : this.tagMs);
@@ -265,9 +356,9 @@ export class Cache<T> {
         );
       };
       const isFresh = !written.stale || records.get(needed.at(-1)!);
-      return isFresh && Object.values(captured).every(isCurrent)
-        ? { ...miss, data: entry.value }
-        : miss;
+      if (!isFresh || !captured.every(isCurrent)) return miss;
+      const data = written.notes ? entry.value.subarray(0, -written.notes) : entry.value;
+      return { ...miss, data, tags: captured };
     }
   }
 
@@ -302,23 +393,27 @@ export class Cache<T> {
     };
   }
 
-  /** Returns the transaction that stores an entry. `read` has read its tags. */
+  /** Returns the transaction that stores an entry. `read` has read its own tags. */
   private putEntry(
     entry: Buffer,
     value: Buffer,
-    tags: string[],
+    generations: Generations,
     read: TransactionResult,
     ttlMs: bigint,
   ) {
-    const checks = recordsOf(read).map((record, i) => ({
-      key: this.key("t", tags[i]),
-      revision: record?.revision ?? 0n,
+    const checks = [...generations].map(([key, { revision }]) => ({
+      key: Buffer.from(key),
+      revision,
     }));
-    const captured = Object.fromEntries(tags.map((tag, i) => [tag, Number(checks[i].revision)]));
-    const metadata = toJson({ tags: captured, at: Number(read.logTimeMs) });
+    const all = [...generations.values()];
+    const { metadata, isFenced } = encodeMetadata(this.name, all, Number(read.logTimeMs));
     const touches = checks.map(({ key }) => ({ touch: { key, ttlMs: this.tagMs } }));
-    const put = { key: entry, value, metadata, ttlMs };
-    return { checks, operations: [...(this.needsRecords(ttlMs) ? touches : []), { put }] };
+    const operations = [
+      ...(this.needsRecords(ttlMs) ? touches : []),
+      ...(isFenced ? [this.putTag(this.key("t", FENCE))] : []),
+      { put: { key: entry, value, metadata, ttlMs } },
+    ];
+    return { checks, operations, fits: metadata.length <= MAX_METADATA_BYTES };
   }
 
   /** Returns the TTL of one entry. A longer one than `maxTtlMs` could outlive an invalidation. */

@@ -10,6 +10,7 @@
 import { AsyncResource } from "node:async_hooks";
 import { fromJson, toJson } from "../json.js";
 import { clearTimeout, setImmediate, setTimeout } from "../timers.js";
+import { Inputs } from "./cache-inputs.js";
 
 /**
  * Callers that seem to have left get their attempts one after another. An open circuit breaker
@@ -37,6 +38,8 @@ interface Caller {
   /** For how many callers that seem to have left this one has waited. */
   departures: number;
   work: Work<unknown>;
+  /** The inputs of the computation that has made the call. */
+  around?: Inputs;
   /** Whether the call has returned or thrown. */
   isDone: boolean;
   resolve(value: any): void;
@@ -46,6 +49,8 @@ interface Caller {
 export interface Flight {
   /** The first caller runs its work. The others wait. */
   callers: Caller[];
+  /** The tags on which the outcome depends, also if it is an error. */
+  inputs: Inputs;
   /** The revision of the lease, while the flight computes with one. */
   lease?: bigint;
   /** It keeps the program running only if callers wait for it. */
@@ -64,7 +69,16 @@ export class Flights {
     return new Promise((resolve, reject) => {
       // The work may start later, but must see the AsyncLocalStorage of its own request.
       const bound = AsyncResource.bind(work);
-      this.join(name, { began, work: bound, departures: 0, isDone: false, resolve, reject });
+      const around = Inputs.around();
+      this.join(name, {
+        began,
+        work: bound,
+        around,
+        departures: 0,
+        isDone: false,
+        resolve,
+        reject,
+      });
     });
   }
 
@@ -84,6 +98,7 @@ export class Flights {
   private async run(name: string, owner: Caller): Promise<void> {
     const flight: Flight = {
       callers: [owner],
+      inputs: new Inputs(),
       compute: async (compute, ms) => {
         flight.timer = setTimeout(() => this.end(name, flight), ms);
         if (flight.callers.length === 1) flight.timer.unref();
@@ -91,7 +106,7 @@ export class Flights {
         setImmediate(() => (failure = "late"));
         try {
           const validAt = moment();
-          const value = await compute();
+          const value = await flight.inputs.collect(compute);
           return { value, data: toJson(value), validAt };
         } catch (error) {
           flight.failure = failure;
@@ -113,6 +128,7 @@ export class Flights {
       // The callers of a flight that has ended early wait for another one.
       if (this.running.get(name) === flight) passOn(error, flight);
     }
+    for (const caller of flight.callers) if (caller.isDone) caller.around?.inherit(flight.inputs);
     this.end(name, flight);
   }
 

@@ -1,0 +1,129 @@
+"""What tells two cached functions apart: their name, their code, and the variables around them.
+
+A name is not unique. A module can define it twice, a notebook or a deploy can change the function,
+and a factory creates any number of functions with it. Rules of this file:
+
+- The digest of a function covers its name and its code. It is equal in all processes of one
+  version of Python, wherever the function is in its file.
+- The variables of an enclosing function are in no key, so a function that uses them is refused.
+- The same applies to the variables of a decorator, unless its module has only this one function
+  with the name. They are then as fixed as the global variables.
+"""
+
+import inspect
+import sys
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, Final
+
+_OPTIONS: Final[Any] = {"annotation_format": 3} if sys.version_info >= (3, 14) else {}
+"""3 is `annotationlib.Format.FORWARDREF`. An annotation can name a class that is defined later."""
+
+_UNBOUND: Final = object()
+
+
+class Definition:
+    """A function, and the decorators between it and `cached`."""
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        self.signature = signature_of(function)
+        self._layers: list[Any] = [function]
+        """The outermost decorator comes first, and the function last."""
+        self.original = original = inspect.unwrap(function, stop=inspect.ismethod)
+        while self._layers[-1] is not original:
+            self._layers.append(self._layers[-1].__wrapped__)
+        self.name = qualified_name(
+            original if hasattr(original, "__qualname__") else type(original)
+        )
+        self.has_own_name = inspect.isfunction(original) and original.__name__ != "<lambda>"
+        self.variables = dict(self._variables())
+        """What the function gets from around it, by name."""
+
+    def uses(self, name: str) -> bool:
+        """Whether the function or one of its decorators has such a variable."""
+        codes = [layer.__code__ for layer in self._layers if isinstance(layer, FunctionType)]
+        return name in self.variables or any(name in code.co_freevars for code in codes)
+
+    def unknown_variables(self, ignore: Collection[str]) -> list[str]:
+        """The variables that can differ between two functions with the same digest."""
+        unknown = {name for name, value in self.variables.items() if _global_name(value) is None}
+        return sorted(unknown.difference(ignore))
+
+    def digest(self, *further: object) -> str:
+        """The `repr` of the further parts must be equal in all processes."""
+        codes = [_describe(getattr(layer, "__code__", None)) for layer in self._layers]
+        named = sorted(filter(None, map(_global_name, self.variables.values())))
+        return sha256(ascii((self.name, codes, named, further)).encode()).hexdigest()[:16]
+
+    def _variables(self) -> Iterator[tuple[str, object]]:
+        for layer in [self.original] if self._is_the_only_one() else self._layers:
+            if not isinstance(layer, FunctionType):  # a bound method, a partial or another object
+                yield type(layer).__name__, layer
+                continue
+            for name, cell in zip(layer.__code__.co_freevars, layer.__closure__ or (), strict=True):
+                value = _UNBOUND
+                with suppress(ValueError):  # The enclosing function assigns the variable later.
+                    value = cell.cell_contents
+                # A recursive function sees its own name, and `super()` its class.
+                is_own = name == "__class__" or (name == layer.__name__ and value is _UNBOUND)
+                if not is_own and not any(value is one for one in self._layers):
+                    yield name, value
+
+    def _is_the_only_one(self) -> bool:
+        """Whether the module is defining the name for the first time, or has this very function."""
+        if not isinstance(self.original, FunctionType) or "<" in self.original.__qualname__:
+            return False
+        found = _look_up(self.original.__globals__, self.original.__qualname__)
+        return found is _UNBOUND or found is self._layers[0]
+
+
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    try:
+        return inspect.signature(function, **_OPTIONS)
+    except (TypeError, ValueError):  # a built-in function
+        return inspect.signature(lambda *_, **__: None)
+
+
+def qualified_name(defined: Any) -> str:
+    """The name of a function or a class. The main module has the name that imports it."""
+    name = getattr(defined, "__module__", None)
+    if name in ("__main__", "__mp_main__"):
+        module = sys.modules.get(name)
+        spec = getattr(module, "__spec__", None)
+        name = spec.name if spec else Path(getattr(module, "__file__", "__main__")).stem
+    return f"{name}.{defined.__qualname__}"
+
+
+def _look_up(names: dict[str, Any], path: str) -> object:
+    first, *rest = path.split(".")
+    found = names.get(first, _UNBOUND)
+    for name in rest:
+        found = getattr(found, name, _UNBOUND)
+    return found
+
+
+def _global_name(value: Any) -> str | None:
+    """The name of a module, or of a class or a function that can be imported."""
+    kind = type(value)  # `isinstance` would load a lazy object, such as Django's `request.user`.
+    if issubclass(kind, ModuleType):
+        return str(value.__name__)
+    if issubclass(kind, type | FunctionType):
+        names = getattr(sys.modules.get(value.__module__), "__dict__", {})
+        if _look_up(names, value.__qualname__) is value:
+            return qualified_name(value)
+    return None
+
+
+def _describe(constant: object) -> object:
+    """Return code without its file and its lines, and without what depends on the process."""
+    if isinstance(constant, CodeType):
+        names = constant.co_names, constant.co_varnames, constant.co_freevars
+        return constant.co_code, constant.co_exceptiontable, names, _describe(constant.co_consts)
+    if isinstance(constant, tuple):
+        return tuple(map(_describe, constant))
+    if isinstance(constant, frozenset):
+        return sorted(ascii(_describe(one)) for one in constant)
+    return constant
