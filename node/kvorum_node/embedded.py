@@ -55,12 +55,14 @@ class _WallClock:
     def __init__(self, *, is_in_memory: bool) -> None:
         # A store in memory begins at the date that a test has frozen. A directory would take that
         # date for the end of a long downtime, and its records would expire.
-        self._time_ns = (lambda: time.time_ns()) if is_in_memory else clocks.time_ns  # noqa: PLW0108 - freezegun replaces it
+        self._clock = time if is_in_memory else clocks
         self.epoch_ns: int | None = None
         """The moved time when `steady_ns` was 0."""
 
     def read_ms(self) -> int:
-        now_ns = self._time_ns() if self.epoch_ns is None else self.epoch_ns + steady_ns()
+        now_ns: int = (
+            self._clock.time_ns() if self.epoch_ns is None else self.epoch_ns + steady_ns()
+        )
         return now_ns // 1_000_000
 
 

@@ -172,10 +172,10 @@ async def transactions_are_functions(kv: KV, sync_kv: SyncKV) -> None:
 
     assert_type(await kv.transaction().run(body), str)
 
-    def body(here: SyncTransaction) -> None:
+    def blocking(here: SyncTransaction) -> None:
         assert_type(here.get("a", type="text"), Entry[str] | None)
 
-    sync_kv.transaction().run(body)
+    sync_kv.transaction().run(blocking)
     assert_type(sync_kv.transaction().run(lambda here: here.revision), int | None)
 
 

@@ -12,6 +12,8 @@ import pytest
 
 import kvorum
 from kvorum import KV, InvalidArgument, SyncKV, patterns, toolkit
+from kvorum.integrations.cachelib import KvorumCache
+from kvorum.integrations.shared_store import close_shared_stores, shared_store
 from kvorum.patterns import sync
 
 Use = Callable[[Any, Any], Any]
@@ -135,6 +137,13 @@ def test_other_threads_stores_and_logging_handlers_are_allowed(blocking: SyncKV)
 async def test_other_tasks_are_allowed(memory: KV) -> None:
     await memory.transaction().run(lambda _: asyncio.create_task(memory.add("n")))
     assert await memory.get_value("n") == 1
+
+
+def test_the_cache_of_a_framework_is_allowed(request: pytest.FixtureRequest) -> None:
+    request.addfinalizer(close_shared_stores)
+    cache = KvorumCache("memory:")
+    use = shared_store("memory:").transaction().run
+    assert use(lambda _: (cache.set("a", 1), cache.inc("a"), cache.get("a"))) == (True, 2, 2)
 
 
 def test_a_transaction_within_a_cached_function_is_checked(blocking: SyncKV) -> None:
