@@ -57,6 +57,7 @@ async def nginx(
     [port] = free_ports(1)
     [text] = re.findall(r"^```nginx\n(.*?)^```", PAGE.read_text(), re.M | re.S)
     text = text.replace(without, "").replace("443", f"127.0.0.1:{port}")
+    text = re.sub(r"grpc_ssl_.*", "", text).replace("grpcs://", "grpc://")  # nodes without TLS
     text = text.replace("/etc/nginx/proxy", f"{directory}/n1")
     for number, node in enumerate(cluster.nodes, 1):
         text = text.replace(f"h{number}:7100", node.address)
