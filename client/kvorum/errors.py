@@ -355,7 +355,10 @@ class BatchInterrupted(KvorumError):
 
 
 class IndexIncomplete(KvorumError):
-    """A search by this index could miss records. Metadata: `collection` and `index`."""
+    """A search by this index could miss records, or a write could repeat a unique value.
+
+    Nothing was written. Metadata: `collection` and `index`.
+    """
 
     reason = "INDEX_INCOMPLETE"
     code = Code.FAILED_PRECONDITION

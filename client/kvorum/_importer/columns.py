@@ -15,9 +15,9 @@ from kvorum import limits
 from kvorum._importer.collections import CATALOGS
 from kvorum.errors import InvalidArgument, PermissionDenied
 from kvorum.patterns.collection import Catalogs, IndexedField
-from kvorum.patterns.collection.catalog import catalog_named
+from kvorum.patterns.collection.catalog import catalog_named, nested_paths
 from kvorum.patterns.collection.indexes import field_of
-from kvorum.patterns.collection.samples import nested_paths, sample_of
+from kvorum.patterns.collection.samples import sample_of
 from kvorum.patterns.collection.updates import with_paths
 from kvorum.toolkit import Deadline
 

@@ -65,7 +65,8 @@ def _shapes(info: inspect.Type) -> list[Shape]:
             return [Shape(type(one)) for one in info.values if one is not None]
         case inspect.StructType() | inspect.DataclassType() | inspect.TypedDictType():
             is_array = isinstance(info, inspect.StructType) and info.array_like
-            return [Shape(info.cls, partial(_member, info.fields, is_array, _shapes))]
+            member = partial(_member, info.fields, is_array, _shapes)
+            return [Shape(info.cls, member, has_validator=hasattr(info.cls, "__post_init__"))]
         case inspect.DictType(value_type=values):
             return [Shape(dict, lambda name: Member(name, tuple(_shapes(values))))]
         case inspect.EnumType() | inspect.NamedTupleType() | inspect.CustomType():
@@ -83,5 +84,20 @@ def _member(
                 tuple(shapes_of(field.type)),
                 None if field.default is NODEFAULT else field.default,
                 None if field.default_factory is NODEFAULT else field.default_factory,
+                is_optional=field.default is None or _is_optional(field.type),
             )
     return None
+
+
+def _is_optional(info: object) -> bool:
+    """An annotation that msgspec cannot inspect counts as optional."""
+    match info:
+        case inspect.Metadata():
+            return _is_optional(info.type)
+        case inspect.UnionType():
+            return any(map(_is_optional, info.types))
+        case inspect.LiteralType():
+            return None in info.values
+        case inspect.NoneType() | inspect.AnyType():
+            return True
+    return not isinstance(info, inspect.Type)

@@ -58,7 +58,8 @@ class _Reader:
             case {"type": "literal", "expected": values}:
                 found = [Shape(type(one)) for one in values if one is not None]
             case {"type": "model" | "dataclass" | "typed-dict"}:
-                found = [Shape(schema.get("cls", dict), partial(self._member, schema))]
+                kind, member = schema.get("cls", dict), partial(self._member, schema)
+                found = [Shape(kind, member, has_validator=_has_validator(kind, schema))]
             case {"type": "dict", "values_schema": values}:
                 found = [Shape(dict, lambda name: Member(name, tuple(self.shapes(values))))]
             case {"cls": type() as kind} | {"type": "call", "function": type() as kind}:
@@ -83,6 +84,7 @@ class _Reader:
         schema, key = field["schema"], self._key(name, field)
         shapes = tuple(self.shapes(schema))
         member = Member(key, shapes, schema.get("default"), schema.get("default_factory"))
+        member = member._replace(is_optional=_is_optional(schema), reads_name=True)
         return _as_annotated(member, owner.get("cls"), name)
 
     def _key(self, name: str, field: Any) -> str | None:
@@ -109,6 +111,26 @@ def _alternatives(schema: Any) -> list[Any]:
         case {"type": "any" | "function-plain", "serialization": {"schema": annotated}}:
             return [annotated]
     return []
+
+
+def _is_optional(schema: Any) -> bool:
+    match schema:
+        case {"type": "default", "default": None}:
+            return True
+        case {"type": "literal", "expected": values}:
+            return None in values
+        case {"type": "nullable" | "none" | "any" | "function-plain"}:
+            return True
+        case {"type": "model" | "dataclass"}:
+            return False
+    return any(map(_is_optional, _alternatives(schema)))
+
+
+def _has_validator(kind: type, schema: Any) -> bool:
+    decorators = getattr(kind, "__pydantic_decorators__", None)
+    if decorators and (decorators.model_validators or decorators.root_validators):
+        return True
+    return bool(schema.get("post_init") or schema.get("custom_init"))
 
 
 def _has_serializer(schema: Any) -> bool:

@@ -16,6 +16,8 @@ class Shape(NamedTuple):
     """Whether a function of the program writes its JSON."""
     has_own_format: bool = False
     """Whether that function may write something else than the usual text or number."""
+    has_validator: bool = False
+    """Whether a function of the program can set its fields when it is read."""
 
 
 class Member(NamedTuple):
@@ -29,3 +31,7 @@ class Member(NamedTuple):
     factory: Callable[[], Any] | None = None
     names_serializer: bool = False
     """Whether the model itself gives it a serializer, and not an alias or a `TypedDict`."""
+    is_optional: bool = True
+    """False if it cannot be None."""
+    reads_name: bool = False
+    """Whether the JSON can also have it under its name, instead of the `key`."""

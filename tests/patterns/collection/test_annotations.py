@@ -103,8 +103,8 @@ def test_the_definition_of_an_annotation(case: Any) -> None:
     if case in FOR_BOTH:
         models.append(msgspec.defstruct("User", [("v", annotation)]))
     for model in models:
-        found = declare(Index(path), model)
-        assert (found.types, bool(found.json), found.has_unknown_name) == ((kind,), has_json, False)
+        found, [field], may_differ = declare(Index(path), model)
+        assert (found.types, not may_differ, field.exists) == ((kind,), has_json, True)
 
 
 async def test_a_search_before_pydantic_can_find_a_class(memory: KV) -> None:
@@ -137,46 +137,42 @@ async def test_a_later_class_with_a_generated_alias_has_times(memory: KV) -> Non
     assert await ids(app, NINE) == "1"
 
 
-async def test_a_script_fills_a_collection_whose_later_class_has_a_serializer(memory: KV) -> None:
-    app = users(memory, Index("v.at"), model := unresolved(Annotated[int, PlainSerializer(str)]))
-    await app.reindex()
-    for key in "12":
-        await users(memory).put(key, {"v": {"at": "7"}})
-    assert await ids(app, "7") == "12"
-    await app.reindex()
-    await app.put("3", model(v={"at": 7}))
-    assert await ids(app, 7) == "123"
-
-
-@pytest.mark.parametrize("first", ["search", "reindex", "other index"])
-@pytest.mark.parametrize("zone", ["", "+09:00"])
-async def test_the_time_of_a_later_class_stays_text(
-    memory: KV, caplog: Any, first: str, zone: str
-) -> None:
-    if first == "other index":
-        await Collection(memory, "user", indexes={"other": Index("other")}).reindex()
+@pytest.mark.parametrize("first", ["search", "reindex", "put"])
+async def test_a_later_class_has_times_from_the_start(memory: KV, first: str) -> None:
     app = users(memory, Index("v.at"), model := unresolved())
-    await (app.find("i", prefix="2030") if first == "search" else app.reindex())
-    assert "add an index with type=datetime" in caplog.text
-    for day in "78":
-        await app.put(day, model(v={"at": f"2030-01-0{day}T01:00:00{zone}"}))
-    app = users(memory, Index("v.at"), unresolved())
-    assert (await app.reindex()).changed == 0
-    assert (await ids(app, prefix="2030-01-07"), await ids(app, start="2030-01")) == ("7", "78")
-    with pytest.raises(InvalidArgument, match="add an index with type=datetime"):
-        await app.find("i", NINE)
-    if zone:
-        renamed = Collection(memory, "user", indexes={"new": Index("v.at")}, type=unresolved())
-        await renamed.reindex()
-        assert await renamed.count("new", start=NINE) == 1
+    if first != "put":
+        await (app.find("i") if first == "search" else app.reindex())
+    await app.put("1", model(v={"at": "2030-01-07T10:00:00+01:00"}))
+    assert await ids(app, NINE) == "1"
 
 
-async def test_verify_reports_a_value_that_a_script_cannot_decode(memory: KV) -> None:
+async def test_a_script_is_refused_once_the_json_differs_from_the_model(memory: KV) -> None:
     model = create_model("User", v=pydantic.Base64Str)
     await (app := users(memory, Index("v"), model)).put("1", model(v="YWJj"))
-    await users(memory).put("2", {"v": "YWJj"})
-    assert [one.id async for one in app.verify()] == ["2"]
-    assert ((await app.reindex()).changed, await ids(app, "abc")) == (1, "12")
+    with pytest.raises(IndexRequired, match="only the type User"):
+        await users(memory).put("2", {"v": "YWJj"})
+    assert ((await app.reindex()).changed, await ids(app, "abc")) == (0, "1")
+
+
+async def test_an_undeclared_nested_float_is_refused(memory: KV) -> None:
+    with pytest.raises(InvalidArgument, match="not float"):
+        await users(memory, Index("a.b")).put("1", {"a": {"b": 4.5}})
+
+
+@pytest.mark.parametrize("entry", [NINE, "2030-01-07T09:00:00Z"], ids=["time", "text"])
+async def test_a_time_that_the_catalog_lacks_stays_unique(memory: KV, entry: Any) -> None:
+    """Earlier versions have written both kinds of entries under this catalog."""
+    text, model = "2030-01-07T09:00:00Z", create_model("User", v=Slot)
+    await users(memory, Unique("v.at")).reindex()
+    entries = [IndexEntry("user:i", encode(entry, "i"), unique=True)]
+    await memory.put("user:1", {"v": {"at": text}}, index_entries=entries)
+    app = users(memory, Unique("v.at"), model)
+    for _ in range(2):
+        with pytest.raises(UniqueViolation):
+            await app.put("2", model(v={"at": NINE}))
+        assert await ids(app, text) == "1"
+        await app.reindex()
+    assert await ids(app, start=NINE) == "1"
 
 
 async def test_the_model_can_be_the_type_of_the_store() -> None:
@@ -235,32 +231,6 @@ async def test_a_class_can_lack_a_field_that_another_one_has(memory: KV) -> None
     assert await ids(untyped, "none") == "012"
 
 
-async def test_an_undeclared_nested_float_gets_one_warning(memory: KV, caplog: Any) -> None:
-    app = users(memory, Index("a.b"))
-    for key in "12":
-        await app.put(key, {"a": {"b": 4.5}})
-    assert (await ids(app), caplog.text.count("type=float")) == ("", 1)
-
-
-@pytest.mark.parametrize("entry", [NINE, "2030-01-07T09:00:00Z"], ids=["time", "text"])
-async def test_a_time_that_the_catalog_lacks_keeps_its_entries(memory: KV, entry: Any) -> None:
-    """Version 0.7.0 has written both kinds of entries under this catalog."""
-    text, model = "2030-01-07T09:00:00Z", create_model("User", v=Slot)
-    await users(memory, Unique("v.at")).reindex()
-    entries = [IndexEntry("user:i", encode(entry, "i"), unique=True)]
-    await memory.put("user:1", {"v": {"at": text}}, index_entries=entries)
-    app = users(memory, Unique("v.at"), model)
-    with pytest.raises(UniqueViolation):
-        await app.put("2", model(v={"at": NINE}))
-    assert await ids(app) == "1"
-    await app.put("2", model(v={"at": "2030-01-07T10:00:00+05:00"}))
-    for wrong in ({"value": NINE}, {} if entry == text else {"value": text}):
-        with pytest.raises(InvalidArgument, match="another name and call reindex"):
-            await app.find("i", **wrong)
-    assert (await app.reindex()).changed == 0
-    assert await ids(app, entry) == "1"
-
-
 class Money(Decimal):
     @classmethod
     def __get_pydantic_core_schema__(cls, _: Any, handler: Any) -> Any:
@@ -281,24 +251,10 @@ async def test_the_serializer_of_a_type_admits_other_writers(
     memory: KV, annotation: Any, config: Any, kind: str
 ) -> None:
     model = create_model("User", a=create_model("Box", __config__=config, v=annotation))
-    assert declare(Index("a.v"), model).types == (kind,)
+    assert declare(Index("a.v"), model).definition.types == (kind,)
     await (app := users(memory, Index("a.v"), model)).put("2", model(a={"v": 2}))
     await users(memory).put("1", {"a": {"v": 1}})
     assert await ids(app) == "12"
-
-
-@pytest.mark.parametrize(
-    ("annotation", "path", "entry"),
-    [(Slot, "v.at", NINE), (Stamp, "v", NINE), (datetime | None, "v", "2030-01-07T09:00:00Z")],
-)
-async def test_the_first_entry_of_an_undeclared_time_is_that_of_070(
-    memory: KV, annotation: Any, path: str, entry: Any
-) -> None:
-    await users(memory, Unique(path)).put("0", {})
-    model = create_model("User", v=annotation)
-    record = model(v=NINE if path == "v" else {"at": NINE})
-    await users(memory, Unique(path), model).put("1", record)
-    assert (await memory.get("user:1")).index_entries[0].value == encode(entry, "i")
 
 
 async def test_reindex_accepts_a_nested_alias_that_the_catalog_lacks(memory: KV) -> None:
@@ -314,22 +270,8 @@ async def test_a_count_needs_no_order_of_a_field_without_bounds(memory: KV) -> N
     await users(memory, Index(("k", "v"))).put("1", {"k": "a", "v": "1.5"})
     app = users(memory, Index(("k", "v")), create_model("User", k=str, v=Decimal))
     assert (await app.count("i"), await app.count("i", prefix=("a",))) == (1, 1)
-    with pytest.raises(InvalidArgument, match="another encoding"):
+    with pytest.raises(kvorum.IndexIncomplete, match="another encoding"):
         await app.count("i", start=("a", "1"))
-
-
-@pytest.mark.parametrize("by", ["v", ("k", "v")])
-async def test_a_decimal_searches_an_untyped_index_while_it_has_only_integers(
-    memory: KV, by: Any
-) -> None:
-    for key, number in (("1", 100), ("2", 9)):
-        await users(memory, Index(by)).put(key, {"k": "c\0c", "v": number})
-    model = create_model("User", k=str, v=Decimal)
-    app, nine = users(memory, Index(by), model), 9 if by == "v" else ("c\0c", 9)
-    assert (await ids(app, nine), await ids(app, start=nine), await ids(app)) == ("2", "21", "21")
-    await app.put("3", model(k="a", v=9))
-    with pytest.raises(InvalidArgument, match="another name and call reindex"):
-        await app.find("i", nine)
 
 
 async def test_a_time_is_found_by_its_text_with_a_zone(memory: KV) -> None:
@@ -341,20 +283,19 @@ async def test_a_time_is_found_by_its_text_with_a_zone(memory: KV) -> None:
         await app.find("i", start="2030-01-07")
 
 
-@pytest.mark.parametrize("is_typed", [True, False])
-async def test_a_mapping_with_times_and_integers_admits_scripts(memory: KV, is_typed: bool) -> None:
+async def test_a_mapping_with_times_and_integers_admits_scripts(memory: KV) -> None:
     model = create_model("User", v=dict[str, int | datetime])
-    app = users(memory, Index("v.a"), model if is_typed else None)
-    await app.put("1", model(v={"a": (first := NINE if is_typed else 8)}))
+    app = users(memory, Index("v.a"))
+    await app.put("1", model(v={"a": NINE}))
     await users(memory).put("2", {"v": {"a": 7}})
-    assert (await ids(app), await ids(app, first)) == ("21", "1")
+    assert (await ids(app), await ids(app, NINE)) == ("21", "1")
 
 
 @pytest.mark.parametrize("is_old", [True, False])
 async def test_a_script_writes_an_overlooked_alias_or_its_name(memory: KV, is_old: bool) -> None:
     config = pydantic.ConfigDict(alias_generator=lambda name: name.replace("sum", "SUM"))
     model = create_model("User", __config__=config | {"populate_by_name": True}, v=Price)
-    if is_old:  # the catalog of 0.7.0
+    if is_old:  # a catalog without the alias
         await users(memory, Unique("v.sum", type=Decimal)).reindex()
     await (app := users(memory, Unique("v.sum"), model)).put("1", model(v={"sum": 100}))
     for key, box in (("2", {"sum": "20"}), ("3", {"SUM": "9"})):

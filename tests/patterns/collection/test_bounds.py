@@ -14,6 +14,7 @@ from uuid import UUID
 import pytest
 from pydantic import create_model
 
+import kvorum
 from kvorum import KV, InvalidArgument
 from kvorum.patterns import Collection, Index
 from tests.support.seeds import seeds
@@ -246,12 +247,13 @@ async def test_nothing_is_deleted_if_only_a_later_page_has_another_class(
     assert await rows.delete_all("i", start=start) == 130
 
 
-async def test_times_that_an_index_has_as_text_need_a_bound_that_is_a_date(memory: KV) -> None:
+async def test_times_that_an_index_has_as_text_need_a_reindex(memory: KV) -> None:
     await Collection(memory, "log", indexes={"at": Index("at", type=str)}).put(
         1, {"at": NOON.isoformat()}
     )
     model = create_model("Line", at=(datetime, ...))
     log = Collection(memory, "log", type=model, indexes={"at": Index("at")})
-    with pytest.raises(InvalidArgument, match="does not fit"):
-        await log.delete_all("at", end="Jan 1, 2020")
-    assert await log.delete_all("at", end="2030-01-01T13") == 1
+    with pytest.raises(kvorum.IndexIncomplete, match="call reindex"):
+        await log.delete_all("at", end="2030-01-01T13")
+    await log.reindex()
+    assert await log.delete_all("at", end=NOON.replace(hour=13)) == 1

@@ -2,9 +2,8 @@
 
 import asyncio
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, patch
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -20,12 +19,9 @@ from kvorum import (
     Transaction,
     UniqueViolation,
 )
-from kvorum.local_cluster.processes import free_ports
 from kvorum.patterns import Collection, Index, Paginator, Unique, sync
 from kvorum.patterns.collection import Catalogs, reindexing
 from tests.support.client.round_trips import counting
-from tests.support.node.served import config_at, serving
-from tests.support.workers import worker
 
 EMAIL = {"email": Unique("email")}
 FOLDED = {"folded": Unique(lambda user: user["email"].casefold())}
@@ -44,6 +40,9 @@ async def ids(collection: Collection[Any], *arguments: Any, **bounds: Any) -> li
 async def as_version_050_wrote_it(kv: KV) -> None:
     [catalog] = await kv.list("collection:user")
     for index in catalog.value["indexes"].values():
+        while isinstance(index.get("codec"), dict):
+            index.update(index.pop("codec"))
+        index.pop("types", None)
         index.pop("json", None)
         index.pop("codec", None)
     await kv.put(catalog.key, catalog.value)
@@ -75,15 +74,18 @@ async def test_add_an_index_on_a_field_and_roll_back(kv: KV) -> None:
 @pytest.mark.parametrize("before", [EMAIL, {"lower": Unique(lambda user: user["email"].lower())}])
 @pytest.mark.parametrize("after", [{"address": Unique("email")}, FOLDED])
 async def test_change_or_rename_a_unique_index(kv: KV, before: Any, after: Any) -> None:
-    first, both, last = users(kv, before), users(kv, before | after), users(kv, after)
     [old_name], [new_name] = before, after
+    first, both, last = users(kv, before), users(kv, before | after), users(kv, after)
+    # A function is deployed as an `Index` before it becomes unique, and after it was.
+    adding = users(kv, before | {new_name: Index(after[new_name].by)})
+    removing = users(kv, after | {old_name: Index(before[old_name].by)})
     await first.create("ann", ANN)
-    await assert_unique(first, both)
+    await assert_unique(first, adding)
     assert not (await both.reindex()).conflicts
     assert await ids(both, old_name, "ann@x") == await ids(both, new_name, "ann@x") == ["ann"]
-    await assert_unique(both)
+    await assert_unique(adding, both, removing)
     await both.drop_index(old_name)
-    await assert_unique(both, last)
+    await assert_unique(removing, last)
     await last.reindex()
     assert await ids(last, new_name, "ann@x") == ["ann"]
     assert not await kv.list(index=f"user:{old_name}")
@@ -106,7 +108,9 @@ async def test_drop_an_index(kv: KV) -> None:
 async def test_another_definition_with_the_same_name(kv: KV) -> None:
     await users(kv, EMAIL).create("ann", ANN)
     weaker, other = users(kv, {"email": Index("email")}), users(kv, {"email": Unique("city")})
-    await assert_unique(weaker, other)
+    await assert_unique(weaker)
+    with pytest.raises(IndexIncomplete, match=r"not enforced.*'email'.*'city'"):
+        await other.create("eve", {})
     assert await ids(weaker, "email", "ann@x") == ["ann"]
     with pytest.raises(IndexIncomplete):
         await other.find("email", "Rome")
@@ -119,11 +123,11 @@ async def test_writes_share_one_sample_until_a_reindex(memory: KV) -> None:
     await users(memory, EMAIL).create("ann", ANN)
     await as_version_050_wrote_it(memory)
     for reads in (["get", "list"], ["get"]):
-        app = users(memory, EMAIL)
+        app = users(memory)
         with counting(memory) as trips:
             await asyncio.gather(*(app.put(str(n), {"email": str(n)}) for n in range(20)))
         assert [one for one in trips.requests if one != "txn"] == reads
-        await app.reindex()
+        await users(memory, EMAIL).reindex()
 
 
 # Races
@@ -165,7 +169,7 @@ async def test_a_record_that_is_written_while_the_catalog_is_created(kv: KV) -> 
         return page
 
     with patch.object(kv, "list", overtaken):
-        await users(kv, EMAIL).create("ann", ANN)
+        await users(kv, {"email": Index("email")}).create("ann", ANN)
     with pytest.raises(IndexIncomplete):
         await users(kv, EMAIL).find("email")
 
@@ -261,10 +265,10 @@ async def test_a_new_default_does_not_interrupt_an_index(memory: KV, index: Inde
         for default in ("free", "trial")
     )
     await old.reindex()
-    await users(memory).create("1", {})
+    await users(memory).create("1", {"plan": "trial"})
 
     async def search(_: object) -> None:
-        await old.find("plan")
+        assert await ids(old, "plan", "free") == []
 
     await users(memory).create("2", {"plan": "paid"})
     with patch.object(reindexing, "PAGE_RECORDS", 1):
@@ -305,8 +309,8 @@ async def test_a_new_alias_does_not_free_a_unique_value(memory: KV) -> None:
     await new.update("1", {})
     with pytest.raises(UniqueViolation):
         await old.create("2", Old(email="ann@x"))
-    with pytest.raises(IndexRequired, match="only the type New"):
-        await users(memory).update("1", {"seen": True})
+    await users(memory).update("1", {"seen": True})
+    assert await ids(old, "email", "ann@x") == await ids(new, "email", "ann@x") == ["1"]
 
 
 async def test_a_script_learns_from_a_record_what_an_old_catalog_lacks(memory: KV) -> None:
@@ -444,10 +448,10 @@ async def test_a_time_is_not_compared_with_text(memory: KV) -> None:
     wrong: list[tuple[str, Any]] = [("text", NINE), ("pair", ("Rome", NINE)), ("time", "2030-01")]
     for index, bound in wrong:
         for side in ("value", "start", "end"):
-            with pytest.raises(InvalidArgument, match="search it with"):
+            with pytest.raises(InvalidArgument, match=r"search it with|convert the"):
                 await orders.count(index, **{side: bound})
     for search in (orders.find("any_time", end="2020"), orders.find("any_text", start=NINE)):
-        with pytest.raises(InvalidArgument, match="search it with"):
+        with pytest.raises(InvalidArgument, match="convert the"):
             await search
     assert await ids(orders, "text", start="2030") == await ids(orders, "time", NINE) == ["1"]
 
@@ -487,43 +491,3 @@ async def test_a_tool_changes_only_the_entries_of_records(memory: KV) -> None:
     assert [entry.index_value for entry in await app.find("email")] == ["ann@x", "new@x"]
     with pytest.raises(IndexRequired, match="not valid as json"):
         await tool.put("user:ann", b"\xff")
-
-
-OLD_WORKER = """
-import kvorum
-from kvorum.patterns import Index, Unique
-from kvorum.patterns.sync import Collection
-kv = kvorum.open_sync(target)
-EMAIL = {"email": Unique("email")}
-BOTH = EMAIL | {"city": Index("city")}
-def users(indexes=BOTH): return Collection(kv, "user", indexes=indexes)
-"""
-
-
-@pytest.mark.slow
-async def test_programs_of_version_050_run_beside_new_ones(tmp_path: Path) -> None:
-    async with serving(config := config_at(tmp_path / "n1", *free_ports(1))):
-
-        async def write_in_between(progress: object) -> None:
-            await old("users().put('bob', {'email': 'bob@x', 'city': 'Rome'})")
-
-        with worker("0.5.0", tmp_path, target := f"kvorum://{config.listen}") as earlier:
-            old = earlier.run_async
-            await old(OLD_WORKER)
-            async with kvorum.open(target) as kv:
-                new = users(kv, EMAIL | {"city": Index("city")})
-                await old(f"users(EMAIL).create('ann', {ANN})")
-                await assert_unique(users(kv), new)
-                assert await old("users().get_by('email', 'ann@x').key") == "'ann'"
-                await new.create("cat", {"email": "cat@x", "city": "Rome"})
-                with patch.object(reindexing, "PAGE_RECORDS", 1):
-                    await new.reindex(progress=write_in_between)
-                    assert await old("users().count('city', 'Rome')") == "3"
-                    with pytest.raises(ZeroDivisionError):
-                        await new.reindex(progress=AsyncMock(side_effect=ZeroDivisionError))
-                assert await old("users().reindex().seen") == "3"
-                await assert_unique(users(kv), new)
-                assert await new.count("city", "Rome") == 3
-                await old("users(EMAIL).put('bob', {})")
-                with pytest.raises(IndexIncomplete):
-                    await new.count("city", "Rome")

@@ -107,6 +107,7 @@ async def test_a_change_removes_old_index_entries(three: Collection[Any]) -> Non
 async def test_an_update_keeps_other_fields_ttl_and_metadata(
     kv: KV, users: Collection[Any]
 ) -> None:
+    await users.reindex()
     entries = [*users.index_entries(ALICE), IndexEntry("mine", "x")]
     await kv.put(users.key("1"), ALICE, ttl=300, metadata=b"m", index_entries=entries)
     before = the(await users.get("1"))

@@ -159,7 +159,7 @@ async def test_a_contradiction_names_both_definitions(memory: KV) -> None:
         users(memory, Unique("v"), model).find("i"),
     ):
         errors = (IndexIncomplete, IndexRequired, InvalidArgument)
-        with pytest.raises(errors, match=r"type integer.*type text.*another name"):
+        with pytest.raises(errors, match=r"type integer.*type text.*(another name|reindex)"):
             await call
 
 
@@ -275,7 +275,7 @@ async def test_no_writer_frees_a_unique_value(memory: KV, by: Any, value: Any) -
 
 async def test_an_alias_that_the_catalog_lacks_is_refused(memory: KV) -> None:
     model = create_model("User", v=(datetime, Field(alias="V")))
-    await (app := users(memory, Unique("v"))).create("1", {})
+    await (app := users(memory, Unique("v"))).create("1", {"v": "text"})
     with pytest.raises(InvalidArgument, match="pass the model as the type"):
         await app.create("2", model(V=NINE))
 
@@ -312,7 +312,7 @@ async def test_an_index_that_was_complete_stays_binding_during_a_repair(memory: 
 
 
 async def test_an_emptied_collection_gets_a_catalog(memory: KV) -> None:
-    app = users(memory, Unique("v"))
+    app = users(memory, Index("v"))
     await memory.put("user:0", {}, index_entries=[])
     await app.create("1", {"v": 1})
     await memory.delete_range(start="")
@@ -336,7 +336,7 @@ async def test_an_update_tells_nested_fields_from_flat_keys(memory: KV) -> None:
     assert (await app.get("2")).value == nested | {"os.name": "mac", "x.org": 3}
     with pytest.raises(InvalidArgument, match="not an object"):
         await app.update("1", {"a.b": 1})
-    await app.put("first", {"a": {"b": 5}, "a.b": 0})  # as an update of 0.7.0 has left it
+    await app.put("first", {"a": {"b": 5}, "a.b": 0})
     for old, new in (({"a": "x"}, {"a.b": 1}), ({"a.c": 2}, {"a.b": 1}), ({}, {"a": {"b": 1}})):
         await app.put("3", old)
         await app.update("3", {"a.b": 1})

@@ -8,8 +8,7 @@ import asyncio
 import os
 import random
 from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, asynccontextmanager
-from itertools import product
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -24,10 +23,10 @@ from kvorum.patterns.collection import Catalogs, reindexing
 from tests.support.client import collection_programs as programs
 from tests.support.client.collection_programs import Program, Workers, document, value_of
 from tests.support.node.served import config_at, serving
+from tests.support.releases import PREVIOUS
 from tests.support.seeds import seeds
 from tests.support.workers import worker
 
-V060, V070 = "0.6.0", "0.7.0"
 VALUES: dict[str, list[Any]] = {
     "v": [None, 1, 9, 20, 31, 100, 205],
     "mail": [*"pqrstuvw"],
@@ -52,16 +51,11 @@ class Deploys:
         self.app = self.variant(Program(f"user{seed}", path, kind, "", self.complete))
 
     def variant(self, program: Program) -> Program:
-        """The same indexes, with another container and a client that supports both."""
-        container, possible = self.pick(programs.CONTAINERS), {""}
-        if (container, program.kind) == ("later class", "time") and not self.records:
-            container = "pydantic"  # Its index would have text, as in `overlooked_types`.
-        kinds = ("text", "integer", "time") if container in programs.TYPED else ("text", "integer")
-        if program.path == "v" and program.kind in kinds:
-            possible.add(V060)
-        if program.path == "v" or container not in ("later class", "typed dict"):
-            possible.add(V070)
-        release = self.pick(sorted(possible & self.clients.keys()))
+        """The same indexes, with another container and client."""
+        release = self.pick(sorted(self.clients))
+        container = self.pick(programs.CONTAINERS)
+        if release and (container, program.kind) == ("later class", "time") and not self.records:
+            container = "pydantic"  # The release would create an index of text.
         return program._replace(container=container, release=release)
 
     async def call(self, program: Program, *arguments: Any) -> Any:
@@ -116,8 +110,7 @@ class Deploys:
         self.written(program, key, record, await self.call(program, "put", key, record))
 
     async def update(self, program: Program) -> None:
-        has_paths = program.path == "v" or not program.release
-        key, field = self.pick([*self.records]), self.pick(["mail", "v"]) if has_paths else "mail"
+        key, field = self.pick([*self.records]), self.pick(["mail", "v"])
         error = await self.call(program, "update", key, field, value := self.pick(VALUES[field]))
         self.written(program, key, self.records[key] | {field: value}, error)
 
@@ -144,9 +137,7 @@ class Deploys:
         side = self.pick(["value", "start", "end", None])
         found = await self.call(program, "find", name, field, {side: bound} if side else {})
         if isinstance(found, str):
-            may_fail |= (program.release, field, bound) == (V070, "tags", "x")  # its known fault
-            is_mixed = field == "code" and side != "value"
-            may_fail |= "does not fit" in found and (is_mixed or bound == "x")
+            may_fail |= field in ("code", "tags") and "does not fit" in found  # It has two types.
             is_retyped = field == "v" and program.kind != self.app.kind
             has_order = side != "value" or program.kind == "decimal"
             is_allowed = may_fail or index not in self.complete or (is_retyped and has_order)
@@ -184,10 +175,11 @@ class Deploys:
         """The run finishes, finds conflicts, or is interrupted and perhaps continued."""
         field, unique = self.pick([("mail", True), ("mail", False), ("tags", False)])
         new = self.app._replace(indexes=(*self.complete, (name, field, unique)), release="")
-        await self.traffic(self.app, new)
+        writers = [] if unique else [new]  # A unique index is deployed after its run.
+        await self.traffic(self.app, *writers)
         if len(self.records) > reindexing.PAGE_RECORDS and self.pick([False, True]):
             assert "InterruptedError" in await self.call(new, "reindex", True)
-            await self.traffic(new, self.app._replace(release=""))
+            await self.traffic(*writers, self.app._replace(release=""))
             if self.pick([False, True]):
                 await self.repair(self.app)
                 return
@@ -203,7 +195,8 @@ class Deploys:
             assert await self.call(self.app, "drop_index", self.complete[-1][0]) is None
             self.complete = self.complete[:-1]
             old, self.app = self.app, self.app._replace(indexes=self.complete)
-            await self.traffic(old, self.app)
+            is_unique = old.indexes[-1][2]  # Its workers must have ended.
+            await self.traffic(*[old] * (not is_unique), self.app)
 
     async def change(self, name: str) -> None:
         """Rename the index of `v`. If both models can read all records, change the type too."""
@@ -212,7 +205,7 @@ class Deploys:
         kinds = {"integer": ["text", "decimal"], "text": ["integer", "decimal"]}
         kind, (before, _, unique) = self.pick(kinds.get(old.kind, [old.kind])), self.complete[0]
         both = old._replace(kind=kind, indexes=((name, "v", unique), *self.complete))
-        await self.traffic(both, old, imports=False)
+        await self.traffic(*[both] * (not unique), old, imports=False)
         await self.repair(both)
         self.complete = both.indexes
         await self.traffic(both, imports=False)
@@ -277,35 +270,13 @@ async def client_of(version: str, at: Path, target: str) -> AsyncIterator[Any]:
 
 @pytest.mark.slow
 @pytest.mark.timeout(900)
-async def test_deploys_beside_earlier_releases(tmp_path: Path) -> None:
+async def test_deploys_beside_the_previous_release(tmp_path: Path) -> None:
     config = config_at(tmp_path / "n1", *free_ports(1))
     target = f"kvorum://{config.listen}"
-    async with serving(config), kvorum.open(target, timeout=60) as kv, AsyncExitStack() as stack:
-        earlier = {
-            version: await stack.enter_async_context(client_of(version, tmp_path, target))
-            for version in (V060, V070)
-        }
-        for seed in range(int(os.environ.get("DEPLOY_SEEDS", "20"))):
-            await Deploys(kv, seed, earlier).run()
-        await overlooked_types(Workers(kv), earlier[V070])
-
-
-async def overlooked_types(new: Any, old: Any) -> None:
-    """Version 0.7.0 derives no type from these models. Either version can create the catalog."""
-    models = [("typed dict", kind) for kind in ("time", "integer", "text")]
-    models += [("later class", kind) for kind in ("time", "decimal")]
-    for number, ((container, kind), (first, second)) in enumerate(
-        product(models, ((old, new), (new, old)))
+    async with (
+        serving(config),
+        kvorum.open(target, timeout=60) as kv,
+        client_of(PREVIOUS, tmp_path, target) as earlier,
     ):
-        program = (f"overlooked{number}", "box.v", kind, container, (("v", "v", True),))
-        assert await first(program, "find", "v", "v", {}) == []
-        for owner, rival, v in ((first, second, 100), (second, first, 9)):
-            record = {"v": v, "mail": "", "code": 1, "tags": []}
-            assert await owner(program, "put", str(v), record) is None
-            assert "UniqueViolation" in await rival(program, "put", "x", record)
-            assert await new(program, "reindex") == 0
-        found = await new(program, "find", "v", "v", {})
-        if (first, kind) == (old, "decimal"):
-            assert "another name and call reindex" in found
-        else:
-            assert found == sorted(["9", "100"], key=lambda key: value_of(kind, int(key)))
+        for seed in range(int(os.environ.get("DEPLOY_SEEDS", "20"))):
+            await Deploys(kv, seed, {PREVIOUS: earlier}).run()

@@ -8,9 +8,10 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from kvorum import IndexEntry, InvalidArgument, UniqueViolation, keys
-from kvorum.patterns import Index, Unique, indexes
-from kvorum.patterns.collection.indexes import IndexValue, Schema, encode
+from kvorum import InvalidArgument, keys
+from kvorum.patterns import Index, Unique
+from kvorum.patterns.collection.indexes import Schema
+from kvorum.patterns.collection.values import IndexValue, encode
 
 TEXTS = st.text(max_size=6)
 INTEGERS = st.integers(-(2**63), 2**63 - 1)
@@ -82,7 +83,7 @@ def test_a_prefix_of_a_tuple_is_of_whole_values(tuples: list[tuple[str, int]], f
 
 @pytest.mark.parametrize(
     "value",
-    [None, 1.5, b"x", 2**63, datetime(2026, 1, 1), (), ("a", None), ("a", ("b",))],  # noqa: DTZ001 - it is invalid
+    [None, 1.5, b"x", 2**63, datetime(2026, 1, 1), (), (None, "a"), ("a", ("b",))],  # noqa: DTZ001 - it is invalid
 )
 def test_an_invalid_index_value_is_refused_and_not_shown(value: Any) -> None:
     with pytest.raises(InvalidArgument, match="the index 'age' must be text") as raised:
@@ -100,15 +101,6 @@ class Person:
 def indexed_values(index: Index, value: object) -> list[IndexValue]:
     found = Schema("a", {}).index_entries_in("i", index.values(value), index.unique)
     return [indexed.value for indexed in found]
-
-
-def test_the_released_methods_of_a_schema() -> None:
-    schema, ann = indexes.Schema("a", {"i": Unique("name")}), Person("ann")
-    assert schema.definition() == {"i": {"unique": True, "fields": ["name"]}}
-    assert schema.entries(ann) == [IndexEntry("a:i", "ann", unique=True)]
-    error = UniqueViolation("taken", index="a:i", value="ann", owner="a:1", operation=0)
-    assert [schema.taken(error, ann)] == schema.places(ann)
-    assert schema.violation(error, ann).owner == "1"
 
 
 def test_index_entries_of_a_record() -> None:

@@ -40,6 +40,13 @@ async def fill(users: Collection[Any], count: int) -> None:
     await asyncio.gather(*(users.create(f"{number:04}", user(number)) for number in range(count)))
 
 
+async def add_name_entry(kv: KV, id: str, name: str) -> None:
+    """Version 0.12.0 has written such entries before the catalog had the index."""
+    entry = await kv.get(f"user:{id}")
+    entries = [*entry.index_entries, IndexEntry("user:name", name, unique=True)]
+    await kv.put(entry.key, entry.value, keep_ttl=True, index_entries=entries)
+
+
 async def differences(users: Collection[Any]) -> list[Difference]:
     return [found async for found in users.verify()]
 
@@ -96,9 +103,9 @@ async def test_records_from_before_the_collection_need_a_reindex(kv: KV) -> None
     await kv.put("user:1", user(1))
     for index in NEW:
         assert not await is_complete(new(kv), index)
-    await new(kv).create("2", user(2))
+    await Collection(kv, "user", indexes={"city": NEW["city"]}).create("2", user(2))
     assert not await is_complete(new(kv), "city")
-    assert (await new(kv).reindex()).changed == 1
+    assert (await new(kv).reindex()).changed == 2
     assert await is_complete(new(kv), "city")
 
 
@@ -187,7 +194,8 @@ async def test_the_oldest_record_keeps_a_unique_value(kv: KV, page_records: int)
     for number in (5, 3, 7):
         await old(kv).create(str(number), user(number, name="ann"))
     users = new(kv)
-    await users.create("4", user(4, name="ann"), ttl=3600)
+    await old(kv).create("4", user(4, name="ann"), ttl=3600)
+    await add_name_entry(kv, "4", "ann")
     newcomer = await users.get("4")
     for _ in range(2):
         with patch.object(module, "PAGE_RECORDS", page_records):
@@ -266,7 +274,7 @@ async def test_conflicts_are_stored_until_they_are_solved(kv: KV, is_solved: boo
     assert await is_complete(new(kv), "name") == is_solved
     assert await is_complete(new(kv), "city")
     assert len(await kv.list("collection:user:")) == len(expected)
-    with pytest.raises(kvorum.UniqueViolation):  # in a program that defines the index
+    with pytest.raises(kvorum.UniqueViolation if is_solved else IndexIncomplete):
         await new(kv).create("99", user(99, name="same"))
 
 
@@ -274,7 +282,8 @@ async def test_conflicts_are_stored_until_they_are_solved(kv: KV, is_solved: boo
 async def test_a_crash_cannot_hide_that_an_entry_was_moved(kv: KV) -> None:
     """The younger record is in a page that the next run does not read again."""
     await fill(old(kv), 25)
-    await new(kv).create("-", user(99, name="n15"))
+    await old(kv).create("-", user(99, name="n15"))
+    await add_name_entry(kv, "-", "n15")
     await crash_after(new(kv), 1)
     save = module.Reindexing._save
 
@@ -363,7 +372,7 @@ async def test_an_index_can_become_unique(kv: KV) -> None:
 async def test_writers_can_continue_during_a_run(kv: KV) -> None:
     """Programs with the new definition write during `reindex`. None of their writes is lost."""
     await fill(old(kv), 300)
-    users = new(kv)
+    users = Collection[Any](kv, "user", indexes=OLD | {"city": NEW["city"]})
     done = False
     written = 0
 

@@ -1,22 +1,19 @@
-"""Catalogs that earlier releases have written, and their programs beside new declarations."""
+"""Catalogs that earlier releases have written, and the previous release beside this one."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
-from datetime import UTC, datetime
-from decimal import Decimal
-from itertools import product
 from pathlib import Path
 from typing import Any
 
 import pytest
-from pydantic import create_model
+from pydantic import BaseModel, model_validator
 
 import kvorum
 from kvorum import KV, IndexIncomplete, IndexRequired, UniqueViolation
 from kvorum.local_cluster.processes import free_ports
-from kvorum.patterns import Collection, Unique
+from kvorum.patterns import Collection, Index
 from tests.support.node.served import config_at, serving
-from tests.support.serialized_models import FORMATS, PLACES, app_with
+from tests.support.releases import PREVIOUS
 from tests.support.workers import worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.disk]
@@ -96,38 +93,38 @@ async def beside(version: str, at: Path) -> AsyncIterator[tuple[KV, Callable[...
                 yield kv, old.run_async
 
 
-@pytest.mark.parametrize("version", ["0.5.0", "0.6.0"])
-async def test_each_released_catalog_works_without_reindex(tmp_path: Path, version: str) -> None:
+@pytest.mark.parametrize("version", ["0.5.0", "0.6.0", "0.7.0", PREVIOUS])
+async def test_each_released_catalog_works_before_and_after_reindex(
+    tmp_path: Path, version: str
+) -> None:
     async with beside(version, tmp_path) as (kv, old):
         program: dict[str, Any] = {"kv": kv, "Collection": Collection}
-        exec(PROGRAM, program)
+        exec(PROGRAM + OVERLOOKED, program)
+        await old(f"exec({OVERLOOKED!r})")
         await old("app('searched').find('i')")
-        for name, (_, codec, record, value) in program["FORMS"].items():
-            app, make = program["app"](name), f"FORMS[{name!r}][2]"
-            await old(f"app({name!r}).put('1', {make}(1))")
-            assert (await app.get_by("i", value(1))).key == "1"
-            is_refused = name in ("function", "single", "single-model")
-            with pytest.raises(IndexRequired) if is_refused else nullcontext():
-                await Collection(kv, name, type=codec).update("1", {})
-            await app.update("1", {})
-            await app.put("2", record(2))
-            with pytest.raises(UniqueViolation):
-                await app.put("3", record(1))
-            await old(f"app({name!r}).put('3', {make}(2))", "UniqueViolation")
-            await old(f"app({name!r}).put('3', {make}(3))")
+        for name, (by, codec, record, value) in program["FORMS"].items():
+            if version in ("0.5.0", "0.6.0") and by == "a.v":
+                continue  # The release had no nested fields.
+            app, theirs = (
+                program["app"](name),
+                f"app({name!r}).put('{{}}', FORMS[{name!r}][2]({{}}))",
+            )
+            await old(theirs.format(1, 1))
+            for number in (2, 3):
+                assert (await app.get_by("i", value(1))).key == "1", name
+                is_refused = name in ("function", "single", "single-model")
+                with pytest.raises(IndexRequired) if is_refused else nullcontext():
+                    await Collection(kv, name, type=codec).update("1", {})
+                await app.update("1", {})
+                await app.put(str(number), record(number))
+                with pytest.raises(UniqueViolation):
+                    await app.put("x", record(1))
+                if version == PREVIOUS:
+                    await old(theirs.format("x", number), "UniqueViolation")
+                assert (await app.reindex()).changed == 0, name
             assert [entry.key for entry in await app.find("i", start=value(2))] == ["2", "3"]
-            assert (await app.reindex()).changed == 0
-            await old(f"app({name!r}).put('4', {make}(2))", "UniqueViolation")
-            if name != "dotted":  # The release can also use a new catalog.
-                await program["app"](f"new-{name}", name).put("1", record(1))
-                await old(f"app('new-{name}', {name!r}).put('2', {make}(1))", "UniqueViolation")
 
-        await old("app('nested', 'dotted').put('1', {'a': {'b': 1}})")
-        assert (await program["app"]("nested", "dotted").reindex()).changed == 1
-        if version == "0.6.0":
-            await old("app('nested', 'dotted').put('2', {'a': {'b': 1}})", "IndexRequired")
-
-        await old("for n in range(3): kv.put(f'building:{n}', {'v': n})")
+        await old("for n in range(3): Collection(kv, 'building').put(str(n), {'v': n})")
         await old("app('building', 'dict').reindex(progress=lambda _: 1 / 0)", "ZeroDivisionError")
         await Collection(kv, "building").put("0", {"v": 7})
         app = program["app"]("building", "dict")
@@ -137,79 +134,66 @@ async def test_each_released_catalog_works_without_reindex(tmp_path: Path, versi
         assert [entry.key for entry in await app.find("i")] == ["1", "2", "0"]
 
 
-async def test_version_060_is_refused_by_new_declarations_and_keeps_them(tmp_path: Path) -> None:
-    indexes = {
-        "case": Unique("v", ignore_case=True),
-        "nested": Unique("a.b"),
-        "number": Unique("v", type=Decimal),
-        "function": Unique(lambda one: one["v"], ignore_case=True),
-    }
-    value = {"v": "1E2", "a": {"b": "1E2"}}
-    async with beside("0.6.0", tmp_path) as (kv, old):
-        for name, index in indexes.items():
-            app = Collection[Any](kv, name, indexes={"i": index})
-            await app.create("1", value)
-            catalog = await kv.get(f"collection:{name}")
-            form = {"nested": "dotted", "function": "function"}.get(name, "dict")
-            for writer in (f"Collection(kv, {name!r})", f"app({name!r}, {form!r})"):
-                await old(f"{writer}.put('2', {value})", "IndexRequired")
-            await old(f"app({name!r}, {form!r}).find('i')", "IndexIncomplete")
-            await old(f"Collection(kv, {name!r}).reindex()")
-            assert (await kv.get(catalog.key)).value == catalog.value
-            assert await app.count("i", "1E2") == 1
-
-
-@pytest.mark.parametrize("version", ["0.6.0", "0.7.0"])
-async def test_a_release_reindexes_a_unique_index_that_it_reads_differently(
-    tmp_path: Path, version: str
-) -> None:
-    nested = () if version == "0.6.0" else ("boxed", "nested", "outer")
-    async with beside(version, tmp_path) as (kv, old):
+async def test_the_previous_release_maintains_new_catalogs(tmp_path: Path) -> None:
+    async with beside(PREVIOUS, tmp_path) as (kv, old):
         program: dict[str, Any] = {"kv": kv, "Collection": Collection}
         exec(PROGRAM + OVERLOOKED, program)
         await old(f"exec({OVERLOOKED!r})")
-        for form, first in product(("stamped", "renamed", *nested), ("old", "new")):
-            name, (*_, record, value) = first + form, program["FORMS"][form]
-            app, theirs = program["app"](name, form), f"app({name!r}, {form!r})"
-            if first == "old":
-                await old(f"{theirs}.reindex()")
-            await app.reindex()
+        for name, (*_, record, value) in program["FORMS"].items():
+            app, make = program["app"](name), f"FORMS[{name!r}][2]"
             await app.put("1", record(1))
-            await Collection(kv, name).update("1", {})
-            for _ in range(2):
-                await old(f"assert {theirs}.reindex().changed == 0")
-            await old(f"{theirs}.put('2', FORMS[{form!r}][2](1))", "UniqueViolation")
-            with pytest.raises(UniqueViolation):
-                await app.put("2", record(1))
-            assert (await app.reindex()).changed == 0
-            await Collection(kv, name).update("1", {})
-            assert (await app.get_by("i", value(1))).key == "1"
-            if form == "outer":
-                await old(f"Collection(kv, {name!r}).put('3', dict(A=dict()))")
-            if form == "boxed":
-                await old(f"Collection(kv, {name!r}).put('3', dict(a=dict(v=3)))")
-                assert (await app.get_by("i", 3)).key == "3"
+            await old(f"app({name!r}).put('2', {make}(1))", "UniqueViolation")
+            await old(f"app({name!r}).put('2', {make}(2))")
+            await old(f"assert app({name!r}).get_by('i', FORMS[{name!r}][3](1)).key == '1'")
+            await old(f"assert app({name!r}).reindex().changed == 0")
+            assert (await app.get_by("i", value(2))).key == "2", name
 
 
-async def test_version_070_sees_the_type_of_a_union_after_its_first_time(tmp_path: Path) -> None:
-    model, time = create_model("User", v=int | datetime), datetime(2030, 1, 7, tzinfo=UTC)
-    async with beside("0.7.0", tmp_path) as (kv, old):
-        await (app := Collection(kv, "dict", indexes={"i": Unique("v")})).put("1", model(v=1))
-        await old("app('dict').put('2', {'v': 2}); assert app('dict').get_by('i', 1)")
-        await app.put("3", model(v=time))
-        await old("app('dict').update('3', {'seen': True})")
-        assert [(await app.get_by("i", one)).key for one in (2, time)] == ["2", "3"]
+PAIRS = """
+from kvorum.patterns import Index
+class Chore(pydantic.BaseModel):
+    user: int
+    due: int
+def chores(name, type=None):
+    return Collection(kv, name, indexes={"i": Index(("user", "due"), type=(int, int))}, type=type)
+"""
 
 
-async def test_a_script_of_070_writes_the_format_of_a_serializer(tmp_path: Path) -> None:
-    async with beside("0.7.0", tmp_path) as (kv, old):
-        for place, (annotation, text, _) in product(PLACES, FORMATS):
-            app, record = app_with(kv, annotation, place)
-            await app.reindex()
-            put = "Collection(kv, 'user').put('1', dict(v=dict(x={!r})))"
-            await old(put.format(text.format(1)))
-            await app.put("2", record(text.format(2)))
-            await old(put.format(text.format(2)), "UniqueViolation")
-            assert (await app.get_by("i", text.format(1))).key == "1"
-            for key in ("user:1", "user:2", "collection:user"):
-                await kv.delete(key)
+async def test_the_previous_release_never_leaves_out_a_record_with_none(tmp_path: Path) -> None:
+    async with beside(PREVIOUS, tmp_path) as (kv, old):
+        program: dict[str, Any] = {"kv": kv, "Collection": Collection}
+        exec(PROGRAM + PAIRS, program)
+        await old(f"exec({PAIRS!r})")
+        await old("chores('a').put_many({1: dict(user=7, due=1), 2: dict(user=7)})")
+        app = program["chores"]("a")
+        with pytest.raises(IndexIncomplete, match="reindex"):
+            await app.delete_all("i", prefix=(7,))
+        await app.reindex()
+        catalog = await kv.get_value("collection:a")
+        for writer in ("chores('a')", "Collection(kv, 'a')"):
+            await old(f"{writer}.put(3, dict(user=7))", "IndexRequired")
+        await old("Collection(kv, 'a').reindex()")
+        assert await kv.get_value("collection:a") == catalog
+        assert await app.delete_all("i", prefix=(7,)) == 2
+
+        typed = program["chores"]("b", program["Chore"])  # It allows no None.
+        await typed.reindex()
+        await old("chores('b', Chore).put(1, Chore(user=7, due=1))")
+        assert await typed.count("i", prefix=(7,)) == 1
+
+
+async def test_the_previous_release_cannot_omit_a_required_key(tmp_path: Path) -> None:
+    class Token(BaseModel):
+        scopes: list[str]
+
+        @model_validator(mode="before")
+        @classmethod
+        def from_scope(cls, data: Any) -> Any:
+            return {"scopes": [data["scope"]]} if "scope" in data else data
+
+    async with beside(PREVIOUS, tmp_path) as (kv, old):
+        app = Collection(kv, "token", type=Token, indexes={"i": Index("scopes", type=str)})
+        await app.reindex()
+        await old("Collection(kv, 'token').put(1, dict(scope='read'))", "IndexRequired")
+        await old("Collection(kv, 'token').put(1, dict(scopes=['read']))")
+        assert await app.count("i", "read") == 1

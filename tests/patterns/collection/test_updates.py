@@ -11,9 +11,8 @@ import pydantic
 import pytest
 from pydantic.alias_generators import to_camel
 
-from kvorum import KV, InvalidArgument, UniqueViolation
+from kvorum import KV, IndexRequired, InvalidArgument
 from kvorum.patterns import Collection, Index, Unique
-from kvorum.patterns.shared.mistakes import warn_once
 
 
 @dataclass
@@ -125,20 +124,13 @@ NESTED = {"profile": {"email": "new", "name": "new"}}
 
 
 @pytest.mark.parametrize("change", [NESTED, lambda user: user.update(NESTED) or user])
-async def test_an_outdated_flat_key_does_not_hide_a_nested_field(
-    memory: KV, change: Any, caplog: pytest.LogCaptureFixture
+async def test_a_flat_key_cannot_hide_a_nested_field_from_a_unique_index(
+    memory: KV, change: Any
 ) -> None:
-    warn_once.cache_clear()
-    indexes = {"email": Unique("profile.email"), "name": Index("profile.name")}
-    users = Collection(memory, "user", indexes=indexes)
-    await users.put("ann", {"profile.email": "old", "profile.name": "old"})
-    await Collection(memory, "user").update("ann", change)
-    assert (await users.get("ann")).value == NESTED | {"profile.name": "old"}
-    with pytest.raises(UniqueViolation):
-        await users.put("bob", NESTED)
-    assert caplog.messages == []
-
-    await users.put("bob", NESTED | {"profile.email": "old"})
-    await users.update("bob", {"age": 7})
-    assert (await users.get_by("email", "old")).key == "bob"
-    assert ["hides its nested field" in one for one in caplog.messages] == [True]
+    users = Collection(memory, "user", indexes={"email": Unique("profile.email")})
+    await users.put("ann", {"profile.email": "old"})
+    with pytest.raises(IndexRequired, match="remove one of them"):
+        await Collection(memory, "user").update("ann", change)
+    with pytest.raises(InvalidArgument, match="remove one of them"):
+        await users.put("bob", NESTED | {"profile.email": "other"})
+    await users.put("bob", NESTED | {"profile.email": NESTED["profile"]["email"]})

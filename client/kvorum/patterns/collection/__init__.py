@@ -26,8 +26,9 @@ Modules:
     bulk.py         writes and deletes many records
     reindexing.py   updates the index entries of all records
     redefinition.py chooses the definitions that `reindex` stores
-    samples.py      tells nested fields from flat keys with a dot
-    compat/         keeps the catalogs and the programs of earlier versions working
+    amendments.py   the changes of a definition that need no `reindex`
+    coverage.py     refuses a search that an index of an older form could answer wrongly
+    samples.py      looks at one record if a definition does not say how to read the fields
 
 These modules do not use the store:
 

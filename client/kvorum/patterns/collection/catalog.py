@@ -5,7 +5,9 @@ A program remembers the version that it has read last (versions.py). Rules of th
 - A write has the entries of all binding indexes of a version, and commits only if the catalog still
   has this version. The check is a part of its transaction.
 - A call is refused only because of a version that it has read itself.
-- Only declarations are stored. Only `reindex` and `drop_index` change what is complete.
+- A write is refused while a unique index that the program declares is not enforced.
+- Only `reindex` and `drop_index` change what is complete, or which entries a stored record needs.
+  Other calls can add to a definition what only their program knows (amendments.py).
 """
 
 from collections.abc import Container, Iterable, Iterator
@@ -13,21 +15,22 @@ from contextlib import contextmanager, suppress
 from dataclasses import replace
 from typing import Any, Final, get_args
 
-from kvorum.codecs import JSON, ModelCodec, codec_of, encode_key, shape_of
+from kvorum.codecs import JSON, Codec, ModelCodec, codec_of, encode_key, shape_of
 from kvorum.entry import Entry, IndexEntry
 from kvorum.errors import Conflict, IndexRequired, InvalidArgument, LimitExceeded, PermissionDenied
 from kvorum.kv import KV
-from kvorum.patterns.collection import compat
-from kvorum.patterns.collection.declarations import declare
-from kvorum.patterns.collection.definitions import Definition
+from kvorum.patterns.collection import amendments
+from kvorum.patterns.collection.declarations import Declaration, declare
+from kvorum.patterns.collection.flat_keys import is_nested
 from kvorum.patterns.collection.indexes import IndexedValue, Schema, check_limits
 from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.rules import Rule, Value
-from kvorum.patterns.collection.values import has_time_at
+from kvorum.patterns.collection.samples import look_for_gaps, resolved, sample_of
 from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import Deadline, has_hash_tag, partition_count, take_turn
 
-_CREATION_ATTEMPTS: Final = 4
+_ATTEMPTS: Final = 4
+"""How often a change of the catalog is tried while other programs write records."""
 
 
 class Catalog:
@@ -45,19 +48,19 @@ class Catalog:
         self.may_write = may_write
         """False once the store has denied an optional change of the catalog. It is not tried again,
         because each denial adds a line to the audit log."""
-        self.indexes_with_text = set[str]()
-        """A search has seen that these indexes of `version` have the times of the model as text."""
+        self.conflicting = set[str]()
+        """The keys with a conflict in the last `reindex` of this object. It may correct them."""
         self._data: bytes | None = None
-        self._declared: dict[object, dict[str, Definition]] = {}
-        self.later_classes = compat.LaterClasses(schema, self.type)
+        self._declared: dict[object, dict[str, Declaration]] = {}
         self._plans: dict[object, tuple[Version, list[Rule]]] = {}
-        """For each class that was written, the rules of the version that it has used last."""
+        """For each class that was written, the rules of the version that it has used last.
 
-    def declared(self, written: Any = None) -> dict[str, Definition]:
+        Searches have the class None."""
+
+    def declared(self, written: Any = None) -> dict[str, Declaration]:
         """The indexes of this program. `written` is the class of a value."""
         if (declared := self._declared.get(written)) is None:
             indexes = self.schema.indexes.items()
-            self.later_classes.look()
             declared = {name: declare(one, self.type, written) for name, one in indexes}
             if not declared or self._knows_model():
                 self._declared[written] = declared
@@ -74,7 +77,6 @@ class Catalog:
         revision, data = (0, None) if entry is None else (entry.revision, entry.value)
         if self.version is None or (revision, data) != (self.version.revision, self._data):
             self.version, self._data = Version.parse(entry), data
-            self.indexes_with_text = set()
         return self.version
 
     def forget(self, version: Version) -> None:
@@ -82,11 +84,14 @@ class Catalog:
         if self.version is version:
             self.version = None
 
-    async def store(self, new: Version, deadline: Deadline, empty_at: int | None = None) -> Version:
-        """Replace the version from which `new` was made. Raises `Conflict`."""
+    async def store(self, new: Version, deadline: Deadline, seen_at: int | None = None) -> Version:
+        """Replace the version from which `new` was made. Raises `Conflict`.
+
+        With `seen_at`, the records must be unchanged since this revision.
+        """
         atomic = self.kv.atomic().check(self.key, revision=new.revision)
-        if empty_at is not None:
-            atomic.check_range(self.schema.prefix, unchanged_since=empty_at)
+        if seen_at is not None:
+            atomic.check_range(self.schema.prefix, unchanged_since=seen_at)
         data = JSON.encode(new.dump())
         result = await atomic.put(self.key, data, type="bytes").commit(timeout=deadline.left())
         self.version, self._data = replace(new, revision=result.revision), data
@@ -94,19 +99,16 @@ class Catalog:
 
     async def open(self, deadline: Deadline, written: Any = None) -> Version:
         """Read the catalog. Create it with complete indexes if the collection is empty."""
-        indexes = {n: replace(one, complete=True) for n, one in self.declared(written).items()}
-        for _ in range(_CREATION_ATTEMPTS):
+        declared = self.declared(written).items()
+        indexes = {name: replace(one.definition, complete=True) for name, one in declared}
+        for _ in range(_ATTEMPTS):
             if (version := await self.read(deadline)).revision or not indexes:
                 return version
             self.obstacle, revision = await self.records.first(deadline)
             if self.obstacle is not None or not (self.may_write and self._knows_model()):
                 break
-            texts = self.later_classes.with_text(indexes)
-            new = {n: compat.with_deferred_types(one) for n, one in (indexes | texts).items()}
             with suppress(Conflict):
-                version = await self.store(Version(0, new), deadline, revision)
-                self.later_classes.warn(*texts)
-                return version
+                return await self.store(Version(0, indexes), deadline, revision)
         return await self.read(deadline)  # The first record may have been written just now.
 
     @contextmanager
@@ -122,10 +124,11 @@ class Catalog:
 
     def rules(self, version: Version, written: Any) -> list[Rule]:
         """The rules for the binding indexes, and for the others of this program."""
-        if (plan := self._plans.get(written)) and plan[0] is version:
-            return plan[1]
+        if rules := self.planned(version, written):
+            return rules
         own = self.declared(written)
-        return [Rule(self.schema, n, one, own.get(n)) for n, one in (own | version.binding).items()]
+        stored = {name: one.definition for name, one in own.items()} | version.binding
+        return [Rule(self.schema, name, one, own.get(name)) for name, one in stored.items()]
 
     async def prepare(
         self,
@@ -136,15 +139,16 @@ class Catalog:
     ) -> tuple[Version, list[IndexedValue]]:
         """Return a version, and its index entries for a value. Usually needs no call.
 
-        `kept` and `trusted` are as in `Catalogs.demand`.
+        `kept` and `trusted` are as in `Catalogs.demand`. If all entries are trusted, the record is
+        a stored one, so its unique values need not be enforced.
         """
         must_read = False
         while True:
             with suppress(Conflict):
                 if must_read:
-                    version, rules = await self._plan(None, value, deadline)
+                    version, rules = await self._plan(None, value.kind, value.codec, deadline)
                 else:
-                    version, rules = await self._shared_plan(value, deadline)
+                    version, rules = await self.plan(value.kind, value.codec, deadline)
                 computed = await self._compute(
                     version, rules, value, deadline, kept=kept, trusted=trusted, is_fresh=must_read
                 )
@@ -166,8 +170,12 @@ class Catalog:
         """Return None if the catalog must be read again."""
         computed: list[IndexedValue] = []
         for rule in rules:
+            if rule.is_unenforced and trusted is not None and value.key not in self.conflicting:
+                if not is_fresh:
+                    return None
+                raise rule.incomplete("is not enforced as unique, so nothing was written")
             try:
-                computed += rule.index_entries(value, kept, trusted)
+                entries = rule.index_entries(value, kept, trusted)
             except (IndexRequired, InvalidArgument) as error:
                 is_foreign = isinstance(error, IndexRequired) or rule.is_dispensable
                 if not is_fresh or (
@@ -175,10 +183,15 @@ class Catalog:
                 ):
                     return None
                 raise
-            if rule.stored.hidden_times and await self._show_time(
-                version, rule, computed, deadline
-            ):
-                return None
+            computed += entries
+            stored = version.binding.get(rule.name)
+            if stored and (needed := amendments.for_write(rule, stored, value, entries)):
+                if await self._try_store(version.with_index(rule.name, needed), deadline):
+                    return None
+                if not (trusted is None or self.schema.stored_name(rule.name) in trusted):
+                    if not is_fresh:
+                        return None
+                    raise rule.required("the catalog needs a change for this record: call reindex")
         if version.building:
             name = self._oversized(rules, computed, kept)
             name = name or await self._taken(rules, value, computed, deadline)
@@ -186,92 +199,47 @@ class Catalog:
                 return None
         return computed
 
-    async def _show_time(
-        self, version: Version, rule: Rule, computed: list[IndexedValue], deadline: Deadline
-    ) -> bool:
-        """Tell older writers of the first time in a mixed field. Return whether this was stored."""
-        index = version.binding.get(rule.name)
-        if index is None or not any(
-            one.index == rule.name and has_time_at(str(one.entry.value), at)
-            for at in index.hidden_times & index.lenient_positions
-            for one in computed
-        ):
-            return False
-        indexes = {**version.indexes, rule.name: replace(index, hidden_times=frozenset())}
-        return await self._try_store(replace(version, indexes=indexes), deadline) is not None
+    def planned(self, version: Version | None, written: Any = None) -> list[Rule] | None:
+        plan = self._plans.get(written)
+        return plan[1] if plan and plan[0] is version else None
 
-    async def _shared_plan(self, value: Value, deadline: Deadline) -> tuple[Version, list[Rule]]:
-        """Concurrent writes wait for the plan of the first one, which can need many reads."""
-        if (plan := self._plans.get(value.kind)) and plan[0] is self.version:
-            return plan
-        async with take_turn(self.kv, f"{self.key}:{id(self)}", deadline.left()):
-            if (plan := self._plans.get(value.kind)) and plan[0] is self.version:
-                return plan
-            return await self._plan(self.version, value, deadline)
+    async def plan(
+        self, written: Any, codec: Codec[Any], deadline: Deadline
+    ) -> tuple[Version, list[Rule]]:
+        """Concurrent calls wait for the plan of the first one, which can need many reads."""
+        if self.planned(self.version, written) is None:
+            async with take_turn(self.kv, f"{self.key}:{id(self)}", deadline.left()):
+                if self.planned(self.version, written) is None:
+                    return await self._plan(self.version, written, codec, deadline)
+        return self._plans[written]
 
     async def _plan(
-        self, version: Version | None, value: Value, deadline: Deadline
+        self, version: Version | None, written: Any, codec: Codec[Any], deadline: Deadline
     ) -> tuple[Version, list[Rule]]:
         """Choose the rules for a version, and store the declarations that it lacks."""
         # A record that is written before the catalog would leave all indexes incomplete.
         if version is None or (not version.revision and self.schema.indexes and self.may_write):
             with self.naming_prefixes("--write"):
-                version = await self.open(deadline, value.kind)
-        rules, indexes = list[Rule](), dict(version.indexes)
-        for given in self.rules(version, value.kind):
-            rule = given
+                version = await self.open(deadline, written)
+        self._plans.pop(written, None)
+        rules = self.rules(version, written)
+        for _ in range(_ATTEMPTS if self.may_write else 0):
+            changes, revision = await amendments.for_model(self.records, rules, deadline)
+            if not changes:
+                break
+            with suppress(Conflict):
+                changed = replace(version, indexes=version.indexes | changes)
+                if stored := await self._try_store(changed, deadline, revision):
+                    version, rules = stored, self.rules(stored, written)
+                break
+            rules = self.rules(version := await self.read(deadline), written)
+        for at, rule in enumerate(rules):
             if rule.name in version.binding:
-                if rule.stored.is_open or rule.stored.codec == value.codec.name:
-                    rule = await compat.resolve(self.kv, rule, value.codec, value.kind, deadline)
-                elif rule.lacks_time:
-                    rule = await compat.with_overlooked_times(self.kv, rule, deadline, self.type)
-                indexes[rule.name] = await self._published(rule, indexes[rule.name], deadline)
-            rules.append(rule)
-        if typed := await self._add_deferred_types(version, rules, value, deadline):
-            return await self._plan(typed, value, deadline)
-        changed = replace(version, indexes=indexes)
-        if changed != version and (stored := await self._try_store(changed, deadline)):
-            return await self._plan(stored, value, deadline)
-        self._plans[value.kind] = version, rules
+                rules[at] = await resolved(self.kv, rule, codec, written, deadline)
+        if written is None:
+            await look_for_gaps(self.records, rules, codec, deadline)
+        self._plans[written] = version, rules
         return version, rules
-
-    async def _add_deferred_types(
-        self, version: Version, rules: list[Rule], value: Value, deadline: Deadline
-    ) -> Version | None:
-        """Store the types that the value needs, if it is the first record (compat/)."""
-        typed = {r.name: one for r in rules if (one := compat.with_types_for(r, value))}
-        if typed and self.may_write:
-            with suppress(PermissionDenied):
-                first, revision = await self.records.first(deadline)
-                if first is None:
-                    changed = replace(version, indexes=version.indexes | typed)
-                    return await self._try_store(changed, deadline, revision)
-        return None
-
-    async def _published(self, rule: Rule, stored: Definition, deadline: Deadline) -> Definition:
-        """The definition that other writers need, now that this program writes."""
-        own, has_model = rule.own, isinstance(self.type, type)
-        if own is None or not rule.is_defined or rule.has_formatted_entries:
-            return stored
-        if own.is_open:
-            is_missing = stored.is_open and not stored.unproven
-            return replace(stored, unproven=own.unproven) if is_missing else stored
-        is_comparable = has_model and (stored.json or (stored.unproven and own.json))
-        if is_comparable and own.keys != stored.paths:
-            if (
-                stored.json and own.old_keys == stored.keys
-            ):  # Version 0.7.0 has overlooked an alias.
-                return replace(stored, json=own.json)
-            # Old and new records store a field in different places, which only models can read.
-            return replace(stored, json=None, unproven=None, codec=self.type.__name__)
-        if stored.is_open and own.codec:
-            return replace(stored, codec=own.codec)
-        if stored.is_open and (own.json, own.types) == (rule.stored.json, rule.stored.types):
-            # A writer of dicts declares nothing about the records of other programs.
-            is_model = has_model or own != self.declared(dict)[rule.name]
-            if is_model or not (rule.is_certain or (await self.records.first(deadline))[0]):
-                return rule.stored.shown_like(own)
-        return stored
 
     def _oversized(
         self, rules: list[Rule], computed: list[IndexedValue], kept: Iterable[IndexEntry]
@@ -310,13 +278,30 @@ class Catalog:
         return True
 
     async def _try_store(
-        self, changed: Version, deadline: Deadline, empty_at: int | None = None
+        self, changed: Version, deadline: Deadline, seen_at: int | None = None
     ) -> Version | None:
+        """Like `store`, but return None if this program may not change the catalog."""
         if self.may_write:
             with suppress(PermissionDenied):
-                return await self.store(changed, deadline, empty_at)
+                return await self.store(changed, deadline, seen_at)
         self.may_write = False
         return None
+
+
+async def nested_paths(catalog: Catalog, deadline: Deadline, record: Any = None) -> set[str]:
+    """The indexed fields with a dot, except those that the records have as flat keys.
+
+    If an index is empty, the `record` of an update must have the first part of the name.
+    """
+    with catalog.naming_prefixes("--write"):
+        version = await catalog.read(deadline)
+    found = set[str]()
+    for rule in catalog.rules(version, dict):
+        if paths := [one for one in rule.stored.paths if "." in one]:
+            index = catalog.schema.stored_name(rule.name)
+            sample = await sample_of(catalog.kv, index, catalog.type, deadline)
+            found |= {one for one in paths if is_nested(one, sample, record)}
+    return found
 
 
 async def catalog_named(

@@ -27,10 +27,8 @@ from kvorum.kv import KV
 from kvorum.limits import DEFAULT_PAGE_RECORDS
 from kvorum.patterns.batch import batch_get
 from kvorum.patterns.collection import bulk
-from kvorum.patterns.collection.catalog import Catalog
-from kvorum.patterns.collection.compat import without_unseen_types
-from kvorum.patterns.collection.flat_keys import hiding_keys, without_outdated_keys
-from kvorum.patterns.collection.indexes import Index, IndexValue, Schema
+from kvorum.patterns.collection.catalog import Catalog, nested_paths
+from kvorum.patterns.collection.indexes import Index, Schema
 from kvorum.patterns.collection.names import OWNERS, require_existing
 from kvorum.patterns.collection.query import search
 from kvorum.patterns.collection.redefinition import naming_record
@@ -38,12 +36,12 @@ from kvorum.patterns.collection.reindexing import (
     Difference,
     Progress,
     Reindexed,
-    Reindexing,
     differences,
+    reindex,
 )
 from kvorum.patterns.collection.rules import Value
-from kvorum.patterns.collection.samples import nested_paths
 from kvorum.patterns.collection.updates import AmbiguousName, Update
+from kvorum.patterns.collection.values import IndexValue
 from kvorum.patterns.collection.versions import Version
 from kvorum.patterns.shared.arguments import (
     Id,
@@ -90,7 +88,8 @@ class Collection(Generic[T]):
     the values, as in `KV.put`. By default, it is that of the store.
 
     Each write maintains all indexes of the catalog in the store, or raises `IndexRequired`. A
-    search by an index that `reindex` has not completed in this form raises `IndexIncomplete`.
+    search by an index that `reindex` has not completed in this form raises `IndexIncomplete`. So
+    does each write while such an index is `Unique`.
     """
 
     @overload
@@ -157,7 +156,7 @@ class Collection(Generic[T]):
             record, version = self._value(self._schema.prefix, value), self._catalog.version
         except InvalidArgument:  # The program stores the value with another type.
             record, version = Value(self._schema.prefix, b"", JSON, value), None
-        rules = map(without_unseen_types, self._catalog.rules(version or Version(), record.kind))
+        rules = self._catalog.rules(version or Version(), record.kind)
         return [indexed.entry for rule in rules for indexed in rule.index_entries(record)]
 
     async def get_from(self, transaction: Transaction, id: Id) -> Entry[T] | None:
@@ -330,9 +329,6 @@ class Collection(Generic[T]):
                     new = await self._with_fields(update, change, deadline)
                 else:
                     new = await in_calling_thread(partial(update.by_function, change), deadline)
-                if any(hiding_keys(new.given)):
-                    unique = await self._unique_paths(deadline)
-                    new = update.to(without_outdated_keys(stored.decoded, new.given, unique))
                 try:
                     return await self._write(
                         new, revision, None, deadline, keep_ttl=bool(old), old=old
@@ -390,7 +386,7 @@ class Collection(Generic[T]):
             """Without a type, any entry of a range can show that a bound does not fit."""
             page = last = await read(cursor)
             if index is not None and cursor is None and bounds.keys() & {"start", "end"}:
-                types = self._catalog.declared()[index].types
+                types = self._catalog.declared()[index].definition.types
                 while not (last.complete or (types and all(types))):
                     last = await read(last.cursor, DEFAULT_PAGE_RECORDS)
             return page
@@ -579,7 +575,8 @@ class Collection(Generic[T]):
 
         If two records have the same value of a unique index, the result contains both ids. The
         record that was created first gets the value, and the index stays incomplete. Change one of
-        the records, and call `reindex` again. Other indexes become complete.
+        the records, which this object may write, and call `reindex` again. Other indexes become
+        complete.
 
         This reads all values, and needs one round trip for each record whose entries differ.
         `progress` is awaited after each page. `timeout` applies to each call. Raises `Conflict` if
@@ -588,13 +585,14 @@ class Collection(Generic[T]):
         """
         if progress is not None:
             check_function("progress", progress)
-        run = Reindexing(self._catalog, codec_of(self._type), timeout)
-        return await run.run(progress, restart=restart)
+        codec = codec_of(self._type)
+        return await reindex(self._catalog, codec, timeout, progress, restart=restart)
 
     async def drop_index(self, index: str, *, timeout: float | None = None) -> bool:
         """Remove an index from the catalog. Return whether the catalog had it.
 
         From now on, no program has to maintain it, and each search by it raises `IndexIncomplete`.
+        So does each write of a program that still declares it as `Unique`.
         A record loses its entries when a program without the index writes it, or calls `reindex`.
         """
         name, deadline = check_text("the name of an index", index), Deadline.of(self._kv, timeout)
@@ -632,11 +630,6 @@ class Collection(Generic[T]):
             return update.with_fields(
                 fields, await nested_paths(self._catalog, deadline, update.before)
             )
-
-    async def _unique_paths(self, deadline: Deadline) -> set[str]:
-        with self._catalog.naming_prefixes("--write"):
-            rules = self._catalog.rules(await self._catalog.read(deadline), dict)
-        return {path for rule in rules if rule.stored.unique for path in rule.stored.paths}
 
     async def _write(
         self,

@@ -4,103 +4,102 @@ The definition tells other writers how to read the fields:
 
     the index has                               they use
     a function                                  nothing: they are refused
-    fields that the JSON shows as they are      `json`
-    fields that the JSON may show as they are   one record of the index (compat/legacy.py)
+    fields that the JSON shows                  `json`
     other fields                                the type that `codec` names
 """
 
 from dataclasses import replace
-from typing import Any
+from typing import Any, NamedTuple
 
 from kvorum.codecs import JSON, Shape, shape_of
-from kvorum.patterns.collection import compat
 from kvorum.patterns.collection.definitions import Definition, Source
 from kvorum.patterns.collection.indexes import Index
 from kvorum.patterns.collection.model_fields import Field, field_in
+from kvorum.patterns.collection.values import PLAIN
 
 
-def declare(index: Index, value_type: Any, written: type | None = None) -> Definition:
-    """Return the definition for a collection with this `type`, and for the class of a value."""
+class Declaration(NamedTuple):
+    """What a program says about an index."""
+
+    definition: Definition
+    model: tuple[Field, ...] = ()
+    """The indexed fields in the `type` of the collection, if that is a model."""
+    may_differ: bool = False
+    """Whether code of the program can give the JSON other values than the index reads."""
+
+
+def declare(index: Index, value_type: Any, written: type | None = None) -> Declaration:
+    """Return the declaration for a collection with this `type`, and for the class of a value."""
     own = Definition.of(index)
     if own.fields is None:
-        return replace(own, is_wrapped=not _may_stay_open(index, own))
-    if isinstance(value_type, type):
-        return _for_model(index, own, value_type)
-    if value_type in (JSON, JSON.name):
-        return _for_json(index, own, written)
-    codec = getattr(value_type, "name", value_type)
-    if codec == "msgpack" and not _is_tuple_of_one(index):
-        return _with_codec(index, own, codec)
-    return own if _may_stay_open(index, own) else _with_codec(index, own, codec)
-
-
-def _for_model(index: Index, own: Definition, model: type) -> Definition:
-    if (shape := shape_of(model)) is None:
-        return own if _may_stay_open(index, own) else _with_codec(index, own, model.__name__)
-    fields = [field_in(shape, name) for name in own.fields or ()]
-    types = tuple(given or field.type for given, field in zip(own.types, fields, strict=True))
-    own = replace(own, types=types, has_unknown_name=not all(one.exists for one in fields))
-    if not all(one.key for one in fields):
-        return _with_codec(index, own, model.__name__)
-    if not (compat.needs_model(index, own, fields, model) or _is_tuple_of_one(index)):
-        own = replace(
-            _with_json(own, fields), has_untyped_times=any(one.has_time_in_union for one in fields)
-        )
-        own = compat.with_released_view(index, own, fields, model)
-    elif _may_stay_open(index, own):
-        own = replace(own, unproven=_sources(own, fields))
+        return Declaration(own)
+    own = replace(own, has_nulls=len(own.fields) > 1)
+    if isinstance(value_type, type) and (shape := shape_of(value_type)):
+        declared = _for_model(own, shape, value_type.__name__)
+    elif value_type in (JSON, JSON.name):
+        declared = _for_json(own, written)
     else:
-        own = _with_codec(index, own, model.__name__)
-    return compat.with_formats(index, own, fields, model)
+        declared = _for_codec(own, _codec_name(value_type))
+    if isinstance(index.by, tuple) and len(index.by) == 1:  # `json` cannot describe this tuple.
+        return Declaration(replace(declared.definition, json=None, codec=JSON.name), declared.model)
+    return declared
 
 
-def _for_json(index: Index, own: Definition, written: type | None) -> Definition:
+def _codec_name(value_type: Any) -> str:
+    return str(getattr(value_type, "__name__", None) or getattr(value_type, "name", value_type))
+
+
+def _for_model(own: Definition, shape: Shape, name: str) -> Declaration:
+    fields = tuple(field_in(shape, one) for one in own.fields or ())
+    types = tuple(given or field.type for given, field in zip(own.types, fields, strict=True))
+    # If no later field can be None, version 0.12.0 computes the right entries too.
+    own = replace(own, types=types, has_nulls=any(one.is_optional for one in fields[1:]))
+    if any(map(_needs_model, fields, types)):
+        return Declaration(replace(own, codec=name), fields, may_differ=True)
+    sources = tuple(
+        source.required() if field.has_validator and not _has_default(field) else source
+        for source, field in zip(_sources(own, fields), fields, strict=True)
+    )
+    may_differ = any(one.has_serializer for one in fields)
+    return Declaration(replace(own, json=sources), fields, may_differ)
+
+
+def _needs_model(field: Field, kind: str | None) -> bool:
+    """A serializer can write a number in another unit, which no check of the type would find."""
+    is_ambiguous = field.has_time_in_union or (field.has_serializer and kind not in PLAIN)
+    return field.key is None or is_ambiguous
+
+
+def _has_default(field: Field) -> bool:
+    return field.is_optional or field.has_factory or any(one is not None for one in field.defaults)
+
+
+def _for_json(own: Definition, written: type | None) -> Declaration:
     """Models are read back as dicts, so their class gives only aliases, defaults and times."""
     shape = (shape_of(written) if written else None) or Shape()
-    fields = [field_in(shape, name) for name in own.fields or ()]
-    # Only programs of 0.6.0, which has no nested fields, write the times of a mixed field.
-    times = (
-        "time" if one.type == "time" or (one.has_time_in_union and not own.has_dot) else None
-        for one in fields
+    fields = tuple(field_in(shape, name) for name in own.fields or ())
+    each = list(zip(own.types, fields, _sources(own, fields), strict=True))
+    types = tuple(given or ("time" if "time" in field.types else None) for given, field, _ in each)
+    sources = tuple(
+        source._replace(is_lenient=field.has_time_in_union and not given)
+        for given, field, source in each
     )
-    own = replace(own, types=tuple(a or b for a, b in zip(own.types, times, strict=True)))
-    if _is_tuple_of_one(index):
-        is_open = fields[0].key and _may_stay_open(index, own)
-        return own if is_open else _with_codec(index, own, JSON.name)
-    if written is None and _may_stay_open(index, own):
-        return own  # The first write declares the rest.
-    each = zip(_sources(own, fields), fields, Definition.of(index).types, strict=True)
-    sources = (
-        one._replace(is_lenient=field.has_time_in_union and not given) for one, field, given in each
-    )
-    own = replace(_with_json(own, fields), json=tuple(sources))
-    # Version 0.7.0 writes only the other values of a mixed field. The first time shows the type.
-    return replace(own, hidden_times=frozenset(own.lenient_positions))
+    return Declaration(replace(own, types=types, json=sources))
 
 
-def _with_json(own: Definition, fields: list[Field]) -> Definition:
-    return replace(own, json=_sources(own, fields), is_wrapped=not own.is_known_to_060)
+def _for_codec(own: Definition, name: str) -> Declaration:
+    """Most custom codecs write JSON. A write that shows something else changes the catalog."""
+    if name == "msgpack" or not {*own.types} <= {*PLAIN}:
+        return Declaration(replace(own, codec=name), may_differ=True)
+    return Declaration(replace(own, json=tuple(map(Source, own.fields or ()))), may_differ=True)
 
 
-def _with_codec(index: Index, own: Definition, codec: str) -> Definition:
-    name = JSON.name if _is_tuple_of_one(index) else codec
-    return replace(own, codec=name, is_wrapped=not _may_stay_open(index, own))
-
-
-def _sources(own: Definition, fields: list[Field]) -> tuple[Source, ...]:
+def _sources(own: Definition, fields: tuple[Field, ...]) -> tuple[Source, ...]:
     return tuple(
-        Source(field.key or name, field.defaults)
-        if any(default is not None for default in field.defaults)
-        else Source(field.key or name)
+        Source(
+            field.key or name,
+            field.defaults if any(one is not None for one in field.defaults) else (None,),
+            name if field.reads_name and field.key not in (name, None) else None,
+        )
         for name, field in zip(own.fields or (), fields, strict=True)
     )
-
-
-def _is_tuple_of_one(index: Index) -> bool:
-    """The catalog cannot say that one field gives a tuple."""
-    return isinstance(index.by, tuple) and len(index.by) == 1
-
-
-def _may_stay_open(index: Index, own: Definition) -> bool:
-    """Version 0.6.0 reads a time from text only with `json`."""
-    return own.is_known_to_060 and "time" not in Definition.of(index).types

@@ -3,7 +3,7 @@
 An index reads only the flat key, in all versions and languages (docs/patterns/protocol.md).
 """
 
-from collections.abc import Container, Iterator, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from kvorum.patterns.collection.indexes import field_of
@@ -15,28 +15,16 @@ def has_nested(record: Mapping[str, Any], path: str) -> bool:
     return isinstance(inner, Mapping) and (rest in inner or has_nested(inner, rest))
 
 
-def hiding_keys(record: Any) -> Iterator[str]:
-    """The flat keys whose nested field has another value."""
-    for name in record if isinstance(record, Mapping) else ():
-        if isinstance(name, str) and is_hidden(record, name):
-            yield name
+def is_nested(path: str, sample: Any, record: Any) -> bool:
+    """Whether an indexed name is a nested field, by a record of the index or else by another."""
+    if sample is None:
+        return not isinstance(record, Mapping) or path.partition(".")[0] in record
+    return not isinstance(sample, Mapping) or path not in sample or has_nested(sample, path)
 
 
-def is_hidden(record: Mapping[str, Any], path: str) -> bool:
-    return "." in path and path in record and _nested(record, path) not in (..., record[path])
-
-
-def without_outdated_keys(old: Any, new: Mapping[str, Any], unique: Container[str]) -> Any:
-    """Remove each flat key that would hide a change of its nested field from a unique index."""
-    outdated = {
-        name
-        for name in hiding_keys(new)
-        if name in unique and isinstance(old, Mapping)
-        if old.get(name, ...) == new[name] and _nested(old, name) != _nested(new, name)
-    }
-    return {name: one for name, one in new.items() if name not in outdated} if outdated else new
-
-
-def _nested(record: Mapping[str, Any], path: str) -> Any:
+def is_hidden(record: Any, path: str) -> bool:
+    """Whether the record has the flat key, and a nested field with another value."""
+    if not (isinstance(record, Mapping) and path in record and has_nested(record, path)):
+        return False
     head, _, rest = path.partition(".")
-    return field_of(record[head], rest) if has_nested(record, path) else ...
+    return bool(field_of(record[head], rest) != record[path])

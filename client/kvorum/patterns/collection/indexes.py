@@ -9,8 +9,16 @@ from kvorum import keys, limits
 from kvorum.codecs import encode_bound
 from kvorum.entry import Entry, IndexEntry
 from kvorum.errors import InvalidArgument, LimitExceeded, UniqueViolation
-from kvorum.patterns.collection.values import TYPED, TYPES, encode, parts_of, type_name
-from kvorum.patterns.collection.values import IndexValue as IndexValue  # noqa: PLC0414 - released
+from kvorum.patterns.collection.values import (
+    AFTER_NONE,
+    TYPED,
+    TYPES,
+    IndexValue,
+    encode,
+    has_none,
+    parts_of,
+    type_name,
+)
 from kvorum.patterns.shared.arguments import Id, check_id, check_text, check_type
 
 T = TypeVar("T")
@@ -43,8 +51,9 @@ class Index:
     return the same result for it.
 
     If the result is a list or a set, the record is found by each of its elements. If it is None,
-    the record is not in the index. This is also the case if one of several fields is None. A key
-    or an attribute that is missing is None.
+    the record is not in the index. This is also the case if the first of several fields is None.
+    In a later field, None sorts before all values, and the tuple need not be unique. A key or an
+    attribute that is missing is None.
     """
 
     by: IndexedBy
@@ -71,7 +80,7 @@ class Index:
         """The values by which a record with this value is found."""
         if isinstance(by := self.by, tuple):
             parts = tuple(field_of(value, name) for name in by)
-            return iter(() if None in parts else (parts,))
+            return iter(() if parts[0] is None else (parts,))
         return iter(values_of([field_of(value, by) if isinstance(by, str) else by(value)]))
 
 
@@ -151,7 +160,8 @@ class Schema:
         found: dict[str, IndexedValue] = {}
         for value in values:
             text = encode(convert(value, index), index)
-            found[text] = IndexedValue(index, value, IndexEntry(self.prefix + index, text, unique))
+            entry = IndexEntry(self.prefix + index, text, unique and not has_none(value))
+            found[text] = IndexedValue(index, value, entry)
         return list(found.values())
 
     def entries_of(
@@ -223,14 +233,16 @@ class Schema:
             selected["start"] = encode(start, index)
         if end is not None:
             selected["end"] = encode(end, index)
+        if _ends_at_next_value(first := prefix if start is None else start, end):
+            selected["start"] = encode(first, index) + AFTER_NONE
         match prefix:
             case None:
                 pass
             case str() if not prefix or (start is end is None and not prefix.startswith(TYPED)):
                 selected["prefix"] = prefix
             case str() if not prefix.startswith(TYPED):
-                first = encode_bound(prefix)
-                return _within(selected, first, first + b"\xff")  # UTF-8 never has this byte.
+                text = encode_bound(prefix)
+                return _within(selected, text, text + b"\xff")  # UTF-8 never has this byte.
             case tuple():
                 whole = encode(prefix, index)
                 # A bound without the prefix would silently select all of its records, or none.
@@ -245,6 +257,13 @@ class Schema:
                     f"a prefix for the index {index!r} must be text, or the first values of a tuple"
                 )
         return selected
+
+
+def _ends_at_next_value(first: object, end: object) -> bool:
+    """Whether a range like (7,) to (7, day) compares a field, which None must not satisfy."""
+    if not (isinstance(first, tuple) and isinstance(end, tuple) and len(first) < len(end)):
+        return False
+    return end[: len(first)] == first and end[len(first)] is not None
 
 
 def _within(selected: dict[str, Any], first: bytes, beyond: bytes) -> dict[str, Any]:
@@ -313,7 +332,7 @@ def _nested(value: Any, path: str, defaults: tuple[Any, ...], must_exist: bool) 
 
 def values_of(fields: list[Any]) -> list[Any]:
     """The index values of a record whose indexed fields have these values."""
-    if None in fields:
+    if fields[0] is None:
         return []
     if len(fields) > 1:
         return [tuple(fields)]

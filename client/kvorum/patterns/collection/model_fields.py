@@ -23,11 +23,17 @@ class Field(NamedTuple):
     defaults: tuple[Any, ...] = (None,)
     """As in `Source`."""
     has_serializer: bool = False
+    """Whether a function of the program can give the JSON another value."""
     exists: bool = True
     """False if no class of the model has the name."""
-    has_own_format: bool = False
     has_factory: bool = False
     """Whether a function gives the default of the field, or of an object around it."""
+    has_validator: bool = False
+    """Whether a function can compute the field from others, if the JSON lacks it."""
+    is_optional: bool = True
+    """Whether the field, or an object around it, can be None or absent."""
+    reads_name: bool = False
+    """Whether the model also reads the field by its name, if it has an alias."""
 
     @property
     def type(self) -> str | None:
@@ -53,10 +59,12 @@ def _in_union(shapes: tuple[Shape, ...], path: str) -> Field:
         first.key if all(one.key == first.key for one in others) else None,
         first.types.union(*(one.types for one in others)),
         first.defaults if has_one_default else (None,) * len(first.defaults),
-        any(one.has_serializer for one in found),
-        first.exists,
-        any(one.has_own_format for one in found),
-        any(one.has_factory for one in found),
+        has_serializer=any(one.has_serializer for one in found),
+        exists=first.exists,
+        has_factory=any(one.has_factory for one in found),
+        has_validator=any(one.has_validator for one in found),
+        is_optional=any(one.is_optional for one in fields),
+        reads_name=all(one.reads_name for one in found),
     )
 
 
@@ -69,10 +77,13 @@ def _field(shape: Shape, path: str) -> Field:
         field = Field(path, defaults=absent, exists=shape.kind is object)
     else:
         field = _nested(member, name, rest) if rest else _last(member)
-        field = field._replace(has_factory=field.has_factory or member.factory is not None)
-    if shape.has_serializer:
-        return field._replace(has_serializer=True, has_own_format=True)
-    return field
+        field = field._replace(
+            has_factory=field.has_factory or member.factory is not None,
+            has_validator=field.has_validator or shape.has_validator,
+            is_optional=field.is_optional or member.is_optional or shape.kind is dict,
+            reads_name=member.reads_name,
+        )
+    return field._replace(has_serializer=field.has_serializer or shape.has_serializer)
 
 
 def _last(member: Member) -> Field:
@@ -80,9 +91,9 @@ def _last(member: Member) -> Field:
         return Field(None)  # JSON has a list for a tuple, whose elements would get an entry each.
     types = frozenset(type_name(one.kind) for one in member.shapes)
     # A time in another format than RFC 3339 is refused, so it cannot give a wrong entry.
-    has_serializer = types != {"time"} and member.names_serializer
-    field = Field(member.key, types, (_plain(_default(member)),), has_serializer)
-    return field._replace(has_own_format=any(one.has_own_format for one in member.shapes))
+    has_format = member.names_serializer or any(one.has_own_format for one in member.shapes)
+    defaults = (plain(_default(member)),)
+    return Field(member.key, types, defaults, has_format and types != {"time"}, is_optional=False)
 
 
 def _nested(member: Member, name: str, rest: str) -> Field:
@@ -91,7 +102,7 @@ def _nested(member: Member, name: str, rest: str) -> Field:
         default = inner.defaults[0]
     else:
         with suppress(InvalidArgument):
-            default = _plain(field_of({name: _default(member)}, f"{name}.{rest}"))
+            default = plain(field_of({name: _default(member)}, f"{name}.{rest}"))
     key = member.key and inner.key and f"{member.key}.{inner.key}"
     return inner._replace(key=key, defaults=(default, *inner.defaults))
 
@@ -104,13 +115,13 @@ def _default(member: Member) -> Any:
     return member.default
 
 
-def _plain(value: Any) -> Any:
+def plain(value: Any) -> Any:
     """The JSON of a default."""
     match value:
         case Enum():
-            return _plain(value.value)
+            return plain(value.value)
         case list() | set() | frozenset():
-            return sorted(map(_plain, value), key=str)
+            return sorted(map(plain, value), key=str)
         case date() | UUID() | Decimal():
             return value.isoformat() if isinstance(value, date) else str(value)
     with suppress(ValueError):

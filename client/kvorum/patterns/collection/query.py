@@ -10,18 +10,22 @@ from collections.abc import Awaitable, Callable, Sequence
 from datetime import datetime
 from typing import Any
 
+from kvorum.codecs import codec_of
 from kvorum.entry import Entry, Page
 from kvorum.errors import IndexIncomplete, InvalidArgument, PermissionDenied
-from kvorum.patterns.collection import compat
 from kvorum.patterns.collection.bounds import Bounds, in_other_class
 from kvorum.patterns.collection.catalog import Catalog
-from kvorum.patterns.collection.definitions import Definition
+from kvorum.patterns.collection.coverage import problem_of
 from kvorum.patterns.collection.rules import Rule
-from kvorum.patterns.collection.values import TYPED, encode, is_like_time, parts_of, time_mismatch
+from kvorum.patterns.collection.values import TYPED, encode, parts_of, time_mismatch
 from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import NO_REVISION, Deadline
 
 Arguments = dict[str, Any]
+
+
+class _Unplanned(Exception):
+    """The records can show that a doubtful index is right for the search."""
 
 
 async def search(
@@ -41,26 +45,31 @@ async def search(
     `fitting` remembers the classes of bounds that have found records, which saves a further read.
     """
     catalog.schema.index_of(name)
-    own = catalog.declared()[name]
-    writes_json = catalog.declared(dict)[name].json is not None and not own.has_untyped_times
+    declared = catalog.declared()[name]
     is_count = bool(options.get("count") and options.get("keys_only"))
 
     def rule_in(version: Version) -> Rule:
-        if (stored := version.indexes.get(name)) is None:
-            text = catalog.later_classes.with_text({name: own}).get(name, own)
-            stored = compat.with_deferred_types(text)
-        return Rule(catalog.schema, name, stored, own)
+        own = declared.definition
+        rule = Rule(catalog.schema, name, version.indexes.get(name, own), declared)
+        if not version.revision:
+            return rule
+        if (own.unique and not rule.stored.unique) or not rule.stored.complete:
+            raise rule.incomplete()
+        is_doubtful = problem_of(rule, bounds, is_count=is_count, is_strict=True)
+        if is_doubtful or (rule.model and rule.stored.is_open) or not own.encodes_like(rule.stored):
+            if (rules := catalog.planned(version)) is None:
+                raise _Unplanned
+            rule = next(one for one in rules if one.name == name)
+            # A model that allows None probably has it, and a deletion must not leave records.
+            is_strict = bool(rule.model) or checks_all
+            if problem := problem_of(rule, bounds, is_count=is_count, is_strict=is_strict):
+                raise rule.incomplete(problem)
+        return rule
 
     def select(version: Version) -> Arguments:
-        stored, rule = version.indexes.get(name), rule_in(version)
-        is_weaker = own.unique and not rule.stored.unique
-        if version.revision and (is_weaker or not (rule.stored.complete and rule.is_defined)):
-            raise _incomplete(catalog, name, rule.contradiction)
-        if compat.needs_deferred_type(rule, bounds):
-            return catalog.schema.selection(name)  # It is refused below, unless the index is empty.
-        has_only_json = bool(stored and stored.json and writes_json)
+        rule = rule_in(version)
+        has_only_json = bool(rule.stored.json and rule.model and not rule.may_differ)
         try:
-            compat.check_types(rule, bounds, is_count=is_count)
             converted = Bounds(rule, bounds, has_only_json=has_only_json).converted
             return catalog.schema.selection(name, **converted)
         except InvalidArgument as error:
@@ -68,20 +77,19 @@ async def search(
 
     with catalog.naming_prefixes("--read"):
         while True:
-            page, version = await _read(catalog, select, deadline, options)
-            if version.revision:
-                if not options.get("cursor"):
-                    _check_result(name, bounds, page, version.indexes[name])
+            try:
+                page, version = await _read(catalog, select, deadline, options)
                 rule = rule_in(version)
-                if own.types != rule.stored.types:
-                    await compat.check_found(catalog, rule, bounds, page, deadline, options=options)
-                if not compat.needs_deferred_type(rule, bounds):
-                    _check_fit(rule, bounds, page.entries, checks_all=checks_all)
-                    classes = (name, *(type(p) for one in bounds.values() for p in parts_of(one)))
-                    if page.entries:
-                        fitting.add(classes)
-                    elif classes not in fitting and not options.get("cursor"):
-                        await _check_other_class(catalog, rule, bounds, deadline)
+            except _Unplanned:
+                await catalog.plan(None, codec_of(catalog.type), deadline)
+                continue
+            if version.revision:
+                _check_fit(rule, bounds, page.entries, checks_all=checks_all)
+                classes = (name, *(type(p) for one in bounds.values() for p in parts_of(one)))
+                if page.entries:
+                    fitting.add(classes)
+                elif classes not in fitting and not options.get("cursor"):
+                    await _check_other_class(catalog, rule, bounds, deadline)
                 return page
             try:  # A program may write all records with `index_entries`, which creates no catalog.
                 if (await catalog.open(deadline)).revision:
@@ -99,7 +107,8 @@ async def list_index(
     """Search without a definition. The bounds are stored values, except for their case."""
 
     def select(version: Version) -> Arguments:
-        if (stored := version.indexes.get(name)) and not stored.complete:
+        stored = version.indexes.get(name)
+        if stored and (not stored.complete or (stored.has_gaps and bounds.get("value") is None)):
             raise _incomplete(catalog, name)
         texts = {n: b for n, b in bounds.items() if b and isinstance(b, str) and b[0] != TYPED}
         if stored is None or not stored.is_wrapped:
@@ -161,7 +170,16 @@ def _check_fit(
 async def _check_other_class(
     catalog: Catalog, rule: Rule, given: Arguments, deadline: Deadline
 ) -> None:
-    """Refuse an empty result for "42" if an index without a type has 42, and the reverse."""
+    """Refuse an empty result for "42" if an index without a type has 42, and the reverse.
+
+    The same applies to a time, if the index has the text of the JSON.
+    """
+    pairs = (zip(parts_of(one), rule.stored.types, strict=False) for one in given.values())
+    has_time = any(isinstance(part, datetime) and not kind for one in pairs for part, kind in one)
+    if has_time and rule.stored.json and not rule.may_differ:
+        index = catalog.schema.stored_name(rule.name)
+        if await catalog.kv.list(index=index, limit=1, keys_only=True, timeout=deadline.left()):
+            raise time_mismatch(rule.name, is_time=True)
     untyped = [not one for one in rule.definition.types]
     other = {side: in_other_class(bound, untyped) for side, bound in given.items()}
     if other == given:
@@ -183,19 +201,7 @@ def _unfit(rule: Rule, mismatch: str) -> InvalidArgument:
     )
 
 
-def _check_result(name: str, bounds: Arguments, page: Page[Any], index: Definition) -> None:
-    """Without a declared type, only the result can show that a time was compared with text."""
-    for bound in bounds.values() if page.entries else ():
-        is_time = isinstance(bound, datetime)
-        values = (entry.index_value or "" for entry in page)
-        if is_time and not any(one.startswith(TYPED) for one in values):
-            raise time_mismatch(name, is_time=True)
-        is_text = is_like_time(bound) and "time" not in index.types
-        if is_text and all(one.startswith(TYPED + "d") for one in values):
-            raise time_mismatch(name, is_time=False)
-
-
-def _incomplete(catalog: Catalog, index: str, reason: str = "") -> IndexIncomplete:
-    name, advice = catalog.schema.name, reason or ": call reindex first"
-    message = f"the index {index!r} of {name!r} does not have all records{advice}"
+def _incomplete(catalog: Catalog, index: str) -> IndexIncomplete:
+    name = catalog.schema.name
+    message = f"the index {index!r} of {name!r} does not have all records: call reindex first"
     return IndexIncomplete(message, collection=name, index=index)

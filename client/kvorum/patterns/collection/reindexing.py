@@ -43,8 +43,8 @@ from kvorum.limits import DEFAULT_TIMEOUT_SECONDS
 from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.definitions import Definition
 from kvorum.patterns.collection.factories import with_generated_fields
-from kvorum.patterns.collection.indexes import IndexedValue
-from kvorum.patterns.collection.redefinition import Redefinition, naming_record
+from kvorum.patterns.collection.indexes import IndexedValue, Schema
+from kvorum.patterns.collection.redefinition import TWIN, Redefinition, TwinsNeeded, naming_record
 from kvorum.patterns.collection.rules import Value
 from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import Deadline, check_timeout
@@ -100,8 +100,31 @@ Progress = Callable[[Reindexed], Awaitable[None]]
 
 _OF_RECORDS: Final = (DecodeError, IndexRequired, InvalidArgument)
 
-_START: Final[dict[str, Any]] = {"cursor": None, "seen": 0, "changed": 0, "conflicted": []}
-"""The progress in the catalog. Version 0.5.0 needs it there, and then begins at the start."""
+_START: Final[dict[str, Any]] = {"cursor": None, "seen": 0, "changed": 0}
+
+
+async def reindex(
+    catalog: Catalog,
+    codec: Codec[Any],
+    timeout: float | None,
+    progress: Progress | None,
+    *,
+    restart: bool,
+) -> Reindexed:
+    """Usually this is one run. A unique index that needs a twin takes three (redefinition.py)."""
+    schema, program, changed = catalog.schema, catalog, 0
+    while True:
+        run = Reindexing(program, codec, timeout)
+        try:
+            result = await run.run(progress, restart=restart)
+        except TwinsNeeded as needed:
+            twins = {name + TWIN: schema.indexes[name] for name in needed.names}
+            program = Catalog(catalog.kv, Schema(schema.name, schema.indexes | twins), catalog.type)
+            continue
+        program, changed = catalog, max(changed, result.changed)
+        if result.conflicts or not run.has_twins:
+            catalog.conflicting = run.conflicting
+            return replace(result, changed=changed)
 
 
 class Reindexing:
@@ -118,9 +141,14 @@ class Reindexing:
         self._cursor: str | None = None
         self._seen = self._changed = 0
         self._total: int | None = None
-        self._final: dict[str, Definition] = {}
+        self._own = set[str]()
         self._rivals: dict[IndexedValue, dict[str, int]] = {}
         """For each value with a conflict: the keys that have it, with their `created_revision`."""
+        self.has_twins = False
+
+    @property
+    def conflicting(self) -> set[str]:
+        return {key for rivals in self._rivals.values() for key in rivals}
 
     async def run(self, progress: Progress | None, *, restart: bool) -> Reindexed:
         with suppress(DeadlineExceeded, TimeoutError, Compacted):
@@ -166,18 +194,19 @@ class Reindexing:
     async def _begin(self, version: Version, *, restart: bool) -> Atomic:
         """Make the indexes binding. Continue an interrupted run if it had the same definition."""
         change = Redefinition(self._catalog, version, self._codec, self._timeout)
-        own, self._final = await change.choose()
+        own = await change.choose()
+        self._own = set(own)
+        others = change.others(own)
+        self.has_twins = any(name + TWIN in others | own for name in own)
         left = _START
         is_same = version.building == set(own) and own.items() <= version.indexes.items()
         if version.run is not None and is_same and not restart:
             stored = await self._kv.get(self._progress_key, type="json", timeout=self._timeout)
             if stored is not None and stored.value["run"] == version.run.get("run"):
                 left = stored.value
-            elif not version.run.get("conflicted"):  # version 0.5.0 has not stored their records
-                left = _START | version.run
         self._cursor, self._seen, self._changed = left["cursor"], left["seen"], left["changed"]
-        others = {name: index for name, index in version.indexes.items() if index.complete}
-        begun = Version(0, others | own, frozenset(own), _START | {"run": self._id})
+        binding = frozenset(own) | {name for name, one in others.items() if not one.complete}
+        begun = Version(0, others | own, binding, {"run": self._id})
         return (await self._save(begun)).put(self._catalog.key, begun.dump(), type="json")
 
     async def _save(self, version: Version) -> Atomic:
@@ -189,15 +218,15 @@ class Reindexing:
         """An index with conflicts stays binding only if it has been complete before."""
         self._require_own(version)
         conflicted = {indexed.index for indexed in self._rivals}
-        damaged = {name for name, one in version.binding.items() if not one.is_new} & conflicted
-        indexes = {
-            name: replace(index, complete=name not in conflicted, was_complete=name in damaged)
-            for name, index in version.binding.items()
-        }
-        if not conflicted:
-            indexes |= {
-                name: indexes[name].with_checks_of(one) for name, one in self._final.items()
-            }
+        indexes = dict(version.binding)
+        for name in self._own | (conflicted & indexes.keys()):
+            index, is_right = indexes[name], name not in conflicted
+            indexes[name] = replace(
+                index,
+                complete=is_right,
+                was_complete=not (is_right or index.is_new),
+                has_gaps=index.has_gaps and not (index.has_nulls and name in self._own),
+            )
         return self._ending(indexes)
 
     async def _withdraw(self, version: Version) -> Atomic:
@@ -207,7 +236,7 @@ class Reindexing:
 
     def _ending(self, indexes: dict[str, Definition]) -> Atomic:
         damaged = frozenset(name for name, one in indexes.items() if one.was_complete)
-        ended = Version(0, indexes, damaged, _START if damaged else None)
+        ended = Version(0, indexes, damaged, {} if damaged else None)
         atomic = self._kv.atomic().delete(self._progress_key)
         return atomic.put(self._catalog.key, ended.dump(), type="json")
 
@@ -314,8 +343,8 @@ class Reindexing:
         for indexed, rivals in self._rivals.items():
             by_age = sorted((created, key) for key, created in rivals.items())
             owner, *others = (self._schema.id_of(key) for _, key in by_age)
-            value = str(indexed.value)
-            conflicts += (UniqueConflict(indexed.index, value, one, owner) for one in others)
+            index, value = indexed.index.removesuffix(TWIN), str(indexed.value)
+            conflicts += (UniqueConflict(index, value, one, owner) for one in others)
         return Reindexed(self._seen, self._total, self._changed, tuple(conflicts))
 
 

@@ -4,23 +4,22 @@
 the types of the catalog. Only the `type` of an `Index` refuses the text or the integers of a model.
 """
 
-import logging
 from collections.abc import Container, Iterable, Mapping
 from contextlib import suppress
+from dataclasses import replace
 from enum import Enum, auto
 from functools import cached_property
 from typing import Any, Final
 
 from kvorum.codecs import JSON, Codec, decode_value, encode_value, is_model
 from kvorum.entry import IndexEntry
-from kvorum.errors import DecodeError, IndexRequired, InvalidArgument
-from kvorum.patterns.collection.definitions import Definition, Source, Unchecked
+from kvorum.errors import DecodeError, IndexIncomplete, IndexRequired, InvalidArgument
+from kvorum.patterns.collection.declarations import Declaration
+from kvorum.patterns.collection.definitions import REQUIRED, Definition, Source, Unchecked
 from kvorum.patterns.collection.flat_keys import is_hidden
 from kvorum.patterns.collection.indexes import IndexedValue, Schema, field_of, values_of
-from kvorum.patterns.collection.values import parts_of
-from kvorum.patterns.shared.mistakes import warn_once
+from kvorum.patterns.collection.values import has_none
 
-_logger: Final = logging.getLogger("kvorum.patterns")
 _SCALARS: Final = frozenset((str, int, bool, float, type(None)))
 
 
@@ -71,58 +70,107 @@ class Rule:
     """One index, as one program writes and searches it.
 
     `stored` is the definition of the catalog, or that of the program if the index is not binding.
-    `own` is what the program declares under this name.
+    `declared` is what the program says under this name.
     """
 
     def __init__(
-        self, schema: Schema, name: str, stored: Definition, own: Definition | None
+        self, schema: Schema, name: str, stored: Definition, declared: Declaration | None
     ) -> None:
-        self.schema, self.name, self.stored, self.own = schema, name, stored, own
+        self.schema, self.name, self.stored, self.declared = schema, name, stored, declared
+        self.own = own = declared.definition if declared else None
+        self.model = declared.model if declared else ()
+        self.may_differ = bool(declared and declared.may_differ)
         self.is_certain = True
-        """False if `stored` is an assumption (compat/). Trusted entries are then preferred."""
+        """False if `stored` is an assumption (samples.py). Trusted entries are then preferred."""
         self.role = self._role()
         self.is_defined = self.role in (Role.OWNER, Role.OTHER_MODEL)
         self.definition = stored.with_checks_of(own) if own and self.is_defined else stored
+        self.omits_nulls = stored.omits_nulls
+        self.may_have_gaps = self.omits_nulls and bool(own and own.has_nulls)
+        """Whether an earlier version may have left out a record with None (samples.py)."""
+        self.probed = set[int]()
+        """The positions of the fields whose validators amendments.py has tried."""
         self._sources = stored.json or tuple(map(Source, stored.fields or ()))
-        self._has_warned = False
+        self._has_unknown_name = not all(field.exists for field in self.model)
+
+    def under(self, stored: Definition) -> "Rule":
+        """The rule of the same program for another definition."""
+        return Rule(self.schema, self.name, stored, self.declared)
+
+    @cached_property
+    def follower(self) -> "Rule":
+        """The rule of a program that lacks the index."""
+        return Rule(self.schema, self.name, self.stored, None)
 
     def _role(self) -> Role:
         own, stored = self.own, self.stored
         if own is None:
             return Role.FOLLOWER
-        if not Definition.of(self.schema.indexes[self.name]).fits(stored):
+        if not (self._reads_same_fields(own) and self.given.encodes_like(stored)):
             return Role.OTHER_INDEX
-        # The catalog would not find a field that the model stores under another alias.
-        is_in_json = stored.keys and own.keys in ((), stored.keys)
-        differs = not own.fits(stored) or any(not stored.types[at] for at in own.formats.unseen)
-        return Role.OTHER_MODEL if is_in_json and differs else Role.OWNER
+        # The catalog would not find a field that a written model stores under an alias.
+        is_in_json = stored.json and (not own.json or stored.reads(own.keys))
+        return Role.OTHER_MODEL if is_in_json and not own.encodes_like(stored) else Role.OWNER
+
+    def _reads_same_fields(self, own: Definition) -> bool:
+        """The keys in the JSON identify the fields. Their names count only if keys are unknown."""
+        stored, keys = self.stored, tuple(field.key for field in self.model)
+        if (own.codec == JSON.name and stored.json) or (stored.codec == JSON.name and own.json):
+            return False  # Only one of them has tuples of one field.
+        if stored.json and keys and all(keys):
+            return stored.reads(keys)
+        return own.fields == stored.fields or own.paths == stored.paths or stored.reads(own.paths)
 
     @cached_property
-    def has_formatted_entries(self) -> bool:
-        """Whether the index has the JSON that a serializer of the model writes (compat/)."""
-        if not (self.own and self.role is Role.OTHER_MODEL):
+    def given(self) -> Definition:
+        """Only the arguments of the `Index` of this program."""
+        return Definition.of(self.schema.indexes[self.name])
+
+    @cached_property
+    def other_defaults(self) -> dict[int, list[Any]]:
+        """For each field whose default the catalog lacks: the defaults of both."""
+        own = self.own.json if self.own and self.model and self.is_defined else None
+        return {
+            at: [*theirs.default_values, *ours.default_values]
+            for at, (theirs, ours) in enumerate(
+                zip(self.stored.json or (), own or (), strict=False)
+            )
+            if theirs.lacks_default_of(ours)
+        }
+
+    @cached_property
+    def is_unenforced(self) -> bool:
+        """Whether the program declares unique values, but other records may have the same."""
+        if not (self.own and self.own.unique):
             return False
-        has_same_keys = self.own.formats.keys == self.stored.keys
-        return has_same_keys and any(not self.stored.types[at] for at in self.own.formats.positions)
-
-    @cached_property
-    def has_deferred_type(self) -> bool:
-        return bool(self.stored.deferred_positions) and self.role is Role.OTHER_MODEL
+        is_unique = self.is_defined and self.stored.unique and not self.stored.is_new
+        return not is_unique or bool(self.other_defaults)
 
     @property
     def contradiction(self) -> str:
         """The end of an error message, if the program declares something else than the catalog."""
-        if self.has_formatted_entries:
-            return (
-                ". The index has the JSON of a serializer: add an index with a type under another "
-                "name and call reindex. Then drop the old index"
-            )
-        if self.own is None or self.own.fits(self.stored):
+        if self.own is None or (self.is_defined and self.own.encodes_like(self.stored)):
             return ""
+        advice = "give the new index another name and call reindex"
+        if self.has_same_arguments:
+            advice = "call reindex"
         return (
             f". The catalog has {self.stored}, but this program declares {self.own}: declare the "
-            "same, or give the new index another name and call reindex"
+            f"same, or {advice}"
         )
+
+    @property
+    def has_same_arguments(self) -> bool:
+        """Whether at most the model of this program differs from that of the catalog."""
+        given, stored = self.given, self.stored
+        has_alias = given.fields == stored.fields and bool(self.model) and stored.json is not None
+        is_same = self.is_defined or (has_alias and given.encodes_like(stored))
+        return is_same and given.unique == stored.unique
+
+    def incomplete(self, problem: str = "does not have all records") -> IndexIncomplete:
+        name, advice = self.schema.name, self.contradiction or ": call reindex first"
+        message = f"the index {self.name!r} of {name!r} {problem}{advice}"
+        return IndexIncomplete(message, collection=name, index=self.name)
 
     @property
     def is_dispensable(self) -> bool:
@@ -130,20 +178,13 @@ class Rule:
         is_own = self.own and self.is_defined and self.own.types == self.stored.types
         return self.stored.is_new and not is_own
 
-    @property
-    def lacks_time(self) -> bool:
-        """Whether the model has a time where the catalog has text or no type."""
-        pairs = zip(self.own.types if self.own else (), self.stored.types, strict=False)
-        return self.role is Role.OTHER_MODEL and bool({("time", None), ("time", "text")} & {*pairs})
-
     @cached_property
     def unchecked(self) -> Unchecked:
         """The fields for which the `Index` of this program has no `type`."""
         positions = range(len(self.stored.fields or ()))
         if not (self.own and self.is_defined):
             return dict.fromkeys(positions)
-        given = Definition.of(self.schema.indexes[self.name]).types
-        has_changed = self.role is Role.OTHER_MODEL
+        given, has_changed = self.given.types, self.role is Role.OTHER_MODEL
         return {
             at: self.own.types[at] if has_changed else None for at in positions if not given[at]
         }
@@ -167,6 +208,22 @@ class Rule:
                 return self._by_catalog(value, kept)
         return [IndexedValue(self.name, str(one.value), one) for one in kept if one.index == index]
 
+    def entries_in(self, stored: Iterable[IndexEntry]) -> set[IndexEntry]:
+        """Those of the entries of a record that belong to this index."""
+        index = self.schema.stored_name(self.name)
+        return {one for one in stored if one.index == index}
+
+    def leaves_out(self, value: Value) -> bool:
+        """Whether a record without an entry lacks it only because a later field is None."""
+        try:
+            return self.omits_nulls and bool(self._with_nulls.index_entries(value))
+        except (IndexRequired, InvalidArgument):  # Its other fields have another type.
+            return self.stored.json is not None
+
+    @cached_property
+    def _with_nulls(self) -> "Rule":
+        return self.under(replace(self.stored, has_nulls=True))
+
     def _by_program(self, value: Value, kept: Iterable[IndexEntry]) -> list[IndexedValue]:
         """Refuses entries that the next update would lose."""
         if value.codec is JSON and value.kind is dict and self.stored.json:
@@ -175,11 +232,11 @@ class Rule:
                 return self._checked(values_of(fields), kept)
         values = self._values(value.given, value.codec)
         computed = self._of_record(value.given, values, kept)
-        if value.codec is not JSON and self.own and self.own.json:
+        if self.model and not self.may_differ:
             return computed  # The codec of a model has already compared the fields.
         try:
             again = self._values(value.decoded, value.codec)
-            if again == values or _entries(self._encode(again)) == _entries(computed):
+            if again == values or entry_set(self._encode(again)) == entry_set(computed):
                 return computed
         except Exception:  # noqa: BLE001 - an update then fails too, and loses nothing
             return computed
@@ -196,7 +253,7 @@ class Rule:
                 is_object = isinstance(value.document, dict)
                 values = values_of(self._fields(value.document)) if is_object else []
                 if self.role is Role.OTHER_MODEL:
-                    return self._of_other_model(value, values)
+                    return self._encode(values, self.unchecked)
                 return self._checked(values, kept)
             if stored.fields and stored.codec == value.codec.name != JSON.name:
                 return self._of_record(value.decoded, values_of(self._fields(value.decoded)), kept)
@@ -207,22 +264,14 @@ class Rule:
                 if is_model(model := value.decoded):  # It can store a time in its own format.
                     fields = [field_of(model, one, must_exist=True) for one in stored.fields or ()]
                     return self._encode(values_of(fields))
-            raise self._required(error.message) from None
+            raise self.required(error.message) from None
         if stored.fields is None:
-            raise self._required("a function computes it")
-        raise self._required(f"only the type {stored.codec or 'of the records'} has its fields")
-
-    def _of_other_model(self, value: Value, values: list[Any]) -> list[IndexedValue]:
-        """Refuses a model that would get no entry, if a search would not notice this."""
-        if value.kind is dict or self.own is None:
-            return self._encode(values, self.unchecked)
-        if not values and self.has_formatted_entries and self._values(value.given, value.codec):
-            raise InvalidArgument(f"the JSON of {value.key!r} lacks a field of {self.name!r}")
-        return self._encode(values, self.unchecked, may_skip="decimal" not in self.own.types)
+            raise self.required("a function computes it")
+        raise self.required(f"only the type {stored.codec or 'of the records'} has its fields")
 
     def _values(self, record: Any, codec: Codec[Any]) -> list[Any]:
-        names = self.stored.fields or ()
-        if self.own and self.own.has_unknown_name:
+        names = self.given.fields or ()
+        if self._has_unknown_name:
             for name in names:  # An object can have attributes that its class does not declare.
                 field_of(record, name, must_exist=True)
         if self.stored.json and isinstance(record, dict):
@@ -233,29 +282,23 @@ class Rule:
         return list(self.schema.indexes[self.name].values(record))
 
     def _fields(self, record: Any) -> list[Any]:
-        if self._unique_paths and isinstance(record, Mapping):
-            self._warn_of_hidden_fields(record)
         # An older model of the same name must not remove the entries of a field that it lacks.
         must_exist = self.stored.json is None and not self.stored.has_dot
-        return [
+        fields = [
             field_of(record, one.key_in(record), one.defaults, must_exist) for one in self._sources
         ]
-
-    @cached_property
-    def _unique_paths(self) -> list[str]:
-        return [one.key for one in self._sources if "." in one.key and self.stored.unique]
-
-    def _warn_of_hidden_fields(self, record: Mapping[str, Any]) -> None:
-        for path in self._unique_paths:
-            if is_hidden(record, path):
-                warn_once(
-                    _logger,
-                    "a record of %r has the flat key %r, which hides its nested field from the "
-                    "unique index %r: remove one of them",
-                    self.schema.name,
-                    path,
-                    self.name,
+        for source, field in zip(self._sources, fields, strict=True):
+            if field == REQUIRED and source.is_required:
+                raise InvalidArgument(
+                    f"the index {self.name!r} needs the key {source.key!r} in each record, because "
+                    "its value depends on a model otherwise"
                 )
+            if "." in source.key and self.stored.unique and is_hidden(record, source.key):
+                raise InvalidArgument(
+                    f"the flat key {source.key!r} would hide the nested field of a record from "
+                    f"the unique index {self.name!r}: remove one of them"
+                )
+        return fields
 
     def _of_record(
         self, record: Any, values: list[Any], kept: Iterable[IndexEntry]
@@ -272,15 +315,13 @@ class Rule:
             for annotated in (None, "text", "integer", "decimal"):
                 with suppress(InvalidArgument):
                     computed = self._encode(values, dict.fromkeys(self.unchecked, annotated))
-                    if _entries(computed).issubset(kept):
+                    if entry_set(computed).issubset(kept):
                         return computed
             raise
 
-    def _encode(
-        self, values: list[Any], unchecked: Unchecked | None = None, *, may_skip: bool = True
-    ) -> list[IndexedValue]:
-        if may_skip and self._undeclared_nested:
-            values = [one for one in values if not self._skips(one)]
+    def _encode(self, values: list[Any], unchecked: Unchecked | None = None) -> list[IndexedValue]:
+        if self.omits_nulls:
+            values = [one for one in values if not has_none(one)]
         return self.schema.index_entries_in(
             self.name,
             values,
@@ -288,27 +329,7 @@ class Rule:
             lambda one, name: self.definition.convert(one, name, unchecked),
         )
 
-    @cached_property
-    def _undeclared_nested(self) -> set[int]:
-        each = enumerate(zip(self.stored.fields or (), self.definition.types, strict=False))
-        untyped = {at for at, (name, kind) in each if "." in name and not kind}
-        return untyped - self.stored.deferred_positions
-
-    def _skips(self, value: Any) -> bool:
-        """Version 0.6.0 ignored nested fields, so its programs can have floats in them."""
-        floats = {at for at, part in enumerate(parts_of(value)) if isinstance(part, float)}
-        if not floats & self._undeclared_nested:
-            return False
-        if not self._has_warned:
-            self._has_warned = True
-            _logger.warning(
-                "the index %r of %r leaves out floats: add an index with type=float instead",
-                self.name,
-                self.schema.name,
-            )
-        return True
-
-    def _required(self, reason: str) -> IndexRequired:
+    def required(self, reason: str) -> IndexRequired:
         return IndexRequired(
             f"the collection {self.schema.name!r} has the index {self.name!r}, whose entries this "
             f"program cannot compute ({reason}); nothing was written. Write the record with a "
@@ -319,5 +340,5 @@ class Rule:
         )
 
 
-def _entries(computed: Iterable[IndexedValue]) -> set[IndexEntry]:
+def entry_set(computed: Iterable[IndexedValue]) -> set[IndexEntry]:
     return {indexed.entry for indexed in computed}

@@ -1,14 +1,22 @@
-"""Looks at one record of an index, for input that the catalog leaves ambiguous."""
+"""Looks at some records, where a definition of an earlier version does not say enough.
 
-from collections.abc import Mapping
+An open index does not name the keys of its fields, and an index without a type can have times as
+its entries. A writer that read the JSON in another way could free a unique value. An index of
+several fields can lack records. The results stay in the program until `reindex` stores them.
+"""
+
 from contextlib import suppress
+from dataclasses import replace
+from itertools import product
 from typing import Any
 
-from kvorum.codecs import codec_of
-from kvorum.errors import DecodeError, PermissionDenied
+from kvorum.codecs import JSON, Codec, codec_of
+from kvorum.entry import Entry
+from kvorum.errors import DecodeError, IndexRequired, PermissionDenied
 from kvorum.kv import KV
-from kvorum.patterns.collection.catalog import Catalog
-from kvorum.patterns.collection.flat_keys import has_nested
+from kvorum.patterns.collection.definitions import Definition, Source
+from kvorum.patterns.collection.records import Records
+from kvorum.patterns.collection.rules import Rule, Value, entry_set
 from kvorum.toolkit import Deadline
 
 
@@ -22,32 +30,64 @@ async def sample_of(kv: KV, index: str, type: Any, deadline: Deadline) -> Any:
     return None
 
 
-async def nested_paths(catalog: Catalog, deadline: Deadline, record: Any = None) -> set[str]:
-    """The indexed fields with a dot, except those that the records have as flat keys.
-
-    If an index is empty, the `record` of an update must have the first part of the name.
-    """
-    with catalog.naming_prefixes("--write"):
-        version = await catalog.read(deadline)
-    found = set[str]()
-    for name, index in (catalog.declared(dict) | version.binding).items():
-        if not index.has_dot:
-            continue
-        sample = await sample_of(
-            catalog.kv, catalog.schema.stored_name(name), catalog.type, deadline
-        )
-        paths = [one for one in index.paths if "." in one]
-        if sample is not None:
-            found |= {one for one in paths if not _is_flat(one, sample)}
-        elif index.is_wrapped:  # Version 0.6.0 had only flat keys.
-            found |= {
-                one
-                for one in paths
-                if not isinstance(record, Mapping) or one.partition(".")[0] in record
-            }
-    return found
+async def resolved(kv: KV, rule: Rule, codec: Codec[Any], written: Any, deadline: Deadline) -> Rule:
+    """Return a rule that gives a stored record its entries. Otherwise only the owner can write."""
+    if not (choices := _readings(rule, codec, written)):
+        return rule
+    index = rule.schema.stored_name(rule.name)
+    try:
+        page = await kv.list(index=index, limit=1, type="bytes", timeout=deadline.left())
+    except PermissionDenied:  # A role can cover only some of the records.
+        return rule
+    if not page.entries:
+        assumed = rule.under(choices[0])
+        assumed.is_certain = False
+        return assumed
+    found = (choice for choice in choices if explains(rule, choice, page.entries[0], codec))
+    return rule.under(next(found, replace(rule.stored, codec=None)))
 
 
-def _is_flat(path: str, record: Any) -> bool:
-    """An update of version 0.7.0 has left a flat key beside the field that it should change."""
-    return isinstance(record, Mapping) and path in record and not has_nested(record, path)
+def _readings(rule: Rule, codec: Codec[Any], written: Any) -> list[Definition]:
+    """The ways to read the fields, with the most likely one first. Empty if there is no doubt."""
+    stored, own = rule.stored, rule.own if rule.is_defined else None
+    if own and stored.json:
+        pairs = zip(stored.types, own.types, strict=True)
+        types = tuple("time" if pair == (None, "time") else pair[0] for pair in pairs)
+        return [] if types == stored.types else [stored, replace(stored, types=types)]
+    if not stored.is_open:  # An older model of the same name can compute other values.
+        return [stored] if stored.codec == codec.name and not own else []
+    if own and (own.codec or rule.may_differ):
+        return []
+    sources = stored.unproven or tuple(map(Source, stored.fields or ()))
+    times = product(*([kind] if kind else [None, "time"] for kind in stored.types))
+    choices = [replace(stored, json=sources, unproven=None, types=types) for types in times]
+    if own:  # Nothing shows that the other writers have known the defaults of a model.
+        types = tuple(kind or other for kind, other in zip(stored.types, own.types, strict=True))
+        choices.append(replace(choices[0], json=tuple(map(Source, own.keys)), types=types))
+    elif codec is not JSON:
+        choices.insert(0 if written is dict else 1, replace(stored, codec=codec.name))
+    return choices
+
+
+def explains(rule: Rule, choice: Definition, record: Entry[bytes], codec: Codec[Any]) -> bool:
+    """Whether a writer that follows the definition gives a stored record the entries it has."""
+    reader = Rule(rule.schema, rule.name, choice.without_checks(), None)
+    try:
+        computed = reader.index_entries(Value(record.key, record.value, codec))
+    except IndexRequired:
+        return False
+    return entry_set(computed) == rule.entries_in(record.index_entries)
+
+
+async def look_for_gaps(
+    records: Records, rules: list[Rule], codec: Codec[Any], deadline: Deadline
+) -> None:
+    """Find out whether the first page has a record that lacks its entry for None."""
+    if doubtful := [rule for rule in rules if rule.may_have_gaps]:
+        with suppress(PermissionDenied):
+            page = await records.first_page(deadline)
+            for rule in doubtful:
+                without = (one for one in page if not rule.entries_in(one.index_entries))
+                if any(rule.leaves_out(Value(one.key, one.value, codec)) for one in without):
+                    rule.stored = replace(rule.stored, has_gaps=True)
+                rule.may_have_gaps = not page.complete

@@ -16,10 +16,13 @@ from kvorum import keys
 from kvorum.errors import InvalidArgument
 
 Part: TypeAlias = keys.Part | date | UUID | float | Decimal | Enum
-IndexValue: TypeAlias = Part | tuple[Part, ...]
+IndexValue: TypeAlias = Part | tuple[Part | None, ...]
 """A value by which a record is found."""
 
 TYPED: Final = "\0"
+NONE: Final = "a"
+"""The stored form of None in a later part of a tuple. It sorts before all values."""
+AFTER_NONE: Final = "b"
 TYPES: Final[dict[str, type]] = {
     "text": str,
     "boolean": bool,
@@ -43,7 +46,7 @@ _DECIMAL: Final = re.compile(r"[+-]?(\d+(\.\d*)?|\.\d+)([eE][+-]?\d+)?", re.ASCI
 _HEX_UUID: Final = re.compile(r"[0-9a-fA-F]{32}")
 _STABLE_CASE: Final = re.compile(r"[\0-\u1c88\u1c90-\ua7ca\uff21-\uff3a]+")
 """Leaves out the ranges in which newer versions of Unicode have added capital letters."""
-_STORED_PART: Final = r"s(?:[^\0]|\0\xff)*\0|c[A-Za-z]\d+|d[\dT.]+Z"
+_STORED_PART: Final = r"s(?:[^\0]|\0\xff)*\0|c[A-Za-z]\d+|d[\dT.]+Z|a"
 _EXPONENT_BIAS: Final = 5000
 _COMPLEMENT: Final = str.maketrans("0123456789", "9876543210")
 
@@ -134,11 +137,6 @@ def stored_parts(stored: str) -> list[str]:
     return re.findall(_STORED_PART, stored[1:]) if stored.startswith(TYPED) else ["t" + stored]
 
 
-def has_integer_at(stored: str, at: int) -> bool:
-    """Whether a part of the stored form of a value is an integer."""
-    return re.match(f"{TYPED}(?:{_STORED_PART}){{{at}}}c", stored) is not None
-
-
 def text_at(stored: str, at: int) -> tuple[str, str]:
     """What comes before a part in the stored form of a value, and this part if it is text."""
     if not stored.startswith(TYPED):
@@ -147,21 +145,9 @@ def text_at(stored: str, at: int) -> tuple[str, str]:
     return (found[1], found[2]) if found else ("", "")
 
 
-def has_time_at(stored: str, at: int) -> bool:
-    return re.match(f"{TYPED}(?:{_STORED_PART}){{{at}}}d", stored) is not None
-
-
 def is_like_time(part: object) -> bool:
     """Whether it is text that begins with a date, or that is a year."""
     return isinstance(part, str) and _LIKE_TIME.match(part) is not None
-
-
-def with_ordered_times(stored: str) -> str:
-    """Change the times in the text of an entry, so that they sort by their instants."""
-    try:
-        return _TIME.sub(lambda found: keys.ordered(datetime.fromisoformat(found[0])), stored)
-    except (InvalidArgument, ValueError):
-        return stored
 
 
 def _ordered_number(number: Decimal) -> str:
@@ -179,13 +165,24 @@ def parts_of(value: Any) -> tuple[Any, ...]:
     return value if isinstance(value, tuple) else (value,)
 
 
+def has_none(value: object) -> bool:
+    """Whether it is a tuple that begins with a value, and has None in a later part."""
+    return isinstance(value, tuple) and None in value and value[0] is not None
+
+
+def _ordered(*parts: Any) -> str:
+    return keys.ordered(*[int(one) if isinstance(one, bool) else one for one in parts])
+
+
 def encode(value: object, index: str) -> str:
     """Return the stored form of a value. Raises `InvalidArgument`, which does not show it."""
     if isinstance(value, str) and not value.startswith(TYPED):
         return value
     parts = parts_of(value)
     try:
-        return TYPED + keys.ordered(*[int(one) if isinstance(one, bool) else one for one in parts])
+        if has_none(parts):
+            return TYPED + "".join(NONE if one is None else _ordered(one) for one in parts)
+        return TYPED + _ordered(*parts)
     except InvalidArgument:
         raise InvalidArgument(
             f"a value of the index {index!r} must be text, an integer of 64 bits, a time with a "

@@ -5,9 +5,6 @@ An index has one of three states:
     not binding   Only the programs that define it write its entries.
     building      It is in `reindexing`. Every writer maintains it, but nobody may search it.
     complete      Every writer maintains it, and it contains every record.
-
-The stored form must stay readable for version 0.5.0. That version keeps unknown fields of an index
-and of `reindexing`, and ends a run unless `reindexing.indexes` equals its own definition.
 """
 
 from dataclasses import dataclass, field, replace
@@ -49,7 +46,7 @@ class Version:
                 key=entry.key,
                 type="catalog",
             ) from error
-        for name, index in building.items():  # version 0.5.0 has new indexes only here
+        for name, index in building.items():  # Early catalogs have new indexes only here.
             if name not in indexes or indexes[name].brief() != index.brief():
                 indexes[name] = replace(index, complete=False)
         return cls(entry.revision, indexes, frozenset(building), run)
@@ -69,6 +66,9 @@ class Version:
             for name, index in self.indexes.items()
             if index.complete or name in self.building
         }
+
+    def with_index(self, name: str, index: Definition) -> Self:
+        return replace(self, indexes={**self.indexes, name: index})
 
     def without(self, name: str) -> Self:
         """Remove an index. This ends a run of `reindex` that builds it."""

@@ -18,8 +18,9 @@ from kvorum.entry import Entry, IndexEntry, Page
 from kvorum.limits import DEFAULT_PAGE_RECORDS
 from kvorum.patterns import collection as asynchronous
 from kvorum.patterns.collection import Bound
-from kvorum.patterns.collection.indexes import Index, IndexValue
+from kvorum.patterns.collection.indexes import Index
 from kvorum.patterns.collection.reindexing import Difference, Reindexed
+from kvorum.patterns.collection.values import IndexValue
 from kvorum.patterns.shared import threads
 from kvorum.patterns.shared.arguments import Id
 from kvorum.sync import SyncKV
@@ -49,7 +50,8 @@ class Collection(Generic[T]):
     the values, as in `KV.put`. By default, it is that of the store.
 
     Each write maintains all indexes of the catalog in the store, or raises `IndexRequired`. A
-    search by an index that `reindex` has not completed in this form raises `IndexIncomplete`.
+    search by an index that `reindex` has not completed in this form raises `IndexIncomplete`. So
+    does each write while such an index is `Unique`.
     """
 
     @overload
@@ -411,7 +413,8 @@ class Collection(Generic[T]):
 
         If two records have the same value of a unique index, the result contains both ids. The
         record that was created first gets the value, and the index stays incomplete. Change one of
-        the records, and call `reindex` again. Other indexes become complete.
+        the records, which this object may write, and call `reindex` again. Other indexes become
+        complete.
 
         This reads all values, and needs one round trip for each record whose entries differ.
         `progress` is called after each page. `timeout` applies to each call. Raises `Conflict` if
@@ -429,6 +432,7 @@ class Collection(Generic[T]):
         """Remove an index from the catalog. Return whether the catalog had it.
 
         From now on, no program has to maintain it, and each search by it raises `IndexIncomplete`.
+        So does each write of a program that still declares it as `Unique`.
         A record loses its entries when a program without the index writes it, or calls `reindex`.
         """
         return self._kv.run(lambda _: self._inner.drop_index(index, timeout=timeout))

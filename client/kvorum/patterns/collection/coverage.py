@@ -1,0 +1,69 @@
+"""Finds out whether a complete index could answer a search wrongly, until `reindex` rebuilds it.
+
+the stored index                                refuses
+sorts a field differently than the model        everything but the stored text of this field
+lacks the default of the model                  a search that can select one of the defaults
+lacks records with None in a later field        a search that can select None
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, Final
+
+from kvorum.errors import InvalidArgument
+from kvorum.patterns.collection.rules import Rule
+from kvorum.patterns.collection.values import PLAIN, parts_of
+
+_OTHER_ORDER: Final = {
+    *((own, stored) for own in ("decimal", "float", "time") for stored in (None, "text")),
+    ("integer", "text"),
+    ("text", "integer"),
+}
+"""Pairs of the type of a model, and a type of the catalog that sorts its values wrongly."""
+
+
+def problem_of(
+    rule: Rule, bounds: Mapping[str, Any], *, is_count: bool, is_strict: bool
+) -> str | None:
+    """Return why the result could be wrong. `is_strict` refuses gaps that are only possible."""
+    if not (rule.own and rule.is_defined):
+        return "does not have all records"
+    may_have_gaps = rule.stored.has_gaps or (is_strict and rule.may_have_gaps)
+    if may_have_gaps and _can_select_none(bounds, len(rule.stored.types) - 1):
+        return "can lack records with None in a later field"
+    prefix = bounds.get("prefix")
+    exact = parts_of(bounds.get("value", prefix if isinstance(prefix, tuple) else ()))
+    for at, (kind, stored) in enumerate(zip(rule.own.types, rule.stored.types, strict=False)):
+        if not rule.stored.json:  # The entries come from objects, and times have their order.
+            is_right = kind == "time"
+        elif (kind, stored) == ("float", None) and rule.stored.has_dot:
+            is_right = False  # Earlier versions have left out nested floats.
+        elif at < len(exact):
+            is_right = kind in PLAIN or isinstance(exact[at], str)
+        else:
+            is_right = is_count and all(len(parts_of(one)) <= at for one in bounds.values())
+        if (kind, stored) in _OTHER_ORDER and not is_right:
+            return "has another encoding than the model"
+    for at, defaults in rule.other_defaults.items():
+        if at >= len(exact) or _is_among(rule, at, exact[at], defaults):
+            return "does not have the default of the model"
+    return None
+
+
+def _can_select_none(bounds: Mapping[str, Any], last: int) -> bool:
+    """False for a whole tuple, and for a range that compares only the last field."""
+    if "value" in bounds:
+        return None in parts_of(bounds["value"])
+    low, high = (parts_of(bounds.get(one, bounds.get("prefix"))) for one in ("start", "end"))
+    compared = low if len(low) > last else high
+    return None in compared or len(compared) <= last or low[:last] != high[:last]
+
+
+def _is_among(rule: Rule, at: int, part: Any, defaults: list[Any]) -> bool:
+    with suppress(InvalidArgument):
+        wanted, *others = (
+            rule.definition.convert_part(one, at, rule.name, rule.unchecked)
+            for one in (part, *defaults)
+        )
+        return wanted in others
+    return True
