@@ -261,6 +261,13 @@ export class Kvorum extends DerivedCalls {
     if (steps.some(({ deleteRange }) => deleteRange && !deleteRange.range?.end?.length)) {
       throw new RangeError("deleteRange without an end could delete all keys: use deletePrefix");
     }
+    for (const { add, touch, rateLimit } of steps) {
+      if (add && add.amount == null) throw new TypeError("add needs an amount");
+      if (touch && touch.ttlMs == null) throw new TypeError("touch needs ttlMs: 0n for no expiry");
+      if (rateLimit?.limits?.some(({ cost, reset }) => cost == null && !reset)) {
+        throw new TypeError("a rate limit needs a cost: usually 1n, or 0n to read its state");
+      }
+    }
     const isRead = steps.every((step) => step.get || step.list || step.getLease);
     return traced(request.transaction!, this.namespace, async () => {
       if (!isRead) return this.writeInOrder(request, useHeadroom);
