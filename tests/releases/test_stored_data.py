@@ -80,6 +80,29 @@ async def test_a_directory(version: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("version", STORED)
+async def test_a_collection_is_reindexed_while_it_is_written(
+    version: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("kvorum.patterns.collection.reindexing.PAGE_RECORDS", 2)
+    expected = unpack(version, tmp_path)["directory"]
+    async with kvorum.open(tmp_path / "directory", timeout=DEADLINE_SECONDS) as kv:
+        app, script = sample.members(kv), patterns.Collection[Any](kv, "member")
+        before = {entry.key: entry.value async for entry in app.scan()}
+
+        async def write(_: object) -> None:
+            for writer in (app, script):
+                await writer.put("0", before["0"])
+                with pytest.raises(UniqueViolation):
+                    await writer.create("new", before["1"])
+            assert [entry.key for entry in await app.find("city", "c1")] == expected["collection"]
+
+        await write(None)
+        assert (await sample.members(kv).reindex(progress=write)).conflicts == ()
+        assert {entry.key: entry.value async for entry in app.scan("mail")} == before
+        assert (await differences(kv, expected)).keys() == {"key collection:member", "key member:0"}
+
+
+@pytest.mark.parametrize("version", STORED)
 async def test_a_stopped_cluster(version: str, tmp_path: Path) -> None:
     expected = unpack(version, tmp_path)["cluster"]
     names = [node.name for node in LocalCluster(tmp_path / "cluster").nodes]
