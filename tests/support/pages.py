@@ -1,5 +1,6 @@
 """Extracts the programs and commands from the examples in README.md and `docs/`."""
 
+import inspect
 import re
 import textwrap
 from pathlib import Path
@@ -58,4 +59,12 @@ async def main() -> None:
 
 asyncio.run(main())
 """
+    if ".cached(" in program:  # A cached function may use global variables, but none of `main`.
+        main = next(
+            one for one in compile(program, "page", "exec").co_consts if inspect.iscode(one)
+        )
+        names = ", ".join(main.co_cellvars or ["kv"])
+        program = program.replace(
+            "    import kvorum\n", f"    global {names}\n    import kvorum\n", 1
+        )
     return [*whole, program]
