@@ -29,6 +29,7 @@ import {
   type ListResponse,
   TxnRequest,
 } from "./generated/kvorumpb/v1/kv.js";
+import { IndexedKeys } from "./indexed-keys.js";
 import { complete, type Options } from "./options.js";
 import { isObject } from "./rules.js";
 import { checkArguments, isListOptions, isTimeLimit } from "./signatures.js";
@@ -69,6 +70,8 @@ function checksOf(key: Buffer, { ifAbsent, ifRevision }: Condition) {
 }
 
 export class Kvorum extends DerivedCalls {
+  /** Only for `Collection`. */
+  readonly indexedKeys = new IndexedKeys();
   private clientId?: Promise<bigint>;
   private sequence = 0n;
   /** The numbers of the writes that are in progress, in ascending order. */
@@ -268,6 +271,7 @@ export class Kvorum extends DerivedCalls {
         throw new TypeError("a rate limit needs a cost: usually 1n, or 0n to read its state");
       }
     }
+    for (const step of steps) this.indexedKeys.check(step);
     const isRead = steps.every((step) => step.get || step.list || step.getLease);
     return traced(request.transaction!, this.namespace, async () => {
       if (!isRead) return this.writeInOrder(request, useHeadroom);

@@ -15,6 +15,7 @@ import kvorum
 from kvorum import UniqueViolation
 from kvorum.patterns import (
     Collection,
+    FeatureFlags,
     Index,
     Unique,
     batch_put,
@@ -78,13 +79,19 @@ async def test_declarations_give_the_catalog_and_the_results_of_python(
         }.items():
             assert [one["id"] for one in (await ts(f"a.find({search})"))["entries"]] == ids
         untyped = "(await Collection.open(kv, 'a', {at: {fields: ['n', 'at']}}))"
-        for bounds, count in {"{start: [1, new Date(0)], end: [1, '~']}": 1, "['x', 0]": 0}.items():
+        for bounds, count in {
+            "{start: [1, new Date(0)], end: [1, '~']}": 1,
+            "[1, null]": 0,
+        }.items():
             assert len((await ts(f"{untyped}.find('at', {bounds})"))["entries"]) == count
         other = "(await Collection.open(kv, 'a', {sum: {fields: ['sum'], types: ['text']}}))"
         for code, message in {
             f"{other}.put('3', {{profile: {{mail: 'aNN'}}}})": "UNIQUE_VIOLATION",
             f"{other}.find('sum', '1')": "catalog has .*decimal.* declares .*text.*another name",
             "a.find('at', {prefix: ['1']})": "not of the type integer",
+            f"{untyped}.find('at', {{prefix: ['1']}})": "not of the type integer",
+            "a.find('at', [1])": r"needs \[n, at\]",
+            "a.find('mail', ['Ann', 'Bob'])": "needs no array",
             "Collection.open(kv, 'c', {x: {fields: ['x'], type: 'time'}})": "unknown option",
             "Collection.open(kv, 'c', {x: {fields: ['x'], types: ['int']}})": "unknown type",
         }.items():
@@ -273,10 +280,66 @@ async def test_the_ttls_and_the_list_of_a_collection(example: Path, node: Secure
             [entry] = await kv.list("note:")
             assert (entry.expires_at is not None) == bool(options)
         await batch_put(kv, {f"note:{name}": 1 for name in (*range(120), "1:draft")})
-        first = await ts(f"{theirs}.list()")
+        first = await ts(f"{theirs}.list({{cursor: undefined}})")
         last = await ts(f"{theirs}.list(cursor)", cursor=first["cursor"])
         ours = await Collection(kv, "note", indexes={}).list(limit=200)
         assert [one["id"] for one in first["entries"] + last["entries"]] == [
             one.key for one in ours
         ]
         assert last["cursor"] == ""
+        assert len((await ts(f"{theirs}.list()"))["entries"]) == len(ours)
+
+
+async def test_a_search_without_a_limit_is_complete_or_throws(
+    example: Path, node: SecuredNode
+) -> None:
+    async with both(example, node) as (kv, ts):
+        ours = Collection(kv, "a", indexes={"tag": Index("tags", type=str)})
+        await ours.put_many({n: {"tags": ["a", "b"]} for n in range(101)})
+        await ts("void (globalThis.a = await Collection.open(kv, 'a', {tag: {fields: ['tags']}}))")
+        searches = ("a.findBy('tag', 'a')", "a.find('tag', range())", "a.list()")
+        for search in searches:
+            assert await ts(f"(await {search}).entries.length") == 101
+        await ours.put_many({n: {"tags": ["a"], "text": "a" * 2**20} for n in range(4)})
+        for search in searches:
+            with pytest.raises(Thrown, match="pass a limit"):
+                await ts(search)
+
+
+async def test_no_write_bypasses_the_indexes(example: Path, node: SecuredNode) -> None:
+    record = "{put: {key: Buffer.from('a:1'), value: Buffer.from('{}')}}"
+    async with both(example, node) as (kv, ts):
+        await ts(f"{collection('a', v='one.v')}.put('1', {{v: 1}})")
+        await FeatureFlags(kv).turn_on("checkout")
+        for code, message in {
+            "kv.put('a:1', {})": "use put of the Collection",
+            "batchPut(kv, {'a:2': {}})": "use put of the Collection",
+            f"kv.txn({{operations: [{record}]}})": "use put of the Collection",
+            f"kv.txn({{otherwise: [{record}]}})": "use put of the Collection",
+            f"{collection('a', w='one.w')}.put('2', {{w: 1}})": '"w" .* not enforced.*reindex',
+            collection("flag"): "choose another name",
+        }.items():
+            with pytest.raises(Thrown, match=message):
+                await ts(code)
+        await ts("batchPut(kv, {'a:1:photo': 1, 'ab:1': 1, 'flag:1': {post: 7}})")
+        assert await ts(f"{collection('flag')}.put('2', {{}})")
+
+
+async def test_an_index_of_an_earlier_release_never_hides_null_in_a_later_field(
+    example: Path, node: SecuredNode
+) -> None:
+    index = {"fields": ["n", "m"], "json": [{"key": "n"}, {"key": "m"}], "complete": True}
+    theirs = "(await Collection.open(kv, 'a', {i: {fields: ['n', 'm']}}))"
+    ids = f"(await {theirs}.find('i', range(bounds))).entries.map((one) => one.id)"
+    async with both(example, node) as (kv, ts):
+        await kv.put("collection:a", {"indexes": {"i": index}})
+        await ts(f"{theirs}.put('1', {{n: 1, m: 1}})")
+        assert await ts(ids, bounds={"prefix": [1]}) == ["1"]
+        for write in (kv.put("a:2", {"n": 1}), ts(f"{theirs}.put('2', {{n: 1}})")):
+            await write
+            assert await ts(ids, bounds={"start": [1], "end": [1, 5]}) == ["1"]
+            with pytest.raises(Thrown, match=r"null in a later field.*reindex"):
+                await ts(ids, bounds={"prefix": [1]})
+        assert (await kv.get_value("collection:a"))["indexes"]["i"] == index | {"gaps": True}
+        await Collection(kv, "a", indexes={"i": Index(("n", "m"))}).reindex()
+        assert await ts(ids, bounds={"prefix": [1]}) == ["2", "1"]

@@ -7,18 +7,20 @@ import { checkName, entryOf, fromJson, prefixRange, toJson, utf8 } from "../enco
 import type { IndexEntry, Record as StoredRecord } from "../generated/kvorumpb/v1/command.js";
 import { typeOf } from "../json.js";
 import {
+  amended,
   declare,
   type Definition,
   describe,
   fits,
   type Indexes,
+  leavesOut,
   parse,
-  selection,
   type StoredDefinition,
   valuesOf,
 } from "./index-definitions.js";
+import { maySelectNull, type Selection, selection } from "./index-search.js";
 import type { IndexType } from "./index-types.js";
-import type { IndexRange, IndexValue } from "./index-values.js";
+import { type IndexRange, type IndexValue, NULL, partsOf } from "./index-values.js";
 
 export type { Index } from "./index-definitions.js";
 
@@ -39,6 +41,10 @@ type Rule<T> = {
   contradiction?: string;
   /** How an open index reads its fields. Searches do not use it. */
   resolved?: Definition;
+  /** Whether the program declares unique values, but other records may have the same. */
+  isUnenforced?: boolean;
+  /** Whether a search has looked for records that an earlier version has left out. */
+  isExamined?: boolean;
 };
 
 /** The catalog has changed, so the write must read it again. */
@@ -65,7 +71,7 @@ export class Catalog<T> {
       this.rules.set(index, { definition: parse(one) });
     }
     for (const [index, own] of Object.entries(indexes)) {
-      const declared = { ...parse(declare(own)), complete: false };
+      const declared = { ...parse(declare(own)), complete: false, isNew: true };
       const rule = this.rules.get(index) ?? { definition: declared };
       if (!fits(declared, rule.definition) || (declared.unique && !rule.definition.unique)) {
         rule.contradiction =
@@ -76,6 +82,8 @@ export class Catalog<T> {
         rule.own = own;
         for (const [i, type] of declared.types.entries()) rule.definition.types[i] ??= type;
       }
+      const isEnforced = rule.own && rule.definition.unique && !rule.definition.isNew;
+      rule.isUnenforced = declared.unique && !isEnforced;
       this.rules.set(index, rule);
     }
   }
@@ -112,16 +120,52 @@ export class Catalog<T> {
     }
   }
 
+  /** Throws if the search can select null in a later field, and such records lack their entries. */
+  async checkGaps(index: string, selected: Selection): Promise<void> {
+    const rule = this.rules.get(index)!;
+    const { definition, own } = rule;
+    if (!(definition.omitsNulls || definition.hasGaps)) return;
+    if (!maySelectNull(definition, selected)) return;
+    if (!definition.hasGaps && !rule.isExamined) {
+      // Earlier versions do not store `gaps`. Like Python, look at the first page of records.
+      const page = await this.kv.list({ prefix: utf8(`${this.name}:`) }).catch(ignoreDenial);
+      const reading = definition.isOpen ? readings(definition)[0] : definition;
+      definition.hasGaps = (page?.records ?? []).some((record) => {
+        try {
+          return (
+            isRecord(this.name, record) && leavesOut(reading, JSON.parse(`${record.value}`), own)
+          );
+        } catch {
+          return false;
+        }
+      });
+      rule.isExamined = true;
+    }
+    if (definition.hasGaps) {
+      throw new Error(
+        `the index "${index}" lacks the records with null in a later field: call Python's reindex`,
+      );
+    }
+  }
+
   /** Returns the entries of a record that was read back from JSON. Usually needs no call. */
   async entries(record: T): Promise<IndexEntry[]> {
     const entries: IndexEntry[] = [];
     for (const [index, rule] of this.rules) {
       const { definition, own, contradiction = "" } = rule;
+      if (rule.isUnenforced) {
+        throw new TypeError(
+          `the index "${index}" of "${this.name}" is not enforced as unique, so nothing was ` +
+            `written${contradiction || ": call Python's reindex first"}`,
+        );
+      }
       if (definition.isOpen) rule.resolved ??= await this.resolve(index, rule);
       if (own?.values) await this.checkValues(index, rule, record);
+      const reading = rule.resolved ?? definition;
       try {
-        for (const value of valuesOf(rule.resolved ?? definition, record, own)) {
-          entries.push({ index: `${this.name}:${index}`, value, unique: definition.unique });
+        for (const value of valuesOf(reading, record, own)) {
+          const unique = definition.unique && !(value[0] === 0 && partsOf(value).includes(NULL));
+          entries.push({ index: `${this.name}:${index}`, value, unique });
         }
       } catch (error) {
         if (own?.values && !definition.json) throw error;
@@ -130,6 +174,12 @@ export class Catalog<T> {
           `"${this.name}" needs the index "${index}", whose entries this program cannot compute ` +
             `(${(error as Error).message}): correct the record, define the index, or call ` +
             `Python's drop_index${contradiction}`,
+        );
+      }
+      if (leavesOut(reading, record, own) && !parse(this.stored(index)).hasGaps) {
+        await this.store(index, amended(this.stored(index), { gaps: true }));
+        throw new TypeError(
+          `the index "${index}" needs Python's reindex for null in a later field`,
         );
       }
     }
@@ -176,7 +226,11 @@ export class Catalog<T> {
     const types = readings(definition).find((one) => gives(one, () => record, values, own))?.types;
     if (isDeepStrictEqual(types, definition.types)) return;
     const change = types ? { types } : { codec: "TypeScript" };
-    await this.store(index, { ...binding(this.content).get(index), ...change });
+    await this.store(index, amended(this.stored(index), change));
+  }
+
+  private stored(index: string): StoredDefinition {
+    return binding(this.content).get(index)!;
   }
 
   /** Throws CatalogChanged, unless the user may only read the catalog. */
@@ -208,6 +262,14 @@ export class Catalog<T> {
 }
 
 export const catalogKey = (collection: string) => utf8(`collection:${collection}`);
+
+/** A key such as `user:1:profile` is no record of the collection, unless it is in an index. */
+export function isRecord(name: string, { key, indexEntries }: StoredRecord): boolean {
+  return (
+    !`${key}`.includes(":", name.length + 1) ||
+    indexEntries.some(({ index }) => index.startsWith(`${name}:`))
+  );
+}
 
 /** Returns the indexes that every writer has to maintain. */
 function binding({ indexes, reindexing }: Content): Map<string, StoredDefinition> {
@@ -244,6 +306,6 @@ function withTimes(types: (IndexType | null)[]): (IndexType | null)[][] {
   return firsts.flatMap((first) => withTimes(types.slice(1)).map((rest) => [first, ...rest]));
 }
 
-function ignoreDenial(error: unknown): undefined {
+export function ignoreDenial(error: unknown): undefined {
   if (!(error instanceof KvorumError && error.reason === "PERMISSION_DENIED")) throw error;
 }

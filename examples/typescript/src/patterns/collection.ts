@@ -5,6 +5,7 @@ import type { Kvorum } from "../client.js";
 import { KvorumError } from "../connection.js";
 import {
   below,
+  entryOf,
   escapePart,
   type Expiry,
   expiry,
@@ -19,8 +20,9 @@ import {
 import type { IndexEntry } from "../generated/kvorumpb/v1/command.js";
 import { typeOf } from "../json.js";
 import { checkArguments } from "../signatures.js";
-import { Catalog, CatalogChanged, catalogKey } from "./catalog.js";
-import type { FieldIndex, Index, Indexes } from "./index-definitions.js";
+import { Catalog, CatalogChanged, catalogKey, isRecord } from "./catalog.js";
+import { checkReserved, RESERVED } from "./collection-names.js";
+import { type FieldIndex, hasNull, type Index, type Indexes } from "./index-definitions.js";
 import {
   checkComparable,
   distinct,
@@ -35,10 +37,24 @@ export { type FieldIndex, type Index, type IndexRange, type IndexValue, indexVal
 /** Matches a time in an index value, whether it was a Date or text. */
 const TIME = /\d{4}-?\d\d-?\d\dT\d\d/;
 
-/** Text is a cursor. */
-function pagingOf(options: Paging | string | null): Paging {
-  return typeof options === "string" ? { cursor: options } : (options ?? {});
+const MAX_PAGE_RECORDS = 10_000;
+
+/**
+ * Text is a cursor. A call with neither a limit nor the option `cursor` asks for all records.
+ * With `cursor: undefined`, it asks for the first page.
+ */
+function pageOf(given: Paging | string | null, range?: IndexRange & Paging) {
+  const options: Paging = { ...range, ...(typeof given === "string" ? { cursor: given } : given) };
+  const isWhole = options.limit === undefined && !("cursor" in options);
+  if (isWhole) options.limit = MAX_PAGE_RECORDS;
+  return { isWhole, page: paging(options, ...(range ? ["start", "end", "prefix"] : [])) };
 }
+
+const tooLong = () =>
+  new RangeError(
+    "the records do not fit into one page of 10,000 records and 4 MiB: pass a limit, and continue " +
+      "with the cursor",
+  );
 
 export class Collection<T> {
   private constructor(
@@ -53,12 +69,18 @@ export class Collection<T> {
   static async open<T>(kv: Kvorum, name: string, indexes: Indexes<T>) {
     checkArguments("Collection.open", arguments);
     kv.checkPattern(name);
-    return new Collection(kv, name, indexes, await Catalog.read(kv, name, indexes));
+    await checkReserved(kv, name);
+    const catalog = await Catalog.read(kv, name, indexes);
+    // With a reserved name, the other pattern must still be able to put its keys.
+    for (const { values } of RESERVED.has(name) ? [] : Object.values(indexes)) {
+      kv.indexedKeys.declare(name, Boolean(values));
+    }
+    return new Collection(kv, name, indexes, catalog);
   }
 
   /**
    * Writes a record, or fails with the reason UNIQUE_VIOLATION. Throws a TypeError if this program
-   * cannot compute an index of the catalog.
+   * cannot compute an index of the catalog, or if one of its unique indexes is not enforced yet.
    * Returns false if the record does not have the given `revision`. An absent record has 0n.
    */
   async put(id: string, record: T, revision?: bigint, options: Expiry = {}): Promise<boolean> {
@@ -104,6 +126,7 @@ export class Collection<T> {
     checkArguments("Collection.getBy", arguments);
     if (!this.declaredIndex(name).unique)
       throw new Error(`the index "${name}" is not unique: use findBy`);
+    if (hasNull(value)) throw new TypeError("a value with null is not unique: use findBy");
     return (await this.findBy(name, value)).entries.at(0);
   }
 
@@ -114,8 +137,8 @@ export class Collection<T> {
   }
 
   /**
-   * Returns a page of the records with a value or in a `range()`, in the order of the index. A
-   * record is returned once for each selected value. Only the last page has an empty cursor.
+   * Returns each record with a value or in a `range()` once, in the order of the index. Without
+   * `limit` and `cursor`, it returns all of them, or throws. Only the last page has an empty cursor.
    * Any other object is a range too, with a warning. Pass values from requests to `findBy`.
    */
   async find(
@@ -132,10 +155,9 @@ export class Collection<T> {
           "records of others: use getBy or findBy for a value, and range({ ... }) for a range",
       );
     }
-    const page = given
-      ? paging({ ...given, ...pagingOf(options) }, "start", "end", "prefix")
-      : paging(pagingOf(options));
+    const { page, isWhole } = pageOf(options, given);
     const [found, { index, range }] = await this.search(name, wanted, page);
+    if (isWhole && found.nextPageToken) throw tooLong();
     // Without a declared type, only the result can show that a time was compared with text.
     if (range && !page.pageToken) {
       const entries = found.records.flatMap((record) => record.indexEntries);
@@ -145,18 +167,19 @@ export class Collection<T> {
     return { entries: found.records.map((one) => this.entry(one)), cursor: found.nextPageToken };
   }
 
-  /** Returns a page of all records, ordered by their keys. Only the last has an empty cursor. */
+  /** Returns all records or a page of them, like `find`, in the order of their keys. */
   async list(options: Paging | string = {}) {
     [options = {}] = checkArguments("Collection.list", arguments);
-    const prefix = `${this.name}:`;
-    const found = await this.kv.list({ prefix: utf8(prefix), ...paging(pagingOf(options)) });
-    // A key such as `user:1:profile` is no record of the collection, unless it is in an index.
-    const records = found.records.filter(
-      ({ key, indexEntries }) =>
-        !`${key}`.includes(":", prefix.length) ||
-        indexEntries.some(({ index }) => index.startsWith(prefix)),
-    );
-    return { entries: records.map((one) => this.entry(one)), cursor: found.nextPageToken };
+    const { page, isWhole } = pageOf(options);
+    const records = [];
+    for (;;) {
+      const found = await this.kv.list({ prefix: utf8(`${this.name}:`), ...page });
+      records.push(...found.records.filter((one) => isRecord(this.name, one)));
+      const cursor = (page.pageToken = found.nextPageToken);
+      const hasReachedBytes = cursor && found.records.length < page.pageSize;
+      if (isWhole && (hasReachedBytes || records.length > MAX_PAGE_RECORDS)) throw tooLong();
+      if (!(isWhole && cursor)) return { entries: records.map((one) => this.entry(one)), cursor };
+    }
   }
 
   /** Throws unless this program has declared the index. */
@@ -183,7 +206,7 @@ export class Collection<T> {
         index = this.catalog.select(name, wanted);
       }
       const known = this.catalog.revision;
-      const read = this.kv.list({ index, ...options });
+      const read = this.kv.list({ index: { ...index, distinct: !index.value }, ...options });
       let [page, listed] = await Promise.all([read, this.kv.list({ range })]);
       if (listed.revision < page.revision) listed = await this.kv.list({ range });
       const [record] = listed.records;
@@ -196,7 +219,9 @@ export class Collection<T> {
       const { revision } = this.catalog;
       if (page.revision < 0 ? revision !== known : revision > page.revision) continue;
       const isCurrent = isDeepStrictEqual(index, this.catalog.select(name, wanted));
-      if (isCurrent) return [page, index] as const;
+      if (!isCurrent) continue;
+      await this.catalog.checkGaps(name, index);
+      return [page, index] as const;
     }
   }
 
@@ -241,8 +266,8 @@ export class Collection<T> {
     }
   }
 
-  private entry({ key, value, revision }: { key: Buffer; value: Buffer; revision: bigint }) {
-    const id = unescapePart(key.toString().slice(this.name.length + 1));
-    return serializable({ id, value: fromJson<T>(value), revision });
+  private entry(record: { key: Buffer; value: Buffer; revision: bigint }) {
+    const { key, value, revision } = entryOf<T>(record);
+    return serializable({ id: unescapePart(key.slice(this.name.length + 1)), value, revision });
   }
 }

@@ -1,28 +1,11 @@
-// The definition of an index, its stored form, and the entries and bounds that follow from it.
+// The definition of an index, its stored form, and the entries that follow from it.
 import { isDeepStrictEqual } from "node:util";
-import { checkOptions, warn } from "../arguments.js";
+import { checkOptions } from "../arguments.js";
 import { typeOf } from "../json.js";
-import {
-  checkType,
-  convert,
-  convertUnchecked,
-  fold,
-  type IndexType,
-  isLikeTime,
-  isPlain,
-} from "./index-types.js";
-import {
-  distinct,
-  type IndexRange,
-  indexRange,
-  type IndexValue,
-  indexValue,
-  type Part,
-  RFC_3339,
-  StoredTime,
-} from "./index-values.js";
+import { checkType, convert, convertUnchecked, type IndexType, isPlain } from "./index-types.js";
+import { distinct, type IndexValue, type Part, RFC_3339, StoredTime } from "./index-values.js";
 
-interface Declaration {
+export interface Declaration {
   /** The type of each field, or of each part of a value. Null leaves one undeclared. */
   types?: readonly (IndexType | null)[];
   /** Compares text without regard to case, also in searches. */
@@ -68,17 +51,33 @@ export type StoredDefinition = {
   ignore_case?: boolean;
   json?: Source[] | null;
   unproven?: Source[] | null;
+  gaps?: boolean | null;
   misread_model?: string | null;
   codec?: string | StoredDefinition | null;
 };
 
 export type Definition = ReturnType<typeof parse>;
 
+/** A client that does not know a wrapper cannot compute the index, and refuses to write. */
+const WRAPPER = "@0.7.0";
+const WRAPPER_OF_NULLS = "@0.13.0";
+
+const contentOf = ({ codec }: StoredDefinition) =>
+  (typeof codec === "object" && codec) || undefined;
+
+/** Returns the definition with further members beside its real `fields`. */
+export function amended(stored: StoredDefinition, change: StoredDefinition): StoredDefinition {
+  const content = contentOf(stored);
+  return { ...stored, ...(content ? { codec: amended(content, change) } : change) };
+}
+
 export function parse(stored: StoredDefinition) {
-  const body = stored.codec && typeof stored.codec === "object" ? stored.codec : stored;
+  const outer = contentOf(stored) ?? stored;
+  const hasNulls = outer.fields?.[0] === WRAPPER_OF_NULLS;
+  const body = hasNulls ? contentOf(outer)! : outer;
   const types = body.types ?? body.fields?.map(() => null) ?? [];
   const json = body.misread_model ? (body.json ?? body.unproven) : body.json;
-  const isTime = (i: number) => body.json?.[i]?.time || body.json?.[i]?.hidden_time;
+  const isTime = (i: number) => json?.[i]?.time || json?.[i]?.hidden_time;
   return {
     unique: Boolean(stored.unique),
     complete: Boolean(stored.complete),
@@ -88,6 +87,10 @@ export function parse(stored: StoredDefinition) {
     ignoreCase: Boolean(body.ignore_case),
     json,
     unproven: body.unproven,
+    /** Whether a record with null in a later field gets no entry. */
+    omitsNulls: !hasNulls && (body.fields?.length ?? 0) > 1,
+    /** Whether such a record without an entry may exist. */
+    hasGaps: Boolean(body.gaps),
     /** Whether no declaration says where the fields are stored, as in a catalog of 0.5.0. */
     isOpen: Boolean(body.fields && !json && !body.codec),
   };
@@ -105,7 +108,12 @@ export function declare<T>(index: Index<T> | FieldIndex): StoredDefinition {
     throw new TypeError("the types of an index must be an array, with one type for each field");
   }
   types.forEach(checkType);
-  const source = (key: string, i: number) => (types[i] === "time" ? { key, time: true } : { key });
+  const source = (key: string, i: number) => ({
+    key,
+    time: types[i] === "time" || undefined,
+    // Without `mixed`, version 0.12.0 would give a nested float no entry instead of an error.
+    mixed: (key.includes(".") && !types[i]) || undefined,
+  });
   const isDeclared = !values || ignoreCase || types.some(Boolean);
   const body = {
     fields,
@@ -113,32 +121,62 @@ export function declare<T>(index: Index<T> | FieldIndex): StoredDefinition {
     types: types.some(Boolean) ? types : undefined,
     ignore_case: ignoreCase || undefined,
   };
-  // Version 0.6.0 would compute wrong entries for these. It refuses to write instead.
+  const hasNulls = (fields?.length ?? 0) > 1;
+  const codec = hasNulls ? { fields: [WRAPPER_OF_NULLS], codec: body } : body;
   const isWrapped =
+    hasNulls ||
     ignoreCase ||
     body.json?.some(({ key }) => key.includes(".")) ||
     types.some((type) => !isPlain(type) && !(type === "time" && body.json));
-  return { unique, complete: true, ...(isWrapped ? { fields: ["@0.7.0"], codec: body } : body) };
+  return { unique, complete: true, ...(isWrapped ? { fields: [WRAPPER], codec } : body) };
 }
 
 /** Whether `own` is the stored index. It may omit types, and add those that only check. */
 export function fits(own: Definition, stored: Definition): boolean {
+  const hasKeys =
+    own.fields?.length === stored.json?.length &&
+    stored.json?.every(({ key, alias }, i) => [key, alias].includes(own.fields![i]));
   return (
-    isDeepStrictEqual([own.fields, own.ignoreCase], [stored.fields, stored.ignoreCase]) &&
+    (hasKeys || isDeepStrictEqual(own.fields, stored.fields)) &&
+    own.ignoreCase === stored.ignoreCase &&
     own.types.every((one, i) => (one && stored.types[i] ? one === stored.types[i] : isPlain(one)))
   );
 }
 
-export const describe = ({ fields, unique, types, ignoreCase }: Definition) =>
-  JSON.stringify({ fields, unique, types, ignoreCase });
+export const describe = ({ fields, json, unique, types, ignoreCase }: Definition) =>
+  JSON.stringify({
+    fields: json?.map((one) => one.alias ?? one.key) ?? fields,
+    unique,
+    types,
+    ignoreCase,
+  });
 
 /** Returns the stored values of a record. `own` is the index of a program that defines it. */
 export function valuesOf<T>(index: Definition, record: T, own?: Index<T> | FieldIndex): Buffer[] {
+  const indexed = readValues(index, record, own).filter(
+    (one) => !(index.omitsNulls && hasNull(one)),
+  );
+  // A record of JSON has no model, so the type checks each field unless it is mixed.
+  const types = index.json?.map((one, i) => (one.mixed ? null : index.types[i]));
+  const checked = types ? { types: types.map((type, i) => type ?? own?.types?.[i] ?? null) } : own;
+  return distinct(indexed.map((one) => converted(index, one, checked)));
+}
+
+/** Whether the record lacks an entry because a later field is null. */
+export function leavesOut<T>(index: Definition, record: T, own?: Index<T> | FieldIndex): boolean {
+  return index.omitsNulls && readValues(index, record, own).some(hasNull);
+}
+
+export const hasNull = (value: unknown) => Array.isArray(value) && value.some((one) => one == null);
+
+function readValues<T>(index: Definition, record: T, own?: Index<T> | FieldIndex): IndexValue[] {
   const isObject = typeOf(record) === "Object";
   let values: unknown[];
   if (index.json) {
     const found = index.json.map((one) => (isObject ? readSource(record, one) : null));
-    if (found.some((one) => one == null)) return [];
+    const hidden = index.unique && index.json.find((one) => isHidden(record, one.alias ?? one.key));
+    if (hidden) throw new TypeError(`the flat key "${hidden.key}" hides the nested field`);
+    if (found[0] == null) return [];
     values = found.length > 1 ? [found] : found.flat();
     if (found.length === 1 && values.some(Array.isArray)) throw new TypeError("a list has a list");
   } else if (own?.values) {
@@ -154,72 +192,34 @@ export function valuesOf<T>(index: Definition, record: T, own?: Index<T> | Field
   }
   // Python refuses null in a list, but `values` of a program may contain it.
   if (!own?.values && values.includes(null)) throw new TypeError("a list contains null");
-  const indexed = values.filter((one) => one != null && !isLeftOut(index, one)) as IndexValue[];
-  // A record of JSON has no model, so the type checks each field unless it is mixed.
-  const types = index.json?.map((one, i) => (one.mixed ? null : index.types[i]));
-  const checked = types ? { types: types.map((type, i) => type ?? own?.types?.[i] ?? null) } : own;
-  return distinct(indexed.map((one) => converted(index, one, checked)));
-}
-
-/** Version 0.6.0 ignored nested fields, so its programs can have floats in them. */
-function isLeftOut({ fields, types, json }: Definition, value: unknown): boolean {
-  const isFloat = (part: unknown) => typeof part === "number" && !Number.isInteger(part);
-  const parts = [value].flat();
-  const isUndeclared = (i: number) => !types[i] && !json?.[i]?.mixed;
-  const field = fields?.find((one, i) => one.includes(".") && isUndeclared(i) && isFloat(parts[i]));
-  if (field) warn(`the index on "${field}" leaves out floats: add an index with the type "float"`);
-  return Boolean(field);
+  return values.filter((one) => (Array.isArray(one) ? one[0] : one) != null) as IndexValue[];
 }
 
 /** Whether a type of the catalog only selects the encoding, because the program omits it. */
-const isUnchecked = (index: Definition, i: number, own?: Declaration) =>
+export const isUnchecked = (index: Definition, i: number, own?: Declaration) =>
   Boolean(own && index.fields && !own.types?.[i]);
-
-/** Returns the stored value or range of a search. */
-export function selection(index: Definition, wanted: IndexValue | IndexRange, own?: Declaration) {
-  const bound = (value: IndexValue) => {
-    for (const [i, part] of [value].flat().entries()) {
-      const isNoDate = isUnchecked(index, i, own) ? isLikeTime(part) : !(part instanceof Date);
-      if (index.types[i] === "time" && isNoDate) {
-        throw new TypeError("it has times: search it with a Date");
-      }
-      if (index.types[i] !== "time" && index.json && part instanceof Date) {
-        throw new TypeError('it has no times: search it with text, or declare the type "time"');
-      }
-    }
-    return converted(index, value, own);
-  };
-  const start = (text: string) => {
-    const type = index.types[0] ?? "text";
-    // Other prefixes would mean a time, or match the stored form of a number.
-    const isOnlyText = type === "time" ? !isLikeTime(text) : isPlain(type) || !/^\d/.test(text);
-    if (!["text", "date", "uuid"].includes(type) && !(isOnlyText && isUnchecked(index, 0, own))) {
-      throw new TypeError(`a ${type} has no prefix`);
-    }
-    return index.ignoreCase || type === "uuid" ? fold(text) : text;
-  };
-  if (typeOf(wanted) !== "Object") return { value: indexValue(bound(wanted as IndexValue)) };
-  const range = { ...(wanted as IndexRange) };
-  for (const side of ["start", "end"] as const) {
-    if (range[side] != null && range[side] !== "") range[side] = bound(range[side]);
-  }
-  const { prefix } = range;
-  if (prefix) range.prefix = typeof prefix === "string" ? start(prefix) : (bound(prefix) as Part[]);
-  return { range: indexRange(range) };
-}
 
 const isTime = (text: unknown): text is string => typeof text === "string" && RFC_3339.test(text);
 
 function mapParts(value: IndexValue, change: (part: Part, i: number) => Part): IndexValue {
-  return Array.isArray(value) ? value.map(change) : change(value, 0);
+  if (!Array.isArray(value)) return change(value, 0);
+  return value.map((part, i) => (part == null ? null : change(part, i)));
 }
 
-function converted(index: Definition, value: IndexValue, own?: Declaration): IndexValue {
+export function converted(index: Definition, value: IndexValue, own?: Declaration): IndexValue {
   const { types, ignoreCase } = index;
   types.forEach(checkType);
   return mapParts(value, (part, i) =>
     (isUnchecked(index, i, own) ? convertUnchecked : convert)(part, types[i], ignoreCase),
   );
+}
+
+/** Whether the record has a key with a dot, and a nested field with another value. */
+function isHidden(record: unknown, path: string): boolean {
+  if (!path.includes(".") || !Object.hasOwn(Object(record), path)) return false;
+  const { [path]: flat, ...others } = record as Record<string, unknown>;
+  const nested = read(others, path);
+  return nested != null && !isDeepStrictEqual(nested, flat);
 }
 
 /** Like a model, prefers the alias if a record has both keys. */
@@ -231,7 +231,10 @@ function readSource(record: unknown, source: Source): unknown {
     return !found.length || found.some((one) => one !== absent);
   };
   const path = alias && (has(alias) || !has(key)) ? alias : key;
-  return read(record, path, [source.default, ...(source.inner_defaults ?? [])]);
+  const found = read(record, path, [source.default, ...(source.inner_defaults ?? [])]);
+  const isRequired = found === source.default && typeOf(found) === "Object";
+  if (isRequired) throw new TypeError(`each record needs the key "${path}"`);
+  return found;
 }
 
 /** Reads a field. A key with a dot in its name has priority over a nested field. */

@@ -4,10 +4,14 @@ import { prefixRange, utf8 } from "../encoding.js";
 import { checkArguments } from "../signatures.js";
 
 export type Part = string | number | bigint | boolean | Date;
-/** An array stands for a tuple of Python. */
-export type IndexValue = Part | Part[];
+/** An array stands for a tuple of Python. Each part but the first can be null. */
+export type IndexValue = Part | (Part | null)[];
 /** From `start` (included) to `end` (excluded), or the beginning of a text or of a tuple. */
-export type IndexRange = { start?: IndexValue; end?: IndexValue; prefix?: string | Part[] };
+export type IndexRange = {
+  start?: IndexValue;
+  end?: IndexValue;
+  prefix?: string | (Part | null)[];
+};
 
 /** Parsed JSON never contains an instance of a class, so a request cannot forge this range. */
 export class ExplicitRange {}
@@ -20,7 +24,10 @@ export function range(bounds: IndexRange = {}): IndexRange {
 }
 
 export const RFC_3339 = /^(\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d)(?:\.(\d+))?(Z|[+-]\d\d:\d\d)$/;
-const PART = /s(?:[^\0]|\0\xff)*\0|c[A-Za-z]\d+|d[^Z]+Z/g;
+export const NULL = "a";
+/** Sorts after null, and before all other parts. */
+export const AFTER_NULL = "b";
+const PART = /a|s(?:[^\0]|\0\xff)*\0|c[A-Za-z]\d+|d[^Z]+Z/g;
 /** Matches a part that is a time, or text that may stand for one. */
 const ABOUT_TIME = /^(d|s\d{4}(-\d\d|\0?$))/;
 
@@ -51,7 +58,8 @@ export function distinct(values: (IndexValue | null | undefined)[]): Buffer[] {
   return [...new Map(all.map((value) => [value.toString("hex"), value])).values()];
 }
 
-function ordered(part: Part): string {
+function ordered(part: Part | null, i: number): string {
+  if (part == null && i) return NULL;
   if (typeof part === "string") return `s${part.replaceAll("\0", "\0\xff")}\0`;
   if (part instanceof Date) {
     const microseconds = part instanceof StoredTime ? part.microseconds : "000";
@@ -71,6 +79,12 @@ function ordered(part: Part): string {
 /** Returns the stored bounds. An empty bound is open. */
 export function indexRange({ start, end, prefix }: IndexRange) {
   const bound = (value?: IndexValue) => (value == null ? Buffer.alloc(0) : indexValue(value));
+  if (Array.isArray(start) && Array.isArray(end) && !prefix && end[start.length] != null) {
+    // A range from [7] to [7, day] compares the day, which null must not satisfy.
+    const first = `${bound(start)}`;
+    if (`${bound(end)}`.startsWith(first))
+      return { start: utf8(first + AFTER_NULL), end: bound(end) };
+  }
   if (prefix == null || prefix === "") return { start: bound(start), end: bound(end) };
   if (start != null || end != null) throw new TypeError("give either a prefix, or start and end");
   if (Array.isArray(prefix)) {
@@ -80,7 +94,7 @@ export function indexRange({ start, end, prefix }: IndexRange) {
   return prefixRange(prefix);
 }
 
-function partsOf(value: Buffer): string[] {
+export function partsOf(value: Buffer): string[] {
   return value[0] === 0 ? (`${value}`.match(PART) ?? []) : [`s${value}`];
 }
 
