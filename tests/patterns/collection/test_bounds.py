@@ -183,7 +183,8 @@ async def test_a_search_selects_what_its_bounds_mean_or_objects(
         for side, bound, meaning, is_needed in searches(kind, table, chance):
             outcome = await table.run({side: bound})
             if meaning is None:
-                assert outcome == (None, None), (side, bound)
+                is_word = side == "value" and bound in ("undefined", "nan")
+                assert outcome in ((None, None), (set(), None))[: 1 + is_word], (side, bound)
             elif is_needed or how == "annotated" or outcome.found is not None:
                 expected = table.select(side, meaning)
                 assert outcome == (expected, expected), (side, bound)

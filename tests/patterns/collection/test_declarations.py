@@ -98,7 +98,7 @@ async def test_types_have_their_natural_order(memory: KV, library: str, values: 
         await users(memory).create("d", {"v": plain[1]})
     explicit = users(memory, Unique("v", type=kind), model)
     searches = (
-        one.find("i", "x") for one in (explicit, app) if one is explicit or kind is not UUID
+        one.find("i", "1x") for one in (explicit, app) if one is explicit or kind is not UUID
     )
     for wrong in (*searches, users(memory, Unique("v")).put("d", {"v": "x"})):
         with pytest.raises(InvalidArgument, match="the index 'i'"):

@@ -82,6 +82,7 @@ async def test_a_search_that_does_not_fit_is_refused(
 async def test_a_correct_search_without_a_result_is_accepted(users: Collection[User]) -> None:
     for index, value in (("team", "mistyped"), ("size", (2, 3)), ("code", "x"), ("age", 1)):
         assert await users.count(index, value) == 0
+    assert await users.count("age", "ann") == 0
     assert await users.count("both", start="", end=("lee",)) == 2
 
 

@@ -34,6 +34,8 @@ class Field(NamedTuple):
     """Whether the field, or an object around it, can be None or absent."""
     reads_name: bool = False
     """Whether the model also reads the field by its name, if it has an alias."""
+    has_named_values: bool = False
+    """Whether it is a bool or an enum."""
 
     @property
     def type(self) -> str | None:
@@ -65,6 +67,7 @@ def _in_union(shapes: tuple[Shape, ...], path: str) -> Field:
         has_validator=any(one.has_validator for one in found),
         is_optional=any(one.is_optional for one in fields),
         reads_name=all(one.reads_name for one in found),
+        has_named_values=any(one.has_named_values for one in found),
     )
 
 
@@ -93,7 +96,10 @@ def _last(member: Member) -> Field:
     # A time in another format than RFC 3339 is refused, so it cannot give a wrong entry.
     has_format = member.names_serializer or any(one.has_own_format for one in member.shapes)
     defaults = (plain(_default(member)),)
-    return Field(member.key, types, defaults, has_format and types != {"time"}, is_optional=False)
+    field = Field(member.key, types, defaults, has_format and types != {"time"}, is_optional=False)
+    return field._replace(
+        has_named_values=any(issubclass(s.kind, bool | Enum) for s in member.shapes)
+    )
 
 
 def _nested(member: Member, name: str, rest: str) -> Field:

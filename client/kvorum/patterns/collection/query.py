@@ -159,6 +159,9 @@ def _check_fit(
 ) -> None:
     if found and given.keys() <= {"value", "prefix"}:
         return  # A model can have text in an index of any type.
+    is_word = isinstance(value := given.get("value"), str) and not any(map(str.isdigit, value))
+    if is_word and not checks_all and [one.has_named_values for one in rule.model] == [False]:
+        return  # No number or date is written like this, so the empty result is right.
     bounds = Bounds(rule, given)
     compared = found if checks_all else (*found[:1], *found[-1:])
     records = (one for one in compared if one.key.startswith(rule.schema.prefix))
@@ -185,11 +188,10 @@ async def _check_other_class(
     if other == given:
         return
     try:
-        selection = catalog.schema.selection(rule.name, **Bounds(rule, other).converted)
+        selection = catalog.schema.selection(rule.name, **(bounds := Bounds(rule, other)).converted)
     except InvalidArgument:
         return
     page = await catalog.kv.list(**selection, limit=1, keys_only=True, timeout=deadline.left())
-    bounds = Bounds(rule, other)
     bounds.check_found(one.index_value or "" for one in page)
     if page.entries and not bounds.mismatch:
         raise _unfit(rule, "has this value in another type: convert it with int() or str()")
