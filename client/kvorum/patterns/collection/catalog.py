@@ -264,7 +264,11 @@ class Catalog:
             if indexed.index in new and (entry := indexed.entry).unique and self.may_write:
                 with suppress(PermissionDenied):
                     owners = await self.kv.list(
-                        index=entry.index, value=entry.value, type="bytes", timeout=deadline.left()
+                        index=entry.index,
+                        value=entry.value,
+                        limit=2,
+                        type="bytes",
+                        timeout=deadline.left(),
                     )
                     if any(owner.key != value.key for owner in owners):
                         return indexed.index
