@@ -164,7 +164,7 @@ def test_a_role_has_permissions_in_several_namespaces(shell: Shell) -> None:
         (("user", "add", "a b"), "is not a name for a user"),
         (("token", "add", "nobody"), "no user 'nobody'"),
         (("token", "add", "nobody", "--expires", "soon"), "soon"),
-        (("token", "revoke", "123"), "no token '123'"),
+        (("token", "revoke", "123"), "no token like this"),
         (("role", "remove", "none"), "no role 'none'"),
         (("role", "show", "none"), "no role 'none'"),
         (
