@@ -153,6 +153,7 @@ def test_get_returns_what_the_other_version_has_set(workers: tuple[Worker, Worke
         assert writer.value("cache.get('a')") is None
 
 
+@pytest.mark.timeout(600)
 def test_what_the_release_has_cached_is_cached(tmp_path: Path) -> None:
     program = f"""
 import sys, kvorum

@@ -150,8 +150,6 @@ def test_an_equal_subclass_comes_back_as_the_annotated_class(
 ) -> None:
     case, hit = leaf
     assert hit == case.value
-    if type(case.value) is dict:  # It is written without its annotation, so only as plain JSON.
-        nesting = [(key, index) for key, index in nesting if key.annotation in (int, str)]
     for key, index in nesting:
         hit = containers(Case(case.annotation, hit), key)[index].value
         case = containers(case, key)[index]

@@ -19,9 +19,11 @@ import json
 import logging
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
+from datetime import date
 from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, Final, get_args, get_origin, get_type_hints
+from uuid import UUID
 
 from kvorum._toolkit import differences, field_names, types_at
 from kvorum.codecs import (
@@ -135,7 +137,8 @@ def encode_result(key: str, value: object, codec: Codec[Any]) -> Encoded | None:
         if not isinstance(codec, _ResultCodec) or isinstance(error, LimitExceeded):
             raise
         try:  # With the classes that the value has, it may still be read as the annotated ones.
-            data = json.dumps(value, default=_dump, allow_nan=False, ensure_ascii=False).encode()
+            plain = _with_text_keys(value)
+            data = json.dumps(plain, default=_dump, allow_nan=False, ensure_ascii=False).encode()
         except JSON.errors:
             raise error from None
     change = _change(value, data, codec) if isinstance(codec, _ResultCodec) else None
@@ -200,6 +203,16 @@ def _is_rejection(error: Exception, codec: Codec[Any], data: bytes) -> bool:
     except codec.errors:
         pass
     return False
+
+
+def _with_text_keys(part: Any) -> Any:
+    """Only the annotation can encode such keys of a dict, and it has refused the value."""
+    if isinstance(part, dict):
+        return {
+            str(key) if isinstance(key, UUID | date) else key: _with_text_keys(item)
+            for key, item in part.items()
+        }
+    return list(map(_with_text_keys, part)) if isinstance(part, list | tuple) else part
 
 
 def _dump(part: Any) -> Any:
