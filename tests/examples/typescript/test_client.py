@@ -52,7 +52,7 @@ async def test_a_forgotten_client_registers_again(example: Path, node: SecuredNo
     async with both(example, node) as (_, ts), node.store("administrator") as kv:
         add = "Promise.all([1, 2, 3].map(() => new Counter(kv, 'a').add()))"
         await ts(add)
-        await kv.namespaces.drop("shop")
+        await kv.namespaces.drop("shop", keep_permissions=True)
         await kv.namespaces.create("shop")
         assert sorted(await ts(add)) == ["1", "2", "3"]
 

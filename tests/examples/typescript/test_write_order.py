@@ -261,7 +261,7 @@ async def test_the_order_holds_if_the_cluster_has_forgotten_the_client(
 ) -> None:
     async with both(example, node) as (_, ts), node.store("administrator") as kv:
         await ts("kv.put('key', 1)")
-        await kv.namespaces.drop("shop")
+        await kv.namespaces.drop("shop", keep_permissions=True)
         await kv.namespaces.create("shop")
         writes = "Promise.all([kv.put('key', 'x'.repeat(1e5)), kv.delete('key')])"
         assert await ts(f"[(await {writes})[1], await kv.get('key')]") == [True, None]
