@@ -9,6 +9,7 @@ import os
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -289,11 +290,15 @@ class World:
             self.records = {key: one for key, one in self.records.items() if key in left}
 
 
-def python(process: Worker, *, has_model: bool) -> Client:
-    async def call(*arguments: Any) -> Any:
-        return ast.literal_eval(await process.run_async(f"call{(has_model, *arguments)!r}"))
+def python(process: Worker) -> list[Client]:
+    """A program with the model, and one without it. They take turns in the process."""
+    turn = asyncio.Lock()
 
-    return call
+    async def call(*arguments: Any) -> Any:
+        async with turn:
+            return ast.literal_eval(await process.run_async(f"call{arguments!r}"))
+
+    return [partial(call, has_model) for has_model in (True, False)]
 
 
 async def test_each_answer_is_that_of_a_list_or_an_error(example: Path, tmp_path: Path) -> None:
@@ -307,11 +312,9 @@ async def test_each_answer_is_that_of_a_list_or_an_error(example: Path, tmp_path
         with worker(CURRENT, tmp_path, target) as new, worker("0.12.0", tmp_path, target) as old:
             await asyncio.gather(new.run_async(PYTHON), old.run_async(PYTHON))
             clients: dict[str, Client] = {
-                "model": python(new, has_model=True),
-                "dict": python(new, has_model=False),
+                **dict(zip(("model", "dict"), python(new), strict=True)),
                 "typescript": lambda method, a, b: ts(TYPESCRIPT, method=method, a=a, b=b),
-                "old model": python(old, has_model=True),
-                "old dict": python(old, has_model=False),
+                **dict(zip(("old model", "old dict"), python(old), strict=True)),
             }
             for seed in range(int(os.environ.get("INDEX_SEEDS", "15"))):
                 await World(kv, clients, seed, seen).run()
