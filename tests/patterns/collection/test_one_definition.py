@@ -170,6 +170,15 @@ async def test_a_unique_index_is_enforced_or_refuses_writes(memory: KV, is_large
     assert await old.count() == 2
 
 
+async def test_a_fixture_with_all_its_entries_needs_no_reindex(memory: KV) -> None:
+    users = app(memory, Unique("v", type=int))
+    await memory.put("c:1", {"v": 1}, index_entries=users.index_entries({"v": 1}))
+    await users.put(2, {"v": 2})
+    with pytest.raises(UniqueViolation):
+        await users.put(3, {"v": 1})
+    assert await ids(users) == "12"
+
+
 async def test_a_unique_index_is_enforced_while_it_gets_another_encoding(
     memory: KV, is_large: bool
 ) -> None:

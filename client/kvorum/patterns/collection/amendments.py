@@ -42,6 +42,18 @@ async def for_model(
     return {}, 0
 
 
+async def fits_at(records: Records, rules: list[Rule], deadline: Deadline) -> int | None:
+    """Return a revision at which a small collection without a catalog has all its entries.
+
+    A fixture can write them with `index_entries`. Only a unique index would refuse further writes.
+    """
+    if not any(rule.stored.unique for rule in rules):
+        return None
+    page = await records.first_page(deadline)
+    fits = (explains(rule, rule.stored, record, JSON) for record in page for rule in rules)
+    return page.revision if page.complete and all(fits) else None
+
+
 def _with_model(rule: Rule) -> Definition:
     own, stored = rule.own, rule.stored
     if not (own and own.json) or stored.codec or not rule.given.encodes_like(stored):

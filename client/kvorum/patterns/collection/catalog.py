@@ -98,15 +98,19 @@ class Catalog:
         return self.version
 
     async def open(self, deadline: Deadline, written: Any = None) -> Version:
-        """Read the catalog. Create it with complete indexes if the collection is empty."""
+        """Read the catalog. Create it with complete indexes if no record lacks its entries."""
         declared = self.declared(written).items()
         indexes = {name: replace(one.definition, complete=True) for name, one in declared}
         for _ in range(_ATTEMPTS):
             if (version := await self.read(deadline)).revision or not indexes:
                 return version
             self.obstacle, revision = await self.records.first(deadline)
-            if self.obstacle is not None or not (self.may_write and self._knows_model()):
+            if not (self.may_write and self._knows_model()):
                 break
+            if self.obstacle is not None:
+                rules = self.rules(version, written)
+                if not (revision := await amendments.fits_at(self.records, rules, deadline)):
+                    break
             with suppress(Conflict):
                 return await self.store(Version(0, indexes), deadline, revision)
         return await self.read(deadline)  # The first record may have been written just now.
