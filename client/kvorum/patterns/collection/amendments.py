@@ -42,16 +42,16 @@ async def for_model(
     return {}, 0
 
 
-async def fits_at(records: Records, rules: list[Rule], deadline: Deadline) -> int | None:
-    """Return a revision at which a small collection without a catalog has all its entries.
+async def fits_at(records: Records, rules: list[Rule], deadline: Deadline) -> int:
+    """Return a revision at which a small collection without a catalog has all its entries, or 0.
 
     A fixture can write them with `index_entries`. Only a unique index would refuse further writes.
     """
     if not any(rule.stored.unique for rule in rules):
-        return None
+        return 0
     page = await records.first_page(deadline)
     fits = (explains(rule, rule.stored, record, JSON) for record in page for rule in rules)
-    return page.revision if page.complete and all(fits) else None
+    return page.revision if page.complete and all(fits) else 0
 
 
 def _with_model(rule: Rule) -> Definition:
