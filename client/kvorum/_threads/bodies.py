@@ -1,14 +1,15 @@
 """Finds out whether a call is made by the body of a transaction.
 
 A body belongs to the task or thread that runs it. Other tasks and threads can inherit its context,
-but are no part of it. A coroutine that the body waits for in `LoopThread.call` is a part of it.
+but are no part of it. A coroutine that the body waits for in `LoopThread.call` or `asyncio.gather`
+is a part of it.
 
 Outside of a body, a call only reads one context variable.
 """
 
 import asyncio
 import inspect
-from collections.abc import Coroutine, Iterator
+from collections.abc import Coroutine, Iterable, Iterator
 from contextvars import ContextVar
 from types import FrameType
 from typing import Any, Final
@@ -27,6 +28,7 @@ class Body:
         self.scope: Final = scope
         self._exempt = exempt
         self._callers: list[object] = []
+        self._task: asyncio.Task[Any] | None = None
         self._frame: FrameType | None = None
         """The function with the block. The functions that have called it exempt nothing."""
 
@@ -34,24 +36,49 @@ class Body:
         here = inspect.currentframe()
         self._callers, self._frame = [_caller()], here and here.f_back
         del here  # The frame would refer to itself.
+        self._task = _current_task()
         self._outer = open_bodies.get()
         open_bodies.set((*self._outer, self))
 
     def __exit__(self, *_: object) -> None:
-        self._callers, self._frame = [], None
+        self._callers, self._task, self._frame = [], None, None
         if self in open_bodies.get():  # The garbage collector closes a coroutine in any context.
             open_bodies.set(self._outer)
 
     def is_calling(self) -> bool:
         """Whether the current call is made by this body."""
-        return _caller() in self._callers and not any(
-            name.startswith(self._exempt) for name in self._functions()
-        )
+        if _caller() in self._callers:
+            return not self._is_exempt(self._stack())
+        own, task = self._task, _current_task()
+        if own is None or task is None or self._is_exempt(self._stack()):
+            return False
+        return self._gathers(own, task)
 
-    def _functions(self) -> Iterator[str]:
+    def _gathers(self, waiting: object, task: asyncio.Task[Any]) -> bool:
+        """Whether `waiting` waits for the task in `gather`, and not below an exempt function."""
+        # asyncio has no public way to ask what a task waits for.
+        future: Any = getattr(waiting, "_fut_waiter", None)
+        children = getattr(future, "_children", ())
+        if not (children and isinstance(waiting, asyncio.Task)):
+            return False
+        frames: list[FrameType] = []
+        awaited: Any = waiting.get_coro()
+        while inspect.iscoroutine(awaited) and (frame := awaited.cr_frame) is not None:
+            frames = [] if frame is self._frame else [*frames, frame]
+            awaited = awaited.cr_await
+        # Other awaitables, such as asynchronous generators, could hide an exempt function.
+        if type(awaited) is not type(future.__await__()) or self._is_exempt(frames):
+            return False
+        return task in children or any(self._gathers(child, task) for child in children)
+
+    def _is_exempt(self, frames: Iterable[FrameType]) -> bool:
+        names = (f"{one.f_globals.get('__name__')}.{one.f_code.co_qualname}" for one in frames)
+        return any(name.startswith(self._exempt) for name in names)
+
+    def _stack(self) -> Iterator[FrameType]:
         frame = inspect.currentframe()
         while frame is not None and frame is not self._frame:
-            yield f"{frame.f_globals.get('__name__')}.{frame.f_code.co_qualname}"
+            yield frame
             frame = frame.f_back
 
 
@@ -63,5 +90,9 @@ def act_for_caller(coroutine: Coroutine[Any, Any, Any]) -> None:
 
 
 def _caller() -> object:
-    task = None if running_loop() is None else asyncio.current_task()
+    task = _current_task()
     return caller_id() if task is None else task.get_coro()
+
+
+def _current_task() -> asyncio.Task[Any] | None:
+    return None if running_loop() is None else asyncio.current_task()

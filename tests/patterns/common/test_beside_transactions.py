@@ -3,7 +3,7 @@
 import asyncio
 import inspect
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from typing import Any
@@ -137,6 +137,51 @@ def test_other_threads_stores_and_logging_handlers_are_allowed(blocking: SyncKV)
 async def test_other_tasks_are_allowed(memory: KV) -> None:
     await memory.transaction().run(lambda _: asyncio.create_task(memory.add("n")))
     assert await memory.get_value("n") == 1
+
+
+async def test_gather_is_a_part_of_the_body(memory: KV) -> None:
+    async def read_both() -> None:
+        await asyncio.gather(memory.get("a"), memory.get("b"))
+
+    async def transact(work: Callable[[], Any]) -> None:
+        await memory.transaction().run(lambda _: work())
+
+    cache: Any = patterns.Cache(memory, "pages", ttl=60)
+    for refused in (
+        lambda: transact(read_both),
+        lambda: transact(lambda: asyncio.gather(asyncio.sleep(0), read_both())),
+        lambda: transact(lambda: asyncio.gather(patterns.Counter(memory, "n").add())),
+        lambda: cache.get_or_compute("a", lambda: transact(read_both)),
+    ):
+        with pytest.raises(InvalidArgument, match="no part"):
+            await refused()
+    assert len(await memory.list("counter")) == 0
+
+
+async def test_gather_may_use_the_transaction_and_caches(memory: KV) -> None:
+    cache: Any = patterns.Cache(memory, "pages", ttl=60)
+    users: Any = patterns.Collection(memory, "user", indexes={"city": patterns.Index("city")})
+
+    async def compute() -> list[Any]:
+        return [*await asyncio.gather(memory.get_value("a"), memory.get_value("b"))]
+
+    async def cached() -> AsyncIterator[Any]:
+        yield await cache.get_many(["a", "b"])
+        yield await cache.get_or_compute("c", compute)
+
+    async def body(txn: kvorum.Transaction) -> None:
+        background = asyncio.create_task(memory.put("n", 1))
+        await asyncio.gather(
+            txn.get("a"),
+            users.put_to(txn, 1, {"city": "Oslo"}),
+            cache.get_or_compute("a", compute),
+        )
+        await cache.get_or_compute("b", compute)
+        assert len([one async for one in cached()]) == 2
+        await background
+
+    await memory.transaction().run(body)
+    assert (await memory.get_value("n"), len(await users.find("city", "Oslo"))) == (1, 1)
 
 
 def test_the_cache_of_a_framework_is_allowed(request: pytest.FixtureRequest) -> None:
