@@ -269,8 +269,7 @@ class Writer:
             page = await self._kv.list(
                 prefix, limit=_CLEARED_KEYS, cursor=cursor, keys_only=True, timeout=timeout
             )
-            deleted = await batch_delete(self._kv, [one.key for one in page], timeout=timeout)
-            deleted.raise_for_failures()
+            await batch_delete(self._kv, [one.key for one in page], timeout=timeout)
             if (cursor := page.cursor) is None:
                 return
 
