@@ -1,14 +1,16 @@
 """Many watches of one store connect in turns, and report a node without room."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
 import kvorum
 from kvorum._transport.cluster import watch_turns
-from kvorum.errors import NoLeader, Overloaded
+from kvorum._transport.cluster.watches import ClusterFeed
+from kvorum.errors import NoLeader, NoNodeReachable, Overloaded
 from tests.support.client.backends import backend_of
-from tests.support.client.fake_server import target_of
+from tests.support.client.fake_server import silent, target_of
 from tests.support.client.fake_watches import WatchingNode, as_asked, begun
 from tests.support.eventually import DEADLINE_SECONDS, eventually
 
@@ -71,6 +73,22 @@ async def test_the_wait_behind_watches_that_begin_does_not_count_towards_the_tim
                 skipped += 20
                 n1.tell(begun(3))
             await beginning
+
+
+async def test_a_watch_whose_first_read_times_out_does_not_block_the_event_loop() -> None:
+    async with WatchingNode("n1") as n1:
+        n1.lead(term=1)
+        n1.script = silent
+        async with kvorum.open(target_of(n1), timeout=1) as kv:
+            wait = ClusterFeed._wait_begun
+            with patch.object(ClusterFeed, "_wait_begun", autospec=True, side_effect=wait) as waits:
+                beginning = asyncio.create_task(kv.watch().begin())
+                await eventually(lambda: n1.calls)
+                await asyncio.sleep(0.3)
+                backend_of(kv)._watches.turns.note_begun()  # another watch extends the timeout
+                with pytest.raises(NoNodeReachable):
+                    await beginning
+            assert waits.call_count < 10
 
 
 async def test_a_refusal_is_reported_with_its_advice(caplog: pytest.LogCaptureFixture) -> None:

@@ -252,7 +252,8 @@ class ClusterFeed(Feed):
             self._task = asyncio.create_task(self._run(), name="kvorum watch")
         now = self._watches.loop.time
         since = now()
-        while (seconds := since + self._timeout_seconds - now()) > 0:
+        # The failure can be a TimeoutError too, which each further wait would raise at once.
+        while self._failure is None and (seconds := since + self._timeout_seconds - now()) > 0:
             with suppress(TimeoutError):
                 async with asyncio.timeout(seconds):
                     return await self._wait_begun()
