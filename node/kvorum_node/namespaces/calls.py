@@ -101,7 +101,7 @@ class NamespaceCalls:
     def _has_had_map(self) -> bool:
         """False on a new node, whose state lacks namespaces that are older than the node."""
         group, applied = self._default, self._default.machine.applied
-        return applied > 0 and group.raft.node in group.members.configuration_at(applied).all_voters
+        return applied > 0 and group.raft.node in group.members.configuration_at(applied).members
 
     async def change(
         self, request: pb.ChangeNamespacesRequest, caller: Caller | None, *, deadline: float

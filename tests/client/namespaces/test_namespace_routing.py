@@ -350,6 +350,24 @@ async def test_clients_follow_the_cluster_to_other_machines() -> None:
 
 
 @pytest.mark.slow
+async def test_a_learner_without_a_leader_still_gives_its_overview(cluster: NodeGroup) -> None:
+    await cluster.create("shop")
+    voters = [*cluster.members.values()]
+    learner = await cluster.make(len(voters) + 1)
+    changes = (await cluster.leader()).node.replica.member_changes
+    await changes.add(learner.address, learner.id, learner=True)
+    await learner.start(None)
+    group = learner.node.replica.group
+    await eventually(
+        lambda: learner.id in group.members.configuration_at(group.machine.applied).members
+    )
+    for member in voters:
+        await member.stop()
+    await eventually(lambda: not learner.node.replica.hears_leader())
+    async with kvorum.open(target(learner), timeout=3) as kv:
+        assert [one.name for one in (await kv.namespaces.overview()).namespaces][-1] == "shop"
+
+
 async def test_a_node_without_a_leader_gives_no_incomplete_list(cluster: NodeGroup) -> None:
     await cluster.create("shop")
     old, *others = cluster.members.values()
