@@ -1,8 +1,5 @@
 """Keeps a record together with its index entries, in the calls of the store that programs make."""
 
-import asyncio
-import inspect
-import sys
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import wraps
@@ -12,6 +9,7 @@ from kvorum._calls import checks, operations
 from kvorum._calls.atomic import Atomic
 from kvorum._calls.deadline import Deadline
 from kvorum._calls.transaction import Transaction
+from kvorum._platform.coroutine_marks import mark_as_coroutine_function
 from kvorum.codecs import codec_of
 from kvorum.durations import Duration
 from kvorum.entry import IndexEntry
@@ -39,11 +37,7 @@ def needed_by_commit(method: F) -> F:
             writes._attempt.begun += (work,)  # noqa: SLF001 - as above
         return work
 
-    # Without the mark, a mock of the method could not be awaited.
-    if sys.version_info >= (3, 12):
-        inspect.markcoroutinefunction(begin)
-    else:
-        vars(begin)["_is_coroutine"] = vars(asyncio.coroutines)["_is_coroutine"]
+    mark_as_coroutine_function(begin)
     return cast("F", begin)
 
 
