@@ -34,7 +34,7 @@ export class Counter {
     [amount = 1n, options = {}] = checkArguments("Counter.add", arguments);
     const { min, max } = options;
     const { key, ttlMs } = this;
-    const operations = [{ add: { key, amount, min, max, ttlMs } }];
+    const operations = [{ add: { key, amount: amount ?? 0n, min, max, ttlMs } }];
     const { results } = await this.kv.txn({ operations }).catch(async (error) => {
       const isRefused = error instanceof KvorumError && error.reason === "OUT_OF_BOUNDS";
       if (ttlMs && isRefused && !error.metadata.has_ttl) await this.ensureTtl();
