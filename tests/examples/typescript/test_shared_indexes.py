@@ -149,6 +149,8 @@ class World:
         self.running: dict[str, Record] = {}
         self.enforced = set[str]()
         """The unique indexes on which a write of this release has relied."""
+        self.correcting = set[str]()
+        """The programs whose `reindex` has found conflicts."""
 
     async def call(self, program: str, method: str, *arguments: Any) -> Any:
         result = await self.clients[program](method, *arguments)
@@ -190,6 +192,7 @@ class World:
 
     async def start(self, program: str, indexes: Record) -> None:
         self.running[program] = indexes
+        self.correcting.discard(program)
         assert await self.call(program, "start", self.name, indexes) is None
 
     async def deploy(self, program: str) -> None:
@@ -204,7 +207,9 @@ class World:
                 o for o in self.running if o == "typescript" or o.startswith("old") != process
             ]
             writes = [self.write(self.pick(others))] if others else []
-            await asyncio.gather(self.call(program, "reindex"), *writes)
+            conflicts, *_ = await asyncio.gather(self.call(program, "reindex"), *writes)
+            if program in NEW and conflicts:
+                self.correcting.add(program)
 
     async def drop(self, program: str) -> None:
         if program != "typescript":
@@ -228,7 +233,9 @@ class World:
         wanted = (self.records[key] if method == "update" else {}) | fields
         assert all(values_in(stored, one) == values_in(wanted, one) for one in INDEXES)
         self.records[key] = stored
-        if program in NEW:
+        if program in self.correcting:
+            pass  # It may write the records of its conflicts, while other conflicts remain.
+        elif program in NEW:
             self.enforced |= {name for name, one in self.running[program].items() if one["unique"]}
         elif None in (stored.get("due"), stored.get("slotNumber")):
             # In an index that 0.12.0 has created, only a program that starts later notices this.

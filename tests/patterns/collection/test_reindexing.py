@@ -424,3 +424,12 @@ async def test_an_invalid_record_ends_the_run_and_is_named(kv: KV) -> None:
     with pytest.raises(KeyError) as missing:
         await strict.reindex()
     assert missing.value.__notes__ == ["the record is strict 'a:b'"]
+
+
+async def test_a_conflict_permits_no_write_after_its_index_was_dropped(memory: KV) -> None:
+    await Collection(memory, "user").put_many({n: {"mail": "a"} for n in (1, 2)})
+    users = Collection[Any](memory, "user", indexes={"mail": Unique("mail")})
+    [conflict] = (await users.reindex()).conflicts
+    await Collection(memory, "user").drop_index("mail")
+    with pytest.raises(IndexIncomplete):
+        await users.put(conflict.id, {"mail": "a"})

@@ -174,7 +174,8 @@ class Catalog:
         """Return None if the catalog must be read again."""
         computed: list[IndexedValue] = []
         for rule in rules:
-            if rule.is_unenforced and trusted is not None and value.key not in self.conflicting:
+            corrects = value.key in self.conflicting and rule.name in version.indexes
+            if rule.is_unenforced and trusted is not None and not corrects:
                 if not is_fresh:
                     return None
                 raise rule.incomplete("is not enforced as unique, so nothing was written")
