@@ -23,7 +23,9 @@ LABEL org.opencontainers.image.title="kvorum" \
 COPY --from=build /opt/kvorum /opt/kvorum
 # A new volume gets the owner of the directory that it is mounted on.
 RUN ["install", "--directory", "--owner=7100", "--group=7100", "--mode=0750", "/var/lib/kvorum"]
+# A large import needs temporary files, and a pod can write only to its volume.
 ENV PATH=/opt/kvorum/bin:$PATH \
+    TMPDIR=/var/lib/kvorum \
     KVORUM_DATA_DIR=/var/lib/kvorum/node \
     KVORUM_LISTEN=0.0.0.0:7100 \
     KVORUM_ADMIN_LISTEN=0.0.0.0:7180

@@ -60,6 +60,7 @@ def test_the_image_fits_the_manifests() -> None:
     assert "KVORUM_INSECURE" not in pairs("ENV")
     assert instruction("EXPOSE") == "7100 7101 7180"
     assert instruction("VOLUME") == str(Path(pairs("ENV")["KVORUM_DATA_DIR"]).parent)
+    assert instruction("VOLUME") == pairs("ENV")["TMPDIR"], "the root of a pod is read-only"
     assert pairs("LABEL")["org.opencontainers.image.version"] == kvorum.__version__
 
 
@@ -78,7 +79,7 @@ def test_one_service_builds_the_image_and_all_are_confined() -> None:
 @pytest.mark.parametrize("name", NODES)
 def test_the_settings_fit_the_service(name: str) -> None:
     service, settings = services()[name], node_settings(started(name))
-    assert started(name).environment.keys() - read_variables() == {"PATH"}
+    assert started(name).environment.keys() - read_variables() == {"PATH", "TMPDIR"}
     port = settings.listen.rpartition(":")[2]
     assert settings.address == f"{name}:{port}"
     assert settings.bootstrap_nodes == settings.join != ()
