@@ -20,7 +20,6 @@ UNSET: list[dict[str, Any]] = [
     {"rate_limit": {"limits": [LIMIT]}},
     {"rate_limit": {"limits": [LIMIT | {"key": b"other", "cost": 1}, LIMIT]}},
     {"touch": {"key": b"b"}},
-    {"add": {"key": b"b"}},
     {"delete_range": {"range": {"start": b"a"}}},
     {"delete_range": {"range": {"end": b"c"}}},
     {"delete_range": {"range": {}}},
@@ -49,13 +48,14 @@ async def test_an_unset_field_is_refused_unless_the_caller_means_it(tmp_path: Pa
             assert (await kv.revision(), bool(await kv.ttl("b"))) == (revision, True)
 
             await send(channel, operations=[{"rate_limit": {"limits": [LIMIT | {"reset": True}]}}])
+            await send(channel, operations=[{"add": {"key": b"b", "amount": 0}}])
             assert await kv.rate_limit(kvorum.RateLimit("login", 3, 1, cost=0))
             assert await kv.delete_range(start="") == 1
             for operation in UNSET:
                 await send(channel, ALLOWING, operations=[operation])
 
 
-async def test_an_old_package_for_typescript_can_read_a_rate_limit(tmp_path: Path) -> None:
+async def test_node_js_can_read_a_rate_limit_but_not_delete_an_open_range(tmp_path: Path) -> None:
     agent = [("grpc.primary_user_agent", "grpc-node-js/1.14.0")]
     config = config_at(tmp_path, *free_ports(1))
     async with (
@@ -66,3 +66,6 @@ async def test_an_old_package_for_typescript_can_read_a_rate_limit(tmp_path: Pat
         await channel.unary_unary("/kvorumpb.v1.KV/RegisterClient")(registration)
         await send(channel, origin={"client_id": 7, "sequence": 1}, operations=UNSET[:1])
         assert "cost" in str((await failure(send(channel, operations=UNSET[:1]))).details())
+        for deletion in UNSET[3:]:
+            numbered = send(channel, origin={"client_id": 7, "sequence": 2}, operations=[deletion])
+            assert "has no range." in str((await failure(numbered)).details())

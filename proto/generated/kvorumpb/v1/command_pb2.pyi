@@ -794,7 +794,7 @@ class AddOperation(_message.Message):
     TTL_MS_FIELD_NUMBER: _builtins.int
     key: _builtins.bytes
     amount: _builtins.int
-    """Can be negative. Required by Txn."""
+    """Can be negative. The default adds 0."""
     min: _builtins.int
     """The bounds of the sum. If it would leave them, the operation fails with OUT_OF_BOUNDS, or
     with `saturate` adds only as much as they allow. A value outside the bounds can still move
