@@ -72,6 +72,19 @@ def test_a_record_is_more_than_its_value(target: Target, more: dict[str, Any]) -
     assert target.kv.revision() == revision + 1
 
 
+@pytest.mark.parametrize(("option", "left"), [("", 7200), ("--keep-existing", 3600)])
+def test_an_equal_record_lives_at_least_as_long_as_the_file_says(
+    target: Target, option: str, left: int
+) -> None:
+    target.kv.put("short", 1, ttl=3600)
+    target.kv.put("long", 1, ttl=86_400)
+    lines = [{"key": key, "value": 1, "ttl": 7200} for key in ("long", "short", "new")]
+    for some in lines[:1], lines:
+        assert target.load(some, *option.split()).status == 0
+    ttls = [target.kv.ttl(key) for key in ("short", "long", "new")]
+    assert ttls == pytest.approx([left, 86_400, 7200], abs=600)
+
+
 @pytest.mark.slow
 def test_a_pipe_that_is_refused_late_counts_its_writes_and_can_be_repeated(
     target: Target, monkeypatch: pytest.MonkeyPatch

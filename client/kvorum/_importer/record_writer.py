@@ -9,13 +9,17 @@ from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from kvorum import toolkit
 from kvorum._importer.collections import CATALOGS, Collections
 from kvorum._importer.existing import ADVICE, Existing, difference, read_stored
+from kvorum.entry import Entry
 from kvorum.errors import Conflict, InvalidArgument, KvorumError, OperationFailed
 from kvorum.json_lines.records import Record
+
+if TYPE_CHECKING:
+    from kvorum import KV
 
 RETRY_SECONDS: Final = 60.0
 """How long a chunk of records is retried before the import fails."""
@@ -28,7 +32,7 @@ class Outcome(Enum):
 
     WRITTEN = auto()
     KEPT = auto()
-    """The key exists, and its record is unchanged."""
+    """The key exists, and its record is unchanged, except for a later expiry."""
     EXPIRED = auto()
 
 
@@ -105,21 +109,44 @@ class RecordWriter:
                     collections.forget(error.key)
                 if self.existing is Existing.REPLACE:
                     continue
-                absent = {put.record.key: put for put in puts}
+                by_key = {put.record.key: put for put in puts}
+                equal: list[tuple[Put, Entry[bytes]]] = []
                 async for record, stored in read_stored(store, records, seconds):
-                    put = absent.pop(record.key)
-                    if self.existing is Existing.REFUSE and (how := difference(record, stored)):
+                    put = by_key[record.key]
+                    if self.existing is Existing.KEEP:
+                        put.outcome = Outcome.KEPT
+                    elif how := difference(record, stored):
                         put.error = InvalidArgument(
                             f"{how}, so the import has stopped. It has replaced no record, and you"
                             f" can repeat it: {ADVICE}"
                         )
                     else:
-                        put.outcome = Outcome.KEPT
-                puts = list(absent.values())
+                        equal.append((put, stored))
+                await self._keep(store, equal)
             else:
                 for put in puts:
                     put.outcome = Outcome.WRITTEN
                 return
+
+    async def _keep(self, store: "KV", equal: list[tuple[Put, Entry[bytes]]]) -> None:
+        """Keep equal records at least as long as the file says. A conflict leaves no outcome."""
+        seconds, later = self.retry_seconds, list[tuple[Entry[bytes], float]]()
+        if ends := [(put, one, one.expires_at) for put, one in equal if one.expires_at]:
+            at = (await store.list(ends[0][1].key, limit=1, keys_only=True, timeout=seconds)).at
+            now = time.time()
+            for put, stored, end in ends:
+                if (ttl := put.record.ttl_at(now)) and at and ttl > (end - at).total_seconds():
+                    later.append((stored, ttl))
+        if later:
+            touches = store.atomic()
+            for stored, ttl in later:
+                touches.check(stored.key, revision=stored.revision).touch(stored.key, ttl)
+            try:
+                await touches.commit(timeout=seconds)
+            except Conflict:
+                return
+        for put, _ in equal:
+            put.outcome = Outcome.KEPT
 
 
 def _not_expired(puts: list[Put]) -> list[Put]:

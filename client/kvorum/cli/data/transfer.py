@@ -170,8 +170,8 @@ def import_(
     """Import records from a file: JSON, CSV, .env, or an export of another store.
 
     The import is refused if a key has another record in the store, or different records in the
-    file. --replace stores the last record of each key. Equal records are no obstacle, and keep the
-    time of their expiry.
+    file. --replace stores the last record of each key. Equal records are no obstacle. They get the
+    expiry of the file if it is later.
 
     The records are checked before the first write: their format, their keys, their partitions,
     their unique indexes and your permissions. A pipe is checked for 10 seconds, and its further
