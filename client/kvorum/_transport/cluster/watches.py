@@ -52,6 +52,7 @@ from kvorum._transport.pending import check_loop
 from kvorum.errors import (
     Closed,
     Compacted,
+    DeadlineExceeded,
     FeatureUnavailable,
     FutureRevision,
     KvorumError,
@@ -252,12 +253,14 @@ class ClusterFeed(Feed):
             self._task = asyncio.create_task(self._run(), name="kvorum watch")
         now = self._watches.loop.time
         since = now()
-        # The failure can be a TimeoutError too, which each further wait would raise at once.
-        while self._failure is None and (seconds := since + self._timeout_seconds - now()) > 0:
-            with suppress(TimeoutError):
+        while (seconds := since + self._timeout_seconds - now()) > 0:
+            try:
                 async with asyncio.timeout(seconds):
                     return await self._wait_begun()
-            since = max(since, min(self._first_turn_at, self._watches.turns.begun_at))
+            except DeadlineExceeded:  # of the first read; each further wait would raise it at once
+                break
+            except TimeoutError:
+                since = max(since, min(self._first_turn_at, self._watches.turns.begun_at))
         error = self._not_begun()
         await self.end(error)
         raise error
