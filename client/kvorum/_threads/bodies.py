@@ -11,9 +11,11 @@ import asyncio
 import inspect
 from collections.abc import Coroutine, Iterable, Iterator
 from contextvars import ContextVar
+from itertools import takewhile
 from types import FrameType
 from typing import Any, Final
 
+from kvorum._platform.gathering import gathered_by
 from kvorum._platform.greenlets import caller_id
 from kvorum._platform.primitives import running_loop
 
@@ -56,18 +58,8 @@ class Body:
 
     def _gathers(self, waiting: object, task: asyncio.Task[Any]) -> bool:
         """Whether `waiting` waits for the task in `gather`, and not below an exempt function."""
-        # asyncio has no public way to ask what a task waits for.
-        future: Any = getattr(waiting, "_fut_waiter", None)
-        children = getattr(future, "_children", ())
-        if not (children and isinstance(waiting, asyncio.Task)):
-            return False
-        frames: list[FrameType] = []
-        awaited: Any = waiting.get_coro()
-        while inspect.iscoroutine(awaited) and (frame := awaited.cr_frame) is not None:
-            frames = [] if frame is self._frame else [*frames, frame]
-            awaited = awaited.cr_await
-        # Other awaitables, such as asynchronous generators, could hide an exempt function.
-        if type(awaited) is not type(future.__await__()) or self._is_exempt(frames):
+        children, frames = gathered_by(waiting)
+        if self._is_exempt(takewhile(lambda one: one is not self._frame, reversed(frames))):
             return False
         return task in children or any(self._gathers(child, task) for child in children)
 
