@@ -250,6 +250,50 @@ def test_what_is_the_same_for_all_callers_needs_no_ignore(cache: Cache[Any]) -> 
     assert (depth(2), result_with(show), result_with(title)) == (2, show(), "en home")
 
 
+def test_the_functions_of_a_factory_differ_in_the_value_of_each_variable(cache: Cache[Any]) -> None:
+    def converter(source: type, target: type) -> Callable[[int], str]:
+        @cache.cached()
+        def convert(number: int) -> str:
+            return repr(target(source(number)))
+
+        return convert
+
+    assert (converter(int, float)(1), converter(float, int)(1)) == ("1.0", "1")
+
+
+def test_each_decorator_counts_if_their_variables_have_one_name(cache: Cache[Any]) -> None:
+    def read_as(kind: Any) -> Callable[[Any], Any]:
+        return lambda function: wraps(function)(lambda: kind(function()))
+
+    def one() -> int:
+        return 1
+
+    for kind in (int, str):
+        assert cache.cached()(read_as(kind)(read_as(float)(one)))() == kind(1.0)
+    with pytest.raises(InvalidArgument, match=re.escape("pass ignore=['kind']")):
+        cache.cached()(read_as("{} EUR".format)(read_as(float)(one)))
+
+
+def test_a_decorator_without_wraps_does_not_merge_functions(cache: Cache[Any]) -> None:
+    def logged(function: Callable[[], str]) -> Callable[[], str]:
+        def call() -> str:
+            return function()
+
+        return call
+
+    @cache.cached(ignore=["function"])
+    @logged
+    def home() -> str:
+        return "home"
+
+    @cache.cached(ignore=["function"])
+    @logged
+    def about() -> str:
+        return "about"
+
+    assert (home(), about()) == ("home", "about")
+
+
 def test_a_function_that_is_defined_again_gets_only_its_own_results(cache: Cache[Any]) -> None:
     scope: dict[str, Any] = {"__name__": "notebook", "cache": cache}
     for lines, (result, hits) in enumerate([(1, 0), (2, 0), (2, 1), (1, 1)]):

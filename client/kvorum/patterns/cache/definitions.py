@@ -3,8 +3,9 @@
 A name is not unique. A module can define it twice, a notebook or a deploy can change the function,
 and a factory creates any number of functions with it. Rules of this file:
 
-- The digest of a function covers its name and its code. It is equal in all processes of one
-  version of Python, wherever the function is in its file.
+- The digest of a function covers its name, its code, and the module, class or function in each of
+  its variables. It is equal in all processes of one version of Python, wherever the function is in
+  its file.
 - The variables of an enclosing function are in no key, so a function that uses them is refused.
 - The same applies to the variables of a decorator, unless its module has only this one function
   with the name. They are then as fixed as the global variables.
@@ -39,8 +40,9 @@ class Definition:
             original if hasattr(original, "__qualname__") else type(original)
         )
         self.has_own_name = inspect.isfunction(original) and original.__name__ != "<lambda>"
-        self.variables = dict(self._variables())
-        """What the function gets from around it, by name."""
+        self._values = list(self._variables())
+        """What the function gets from around it. Several decorators can use the same name."""
+        self.variables = {name for name, _ in self._values}
 
     def uses(self, name: str) -> bool:
         """Whether the function or one of its decorators has such a variable."""
@@ -49,14 +51,14 @@ class Definition:
 
     def unknown_variables(self, ignore: Collection[str]) -> list[str]:
         """The variables that can differ between two functions with the same digest."""
-        unknown = {name for name, value in self.variables.items() if _global_name(value) is None}
+        unknown = {name for name, value in self._values if not _is_importable(value)}
         return sorted(unknown.difference(ignore))
 
     def digest(self, *further: object) -> str:
         """The `repr` of the further parts must be equal in all processes."""
         codes = [_describe(getattr(layer, "__code__", None)) for layer in self._layers]
-        named = sorted(filter(None, map(_global_name, self.variables.values())))
-        return sha256(ascii((self.name, codes, named, further)).encode()).hexdigest()[:16]
+        values = [_describe_variable(value) for _, value in self._values]
+        return sha256(ascii((self.name, codes, values, further)).encode()).hexdigest()[:16]
 
     def _variables(self) -> Iterator[tuple[str, object]]:
         for layer in [self.original] if self._is_the_only_one() else self._layers:
@@ -105,16 +107,23 @@ def _look_up(names: dict[str, Any], path: str) -> object:
     return found
 
 
-def _global_name(value: Any) -> str | None:
-    """The name of a module, or of a class or a function that can be imported."""
+def _is_importable(value: Any) -> bool:
+    """Whether this is a module, or a class or a function that its module has under its name."""
     kind = type(value)  # `isinstance` would load a lazy object, such as Django's `request.user`.
-    if issubclass(kind, ModuleType):
-        return str(value.__name__)
     if issubclass(kind, type | FunctionType):
         names = getattr(sys.modules.get(value.__module__), "__dict__", {})
-        if _look_up(names, value.__qualname__) is value:
-            return qualified_name(value)
-    return None
+        return _look_up(names, value.__qualname__) is value
+    return issubclass(kind, ModuleType)
+
+
+def _describe_variable(value: Any) -> object:
+    """An ignored variable counts too: a decorator without `wraps` keeps the function in one."""
+    kind = type(value)
+    if kind is FunctionType:
+        return qualified_name(value), _describe(value.__code__)
+    if issubclass(kind, type):
+        return qualified_name(value)
+    return value.__name__ if issubclass(kind, ModuleType) else None
 
 
 def _describe(constant: object) -> object:
