@@ -66,6 +66,29 @@ async def test_round_trips(memory: KV, number: int) -> None:
         assert (await cache.get_many([]), await cache.set_many({}), trips.count) == ({}, True, 7)
 
 
+async def test_hits_of_a_near_cache_need_no_round_trip_unless_tags_are_elsewhere(
+    memory: KV,
+) -> None:
+    users, values = Cache(memory, "users", ttl=60), {"a": 1, "b": 2}
+    await users.set("name", "Ann", tags=["user"])
+    async with Cache(memory, "pages", ttl=60, near_cache={"max_staleness": 600}) as pages:
+        await pages.set_many(values, tags=["all"])
+
+        async def home() -> Any:
+            return await pages.get_or_compute("home", lambda: users.get("name"), tags=["all"])
+
+        async def has_least_round_trips() -> bool:
+            with counting(memory) as trips:
+                assert await home() == "Ann"
+                assert await pages.get_many(values) == values
+                return trips.count == 1
+
+        await eventually_true(has_least_round_trips)
+        assert await pages.get_many(["a", "home"]) == {"a": 1, "home": "Ann"}
+        await users.invalidate("user")
+        assert await pages.get_many(["a", "home"]) == {"a": 1}
+
+
 async def test_more_entries_than_one_transaction_has(memory: KV) -> None:
     values = {key: key for key in range(600)}
     cache = Cache(memory, "pages", ttl=WEEK)

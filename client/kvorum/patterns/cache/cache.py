@@ -308,7 +308,7 @@ class Cache(Generic[T]):
         if isinstance(given, str | bytes) or not isinstance(given, Iterable):
             raise InvalidArgument(f"keys must be a list: pass [{keys!r}], not {keys!r}")
         wanted = [(key, check_key(key)) for key in keys]
-        found = await self._reader.read({text for _, text in wanted}, None, timeout)
+        found = await self._reader.get_many({text for _, text in wanted}, timeout)
         values = {key: self._value(found[text], DECLINED) for key, text in wanted}
         return {key: value for key, value in values.items() if value is not DECLINED}
 

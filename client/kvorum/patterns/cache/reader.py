@@ -3,7 +3,7 @@
 import asyncio
 import logging
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Any, Final
@@ -106,7 +106,8 @@ class Reader:
                     continue
                 del pending[key]
                 self._remember(key, needed)
-                records.forget(key, metadata.captured)
+                if not (metadata.has_foreign_tags and self._has_copy(stored)):
+                    records.forget(key, metadata.captured)
                 seen = lookups[key] = self._judge(stored, metadata, needed, found, plan)
                 seen.entry_revision = _revision(found[entry_keys[key]])
                 if plan is not None and not seen.is_fresh:
@@ -120,6 +121,23 @@ class Reader:
             if pending and plan is not None:
                 # Within `together`, the later functions have run during the first round trip.
                 deadline = Deadline.of(records.kv, timeout)
+        return lookups
+
+    async def get_many(self, wanted: Collection[str], timeout: float | None) -> dict[str, Lookup]:
+        """Like `read` without a plan, but prefer the copies of the near cache."""
+        if (near := self._records.near) is None:
+            return await self.read(wanted, None, timeout)
+        deadline = Deadline.of(self._records.kv, timeout)
+        copies = {key: self.peek(near, key, None) for key in wanted}
+
+        async def load(key: str) -> None:
+            copies[key] = await self.load(near, key, None, deadline.left())
+
+        missing = [key for key in wanted if copies[key] is None]
+        await concurrently(load, missing, at_once=limits.MAX_TRANSACTION_OPERATIONS)
+        lookups = {key: seen for key, seen in copies.items() if seen is not None}
+        if others := copies.keys() - lookups.keys():
+            lookups |= await self.read(others, None, deadline.left())
         return lookups
 
     def peek(self, near: NearCache, key: str, plan: Plan | None) -> Lookup | None:
@@ -154,6 +172,15 @@ class Reader:
     def expect(self, key: str, metadata: Metadata) -> None:
         """Prepare the first read of an entry that this process has stored."""
         self._remember(key, self._needed(key, metadata))
+
+    def _has_copy(self, entry: Entry[bytes] | None) -> bool:
+        """Whether the near cache has this version of the entry."""
+        if entry is None or (near := self._records.near) is None:
+            return False
+        try:
+            return _revision(near.peek(entry.key, type="bytes")) == entry.revision
+        except KeyError:
+            return False
 
     def _with_metadata(self, entry: Entry[bytes] | None) -> tuple[Entry[bytes] | None, Metadata]:
         if entry is None:

@@ -199,7 +199,8 @@ class Records:
         self.name = name
         self.near = near
         """Its copies can be of different revisions. After every other call for a key, the copies of
-        its records are forgotten, because they can be older than what the call saw."""
+        its records are forgotten, because they can be older than what the call saw. A current copy
+        of an entry with tags of other caches stays, because it sends each call to the store."""
         self._max_ttl_seconds = to_seconds(max_ttl_ms)
 
     def entry_key(self, key: str) -> str:
