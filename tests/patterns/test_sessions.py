@@ -592,3 +592,4 @@ async def test_without_a_limit_all_sessions_of_a_user_are_read(sessions: Session
     assert (found.complete, found.cursor) == (True, None)
     first = await sessions.of_user("ann", limit=1)
     assert len(await sessions.of_user("ann", cursor=first.cursor)) == MAX_SESSION_PAGE
+    assert len(await sessions.of_user("ann", cursor=None)) == MAX_SESSION_PAGE

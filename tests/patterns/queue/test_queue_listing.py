@@ -212,3 +212,5 @@ async def test_without_a_limit_a_list_is_complete_or_raises(memory: KV) -> None:
                 await queue.jobs("waiting")
     await fail(queue, 101)
     assert len((await queue.search_dead()).jobs) == len((await queue.jobs("dead")).jobs) == 101
+    for first in await queue.search_dead(cursor=None), await queue.jobs("dead", cursor=None):
+        assert (len(first.jobs), bool(first.cursor)) == (100, True)

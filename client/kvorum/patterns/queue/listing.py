@@ -15,9 +15,11 @@ import re
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from types import EllipsisType
 from typing import Any, Final, Generic, TypeVar, assert_never, get_args
 
 from kvorum import keys, limits
+from kvorum._toolkit import paging
 from kvorum.codecs import Codec, encode_key
 from kvorum.entry import Entry
 from kvorum.errors import DecodeError, InvalidArgument, InvalidCursor, LimitExceeded, ResultTooLarge
@@ -34,7 +36,7 @@ from kvorum.patterns.queue.layout import (
 from kvorum.patterns.queue.records import JobRecord, check_key
 from kvorum.patterns.queue.reports import JobInfo, JobPage, JobState
 from kvorum.patterns.shared.arguments import check_text
-from kvorum.toolkit import Deadline, check_limit, check_store
+from kvorum.toolkit import Deadline, check_store
 
 T = TypeVar("T")
 
@@ -44,7 +46,6 @@ _NAME_WINDOW: Final = 20
 """The keys in one step of `queue_names`. A small queue then needs no round trip of its own."""
 _WAITING_AREAS: Final[tuple[Area, ...]] = ("running", "later", "ready")
 _PLACE_WINDOW: Final = 500
-_DEFAULT_PAGE_JOBS: Final = 100
 _MAX_PAGE_JOBS: Final = 1_000
 """One transaction reads the jobs of a page."""
 _SEARCHED_JOBS: Final = 5_000
@@ -83,11 +84,14 @@ async def queue_names(kv: KV, prefix: str = "") -> list[str]:
 
 
 async def read_pages(
-    read: Callable[[int, str | None], Awaitable[JobPage[T]]], limit: int | None, cursor: str | None
+    read: Callable[[int, str | None], Awaitable[JobPage[T]]],
+    limit: int | None,
+    cursor: str | EllipsisType | None,
 ) -> JobPage[T]:
     """Read one page. Without a `limit` and a `cursor`, read all pages, and return them as one."""
-    if limit is not None or cursor is not None:
-        return await read(_DEFAULT_PAGE_JOBS if limit is None else limit, cursor)
+    limit, cursor, must_be_complete = paging(limit, cursor)
+    if not must_be_complete:
+        return await read(limit, cursor)
     jobs: dict[str, JobInfo[T]] = {}  # A job can move to a later page during the call.
     damaged_keys: list[str] = []
     while True:
@@ -207,7 +211,7 @@ class Listing(Generic[T]):
         """Return the jobs after the cursor, which is the place or the ID of the last job."""
         if state not in get_args(JobState):
             raise InvalidArgument(f"the state must be one of {get_args(JobState)}, not {state!r}")
-        limit = min(check_limit(limit), _MAX_PAGE_JOBS)
+        limit = min(limit, _MAX_PAGE_JOBS)
         cursor = None if cursor is None else check_text("cursor", cursor)
         match state:
             case "waiting":
@@ -232,7 +236,7 @@ class Listing(Generic[T]):
 
         The cursor is the revision at which the last job that was read has died, and its ID.
         """
-        text, limit = check_text("text", text).casefold(), min(check_limit(limit), _MAX_PAGE_JOBS)
+        text, limit = check_text("text", text).casefold(), min(limit, _MAX_PAGE_JOBS)
         most = _SEARCHED_JOBS if text else limit
         ahead = await self._deaths_after(cursor, most + 1)
         deaths = ahead.deaths

@@ -5,6 +5,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
 from functools import partial
+from types import EllipsisType
 from typing import Any, Generic, Literal, TypeVar, overload
 
 from kvorum import keys, limits
@@ -491,16 +492,16 @@ class Queue(Generic[T]):
         return job
 
     async def jobs(
-        self, state: JobState, *, limit: int | None = None, cursor: str | None = None
+        self, state: JobState, *, limit: int | None = None, cursor: str | EllipsisType | None = ...
     ) -> JobPage[T]:
         """Return the jobs in a state, without taking them.
 
         Waiting jobs whose lease or delay has expired come first, and then the others by priority
         and age. Delayed and running jobs are ordered by `due_at`, and dead jobs by their IDs.
 
-        With a `limit` or a `cursor`, the result is one page. It has up to `limit` jobs (100 by
-        default, and at most 1,000), and at most about 40 MiB. Only its `cursor` says whether it is
-        the last page.
+        With a `limit` or a `cursor` (None for the first page), the result is one page. It has up to
+        `limit` jobs (100 by default, and at most 1,000), and at most about 40 MiB. Only its
+        `cursor` says whether it is the last page.
 
         Raises:
             LimitExceeded: there is no `limit`, and the jobs are more than 10,000 or above 32 MiB.
@@ -509,7 +510,7 @@ class Queue(Generic[T]):
         return await read_pages(partial(self._listing.page, state), limit, cursor)
 
     async def search_dead(
-        self, text: str = "", *, limit: int | None = None, cursor: str | None = None
+        self, text: str = "", *, limit: int | None = None, cursor: str | EllipsisType | None = ...
     ) -> JobPage[T]:
         """Return the dead jobs that contain the text, the newest first.
 

@@ -31,9 +31,11 @@ from contextvars import ContextVar
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
+from types import EllipsisType
 from typing import Any, Final
 
 from kvorum import keys
+from kvorum._toolkit import paging
 from kvorum.atomic import Atomic
 from kvorum.codecs import JSON
 from kvorum.durations import Duration, to_seconds, ttl_to_milliseconds
@@ -50,7 +52,6 @@ from kvorum.patterns.shared.marks import starts_in_calling_thread
 from kvorum.toolkit import (
     Deadline,
     StrongConsistency,
-    check_limit,
     check_one_partition,
     check_strong_consistency,
     in_calling_thread,
@@ -433,19 +434,19 @@ class SessionStore:
         user: Id,
         *,
         limit: int | None = None,
-        cursor: str | None = None,
+        cursor: str | EllipsisType | None = ...,
         timeout: float | None = None,
     ) -> SessionPage:
         """Read all sessions of a user, in no particular order.
 
-        With a `limit` (from 1 to MAX_SESSION_PAGE) or a `cursor`, read one page. Like a page of
-        `KV.list`, it can be shorter, and only `complete` tells whether it is the last one. A
-        session that ends during the call may be missing.
+        With a `limit` (from 1 to MAX_SESSION_PAGE) or a `cursor` (None for the first page), read
+        one page. Like a page of `KV.list`, it can be shorter, and only `complete` tells whether it
+        is the last one. A session that ends during the call may be missing.
         """
         deadline = Deadline.of(self._kv, timeout)
-        if limit is not None or cursor is not None:
-            size = MAX_SESSION_PAGE if limit is None else limit
-            return await self._page_of(user, size, cursor, deadline)
+        limit, cursor, must_be_complete = paging(limit, cursor)
+        if not must_be_complete:
+            return await self._page_of(user, limit, cursor, deadline)
         sessions: dict[str, Session] = {}  # A rotation can move a session to the next page.
         while True:
             page = await self._page_of(user, MAX_SESSION_PAGE, cursor, deadline)
@@ -460,7 +461,7 @@ class SessionStore:
     async def _page_of(
         self, user: Id, limit: int, cursor: str | None, deadline: Deadline
     ) -> SessionPage:
-        if check_limit(limit) > MAX_SESSION_PAGE:
+        if limit > MAX_SESSION_PAGE:
             raise LimitExceeded(
                 f"the limit of a page of sessions is {limit}; at most {MAX_SESSION_PAGE} are "
                 "allowed: use the cursor to read more",

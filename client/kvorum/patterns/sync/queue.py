@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from datetime import datetime, tzinfo
-from types import TracebackType
+from types import EllipsisType, TracebackType
 from typing import Any, Generic, Literal, Self, TypeVar, overload
 
 from kvorum import toolkit
@@ -415,16 +415,16 @@ class Queue(Generic[T]):
         return self._kv.run(lambda _: self._inner.get(id, timeout=timeout))
 
     def jobs(
-        self, state: JobState, *, limit: int | None = None, cursor: str | None = None
+        self, state: JobState, *, limit: int | None = None, cursor: str | EllipsisType | None = ...
     ) -> JobPage[T]:
         """Return the jobs in a state, without taking them.
 
         Waiting jobs whose lease or delay has expired come first, and then the others by priority
         and age. Delayed and running jobs are ordered by `due_at`, and dead jobs by their IDs.
 
-        With a `limit` or a `cursor`, the result is one page. It has up to `limit` jobs (100 by
-        default, and at most 1,000), and at most about 40 MiB. Only its `cursor` says whether it is
-        the last page.
+        With a `limit` or a `cursor` (None for the first page), the result is one page. It has up to
+        `limit` jobs (100 by default, and at most 1,000), and at most about 40 MiB. Only its
+        `cursor` says whether it is the last page.
 
         Raises:
             LimitExceeded: there is no `limit`, and the jobs are more than 10,000 or above 32 MiB.
@@ -433,7 +433,7 @@ class Queue(Generic[T]):
         return self._kv.run(lambda _: self._inner.jobs(state, limit=limit, cursor=cursor))
 
     def search_dead(
-        self, text: str = "", *, limit: int | None = None, cursor: str | None = None
+        self, text: str = "", *, limit: int | None = None, cursor: str | EllipsisType | None = ...
     ) -> JobPage[T]:
         """Return the dead jobs that contain the text, the newest first.
 
