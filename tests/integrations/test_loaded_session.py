@@ -126,6 +126,27 @@ def test_both_requests_of_a_double_click_log_in(begin: Begin) -> None:
     assert stored(begin, key) == {}
 
 
+def test_concurrent_requests_of_a_user_all_get_new_keys(begin: Begin) -> None:
+    """Django replaces the key in any view after a change of SECRET_KEY."""
+    key = create(begin, {USER: "ann"})
+    for request in [begin(key) for _ in range(3)]:
+        request.rotate()
+        assert stored(begin, request.finish()) == {USER: "ann"}
+    assert stored(begin, key) == {}
+
+
+@pytest.mark.parametrize("cookie", ["old, loaded before", "old", "new"])
+def test_a_logout_ends_a_session_of_django_whose_key_is_being_replaced(cookie: str) -> None:
+    key = create(DjangoRequest, {USER: "ann"})
+    first, second, leaving = (DjangoRequest(key) for _ in range(3))
+    first.rotate()
+    if cookie != "old, loaded before":
+        leaving = DjangoRequest(key if cookie == "old" else first.finish())
+    leaving.log_out()
+    second.rotate()
+    assert [stored(DjangoRequest, one.finish()) for one in (first, second)] == [{}, {}]
+
+
 @seeds(5)
 def test_concurrent_requests_store_their_own_changes(begin: Begin, seed: int) -> None:
     random, model = Random(seed), {"stays": -1}

@@ -9,9 +9,16 @@ same keys and values, so an application can switch between them without losing s
 Django's engine reads a session before it saves it, and a logout between these two calls is undone.
 This engine saves a session with one write, which the store refuses if the session has ended. If
 another request has changed the session, the changes of both are kept (loaded_session.py).
+
+For a minute after `cycle_key` has replaced the key of a user's session, the cache names the new
+keys. They tell a concurrent `cycle_key` from a logout, and a logout with the old key ends them.
+
+    django.contrib.sessions.successor.N.KEY     a key that has replaced KEY; N counts from 0
 """
 
+from collections.abc import Iterator
 from contextlib import nullcontext
+from itertools import count, takewhile
 from typing import Any, Final
 
 from kvorum.errors import KvorumError
@@ -19,6 +26,7 @@ from kvorum.integrations import missing
 from kvorum.integrations.django import KvorumCache, in_thread
 from kvorum.integrations.loaded_session import LoadedSession
 from kvorum.integrations.outage import Outage
+from kvorum.patterns.sessions import RETIRED_SECONDS
 
 try:
     from django.contrib.auth import SESSION_KEY
@@ -49,8 +57,8 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         """The key of the session if an error was ignored when it was loaded."""
         self._is_login = False
         self._loaded: LoadedSession | None = None
-        self._had_ended = False
-        """Whether the last `delete` has found no session."""
+        self._ended_key: str | None = None
+        """The key of the cookie if it named no session when it was loaded."""
         # The settings for tests often have another backend.
         self._ignores_errors = isinstance(self._cache, KvorumCache) and self._cache.ignores_errors
         if self._ignores_errors:
@@ -96,16 +104,21 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
             raise
 
     def cycle_key(self) -> None:
-        has_user, self._had_ended = SESSION_KEY in self, False
-        super().cycle_key()
-        if has_user and self._had_ended:
-            self.delete()  # The new key must not undo a logout. Saving then raises `UpdateError`.
+        if SESSION_KEY in self and (old := self._session_key) is not None:
+            self.create()
+            if not self._retire(old):
+                self.delete()  # The new key must not undo a logout. Saving raises `UpdateError`.
+        else:
+            super().cycle_key()
         self._is_login = True  # Django adds the user afterwards, and the middleware saves it.
 
     def delete(self, session_key: str | None = None) -> None:
-        if (key := self._session_key if session_key is None else session_key) is not None:
-            self._had_ended = not self._cache.delete(self.cache_key_prefix + key)
+        key = (self._session_key or self._ended_key) if session_key is None else session_key
+        if key is not None and not self._cache.delete(self.cache_key_prefix + key):
+            for successor in self._successors(key):
+                self.delete(successor)
 
+    adelete = in_thread("delete")
     acycle_key = in_thread("cycle_key")
     aload = in_thread("load")
     asave = in_thread("save")
@@ -115,6 +128,17 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         """Return a random key without checking that it is free. `create` retries if it is not."""
         key: str = get_random_string(32, VALID_KEY_CHARS)
         return key
+
+    def _retire(self, old: str) -> bool:
+        """Delete the key that the current one replaces. Return False if the session had ended."""
+        for name in _names_of_successors(old):
+            if self._cache.add(name, self._session_key, RETIRED_SECONDS):
+                break
+        others = (key for key in self._successors(old) if key != self._session_key)
+        return self._cache.delete(self.cache_key_prefix + old) or any(map(self.exists, others))
+
+    def _successors(self, key: str) -> Iterator[str]:
+        return takewhile(bool, map(self._cache.get, _names_of_successors(key)))
 
     def _save_existing(self, data: Any) -> bool:
         """Return False if the session has ended."""
@@ -134,9 +158,13 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         except Exception:  # noqa: BLE001 - a pickle that cannot be loaded can raise any error
             data = None
         if data is None:
-            self._session_key = None
+            self._ended_key, self._session_key = self._session_key, None
             return {}
         return data
 
     def _is_unread(self) -> bool:
         return self._unread_key is not None and self._unread_key == self._session_key
+
+
+def _names_of_successors(key: str) -> Iterator[str]:
+    return (f"django.contrib.sessions.successor.{number}.{key}" for number in count())
