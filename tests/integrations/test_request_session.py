@@ -199,3 +199,12 @@ async def test_a_slow_rotation_does_not_undo_a_logout(kv: KV, is_loaded: bool) -
             await session.load()
         await session.logout()
         assert bool(await store.get(rotated)) is survives
+
+
+async def test_a_slow_rotation_does_not_undo_a_clear(kv: KV) -> None:
+    store = SessionStore(kv, ttl=3600)
+    async with client_of(site(ours(kv, request_session=True, user_field="user"))) as client:
+        await client.get("/?login=ann")
+        assert await store.rotate(client.cookies["session"])  # Its response has not arrived yet.
+        await client.get("/?clear")
+    assert len(await store.of_user("ann")) == 0

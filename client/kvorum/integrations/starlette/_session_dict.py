@@ -268,6 +268,8 @@ class DictSession(RequestSession):
             is_remembered = self._is_remembered
             await super().logout()
             self._is_remembered = is_remembered
+        elif self.fields.is_cleared and self._token is not None:
+            await self._store._end_rotated(self._token)  # noqa: SLF001 - as in `logout`
         name, assigned, is_login = self._logins.user, self.fields.assigned(), False
         is_repeated = self.fields.follows_destroy_all and user_in(assigned, name) is not None
         if is_repeated and self._token is not None and await self._store.get(self._token) is None:
