@@ -20,6 +20,7 @@ from pydantic import BaseModel
 from kvorum import KV, InvalidArgument, InvalidToken, KvorumError, LimitExceeded
 from kvorum.codecs import BYTES
 from kvorum.local_cluster.cluster import LocalCluster
+from kvorum.patterns import Cache
 from kvorum.patterns.sessions import MAX_SESSION_BYTES, MAX_SESSION_PAGE, Session, SessionStore
 from kvorum.patterns.sessions import sessions as module
 from tests.support.client.log_clock import StopClock, log_time
@@ -576,6 +577,20 @@ async def test_a_change_of_the_data_raises_and_a_copy_accepts_it(sessions: Sessi
     data = dict(created.data)
     data["cart"].append("pen")
     assert (await sessions.update(token, data) or created).data == {"cart": [{"count": 1}, "pen"]}
+
+
+async def test_a_cached_function_takes_the_data_like_plain_values(kv: KV) -> None:
+    stored = {"cart": [{"count": 1, "name": "pen"}], "theme": "dark"}
+    _, session = await SessionStore(kv, ttl=60).create("ann", data=stored)
+    calls = []
+
+    @Cache(kv, "carts", ttl=60).cached(ignore=["calls"])
+    async def cart_in(data: Any) -> dict[str, Any]:
+        calls.append(data)
+        return {"cart": data["cart"]}
+
+    assert await cart_in(session.data) == await cart_in(stored) == {"cart": stored["cart"]}
+    assert len(calls) == 1
 
 
 async def test_update_does_not_take_a_ttl_for_a_field(sessions: SessionStore) -> None:

@@ -20,6 +20,7 @@ from typing import Any, Final
 from uuid import UUID
 
 from kvorum.patterns.cache.definitions import qualified_name
+from kvorum.patterns.sessions.read_only import PLAIN_TYPES
 
 _JSON: Final = json.JSONEncoder(sort_keys=True)
 """With options, `json.dumps` would create an encoder for each call of a cached function."""
@@ -40,6 +41,7 @@ def describe(value: Any) -> object:
     kind = type(value)
     if kind in _SCALARS:
         return value
+    kind = PLAIN_TYPES.get(kind, kind)
     parts: Iterable[object]
     # A subclass of a container can have further data, like the QueryDict of Django.
     match value:
@@ -76,6 +78,7 @@ def details(value: Any) -> object:
     kind = type(value)
     if kind in _WITHOUT_DETAILS:
         return None
+    kind = PLAIN_TYPES.get(kind, kind)
     if kind in (list, tuple):
         parts = list(map(details, value))
         return (kind.__name__, parts) if kind is tuple or any(parts) else None

@@ -41,6 +41,7 @@ from kvorum.limits import MAX_VALUE_BYTES
 from kvorum.patterns.cache.definitions import signature_of
 from kvorum.patterns.cache.records import Encoded
 from kvorum.patterns.cache.unset_fields import apply_unset, levels, note_unset
+from kvorum.patterns.sessions.read_only import PLAIN_TYPES
 from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.toolkit import DECLINED
 
@@ -107,6 +108,8 @@ def result_type(function: Callable[..., Any], name: str, default: Codec[Any]) ->
 
 def _may_replace(annotation: object, place: object, kind: type, read: type) -> bool:
     """Whether a caller that relies on the annotation can use an equal `read` instead of `kind`."""
+    if PLAIN_TYPES.get(kind) is read:
+        return True
     if hasattr(kind, "__html__") or field_names(kind) != field_names(read):
         return False  # A template would escape the hit, or it would lack fields.
     if hasattr(kind, "__missing__") and not hasattr(read, "__missing__"):

@@ -5,7 +5,7 @@ Nested values are wrapped when they are read, so loading a session costs nothing
 copies and pickles have the plain types.
 """
 
-from typing import Any, NoReturn
+from typing import Any, Final, NoReturn
 
 from kvorum.errors import InvalidArgument
 
@@ -46,6 +46,10 @@ class _ReadOnlyList(list[Any]):
 
     def __reduce__(self) -> tuple[Any, ...]:
         return list, (list(self),)
+
+
+PLAIN_TYPES: Final[dict[type, type]] = {ReadOnlyDict: dict, _ReadOnlyList: list}
+"""For code that refuses subclasses, because others can have further data."""
 
 
 def _read_only(value: Any) -> Any:
