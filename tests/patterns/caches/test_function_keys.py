@@ -250,6 +250,15 @@ def test_what_is_the_same_for_all_callers_needs_no_ignore(cache: Cache[Any]) -> 
     assert (depth(2), result_with(show), result_with(title)) == (2, show(), "en home")
 
 
+def test_a_class_body_cannot_cache_variants_of_one_function(cache: Cache[Any]) -> None:
+    scope: dict[str, Any] = {"__name__": "views", "cache": cache, "in_language": in_language}
+    exec("class Site:\n @cache.cached()\n @in_language('de')\n def page(): return 'home'", scope)
+    assert scope["Site"].page() == "de home"
+    source = "class Shop:\n def page(): ...\n german = cache.cached()(in_language('de')(page))"
+    with pytest.raises(InvalidArgument, match=re.escape("pass ignore=['language']")):
+        exec(source, scope)
+
+
 def test_the_functions_of_a_factory_differ_in_the_value_of_each_variable(cache: Cache[Any]) -> None:
     def converter(source: type, target: type) -> Callable[[int], str]:
         @cache.cached()

@@ -79,6 +79,8 @@ class Definition:
         if not isinstance(self.original, FunctionType) or "<" in self.original.__qualname__:
             return False
         found = _look_up(self.original.__globals__, self.original.__qualname__)
+        if found is _UNBOUND:
+            found = _look_up_in_class_body(self.original)
         return found is _UNBOUND or found is self._layers[0]
 
 
@@ -105,6 +107,17 @@ def _look_up(names: dict[str, Any], path: str) -> object:
     for name in rest:
         found = getattr(found, name, _UNBOUND)
     return found
+
+
+def _look_up_in_class_body(function: FunctionType) -> object:
+    """While the body of a class runs, only its frame has the names that it has defined."""
+    owner, _, name = function.__qualname__.rpartition(".")
+    frame = inspect.currentframe()
+    while frame is not None:
+        if frame.f_code.co_qualname == owner and frame.f_globals is function.__globals__:
+            return frame.f_locals.get(name, _UNBOUND)
+        frame = frame.f_back
+    return _UNBOUND
 
 
 def _is_importable(value: Any) -> bool:
