@@ -1,16 +1,18 @@
-"""Programs that were written for a release run on the current code."""
+"""Programs of the last release run on the current code, or fail until they get an upgrade step."""
 
 import ast
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
+from xml.etree import ElementTree as ET
 
 import pytest
 
 from tests.support.pages import programs_of
-from tests.support.releases import PREVIOUS, VERSIONS, extract, since
+from tests.support.releases import PREVIOUS, extract
+from tests.support.upgrade_steps import CORRECTED, ERRORS_OF_SCENARIOS, REFUSED, Step
 from tests.support.workers import CURRENT, Worker, worker
 from tools.releases import promises, surface
 from tools.releases.history import ROOT
@@ -18,15 +20,6 @@ from tools.releases.history import ROOT
 pytestmark = pytest.mark.slow
 
 PROGRAMS = ("examples/demo.py", "deploy/local/workload.py")
-
-EXCEPTIONS = {
-    "that is no session token: it was cut, altered, or is something else": "reworded message",
-    "the value for 'counts' is not valid as json: the keys of a dict are str, not int": (
-        "reworded message"
-    ),
-}
-"""Output of old manuals that may differ, with the reason. The wording of an error is not promised.
-For a corrected result, the reason is its entry in the changelog."""
 
 RUNNER = """
 import os, signal, sys, types
@@ -78,24 +71,43 @@ def faults_of(program: str, runner: Worker, folder: Path) -> list[str]:
     return [
         f"{line!r} instead of {promise!r}"
         for line, promise in zip(printed, promises, strict=True)
-        if not f"{promise}: ".startswith(f"{line}: ") and promise not in EXCEPTIONS
+        if not f"{promise}: ".startswith(f"{line}: ")
     ]
+
+
+def missing_in_the_changelog(signs: Iterable[str]) -> list[str]:
+    changes = (ROOT / "CHANGELOG.md").read_text("utf-8").partition(f"\n## {PREVIOUS} ")[0]
+    return [sign for sign in signs if sign not in " ".join(changes.split())]
+
+
+def upgrade(program: str, runner: Worker, folder: Path) -> tuple[list[Step], list[str]]:
+    """Follow the changelog like a user. Return the steps, and the faults that remain after them."""
+    steps: list[Step] = []
+    folder.mkdir()
+    while faults := faults_of(program, runner, folder / str(len(steps))):
+        has_failed = faults[0].startswith("status ")
+        advised = [one for one in REFUSED if one.sign in faults[0]] if has_failed else CORRECTED
+        step = next((one for one in advised if re.search(one.old, program)), None)
+        if step is None or step in steps:
+            break
+        program = re.sub(step.old, step.new, program)
+        steps.append(step)
+    return steps, faults
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("version", VERSIONS)
-def test_the_manual_of_a_release(version: str, runner: Worker, tmp_path: Path) -> None:
-    """A program that the following release has too is left to the test of that release."""
-    programs = manual_of(version, tmp_path)
+def test_the_manual_of_the_last_release(runner: Worker, tmp_path: Path) -> None:
+    programs = manual_of(PREVIOUS, tmp_path)
     assert len(programs) > 20
-    repeated = {one for later in since(version)[1:2] for one in manual_of(later, tmp_path)}
-    faults = [
-        f"{page}: {fault}"
-        for number, (program, page) in enumerate(programs.items())
-        if program not in repeated
-        for fault in faults_of(program, runner, tmp_path / str(number))
-    ]
+    used, faults = [], []
+    for number, (program, page) in enumerate(programs.items()):
+        steps, remaining = upgrade(program, runner, tmp_path / str(number))
+        print(page, [step.sign for step in steps])
+        used += steps
+        faults += [f"{page}: {fault}" for fault in remaining]
     assert not faults, "\n".join(faults)
+    assert set(used) == {*REFUSED, *CORRECTED}
+    assert missing_in_the_changelog([step.sign for step in used]) == []
 
 
 def test_wrong_output_and_failures_are_found(runner: Worker, tmp_path: Path) -> None:
@@ -109,25 +121,29 @@ def test_the_conformance_scenarios_of_the_previous_release(tmp_path: Path) -> No
     """Its main conftest.py is left out, because it uses private names."""
     sources = extract(PREVIOUS, tmp_path, "pyproject.toml", "tests", "tools")
     selection = "test_scenario and (memory-default-blocking or memory-partitioned-async)"
-    # It expects an error for a list with a prefix and a start. The current scenario has the rest.
-    selection += " and not values.wrong_arguments_are_refused"
     options = ("--confcutdir", "tests/conformance", "--basetemp", tmp_path / "stores", "--quiet")
+    options += ("--junitxml", report := tmp_path / "report.xml")
     command = [sys.executable, "-m", "pytest", *options, "-k", selection, "tests/conformance"]
     ran = subprocess.run(command, cwd=sources, capture_output=True, text=True, check=False)
-    assert ran.returncode == 0, ran.stdout + ran.stderr
+    assert ran.returncode in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED), (
+        ran.stdout + ran.stderr
+    )
+    results = ET.parse(report).iterfind(".//testcase/*")
+    errors = [one.attrib["message"] for one in results if one.tag in ("failure", "error")]
+    assert [one for one in errors if not any(sign in one for sign in ERRORS_OF_SCENARIOS)] == []
+    assert all(any(sign in one for one in errors) for sign in ERRORS_OF_SCENARIOS)
+    assert missing_in_the_changelog(ERRORS_OF_SCENARIOS) == []
 
 
-@pytest.mark.parametrize("version", since("0.2.0"))
-def test_the_programs_of_a_release_find_their_imports(version: str, tmp_path: Path) -> None:
-    """Up to 0.9.0, they imported private modules, and users may have copied them."""
-    sources = extract(version, tmp_path, *PROGRAMS)
+def test_the_example_programs_of_the_last_release_find_their_imports(tmp_path: Path) -> None:
+    sources = extract(PREVIOUS, tmp_path, *PROGRAMS)
     for program in PROGRAMS:
         assert b"usage:" in subprocess.check_output([sys.executable, sources / program, "--help"])
 
 
 @pytest.mark.parametrize("program", PROGRAMS)
 def test_the_current_programs_use_only_the_public_api(program: str) -> None:
-    """Each release would turn another import into an obligation."""
+    """Users copy these programs, and a private name can change in any release."""
     lines = promises.read(surface.FILE)
     names = [line.split()[1:3] for line in lines if line.startswith("python ")]
     modules = {module for module, _ in names}

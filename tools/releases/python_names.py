@@ -13,6 +13,7 @@ that has only a position is named `_`. CONTRIBUTING.md says which names are publ
 
 import ast
 import inspect
+import logging
 import re
 import sys
 from collections.abc import Collection, Iterable, Iterator
@@ -62,14 +63,15 @@ def _documented_modules(root: Path, manual: str) -> set[str]:
 
 
 def offered(module: ModuleType) -> list[str]:
-    """The names in `__all__`, or else those that the module defines, except for type variables."""
+    """The names in `__all__`, or else those of the module, without type variables and loggers."""
     names = getattr(module, "__all__", None)
     if names is None:
         names = [name for name in _defined(_tree(module.__name__).body) if hasattr(module, name)]
     return [
         name
         for name in names
-        if not name.startswith("_") and not isinstance(getattr(module, name), TypeVar | ParamSpec)
+        if not name.startswith("_")
+        and not isinstance(getattr(module, name), TypeVar | ParamSpec | logging.Logger)
     ]
 
 
@@ -126,7 +128,8 @@ def _details(path: str, value: Any, described: Collection[type]) -> Iterator[str
 
 
 def _call(path: str, function: Any, *, skipped: int) -> Iterator[str]:
-    yield f"{path}() async" if inspect.iscoroutinefunction(function) else f"{path}()"
+    is_async = any(map(inspect.iscoroutinefunction, (function, inspect.unwrap(function))))
+    yield f"{path}() async" if is_async else f"{path}()"
     parameters = list(inspect.signature(function).parameters.values())[skipped:]
     for position, one in enumerate(parameters, 1):
         need = "required" if one.default is one.empty else "optional"
