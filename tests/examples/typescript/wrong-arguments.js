@@ -137,7 +137,11 @@ const CALLS = {
   "Cache.set": [method(cache, "set"), { id: "a", value: 1, tags: ["t"], options: TTL }],
   "Cache.delete": [method(cache, "delete"), { id: "a" }],
   "Cache.invalidate": [method(cache, "invalidate"), { tag: "a", tags: "b" }],
-  "Collection.open": [K.Collection.open, { kv, name: "user", indexes: INDEXES }],
+  "Collection.open": [
+    // Later calls put keys with the same names, which the client would refuse as records.
+    (...given) => K.Collection.open(...given).finally(() => kv.indexedKeys.names.clear()),
+    { kv, name: "user", indexes: INDEXES },
+  ],
   "Collection.put": [
     method(users, "put"),
     { id: "a", record: {}, revision: undefined, options: EXPIRY },
