@@ -266,14 +266,6 @@ create_administrator() {
         fail "there is no Secret kvorum-admin: docs/operations/kustomize.md explains how to create it"
 }
 
-# Create the claim for the backups, if a CronJob needs it. An existing claim may have another size.
-create_backup_claim() {
-    wanted=$(k get cronjob kvorum-backup --ignore-not-found --output 'jsonpath={..claimName}') || exit 1
-    [ "$wanted" = kvorum-backups ] || return 0
-    found=$(k get persistentvolumeclaim kvorum-backups --ignore-not-found --output name) || exit 1
-    [ "$found" ] || k create --filename "$(dirname "$0")/components/backup/claim.yaml" >&2
-}
-
 # how_to_delete_volume ORDINAL: a member that was removed by force may have had the newest data.
 how_to_delete_volume() {
     echo "When all namespaces have a leader and you have checked their data, delete it:" \

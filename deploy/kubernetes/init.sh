@@ -9,7 +9,6 @@ kubectl_options=$*
 
 look
 refuse_unless_all_is_new
-create_backup_claim
 # Without --json, it explains how to start a node, but the node of the pod is running.
 in_pod kvorum-0 kvorum init --json >/dev/null
 say "kvorum-0 is the first member of the new cluster"

@@ -12,7 +12,6 @@ kubectl_options=$*
 
 look
 refuse_unless_all_is_new
-create_backup_claim
 warnings=$(mktemp)
 trap 'rm -f "$warnings"' EXIT
 # shellcheck disable=SC2086 # the options are several words

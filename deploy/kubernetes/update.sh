@@ -82,7 +82,6 @@ new=$(tls_mode "$rendered")
 if [ "$current" -ne 1 ] || members >/dev/null 2>&1; then refuse_unless_nodes_can_restart; fi
 wait_for_available_pods
 k apply --kustomize "$overlay"
-create_backup_claim
 # Kubernetes 1.35.0 to 1.35.3 does not replace an unavailable pod itself.
 [ -z "$broken" ] || k delete pod "$broken" --ignore-not-found --wait=false
 wait_for_rollout

@@ -51,6 +51,9 @@ def _load_the_image(plane: ControlPlane) -> None:
 def _delete_the_namespaces(plane: ControlPlane, request: pytest.FixtureRequest) -> Iterator[None]:
     yield
     if not request.session.testsfailed:  # Otherwise, the diagnosis needs the pods.
+        release = '{"metadata": {"finalizers": null}}'
+        # Only the overlay prod has this finalizer, and the trial has no such claim.
+        plane.run(f"kubectl patch -n kvorum pvc/kvorum-backups --patch '{release}'")
         plane.must("kubectl delete namespace kvorum shop --ignore-not-found --timeout 5m")
 
 

@@ -154,9 +154,7 @@ def test_the_backup_job_has_access_and_room(prod: list[Object]) -> None:
     [container] = job["template"]["spec"]["containers"]
     keep = int(started(prod, container, pod="backup").environment["KEEP"])
     quota = node_settings(started(prod, nodes(prod)[2], pod="kvorum-0")).quota_bytes
-    # `kubectl delete --kustomize` must keep the backups.
-    assert "PersistentVolumeClaim" not in {item["kind"] for item in prod}
-    claim = read("components/backup/claim.yaml")[0]["spec"]
+    claim = find(prod, "PersistentVolumeClaim", "kvorum-backups")["spec"]
     assert quantity(claim["resources"]["requests"]["storage"]) >= (keep + 1) * quota
 
 

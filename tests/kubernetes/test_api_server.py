@@ -11,14 +11,18 @@ import yaml
 from tests.kubernetes.control_plane import ZONE, ControlPlane, control_plane, machines
 from tests.support.deploy.manifests import (
     ALL_FEATURES,
+    KUBERNETES,
     OVERLAYS,
     Object,
+    documented,
     find,
+    program,
     read,
     render,
     render_chart,
 )
 from tests.support.polling import wait_for
+from tests.support.releases import PREVIOUS, extract
 
 pytestmark = pytest.mark.slow
 
@@ -121,3 +125,40 @@ def test_nine_pods_get_their_own_machines_and_learn_their_zones(plane: ControlPl
         plane.must("kubectl create -n kvorum -f -", yaml.safe_dump_all(pods))
         own = [pod for pod in wait_for(decided) if pod["metadata"]["name"].startswith(release)]
         assert sum("nodeName" in pod["spec"] for pod in own) == expected
+
+
+def test_the_backups_survive_pruning_and_the_deletion_of_the_overlay(plane: ControlPlane) -> None:
+    """This test is last, because it starts controllers."""
+
+    def claim() -> Object:
+        return plane.get("/api/v1/namespaces/kvorum/persistentvolumeclaims/kvorum-backups")
+
+    def until_bound() -> None:
+        wait_for(lambda: claim()["status"]["phase"] == "Bound")
+        assert claim()["spec"]["volumeName"] == "backups"
+        assert "deletionTimestamp" not in claim()["metadata"]
+
+    spec = {
+        "capacity": {"storage": "100Gi"},
+        "accessModes": ["ReadWriteOnce"],
+        "persistentVolumeReclaimPolicy": "Delete",
+        "csi": {"driver": "disks.example.org", "volumeHandle": "1"},
+    }
+    volume = {"apiVersion": "v1", "kind": "PersistentVolume", "metadata": {"name": "backups"}}
+    plane.must("kubectl create -f -", json.dumps(volume | {"spec": spec}))
+    options = (f"--kubeconfig={plane.config}", "--leader-elect=false", "--secure-port=0")
+    controllers = "--controllers=persistentvolume-binder,pvc-protection"
+    plane.start("controllers", program("kube-controller-manager"), controllers, *options)
+    earlier = extract(PREVIOUS, plane.directory, "deploy/kubernetes") / "deploy/kubernetes"
+    plane.must(f"kubectl apply -n kvorum -k {earlier}/overlays/prod")
+    until_bound()
+
+    overlay = f"-n kvorum -k {KUBERNETES}/overlays/prod"
+    plane.must(f"kubectl apply {overlay} --prune --all")
+    until_bound()
+
+    plane.must(f"kubectl delete {overlay} --wait=false")
+    wait_for(lambda: claim()["metadata"]["finalizers"] == ["kvorum/keep-backups"])
+    plane.must(documented("persistentVolumeReclaimPolicy"))
+    plane.must(f"kubectl apply {overlay}")
+    until_bound()

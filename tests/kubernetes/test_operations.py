@@ -63,7 +63,6 @@ def test_the_component_automatic_start_needs_no_script(
     files = "auto/ca.crt,auto/tls.crt,auto/tls.key"
     auto.kubectl(f"create secret generic kvorum-certificates --from-file {files}")
     auto.kubectl(f"apply --kustomize {overlay}")
-    auto.plane.must(documented("backup/claim.yaml").replace("namespace kvorum", "namespace auto"))
     auto.until_complete()
     stranger = "exec kvorum-1 -- env -u KVORUM_TLS_CERT -u KVORUM_TLS_KEY kvorum get a"
     assert "requires a token" in auto.plane.run(f"kubectl --namespace auto {stranger}").stderr
@@ -76,8 +75,7 @@ def test_the_component_automatic_start_needs_no_script(
     labels = auto.get("pods?labelSelector=job-name=now")["items"][0]["metadata"]["labels"]
     assert rule["from"][0]["podSelector"]["matchLabels"].items() <= labels.items()
     assert rule["ports"] == [{"port": "peer", "protocol": "TCP"}]
-    auto.kubectl(f"delete --kustomize {overlay}")
-    assert "deletionTimestamp" not in auto.get("persistentvolumeclaims/kvorum-backups")["metadata"]
+    auto.kubectl("delete statefulset kvorum")
 
 
 def test_init_needs_all_pods_and_no_old_volume(in_namespace: Callable[[str], Cluster]) -> None:

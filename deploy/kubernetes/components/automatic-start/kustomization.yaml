@@ -1,6 +1,5 @@
 # The nodes of the overlay prod create their cluster themselves, with access control, instead of
 # init.sh. docs/operations/members.md#automatic-joining explains when they do that.
-# Apply ../backup/claim.yaml once, which init.sh would do.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 

@@ -7,6 +7,14 @@ metadata:
   labels:
     app.kubernetes.io/name: kvorum
     app.kubernetes.io/component: backup
+  # Argo CD and Flux leave the claim alone when it leaves the overlay, or the overlay is deleted.
+  annotations:
+    argocd.argoproj.io/sync-options: Delete=false,Prune=false
+    kustomize.toolkit.fluxcd.io/prune: disabled
+  # kubectl has no such annotation, so its deletions wait. docs/operations/kubernetes-runbooks.md
+  # shows how to use the volume again, and how to delete it.
+  finalizers:
+    - kvorum/keep-backups
 spec:
   accessModes:
     - ReadWriteOnce

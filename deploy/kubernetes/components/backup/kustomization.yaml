@@ -1,10 +1,10 @@
-# Saves and verifies a snapshot every night, on a separate volume. Its claim is not listed here, so
-# that `kubectl delete --kustomize` keeps the backups. init.sh, restore.sh and update.sh create it.
+# Saves and verifies a snapshot every night, on a separate volume.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 
 resources:
   - cronjob.yaml
+  - claim.yaml
 
 configMapGenerator:
   - name: kvorum-backup
