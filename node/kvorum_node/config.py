@@ -16,6 +16,7 @@ from typing import Annotated, Final, Literal, Self
 from pydantic import BaseModel, BeforeValidator, ConfigDict, Field, field_validator, model_validator
 
 from kvorum import limits
+from kvorum._shared.exposure import is_loopback
 from kvorum.security.tls import TLS
 from kvorum.units import parse_duration, parse_size
 from kvorum_node.namespaces.nodes import REBUILD_AFTER_SECONDS
@@ -477,11 +478,7 @@ class NodeConfig(BaseModel):
     @property
     def is_loopback(self) -> bool:
         """Whether only this machine can connect to `listen`."""
-        host = self.listen.rpartition(":")[0].strip("[]")
-        try:
-            return ipaddress.ip_address(host).is_loopback
-        except ValueError:
-            return host.lower() == "localhost"
+        return is_loopback(self.listen)
 
     @property
     def requires_credentials(self) -> bool:

@@ -13,6 +13,7 @@
     declined.py        the result of a fast path that leaves a call to the ordinary one
     backoff.py         the delays between the attempts of a call
     network/           connections to nodes
+    exposure.py        tells whether other machines can use a node
     atomic_file.py     writes files that are either complete or absent
     switches.py        environment variables that turn a part of the client on or off
     version.py         the version of kvorum

@@ -15,6 +15,7 @@ from rich.markup import escape
 
 from kvorum._cli_base import console, paths
 from kvorum._cli_base.options import JsonOption
+from kvorum._shared.exposure import is_loopback
 from kvorum.errors import InvalidArgument
 
 if TYPE_CHECKING:
@@ -37,6 +38,16 @@ The cluster uses TLS. Therefore, the node also needs --tls-ca, --tls-cert and
 values above with your own, or use the settings file of the node (--config).
 Other commands need KVORUM_TLS_CA and a token or a certificate
 (docs/operations/security.md)."""
+
+EXPOSED = """
+Other machines can reach {address}, so the node needs TLS. Create its files first:
+
+  {certificates}
+
+Other commands then need a certificate or a token (docs/operations/security.md).
+In a network that you trust, you can instead let everybody read and change all data:
+
+  {insecure}"""
 
 OLD_RULES = """
 Users, roles and tokens are as they were {when}. Tokens that were
@@ -125,12 +136,12 @@ def print_start(founded: "Founded", data_dir: Path, *, as_json: bool) -> None:
             address=founded.address,
         )
         console.out().print(escape(text), end="", soft_wrap=True)
-        if uses_tls(founded.rules):
-            console.err().print(NEEDS_TLS, soft_wrap=True)
+        if advice := tls_advice(name, data_dir, founded.address, founded.rules):
+            console.err().print(escape(advice), soft_wrap=True)
     warn_about_old_rules(founded.rules, "when the snapshot was saved")
 
 
-def uses_tls(rules: "AccessRules") -> bool:
+def _uses_tls(rules: "AccessRules") -> bool:
     """Whether the cluster is known to use TLS. A data directory does not store the settings.
 
     Only a node with TLS accepts changes of the rules.
@@ -138,10 +149,39 @@ def uses_tls(rules: "AccessRules") -> bool:
     return bool(rules.version or os.environ.get("KVORUM_TLS_CA"))
 
 
+def _is_insecure() -> bool:
+    """Whether the environment has the setting `insecure`, in any spelling that a node accepts."""
+    return os.environ.get("KVORUM_INSECURE", "").lower() in ("on", "true", "t", "yes", "y", "1")
+
+
+def _needs_tls(address: str) -> bool:
+    return not (is_loopback(address) or _is_insecure())
+
+
+def _plain_command(name: str, data_dir: Path, address: str) -> list[str]:
+    return ["kvorum", "node", name, "--data-dir", str(data_dir), "--listen", address]
+
+
+def tls_advice(name: str, data_dir: Path, address: str, rules: "AccessRules") -> str:
+    """Explain the TLS options of `start_command`. Returns nothing if it has none."""
+    if _uses_tls(rules):
+        return NEEDS_TLS
+    if not _needs_tls(address):
+        return ""
+    host = address.rpartition(":")[0].strip("[]")
+    return EXPOSED.format(
+        address=address,
+        certificates=f"kvorum certs ca --dir .\n  kvorum certs node {name} {host} --dir .",
+        insecure=shlex.join([*_plain_command(name, data_dir, address), "--insecure", "on"]),
+    )
+
+
 def start_command(name: str, data_dir: Path, address: str, rules: "AccessRules") -> str:
     """Return the command that starts the only member. Its TLS options have example values."""
-    command = ["kvorum", "node", name, "--data-dir", str(data_dir), "--listen", address]
-    if uses_tls(rules):
+    command = _plain_command(name, data_dir, address)
+    if _is_insecure():
+        command += ["--insecure", "on"]
+    if _uses_tls(rules) or _needs_tls(address):
         command += ["--tls-ca", "ca.crt", "--tls-cert", f"{name}.crt", "--tls-key", f"{name}.key"]
         port = int(address.rpartition(":")[2])
         peer_port = port + 1 if port < _LAST_PORT else port - 1

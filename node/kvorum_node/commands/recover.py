@@ -170,8 +170,8 @@ def _print_start(made: "Survivor", data_dir: Path) -> None:
         address=made.address,
     )
     console.out().print(escape(text), end="", soft_wrap=True)
-    advice = init.NEEDS_TLS if init.uses_tls(made.rules) else MAY_NEED_TLS
-    console.err().print(advice, soft_wrap=True)
+    advice = init.tls_advice(name, data_dir, made.address, made.rules) or MAY_NEED_TLS
+    console.err().print(escape(advice), soft_wrap=True)
 
 
 def _show(

@@ -11,6 +11,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final
 
+from kvorum._shared.exposure import OPEN_WARNING
 from kvorum._shared.network.cluster_client import ClusterClient
 from kvorum.errors import KvorumError
 from kvorum_node.config import NodeConfig
@@ -98,7 +99,7 @@ def find_warnings(
         # A node that has applied nothing does not know the rules of its cluster yet.
         if node.replica.group.machine.applied and not node.replica.authorizer.rules.enabled:
             warnings[_NO_ACCESS_CONTROL] = (
-                f"everybody who can connect to {node} may read and change all data: {GUIDE}"
+                f"{OPEN_WARNING} {node} may read and change all data: {GUIDE}"
             )
     if certificate is None and node.replica.authorizer.rules.enabled:
         warnings["no_tls"] = (

@@ -143,7 +143,7 @@ def test_add_prints_how_to_start_the_node(admin: FakeAdmin) -> None:
     assert ran.out.splitlines() == [
         "n4 is a member. It becomes a voter automatically when it has caught up. Start it with",
         "",
-        "  kvorum node n4 --data-dir ./n4 --listen h4:1 --join h1:1,h2:1,h3:1",
+        "  kvorum node n4 --data-dir ./n4 --listen h4:1 --join h1:1,h2:1,h3:1 --insecure on",
         "",
     ]
 
@@ -342,3 +342,7 @@ def test_a_new_member_of_a_secured_cluster_is_started_with_tls(
     command = json.loads(member("add", "h4:1", "--json").out)["start_command"]
     tls = ["--tls-ca", "ca.crt", "--tls-cert", "n4.crt", "--tls-key", "n4.key"]
     assert command[-8:] == [*tls, "--peer-port", "7101"]
+
+    admin.outcomes["h2:1"].security_warnings.append("everybody who can connect to n2 may read")
+    assert "--peer-port 7101 --insecure on" in member("add", "h4:1").out
+    assert "--insecure" not in member("add", "127.0.0.1:1").out

@@ -2,6 +2,8 @@
 
 import json
 import os
+import re
+import shlex
 import shutil
 import stat
 import subprocess
@@ -207,7 +209,7 @@ def test_init_makes_a_cluster_of_one(tmp_path: Path) -> None:
     place = ("--data-dir", str(path), "--advertise", "h1:7100")
     ran = kvorum("init", *place)
     made = examine(path)
-    assert (ran.status, ran.err) == (0, "")
+    assert ran.status == 0
     assert f"n1 is the only member of the new cluster {made.identity.cluster_id}" in ran.out
     assert made.is_sole_voter
     again = kvorum("init", *place)
@@ -216,6 +218,19 @@ def test_init_makes_a_cluster_of_one(tmp_path: Path) -> None:
     other = kvorum("init", *place[:1], str(tmp_path / "n2"), *place[2:], "--name", "n2", "--json")
     assert json.loads(other.out)["name"] == "n2"
     assert json.loads(other.out)["index"] == 0
+
+
+@pytest.mark.parametrize(("insecure", "choices"), [(None, 2), ("off", 2), ("On", 1)])
+def test_a_node_accepts_the_printed_commands(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, insecure: str | None, choices: int
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    ran = kvorum("init", "--data-dir=n1", "--advertise=h1:7100", env={"KVORUM_INSECURE": insecure})
+    assert ("--insecure" in ran.out) == (insecure == "On")
+    for command in re.findall(r"^  kvorum (certs .*)", ran.err, re.M):
+        assert kvorum(*shlex.split(command)).status == 0
+    starts = re.findall(r"^  kvorum (node .*)", ran.out + ran.err, re.M)
+    assert [kvorum(*shlex.split(one), "--check-config").status for one in starts] == [0] * choices
 
 
 def test_init_takes_its_place_from_the_environment(tmp_path: Path) -> None:

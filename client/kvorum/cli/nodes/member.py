@@ -30,6 +30,7 @@ from kvorum._cli_base.namespace_option import NamespaceOption
 from kvorum._cli_base.options import FAILED, INTERRUPTED, ClusterOption, JsonOption
 from kvorum._cli_base.store import choose_namespace, choose_target, with_admin
 from kvorum._cli_base.transfer_view import look_with, waiting
+from kvorum._shared.exposure import OPEN_WARNING, is_loopback
 from kvorum.cli.nodes import node_commands
 from kvorum.errors import KvorumError, MembershipChangeRefused
 from kvorum.monitoring import node_status
@@ -261,6 +262,10 @@ def start_command(name: str, address: str, survey: "Survey") -> list[str]:
     if tls is not None:  # the members use TLS, too
         command += ["--tls-ca", "ca.crt", "--tls-cert", f"{name}.crt", "--tls-key", f"{name}.key"]
         command += ["--peer-port", str(tls.port)] if tls.port else []
+    warnings = node_status.security_warnings(survey.answers.values())
+    is_open = tls is None or any(warning.startswith(OPEN_WARNING) for warning in warnings)
+    if is_open and not is_loopback(address):  # like the other members
+        command += ["--insecure", "on"]
     return command
 
 

@@ -1,0 +1,16 @@
+"""What decides whether a node needs `insecure`. The commands that print its start use it too."""
+
+import ipaddress
+from typing import Final
+
+OPEN_WARNING: Final = "everybody who can connect to"
+"""How the warning begins in the status of a node that lets all other machines in."""
+
+
+def is_loopback(address: str) -> bool:
+    """Whether only this machine can connect to the address, which is `host:port`."""
+    host = address.rpartition(":")[0].strip("[]")
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host.lower() == "localhost"
