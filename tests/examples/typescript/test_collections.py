@@ -343,3 +343,10 @@ async def test_an_index_of_an_earlier_release_never_hides_null_in_a_later_field(
         assert (await kv.get_value("collection:a"))["indexes"]["i"] == index | {"gaps": True}
         await Collection(kv, "a", indexes={"i": Index(("n", "m"))}).reindex()
         assert await ts(ids, bounds={"prefix": [1]}) == ["2", "1"]
+
+        await kv.put("collection:a", {"indexes": {"i": index}})
+        await Collection(kv, "a").put_many({n: {"n": 2, "m": n} for n in range(2, 1002)})
+        with pytest.raises(Thrown, match=r"null in a later field.*reindex"):
+            await ts(ids, bounds={"prefix": [1]})
+        await kv.put("collection:a", {"indexes": {"i": index | {"not_null": True}}})
+        assert await ts(ids, bounds={"prefix": [1]}) == ["1"]

@@ -229,13 +229,50 @@ async def test_none_is_the_lowest_value_and_is_not_unique(memory: KV) -> None:
     assert await chores.delete_all("i", prefix=(7,)) == 4
 
 
-async def test_an_older_index_without_none_needs_no_step(memory: KV) -> None:
+async def test_a_small_older_index_needs_no_step_until_it_has_none(memory: KV) -> None:
     await without_nulls(memory)
     await (chores := app(memory, PAIR)).put_many({1: {"user": 7, "due": 1}, 2: {"due": 1}})
     assert await ids(chores, prefix=(7,)) == "1"
-    with counting(memory) as trips:
-        await chores.find("i", prefix=(7,))
-    assert trips.requests == ["list", "list"]  # the page and the catalog
+    await memory.put("c:3", {"user": 7}, index_entries=[])  # as version 0.12.0 writes it
+    with pytest.raises(IndexIncomplete, match="reindex"):
+        await chores.count("i", prefix=(7,))
+
+
+async def test_a_gap_beyond_the_first_page_is_not_overlooked(memory: KV) -> None:
+    await without_nulls(memory)
+    chores, size = app(memory, PAIR), limits.DEFAULT_PAGE_RECORDS
+    await chores.put_many({n: {"user": n, "due": 1} for n in range(size)})
+    await memory.put("c:x", {"user": 7}, index_entries=[])
+    for search in (chores.find, chores.count):
+        with pytest.raises(IndexIncomplete, match="reindex"):
+            await search("i", prefix=(7,))
+    with pytest.raises(IndexIncomplete, match="reindex"):
+        await Paginator(memory, index="c:i").page()
+    assert await ids(chores, prefix=(7,), start=(7, 0)) == "7"
+    await chores.reindex()
+    assert await ids(chores, prefix=(7,)) == "x7"
+
+
+@pytest.mark.parametrize("is_old", [False, True])
+async def test_a_model_without_none_needs_no_look_at_the_records(
+    memory: KV, is_large: bool, is_old: bool
+) -> None:
+    model = create_model("Chore", user=int, due=int)
+    if is_old:
+        await without_nulls(memory)
+    chores, script = app(memory, PAIR, model), app(memory, PAIR)
+    await chores.put_many({n: model(user=7, due=n) for n in (1, 2)})
+    assert await ids(chores, prefix=(7,)) == "12"
+    if is_old:
+        await chores.reindex()
+    for program in (chores, script):
+        assert await ids(program, prefix=(7,)) == "12"
+        with counting(memory) as trips:
+            await program.find("i", prefix=(7,))
+        assert trips.requests == ["list", "list"]  # the page and the catalog
+    await script.put(3, {"user": 7})
+    with pytest.raises(IndexIncomplete, match="reindex"):
+        await script.find("i", prefix=(7,))
 
 
 @pytest.mark.parametrize("writer", ["this version", "earlier version"])

@@ -25,7 +25,7 @@ from kvorum.patterns.collection.flat_keys import is_nested
 from kvorum.patterns.collection.indexes import IndexedValue, Schema, check_limits
 from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.rules import Rule, Value
-from kvorum.patterns.collection.samples import look_for_gaps, resolved, sample_of
+from kvorum.patterns.collection.samples import resolved, sample_of
 from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import Deadline, has_hash_tag, partition_count, take_turn
 
@@ -241,8 +241,6 @@ class Catalog:
         for at, rule in enumerate(rules):
             if rule.name in version.binding:
                 rules[at] = await resolved(self.kv, rule, codec, written, deadline)
-        if written is None:
-            await look_for_gaps(self.records, rules, codec, deadline)
         self._plans[written] = version, rules
         return version, rules
 

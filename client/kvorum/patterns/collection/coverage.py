@@ -3,16 +3,20 @@
 the stored index                                refuses
 sorts a field differently than the model        everything but the stored text of this field
 lacks the default of the model                  a search that can select one of the defaults
-lacks records with None in a later field        a search that can select None
+can lack records with None in a later field     a search that can select None
 """
 
 from collections.abc import Mapping
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
-from kvorum.errors import InvalidArgument
-from kvorum.patterns.collection.rules import Rule
+from kvorum.codecs import Codec
+from kvorum.errors import DecodeError, IndexRequired, InvalidArgument, PermissionDenied
+from kvorum.patterns.collection.records import Records
+from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.patterns.collection.values import PLAIN, parts_of
+from kvorum.toolkit import Deadline
 
 _OTHER_ORDER: Final = {
     *((own, stored) for own in ("decimal", "float", "time") for stored in (None, "text")),
@@ -22,15 +26,10 @@ _OTHER_ORDER: Final = {
 """Pairs of the type of a model, and a type of the catalog that sorts its values wrongly."""
 
 
-def problem_of(
-    rule: Rule, bounds: Mapping[str, Any], *, is_count: bool, is_strict: bool
-) -> str | None:
-    """Return why the result could be wrong. `is_strict` refuses gaps that are only possible."""
+def problem_of(rule: Rule, bounds: Mapping[str, Any], *, is_count: bool) -> str | None:
+    """Return why the result could be wrong, according to the definitions."""
     if not (rule.own and rule.is_defined):
         return "does not have all records"
-    may_have_gaps = rule.stored.has_gaps or (is_strict and rule.may_have_gaps)
-    if may_have_gaps and _can_select_none(bounds, len(rule.stored.types) - 1):
-        return "can lack records with None in a later field"
     prefix = bounds.get("prefix")
     exact = parts_of(bounds.get("value", prefix if isinstance(prefix, tuple) else ()))
     for at, (kind, stored) in enumerate(zip(rule.own.types, rule.stored.types, strict=False)):
@@ -50,7 +49,26 @@ def problem_of(
     return None
 
 
-def _can_select_none(bounds: Mapping[str, Any], last: int) -> bool:
+async def refuse_gaps(
+    records: Records, rule: Rule, codec: Codec[Any], revision: int, deadline: Deadline
+) -> None:
+    """Raise unless the records show that none lacked its entry for None at this revision.
+
+    Each search must look again, because version 0.12.0 adds such records without a trace.
+    """
+    with suppress(DecodeError, IndexRequired, InvalidArgument, PermissionDenied):
+        read = partial(records.first_page, deadline, revision=revision if revision > 0 else None)
+        page = await read(keys_only=True)
+        if page.complete and not all(rule.entries_in(one.index_entries) for one in page):
+            page = await read()
+        without = (one for one in page if not rule.entries_in(one.index_entries))
+        values = (Value(one.key, one.value, codec) for one in without)
+        if page.complete and not any(map(rule.with_nulls.index_entries, values)):
+            return
+    raise rule.incomplete("can lack records with None in a later field")
+
+
+def can_select_none(bounds: Mapping[str, Any], last: int) -> bool:
     """False for a whole tuple, and for a range that compares only the last field."""
     if "value" in bounds:
         return None in parts_of(bounds["value"])

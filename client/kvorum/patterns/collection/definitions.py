@@ -103,6 +103,8 @@ class Definition:
     """Whether a record with None in a later field gets an entry."""
     has_gaps: bool = False
     """Whether such a record without an entry may exist."""
+    not_null: bool = False
+    """Whether a model allows no None in the later fields, so that they need no such entries."""
     complete: bool = False
     was_complete: bool = False
     """It is being repaired or rebuilt, and programs still rely on its unique values."""
@@ -142,6 +144,7 @@ class Definition:
             codec=None if has_json else body.get("codec"),
             has_nulls=has_nulls,
             has_gaps=bool(body.get("gaps")),
+            not_null=bool(body.get("not_null")),
             complete=bool(stored.get("complete")),
             was_complete=bool(stored.get("was_complete")),
         )
@@ -160,6 +163,7 @@ class Definition:
             types=list(self.types) if any(self.types) else None,
             ignore_case=self.ignore_case or None,
             gaps=self.has_gaps or None,
+            not_null=self.not_null or None,
         )
         if self.has_nulls:
             body = {"fields": [_WRAPPER_OF_NULLS], "codec": body}

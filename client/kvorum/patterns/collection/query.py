@@ -15,7 +15,7 @@ from kvorum.entry import Entry, Page
 from kvorum.errors import IndexIncomplete, InvalidArgument, PermissionDenied
 from kvorum.patterns.collection.bounds import Bounds, in_other_class
 from kvorum.patterns.collection.catalog import Catalog
-from kvorum.patterns.collection.coverage import problem_of
+from kvorum.patterns.collection.coverage import can_select_none, problem_of, refuse_gaps
 from kvorum.patterns.collection.rules import Rule
 from kvorum.patterns.collection.values import TYPED, encode, parts_of, time_mismatch
 from kvorum.patterns.collection.versions import Version
@@ -55,14 +55,12 @@ async def search(
             return rule
         if (own.unique and not rule.stored.unique) or not rule.stored.complete:
             raise rule.incomplete()
-        is_doubtful = problem_of(rule, bounds, is_count=is_count, is_strict=True)
+        is_doubtful = problem_of(rule, bounds, is_count=is_count)
         if is_doubtful or (rule.model and rule.stored.is_open) or not own.encodes_like(rule.stored):
             if (rules := catalog.planned(version)) is None:
                 raise _Unplanned
             rule = next(one for one in rules if one.name == name)
-            # A model that allows None probably has it, and a deletion must not leave records.
-            is_strict = bool(rule.model) or checks_all
-            if problem := problem_of(rule, bounds, is_count=is_count, is_strict=is_strict):
+            if problem := problem_of(rule, bounds, is_count=is_count):
                 raise rule.incomplete(problem)
         return rule
 
@@ -85,6 +83,9 @@ async def search(
                 continue
             if version.revision:
                 _check_fit(rule, bounds, page.entries, checks_all=checks_all)
+                if rule.may_have_gaps and can_select_none(bounds, len(rule.stored.types) - 1):
+                    codec = codec_of(catalog.type)
+                    await refuse_gaps(catalog.records, rule, codec, page.revision, deadline)
                 classes = (name, *(type(p) for one in bounds.values() for p in parts_of(one)))
                 if page.entries:
                     fitting.add(classes)
@@ -108,7 +109,7 @@ async def list_index(
 
     def select(version: Version) -> Arguments:
         stored = version.indexes.get(name)
-        if stored and (not stored.complete or (stored.has_gaps and bounds.get("value") is None)):
+        if stored and not stored.complete:
             raise _incomplete(catalog, name)
         texts = {n: b for n, b in bounds.items() if b and isinstance(b, str) and b[0] != TYPED}
         if stored is None or not stored.is_wrapped:
@@ -117,9 +118,13 @@ async def list_index(
         return bounds | {side: encode(bound, name) for side, bound in converted.items()}
 
     page, version = await _read(catalog, select, deadline, options)
+    stored = version.indexes.get(name)
+    rule = stored and Rule(catalog.schema, name, stored, None)
+    if rule and rule.may_have_gaps and bounds.get("value") is None:
+        await refuse_gaps(catalog.records, rule, options["type"], page.revision, deadline)
     # Another name can be an index that the program maintains itself, on other keys.
     has_records = any(entry.key.startswith(catalog.schema.prefix) for entry in page)
-    if version.revision and name not in version.indexes and has_records:
+    if version.revision and not stored and has_records:
         raise _incomplete(catalog, name)
     return page
 

@@ -56,13 +56,13 @@ class Redefinition:
         relied_on = [name for name, rule in self._rules.items() if not rule.stored.is_new]
         if not (changed := [name for name in relied_on if during[name] != self._stored[name]]):
             return during
-        different, with_gaps = await self._try(during)
+        different = await self._try(during)
         unprotected: list[str] = []
         for name in changed:
             new, old, twin = during[name], self._stored[name], self._stored.get(name + TWIN)
             has_twin = twin and twin.complete and _reading(twin) == _reading(new)
             if name not in different or _reading(new) == _reading(old):
-                has_gaps = new.has_gaps or name in with_gaps
+                has_gaps = new.has_nulls and self._rules[name].may_have_gaps
                 during[name] = replace(self._for_both_models(name, new), has_gaps=has_gaps)
             elif has_twin or not old.unique or name.endswith(TWIN):
                 during[name] = replace(new, complete=False, was_complete=not new.is_new)
@@ -103,7 +103,8 @@ class Redefinition:
             found = await resolved(self._catalog.kv, rule, self._codec, dict, deadline)
             new = (found.stored if stored.is_open else stored).with_checks_of(own)
         has_nulls = own.has_nulls or stored.has_nulls or stored.has_gaps
-        return replace(new, has_nulls=has_nulls)
+        not_null = (own.not_null or stored.not_null) and not has_nulls
+        return replace(new, has_nulls=has_nulls, not_null=not_null)
 
     def _has_successor(self, rule: Rule) -> bool:
         """Whether the program has the same index under a new name, as in a rolling deploy."""
@@ -125,10 +126,10 @@ class Redefinition:
         )
         return replace(index, json=sources)
 
-    async def _try(self, indexes: dict[str, Definition]) -> tuple[set[str], set[str]]:
-        """Return the indexes whose entries would change, and those that would get ones for None."""
+    async def _try(self, indexes: dict[str, Definition]) -> set[str]:
+        """Return the indexes whose entries would change, apart from new ones for None."""
         rules = [self._rules[name].under(one) for name, one in indexes.items()]
-        different, with_gaps = set[str](), set[str]()
+        different = set[str]()
         cursor, is_complete = None, False
         while not is_complete:
             page = await self._catalog.records.page(
@@ -140,11 +141,11 @@ class Redefinition:
                     new = {rule: rule.index_entries(value, kept) for rule in rules}
                     check_limits(entry_set(chain(*new.values())))
                 for rule, computed in new.items():
-                    if entry_set(computed) != (old := rule.entries_in(kept)):
-                        is_gap = not old and has_none(computed[0].value)
-                        (with_gaps if is_gap else different).add(rule.name)
+                    old = rule.entries_in(kept)
+                    if entry_set(computed) != old and (old or not has_none(computed[0].value)):
+                        different.add(rule.name)
             cursor, is_complete = page.cursor, page.complete
-        return different, with_gaps
+        return different
 
 
 @contextmanager

@@ -86,8 +86,9 @@ class Rule:
         self.is_defined = self.role in (Role.OWNER, Role.OTHER_MODEL)
         self.definition = stored.with_checks_of(own) if own and self.is_defined else stored
         self.omits_nulls = stored.omits_nulls
-        self.may_have_gaps = self.omits_nulls and bool(own and own.has_nulls)
-        """Whether an earlier version may have left out a record with None (samples.py)."""
+        allows_null = not (stored.not_null or (own and own.not_null))
+        self.may_have_gaps = stored.has_gaps or (self.omits_nulls and allows_null)
+        """Whether a record with None in a later field may lack its entry (coverage.py)."""
         self.probed = set[int]()
         """The positions of the fields whose validators amendments.py has tried."""
         self._sources = stored.json or tuple(map(Source, stored.fields or ()))
@@ -216,12 +217,12 @@ class Rule:
     def leaves_out(self, value: Value) -> bool:
         """Whether a record without an entry lacks it only because a later field is None."""
         try:
-            return self.omits_nulls and bool(self._with_nulls.index_entries(value))
+            return self.omits_nulls and bool(self.with_nulls.index_entries(value))
         except (IndexRequired, InvalidArgument):  # Its other fields have another type.
             return self.stored.json is not None
 
     @cached_property
-    def _with_nulls(self) -> "Rule":
+    def with_nulls(self) -> "Rule":
         return self.under(replace(self.stored, has_nulls=True))
 
     def _by_program(self, value: Value, kept: Iterable[IndexEntry]) -> list[IndexedValue]:

@@ -1,8 +1,8 @@
 """Looks at some records, where a definition of an earlier version does not say enough.
 
 An open index does not name the keys of its fields, and an index without a type can have times as
-its entries. A writer that read the JSON in another way could free a unique value. An index of
-several fields can lack records. The results stay in the program until `reindex` stores them.
+its entries. A writer that read the JSON in another way could free a unique value.
+The results stay in the program until `reindex` stores them.
 """
 
 from contextlib import suppress
@@ -15,7 +15,6 @@ from kvorum.entry import Entry
 from kvorum.errors import DecodeError, IndexRequired, PermissionDenied
 from kvorum.kv import KV
 from kvorum.patterns.collection.definitions import Definition, Source
-from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.rules import Rule, Value, entry_set
 from kvorum.toolkit import Deadline
 
@@ -77,17 +76,3 @@ def explains(rule: Rule, choice: Definition, record: Entry[bytes], codec: Codec[
     except IndexRequired:
         return False
     return entry_set(computed) == rule.entries_in(record.index_entries)
-
-
-async def look_for_gaps(
-    records: Records, rules: list[Rule], codec: Codec[Any], deadline: Deadline
-) -> None:
-    """Find out whether the first page has a record that lacks its entry for None."""
-    if doubtful := [rule for rule in rules if rule.may_have_gaps]:
-        with suppress(PermissionDenied):
-            page = await records.first_page(deadline)
-            for rule in doubtful:
-                without = (one for one in page if not rule.entries_in(one.index_entries))
-                if any(rule.leaves_out(Value(one.key, one.value, codec)) for one in without):
-                    rule.stored = replace(rule.stored, has_gaps=True)
-                rule.may_have_gaps = not page.complete

@@ -43,8 +43,6 @@ type Rule<T> = {
   resolved?: Definition;
   /** Whether the program declares unique values, but other records may have the same. */
   isUnenforced?: boolean;
-  /** Whether a search has looked for records that an earlier version has left out. */
-  isExamined?: boolean;
 };
 
 /** The catalog has changed, so the write must read it again. */
@@ -120,30 +118,35 @@ export class Catalog<T> {
     }
   }
 
-  /** Throws if the search can select null in a later field, and such records lack their entries. */
-  async checkGaps(index: string, selected: Selection): Promise<void> {
-    const rule = this.rules.get(index)!;
-    const { definition, own } = rule;
-    if (!(definition.omitsNulls || definition.hasGaps)) return;
-    if (!maySelectNull(definition, selected)) return;
-    if (!definition.hasGaps && !rule.isExamined) {
-      // Earlier versions do not store `gaps`. Like Python, look at the first page of records.
-      const page = await this.kv.list({ prefix: utf8(`${this.name}:`) }).catch(ignoreDenial);
-      const reading = definition.isOpen ? readings(definition)[0] : definition;
-      definition.hasGaps = (page?.records ?? []).some((record) => {
-        try {
-          return (
-            isRecord(this.name, record) && leavesOut(reading, JSON.parse(`${record.value}`), own)
-          );
-        } catch {
-          return false;
-        }
-      });
-      rule.isExamined = true;
-    }
-    if (definition.hasGaps) {
+  /** Throws if the search can select null in a later field, and such records can lack entries. */
+  async checkGaps(index: string, selected: Selection, revision: bigint): Promise<void> {
+    const { definition, own } = this.rules.get(index)!;
+    const { hasGaps, omitsNulls, notNull } = definition;
+    if (!(hasGaps || (omitsNulls && !notNull)) || !maySelectNull(definition, selected)) return;
+    // Version 0.12.0 adds such records without a trace, so each search must look at all records.
+    const request = { prefix: utf8(`${this.name}:`), revision: revision > 0n ? revision : 0n };
+    const withoutEntry = async (keysOnly: boolean) => {
+      const page = await this.kv.list({ ...request, keysOnly }).catch(ignoreDenial);
+      if (!page || page.nextPageToken.length) return undefined;
+      return page.records.filter(
+        (record) =>
+          isRecord(this.name, record) &&
+          !record.indexEntries.some((one) => one.index === `${this.name}:${index}`),
+      );
+    };
+    let records = await withoutEntry(true);
+    if (records?.length) records = await withoutEntry(false);
+    const reading = definition.isOpen ? readings(definition)[0] : definition;
+    const needsEntry = ({ value }: StoredRecord) => {
+      try {
+        return valuesOf({ ...reading, omitsNulls: false }, fromJson(value), own).length > 0;
+      } catch {
+        return true;
+      }
+    };
+    if (!records || records.some(needsEntry)) {
       throw new Error(
-        `the index "${index}" lacks the records with null in a later field: call Python's reindex`,
+        `the index "${index}" can lack records with null in a later field: call Python's reindex`,
       );
     }
   }

@@ -220,7 +220,7 @@ export class Collection<T> {
       if (page.revision < 0 ? revision !== known : revision > page.revision) continue;
       const isCurrent = isDeepStrictEqual(index, this.catalog.select(name, wanted));
       if (!isCurrent) continue;
-      await this.catalog.checkGaps(name, index);
+      await this.catalog.checkGaps(name, index, page.revision);
       return [page, index] as const;
     }
   }

@@ -52,6 +52,7 @@ export type StoredDefinition = {
   json?: Source[] | null;
   unproven?: Source[] | null;
   gaps?: boolean | null;
+  not_null?: boolean | null;
   misread_model?: string | null;
   codec?: string | StoredDefinition | null;
 };
@@ -91,6 +92,8 @@ export function parse(stored: StoredDefinition) {
     omitsNulls: !hasNulls && (body.fields?.length ?? 0) > 1,
     /** Whether such a record without an entry may exist. */
     hasGaps: Boolean(body.gaps),
+    /** Whether a model of Python allows no null in the later fields. */
+    notNull: Boolean(body.not_null),
     /** Whether no declaration says where the fields are stored, as in a catalog of 0.5.0. */
     isOpen: Boolean(body.fields && !json && !body.codec),
   };
