@@ -155,7 +155,7 @@ async def test_a_script_is_refused_once_the_json_differs_from_the_model(memory: 
 
 
 async def test_an_undeclared_nested_float_is_refused(memory: KV) -> None:
-    with pytest.raises(InvalidArgument, match="not float"):
+    with pytest.raises(InvalidArgument, match=r"not float: .*type=float"):
         await users(memory, Index("a.b")).put("1", {"a": {"b": 4.5}})
 
 

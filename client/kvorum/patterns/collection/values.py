@@ -184,9 +184,11 @@ def encode(value: object, index: str) -> str:
             return TYPED + "".join(NONE if one is None else _ordered(one) for one in parts)
         return TYPED + _ordered(*parts)
     except InvalidArgument:
+        has_float = any(isinstance(one, float) for one in parts)
+        hint = ": a float needs an index with type=float" if has_float else ""
         raise InvalidArgument(
             f"a value of the index {index!r} must be text, an integer of 64 bits, a time with a "
-            f"zone, a value of its declared type, or a tuple of them, not {kinds_of(parts)}"
+            f"zone, a value of its declared type, or a tuple of them, not {kinds_of(parts)}{hint}"
         ) from None
 
 
