@@ -86,7 +86,7 @@ def for_write(
     rule: Rule, stored: Definition, value: Value, entries: list[IndexedValue]
 ) -> Definition | None:
     """Return the definition that the catalog must have before this record is written, if any."""
-    if rule.omits_nulls and not (entries or stored.has_gaps) and rule.leaves_out(value):
+    if rule.stored.omits_nulls and not (entries or stored.has_gaps) and rule.leaves_out(value):
         return replace(stored, has_gaps=True)
     if not (rule.role is Role.OWNER and stored.json) or value.codec is JSON:
         return None

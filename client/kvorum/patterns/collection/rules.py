@@ -85,9 +85,8 @@ class Rule:
         self.role = self._role()
         self.is_defined = self.role in (Role.OWNER, Role.OTHER_MODEL)
         self.definition = stored.with_checks_of(own) if own and self.is_defined else stored
-        self.omits_nulls = stored.omits_nulls
         allows_null = not (stored.not_null or (own and own.not_null))
-        self.may_have_gaps = stored.has_gaps or (self.omits_nulls and allows_null)
+        self.may_have_gaps = stored.has_gaps or (stored.omits_nulls and allows_null)
         """Whether a record with None in a later field may lack its entry (coverage.py)."""
         self.probed = set[int]()
         """The positions of the fields whose validators amendments.py has tried."""
@@ -217,7 +216,7 @@ class Rule:
     def leaves_out(self, value: Value) -> bool:
         """Whether a record without an entry lacks it only because a later field is None."""
         try:
-            return self.omits_nulls and bool(self.with_nulls.index_entries(value))
+            return bool(self.with_nulls.index_entries(value))
         except (IndexRequired, InvalidArgument):  # Its other fields have another type.
             return self.stored.json is not None
 
@@ -321,7 +320,7 @@ class Rule:
             raise
 
     def _encode(self, values: list[Any], unchecked: Unchecked | None = None) -> list[IndexedValue]:
-        if self.omits_nulls:
+        if self.stored.omits_nulls:
             values = [one for one in values if not has_none(one)]
         return self.schema.index_entries_in(
             self.name,
