@@ -198,7 +198,7 @@ def test_a_command_may_not_require_a_new_option() -> None:
 
 
 def test_the_list_has_each_line_of_the_previous_release(tmp_path: Path) -> None:
-    """Otherwise a break could be hidden by deleting its line."""
+    """Otherwise a break could be hidden by deleting its line, or by adding one without a step."""
     if release.current_version(ROOT) != releases.PREVIOUS:
         pytest.skip("`make release` has written the list of a release that is not recorded yet")
     paths = ("deploy", "docs", "tools", "README.md", TYPESCRIPT)
@@ -206,4 +206,6 @@ def test_the_list_has_each_line_of_the_previous_release(tmp_path: Path) -> None:
     command = [python, "-m", "tools.releases.surface", "--print", Path(python).parent]
     lines = subprocess.check_output(command, cwd=ROOT, text=True).splitlines()
     assert len(lines) > 5000
-    assert set(lines) - promises.read(surface.FILE).keys() == set()
+    listed = promises.read(surface.FILE)
+    assert set(lines) - listed.keys() == set()
+    assert [line for line in surface.broken(set(lines), listed) if listed[line] is None] == []
