@@ -1,8 +1,8 @@
 """Finds out whether a call is made by the body of a transaction.
 
 A body belongs to the task or thread that runs it. Other tasks and threads can inherit its context,
-but are no part of it. A coroutine that the body waits for in `LoopThread.call` or `asyncio.gather`
-is a part of it.
+but are no part of it. Neither is a signal handler that interrupts it. A coroutine that the body
+waits for in `LoopThread.call` or `asyncio.gather` is a part of it.
 
 Outside of a body, a call only reads one context variable.
 """
@@ -18,6 +18,7 @@ from typing import Any, Final
 from kvorum._platform.gathering import gathered_by
 from kvorum._platform.greenlets import caller_id
 from kvorum._platform.primitives import running_loop
+from kvorum._platform.signals import is_signal_handler
 
 open_bodies: Final[ContextVar[tuple["Body", ...]]] = ContextVar("open_bodies", default=())
 
@@ -50,7 +51,9 @@ class Body:
     def is_calling(self) -> bool:
         """Whether the current call is made by this body."""
         if _caller() in self._callers:
-            return not self._is_exempt(self._stack())
+            return not (
+                self._is_exempt(self._stack()) or any(map(is_signal_handler, self._stack()))
+            )
         own, task = self._task, _current_task()
         if own is None or task is None or self._is_exempt(self._stack()):
             return False

@@ -3,9 +3,11 @@
 import asyncio
 import inspect
 import logging
+import signal
 from collections.abc import AsyncIterator, Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
+from functools import partial
 from typing import Any
 
 import pytest
@@ -182,6 +184,27 @@ async def test_gather_may_use_the_transaction_and_caches(memory: KV) -> None:
 
     await memory.transaction().run(body)
     assert (await memory.get_value("n"), len(await users.find("city", "Oslo"))) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    "handler",
+    [
+        lambda kv, _number, _frame: kv.delete("a"),
+        lambda kv, *_: (signal.signal(signal.SIGINT, signal.SIG_IGN), kv.delete("a")),
+    ],
+)
+def test_a_signal_handler_is_no_part_of_the_body(blocking: SyncKV, handler: Any) -> None:
+    def body(_: object) -> None:
+        signal.raise_signal(signal.SIGINT)
+        with pytest.raises(InvalidArgument, match="no part"):
+            blocking.get("a")
+
+    previous = signal.signal(signal.SIGINT, partial(handler, blocking))
+    try:
+        blocking.transaction().run(body)
+    finally:
+        signal.signal(signal.SIGINT, previous)
+    assert not blocking.exists("a")
 
 
 def test_the_cache_of_a_framework_is_allowed(request: pytest.FixtureRequest) -> None:
