@@ -156,6 +156,8 @@ def test_an_argument_with_hidden_data_is_refused(cache: Cache[Any]) -> None:
         ({"tags": ["user:{user.id}"]}, "tags=lambda user: [f'user:{user.id}']"),
         ({"tags": ["user:{}"]}, "not templates"),
         ({"key": lambda user: "profile:{user}"}, "f'profile:{user}'"),
+        ({"key": lambda u: "profile:{u}"}, "key=lambda u: f'profile:{u}'"),
+        ({"tags": lambda u: ["user:{u}"]}, "tags=lambda u: [f'user:{u}']"),
         ({"tags": lambda user: ["all", "user:{user}"]}, "f'user:{user}'"),
         ({"tags": lambda user: ["a", "b", "user:{user}"]}, "f'user:{user}'"),
     ],
@@ -256,7 +258,32 @@ def test_a_class_body_cannot_cache_variants_of_one_function(cache: Cache[Any]) -
     assert scope["Site"].page() == "de home"
     source = "class Shop:\n def page(): ...\n german = cache.cached()(in_language('de')(page))"
     with pytest.raises(InvalidArgument, match=re.escape("pass ignore=['language']")):
-        exec(source, scope)
+        exec(source + "\n french = cache.cached()(in_language('fr')(page))", scope)
+
+
+def test_a_decorator_cannot_cache_variants_of_its_function(cache: Cache[Any]) -> None:
+    def translated(page: Callable[[], str]) -> dict[str, Any]:
+        return {one: cache.cached()(in_language(one)(page)) for one in ("de", "fr")}
+
+    scope: dict[str, Any] = {"__name__": "views", "cache": cache, "translated": translated}
+    with pytest.raises(InvalidArgument, match=re.escape("pass ignore=['language']")):
+        exec("@translated\ndef page(): return 'home'", scope)
+    exec("@cache.cached(key=lambda: 'outer')\n@cache.cached()\ndef one(): return 1", scope)
+    exec("@cache.cached()\n@cache.cached(key=lambda: 'inner')\ndef two(): return 2", scope)
+    assert (scope["one"](), scope["two"]()) == (1, 2)
+
+
+def test_a_decorator_of_wrapt_cannot_hide_its_variables(cache: Cache[Any]) -> None:
+    wrapt = pytest.importorskip("wrapt")
+
+    def page() -> str:
+        return "home"
+
+    language = "de"
+    translated = wrapt.FunctionWrapper(page, lambda wrapped, *_: f"{language} {wrapped()}")
+    with pytest.raises(InvalidArgument, match=re.escape("pass ignore=['FunctionWrapper']")):
+        cache.cached()(translated)
+    assert cache.cached(ignore=["FunctionWrapper"])(translated)() == "de home"
 
 
 def test_the_functions_of_a_factory_differ_in_the_value_of_each_variable(cache: Cache[Any]) -> None:

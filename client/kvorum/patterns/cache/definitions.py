@@ -19,11 +19,16 @@ from hashlib import sha256
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
+from weakref import WeakValueDictionary
 
 _OPTIONS: Final[Any] = {"annotation_format": 3} if sys.version_info >= (3, 14) else {}
 """3 is `annotationlib.Format.FORWARDREF`. An annotation can name a class that is defined later."""
 
 _UNBOUND: Final = object()
+
+_defining: Final["WeakValueDictionary[tuple[int, str], Definition]"] = WeakValueDictionary()
+"""What was cached before its module had its name, by the ID of the globals and by this name.
+A class body or a decorator can create several variants in that time."""
 
 
 class Definition:
@@ -62,7 +67,8 @@ class Definition:
 
     def _variables(self) -> Iterator[tuple[str, object]]:
         for layer in [self.original] if self._is_the_only_one() else self._layers:
-            if not isinstance(layer, FunctionType):  # a bound method, a partial or another object
+            # A bound method, a partial or another object. A proxy of wrapt would pass `isinstance`.
+            if type(layer) is not FunctionType:
                 yield type(layer).__name__, layer
                 continue
             for name, cell in zip(layer.__code__.co_freevars, layer.__closure__ or (), strict=True):
@@ -78,10 +84,14 @@ class Definition:
         """Whether the module is defining the name for the first time, or has this very function."""
         if not isinstance(self.original, FunctionType) or "<" in self.original.__qualname__:
             return False
-        found = _look_up(self.original.__globals__, self.original.__qualname__)
-        if found is _UNBOUND:
-            found = _look_up_in_class_body(self.original)
-        return found is _UNBOUND or found is self._layers[0]
+        names, name = self.original.__globals__, self.original.__qualname__
+        if (found := _look_up(names, name)) is not _UNBOUND:
+            return found is self._layers[0]
+        # Another cache can be one of the decorators.
+        earlier = _defining.get((id(names), name), self)._layers[0]  # noqa: SLF001 - the same class
+        if is_only := any(earlier is layer for layer in self._layers):
+            _defining[id(names), name] = self
+        return is_only
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
@@ -107,17 +117,6 @@ def _look_up(names: dict[str, Any], path: str) -> object:
     for name in rest:
         found = getattr(found, name, _UNBOUND)
     return found
-
-
-def _look_up_in_class_body(function: FunctionType) -> object:
-    """While the body of a class runs, only its frame has the names that it has defined."""
-    owner, _, name = function.__qualname__.rpartition(".")
-    frame = inspect.currentframe()
-    while frame is not None:
-        if frame.f_code.co_qualname == owner and frame.f_globals is function.__globals__:
-            return frame.f_locals.get(name, _UNBOUND)
-        frame = frame.f_back
-    return _UNBOUND
 
 
 def _is_importable(value: Any) -> bool:

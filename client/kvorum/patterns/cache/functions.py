@@ -14,7 +14,7 @@ from typing import Annotated, Any, Final, Self, get_args, get_origin
 
 from kvorum.codecs import Codec
 from kvorum.errors import InvalidArgument
-from kvorum.patterns.cache.definitions import Definition
+from kvorum.patterns.cache.definitions import Definition, signature_of
 from kvorum.patterns.cache.function_keys import describe, details, hash_of
 from kvorum.patterns.cache.records import Call, check_key, check_tags
 from kvorum.patterns.cache.result_types import UNUSABLE_ANNOTATION, evaluate, result_type
@@ -94,7 +94,7 @@ class FunctionCalls:
         if self._key is not None:
             key = check_key(self._key(*args, **kwargs) if callable(self._key) else self._key)
             if "{" in key and _is_constant_of(self._key, key):
-                self._check_template(key, "key=lambda {}: f{!r}")
+                self._check_template(key, "key=lambda {}: f{!r}", self._key)
             return CallKey.of(key, self._call)
         bound = self._definition.signature.bind_partial(*args, **kwargs)
         key, found = self._default_key(bound, _CALL_ADVICE)
@@ -106,7 +106,7 @@ class FunctionCalls:
         tags = check_tags(self._tags(*args, **kwargs) if callable(self._tags) else self._tags)
         for tag in tags:
             if "{" in tag and _is_constant_of(self._tags, tag):
-                self._check_template(tag, "tags=lambda {}: [f{!r}]")
+                self._check_template(tag, "tags=lambda {}: [f{!r}]", self._tags)
         return tags
 
     def keys_to_forget(self, args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> set[str]:
@@ -184,14 +184,17 @@ class FunctionCalls:
                 "complete, write key=lambda *_, **__: KEY"
             )
 
-    def _check_template(self, text: str, repair: str) -> None:
+    def _check_template(self, text: str, repair: str, source: Any = None) -> None:
+        """`source` is the function that has returned the text. It has its own names."""
         parameters = self._definition.signature.parameters
+        own = {} if source is None else signature_of(source).parameters
         for name in _PLACEHOLDER.findall(text):
             is_position = bool(parameters) and (not name or name.isdigit())
-            if is_position or name in parameters or name in self._definition.variables:
+            if is_position or name in {*parameters, *own, *self._definition.variables}:
+                names = ", ".join(own if name in own else parameters)
                 raise InvalidArgument(
                     f"keys and tags are not templates, so all calls of {self._definition.name} "
-                    f"would have {text!r}: write {repair.format(', '.join(parameters), text)}"
+                    f"would have {text!r}: write {repair.format(names, text)}"
                 )
 
     def _check_response(self) -> None:
