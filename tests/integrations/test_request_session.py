@@ -2,6 +2,7 @@
 
 from base64 import urlsafe_b64decode
 from contextlib import nullcontext
+from copy import copy, deepcopy
 from functools import partial
 from typing import Any
 from unittest.mock import create_autospec, patch
@@ -171,6 +172,9 @@ async def test_a_change_that_nothing_would_store_raises(kv: KV) -> None:
             with pytest.raises(InvalidArgument, match="the response has begun"):
                 change()
         assert (data.pop("a", None), data.setdefault("user", "bob")) == (None, "ann")
+        for copied in copy(data), deepcopy(data):
+            copied["a"] = 1
+            assert copied == {"user": "ann", "a": 1}
         await request.state.session.logout()
 
     async def page(request: Request) -> Response:

@@ -74,6 +74,10 @@ class SessionDict(dict[str, Any]):
         self._check_change(self)
         return super().popitem()
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Copies and pickles are plain, so they can be filled after the response has begun."""
+        return dict, (dict(self),)
+
     def _check_change(self, is_change: object) -> None:
         if self.is_saved and is_change:
             raise InvalidArgument(
