@@ -20,6 +20,7 @@ from kvorum import (
     UnknownFlag,
     limits,
 )
+from kvorum.patterns import SessionStore
 from kvorum.patterns.flags import FeatureFlags, local_copy
 from kvorum.patterns.flags.local_copy import LocalCopy
 from kvorum.patterns.flags.rules import Context, Flag, Reason
@@ -289,6 +290,14 @@ async def test_transactions_are_never_seen_in_part(kv: KV) -> None:
 
 
 # Values and reasons.
+
+
+async def test_a_default_can_come_from_a_session(kv: KV) -> None:
+    _, session = await SessionStore(kv, ttl=60).create(data={"menu": ["old"], "theme": {}})
+    flags = FeatureFlags(kv)
+    for name, value in ("menu", ["new"]), ("theme", {"dark": True}):
+        await flags.set(name, variants={"only": value}, percentage=100)
+        assert flags.value(name, None, session.data[name]) == value
 
 
 async def test_a_value_has_the_type_of_the_default(kv: KV) -> None:

@@ -33,6 +33,7 @@ from kvorum.patterns.flags.local_copy import (
 )
 from kvorum.patterns.flags.records import FlagSet, Records
 from kvorum.patterns.flags.rules import Context, Decision, Flag, Reason, Scalar, UserId
+from kvorum.patterns.sessions.read_only import PLAIN_TYPES
 from kvorum.patterns.shared.arguments import check_function, check_ids, check_type
 from kvorum.patterns.shared.mistakes import warn_once
 from kvorum.toolkit import (
@@ -569,11 +570,11 @@ def _check_value(key: str, value: object, default: object) -> None:
     """Raise `DecodeError` if the value has another type than the default. None allows all types."""
     if default is None:
         return
-    wanted: tuple[type, ...] = (type(default),)
+    wanted: tuple[type, ...] = (PLAIN_TYPES.get(type(default), type(default)),)
     if wanted == (float,):
         wanted = (float, int)
     if not isinstance(value, wanted) or isinstance(value, bool) is not isinstance(default, bool):
-        what, actual = type(default).__name__, type(value).__name__
+        what, actual = wanted[0].__name__, type(value).__name__
         warn_once(
             log,
             "the value of the flag %r is ignored, because it is %s and the default is %s: give "
