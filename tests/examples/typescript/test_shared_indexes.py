@@ -237,10 +237,6 @@ class World:
             pass  # It may write the records of its conflicts, while other conflicts remain.
         elif program in NEW:
             self.enforced |= {name for name, one in self.running[program].items() if one["unique"]}
-        elif None in (stored.get("due"), stored.get("slotNumber")):
-            # In an index that 0.12.0 has created, only a program that starts later notices this.
-            for other in self.running.keys() & NEW:
-                await self.start(other, self.running[other])
         for index in self.enforced:
             values = [str(v) for one in self.records.values() for v in values_in(one, index)]
             values = [one for one in values if "-1" not in one]
