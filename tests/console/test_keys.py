@@ -52,7 +52,8 @@ async def test_an_export_can_be_imported(site: httpx.AsyncClient, kv: KV) -> Non
     answer = await site.get("/keys/export?prefix=a:")
     assert answer.headers["content-disposition"] == 'attachment; filename="a.jsonl"'
     record = records.parse_record(json_text.loads(answer.text))
-    assert record == records.Record("a:\udcff", b"\0", pytest.approx(60, abs=30), b"m", (MAIL,))
+    expiry = pytest.approx((await kv.get(b"a:\xff", type="bytes")).expires_at.timestamp(), abs=0.01)
+    assert record == records.Record("a:\udcff", b"\0", None, b"m", (MAIL,), expires_at=expiry)
 
 
 async def test_an_export_does_not_parse_large_json(web: httpx.AsyncClient, memory: KV) -> None:

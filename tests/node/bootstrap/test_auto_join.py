@@ -215,7 +215,7 @@ def fake(monkeypatch: pytest.MonkeyPatch) -> type[FakeAdmin]:
 @pytest.fixture
 def config(tmp_path: Path) -> Callable[..., NodeConfig]:
     settings = {"data_dir": tmp_path / "node", "listen": HERE, "join": ("localhost:7100",)}
-    return lambda **changes: NodeConfig.model_validate(settings | changes)
+    return lambda **changes: NodeConfig.model_validate(settings | {"insecure": True} | changes)
 
 
 DONE = ("done", "done")

@@ -33,12 +33,17 @@ async def test_the_catalog_of_a_collection(memory: KV, omits: bool) -> None:
     assert (await records.reindex()).seen == 1
 
 
-async def test_an_interrupted_reindexing(memory: KV, omits: bool) -> None:
+async def test_a_reindexing_with_its_progress_in_the_catalog_begins_again(
+    memory: KV, omits: bool
+) -> None:
     indexes = {"i": {"unique": False, **nulls(omits, "fields")}}
     progress = {"indexes": indexes, "seen": 7, "changed": 0, "conflicted": []}
     catalog = {"reindexing": progress | nulls(omits, "cursor"), **nulls(omits, "indexes")}
     await memory.put("collection:n", catalog)
-    assert (await Collection(memory, "n", indexes={"i": Index(str.lower)}).reindex()).seen == 7
+    await memory.put("n:1", "Ann")
+    records = Collection(memory, "n", indexes={"i": Index(str.lower)})
+    assert (await records.reindex()).seen == 1
+    assert len(await records.find("i", "ann")) == 1
 
 
 async def test_a_session(memory: KV, omits: bool) -> None:
