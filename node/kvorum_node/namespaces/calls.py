@@ -150,10 +150,10 @@ class NamespaceCalls:
                 changes.drop(namespace_map, request.drop)
             case "recover":
                 led = [*filter(self._reports.any_leader_of, self._map.current.groups)]
-                for node, peer in self._default.raft.followers.items():
+                for node in nodes:
                     # A late report must not cost the data of a node that answers.
-                    answers = peer.recently_active and not self._reports.is_up(node)
-                    if answers and node in nodes and is_running(self._default, self._reports, node):
+                    is_late = not self._reports.is_up(node)
+                    if is_late and is_running(self._default, self._reports, node):
                         nodes[node] = nodes[node]._replace(up=True)
                 recovery.recover(namespace_map, request.recover, nodes, led)
             case "pause_moves":

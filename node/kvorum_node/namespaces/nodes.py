@@ -68,7 +68,7 @@ def node_states(
 def is_running(default: Group, reports: Reports, node: NodeId) -> bool:
     """On the leader, whether there is any sign that the node works. A report can be late."""
     peer = default.raft.followers.get(node)
-    answers = peer is not None and peer.recently_active
+    answers = peer is not None and peer.is_alive
     return (answers or reports.is_up(node)) and not reports.hangs(node)
 
 

@@ -135,3 +135,19 @@ async def test_a_late_report_does_not_cost_the_only_copy(monkeypatch: pytest.Mon
             await admin.recover_group(group.id, empty=True)
         with pytest.raises(Interrupted):  # the replica is being moved
             await admin.remove_member(name, report=interrupt)
+
+
+async def test_a_new_leader_does_not_take_a_lost_node_for_running(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(reports, "REPORT_SECONDS", 0.2)
+    monkeypatch.setattr(reports, "DOWN_SECONDS", 1.0)
+    async with NodeGroup(3, report=NEWEST) as nodes, admin_of(nodes) as admin:
+        leader, (lost, successor) = await nodes.leader(), await nodes.followers()
+        created = await nodes.create("single", partitions=3, replicas=1)
+        group = next(one for one in created.groups if one.replicas[0].node == f"n{lost.id}")
+        await lost.stop()
+        await eventually(lambda: not successor.node.reports.is_up(lost.id))
+        await admin.transfer_leadership(leader.address, f"n{successor.id}")
+        await admin.recover_group(group.id, empty=True)
+        await eventually(lambda: holders(nodes, GroupId(group.id)) in ([leader.id], [successor.id]))
