@@ -31,6 +31,14 @@ async def abort(context: Context, status: Status) -> NoReturn:
     )
 
 
+def set_error(context: Context, status: Status) -> None:
+    """Like `abort`, but the call ends when its handler returns, and leaves no reference cycle."""
+    fitting = fit(status)
+    context.set_code(_CODES[fitting.code])
+    context.set_details(fitting.message)
+    context.set_trailing_metadata(((DETAILS_KEY, fitting.SerializeToString()),))
+
+
 def fit(status: Status) -> Status:
     """Return the status, with its longest texts truncated until it fits into trailing metadata.
 

@@ -28,7 +28,7 @@ from kvorum_node.access.permissions import EVERYTHING
 from kvorum_node.node import Node
 from kvorum_node.raft.types import DEFAULT_GROUP, GroupId
 from kvorum_node.services.authentication import current_caller
-from kvorum_node.services.errors import Context, abort
+from kvorum_node.services.errors import Context, set_error
 from kvorum_node.services.routing import group_of_stream
 from kvorum_node.watches import WatchStream
 from kvorumpb.v1 import watch_pb2
@@ -65,7 +65,9 @@ class WatchService:
             with self._node.admission.watches.stream():
                 await _Rpc(self._node, self._audit, context, group).serve(requests)
         except KvorumError as error:
-            await abort(context, to_status(error))
+            # The stream may be frozen, so a cycle would keep its memory (process/garbage.py).
+            error.__traceback__ = None
+            set_error(context, to_status(error))
         except grpc.aio.InternalError:
             # grpc.aio raises InternalError if the client has closed the stream.
             logger.debug("a client of %s has disconnected without ending its watches", self._node)

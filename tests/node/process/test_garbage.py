@@ -9,6 +9,7 @@ import kvorum
 from kvorum.limits import MIB
 from kvorum_node.budget import WATCH_BYTES, WATCH_STREAM_BYTES, Budget, WatchMemory
 from kvorum_node.process import garbage
+from kvorum_node.services import watch as service
 from kvorum_node.storage.memory_budget import MemoryBudget
 from tests.support.eventually import eventually
 from tests.support.node.node_group import NodeGroup
@@ -85,3 +86,19 @@ async def test_a_watch_beyond_the_memory_is_refused_until_another_one_ends() -> 
                 assert await kv.put("a", 1) == (await anext(first)).revision
             await kv.watch("c").begin()
         await eventually(lambda: memory.reserved_bytes == 0)
+
+
+@pytest.mark.asyncio(loop_scope="session")
+async def test_a_frozen_stream_is_freed_after_an_error(monkeypatch: pytest.MonkeyPatch) -> None:
+    ended: list[weakref.ref[object]] = []
+
+    def fail_once(access: object) -> None:
+        if not ended:
+            ended.append(weakref.ref(access))
+            gc.freeze()
+            raise kvorum.Unavailable("the permissions have changed")
+
+    async with NodeGroup(1) as nodes, kvorum.open(nodes[1].address) as kv, kv.watch("a") as watch:
+        monkeypatch.setattr(service._Access, "require_unchanged", fail_once)
+        assert await kv.put("a", 1) == (await anext(watch)).revision
+        await eventually(lambda: ended[0]() is None)
