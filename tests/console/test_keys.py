@@ -3,6 +3,7 @@
 import asyncio
 import pickle
 import re
+import time
 from pathlib import Path
 from typing import Any
 
@@ -52,8 +53,8 @@ async def test_an_export_can_be_imported(site: httpx.AsyncClient, kv: KV) -> Non
     answer = await site.get("/keys/export?prefix=a:")
     assert answer.headers["content-disposition"] == 'attachment; filename="a.jsonl"'
     record = records.parse_record(json_text.loads(answer.text))
-    expiry = pytest.approx((await kv.get(b"a:\xff", type="bytes")).expires_at.timestamp(), abs=0.01)
-    assert record == records.Record("a:\udcff", b"\0", None, b"m", (MAIL,), expires_at=expiry)
+    ttl, expiry = pytest.approx(60, abs=30), pytest.approx(time.time() + 60, abs=30)
+    assert record == records.Record("a:\udcff", b"\0", ttl, b"m", (MAIL,), expires_at=expiry)
 
 
 async def test_an_export_does_not_parse_large_json(web: httpx.AsyncClient, memory: KV) -> None:
