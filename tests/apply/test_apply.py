@@ -236,6 +236,22 @@ async def test_a_revision_applies_each_version_of_an_entry_once(operator: Operat
     await operator.apply("--revision=2", error="needs a file with an owner")
 
 
+async def test_a_namespace_that_is_created_again_gets_its_declared_permissions(
+    operator: Operator,
+) -> None:
+    token = operator.token("web")
+    access: dict[str, Any] = {
+        "roles": {"web": {"namespaces": {"shop": {"write": [""]}}}},
+        "users": {"web": {"roles": ["web"], "token_files": ["web"]}},
+    }
+    await operator.apply("--revision=1", namespaces={"shop": {}}, **access)
+    assert (await operator.run("namespace", "drop", "shop", "--yes")).status == 0
+    unchanged = await operator.apply("--revision=1", namespaces={"shop": {}}, **access)
+    assert unchanged == "the file is applied\n"
+    await operator.apply("--revision=1", namespaces={"shop": {"partitions": 2}}, **access)
+    assert (await operator.run("put", "k", "v", "--namespace=shop", token=token)).status == 0
+
+
 async def test_a_waiting_run_ends_access_and_follows_the_file(operator: Operator) -> None:
     await operator.apply(owner="ops", users={"gone": {}})
     path = operator.folder / "waiting.json"

@@ -118,8 +118,10 @@ class _Attempt:
         digests = await self._digests(files) if self._options.revision else {}
         skipped = {place for place in digests if digests[place] in self._record.entries}
         self._unfinished -= skipped
+        existing = {one.name for one in overview.namespaces}
+        skipped -= {*self._roles_of_dropped_namespaces(present, existing)}
 
-        plan = Plan(present, declared, files, (one.name for one in overview.namespaces), skipped)
+        plan = Plan(present, declared, files, existing, skipped)
         for mistake in plan.mistakes:
             self._fail(*mistake)
         first = plan.keeping(caller.user, _own_token_ids()) if caller.roles else plan.goal
@@ -179,6 +181,14 @@ class _Attempt:
             if place in parts:
                 parts[place][1].append(reason)
         return {place: digest(epoch, place, *part) for place, part in parts.items()}
+
+    def _roles_of_dropped_namespaces(self, present: Access, existing: set[str]) -> Iterator[str]:
+        """Return the roles that have lost their permissions in a namespace that the run creates."""
+        for name, role in self._declared.roles.items():
+            held = {one.namespace for one in present.roles.get(name, AccessRole()).permissions}
+            lost = {one.namespace for one in role.valid.permissions} - held - existing
+            if any(f"namespaces.{one}" in self._unfinished for one in lost):
+                yield f"roles.{name}"
 
     def _may_lack_replacement(self, caller: str) -> bool:
         """Return whether a mistake may affect the access that replaces that of the caller."""
