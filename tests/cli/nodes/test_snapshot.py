@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 
+from kvorum import open_sync
 from kvorum._cli_base import part_file
 from kvorum.errors import InvalidArgument
 from kvorum_node.bootstrap.recover import examine
@@ -63,6 +64,29 @@ def test_force_replaces_only_a_backup_that_the_store_continues(
     assert "has later writes" in save(store)
     file.write_text("not a backup")
     assert save(store) == ""
+
+
+def test_force_keeps_a_backup_with_later_writes_in_any_namespace(
+    store: Path, tmp_path: Path
+) -> None:
+    file, emptied = tmp_path / "a.snap", tmp_path / "emptied"
+    with open_sync(str(store)) as kv:
+        kv.namespaces.create("shop")
+    shutil.copytree(store, emptied)
+    with open_sync(str(store)) as kv, open_sync(str(emptied)) as other:
+        for number in range(10):
+            kv.namespace("shop").put("k", number)
+            other.put("k", number)
+    save = ("snapshot", "save", str(file), "--force", "--target")
+    assert kvorum(*save, str(store)).status == 0
+    before = file.read_bytes()
+    assert "has later writes" in kvorum(*save, str(emptied)).err
+    assert file.read_bytes() == before
+
+    with open_sync(str(store)) as kv:
+        kv.namespaces.drop("shop")
+        kv.namespaces.create("shop")
+    assert kvorum(*save, str(store)).status == 0
 
 
 def test_a_store_of_a_program_becomes_a_file_and_a_cluster(file: Path, tmp_path: Path) -> None:

@@ -7,7 +7,7 @@ that creates the snapshot. The commands `verify` and `restore` belong to the nod
 import asyncio
 import json
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, BinaryIO, Final
@@ -25,6 +25,7 @@ from kvorum.cli.nodes import node_commands
 from kvorum.errors import InvalidArgument, InvalidTarget, PermissionDenied
 
 if TYPE_CHECKING:
+    from kvorum._shared.snapshot_file import Section
     from kvorum.cli.nodes.snapshot_download import Report, SavedSnapshot
 
 STDOUT: Final = "-"
@@ -148,27 +149,37 @@ def _protect_other_backup(path: Path, saved: "SavedSnapshot") -> None:
     Nodes that have lost their data can form an empty cluster, even with the same ID. A job that
     reuses its file names would then replace all backups of the lost data.
     """
-    from kvorum._shared.network.cluster_identity import are_related  # noqa: PLC0415 - slow
     from kvorum._shared.snapshot_file import SnapshotFile, SnapshotFileDamaged  # noqa: PLC0415 - slow
 
     try:
         with path.open("rb") as source:
-            old = SnapshotFile(source, str(path)).sections[0]
+            reason = _find_gap(SnapshotFile(source, str(path)).read_sections(), saved.sections)
     except (FileNotFoundError, SnapshotFileDamaged):
         return
-    new = saved.sections[0]
-    before, now = old.header, new.header
-    has_shorter_log = now.cluster_id == before.cluster_id and now.index < before.index
-    if not are_related(before.cluster_id, now.cluster_id):
-        reason = f"is a backup of the cluster {before.cluster_id}, not of {now.cluster_id}"
-    elif old.group == new.group and (has_shorter_log or now.revision < before.revision):
-        reason = "has later writes than the cluster, which may have lost its data"
-    else:
-        return
-    raise InvalidArgument(
-        f"{path} {reason}, so it was not replaced: restore it if data is missing. Otherwise, move"
-        " the old backups to another directory"
-    )
+    if reason:
+        raise InvalidArgument(
+            f"{path} {reason}, so it was not replaced: restore it if data is missing. Otherwise,"
+            " move the old backups to another directory"
+        )
+
+
+def _find_gap(old: Iterable["Section"], new: Sequence["Section"]) -> str | None:
+    """Compare all groups that both backups have, because `default` can be almost unused."""
+    from kvorum._shared.network.cluster_identity import are_related  # noqa: PLC0415 - slow
+
+    cluster, remaining = new[0].header.cluster_id, {one.group: one.header for one in new}
+    for section in old:
+        before = section.header
+        if not are_related(before.cluster_id, cluster):
+            return f"is a backup of the cluster {before.cluster_id}, not of {cluster}"
+        if (now := remaining.pop(section.group, None)) is not None:
+            # `namespace recover` can shorten the log of another group, but skips its revisions.
+            is_same_log = section.group == namespaces.DEFAULT_GROUP and before.cluster_id == cluster
+            if now.revision < before.revision or (is_same_log and now.index < before.index):
+                return "has later writes than the cluster, which may have lost its data"
+        if not remaining:  # The next section would be found by reading the content of this one.
+            break
+    return None
 
 
 def _print_result(saved: "SavedSnapshot", file: str, *, as_json: bool) -> None:
