@@ -150,6 +150,18 @@ def test_a_command_does_not_import_the_others(command: str, unused: tuple[str, .
     assert not imported & {"kvorum.cli.data", "kvorum.cli.cluster", "kvorum.patterns", *unused}
 
 
+def test_only_an_import_needs_sqlite() -> None:
+    """pyenv builds Python without it if the machine lacks its headers."""
+    code = "import sys; sys.modules['_sqlite3'] = None; from kvorum.cli import main; main()"
+
+    def run(command: str) -> subprocess.CompletedProcess[str]:
+        arguments = [sys.executable, "-c", code, *command.split()]
+        return subprocess.run(arguments, input="", capture_output=True, text=True, check=False)
+
+    assert run("--help").returncode == 0
+    assert run("import - --dry-run").stderr.startswith("error: an import needs Python's module")
+
+
 def test_a_narrow_terminal_truncates_text_but_not_numbers() -> None:
     """Other columns are truncated instead."""
     table = console.new_table("address", "state", "revision", numbers=["revision"], cut=["address"])

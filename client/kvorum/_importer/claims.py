@@ -3,12 +3,14 @@
 A temporary SQLite database has the names, so the memory does not grow with the file.
 """
 
-import sqlite3
 from collections.abc import Iterable, Iterator
 from contextlib import closing, contextmanager
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from kvorum.errors import InvalidArgument
+
+if TYPE_CHECKING:
+    import sqlite3
 
 
 class Dispute(NamedTuple):
@@ -23,7 +25,7 @@ class Dispute(NamedTuple):
 class Claims:
     """Who claims which name. A name belongs to a scope, such as a partition or an index."""
 
-    def __init__(self, database: sqlite3.Connection) -> None:
+    def __init__(self, database: "sqlite3.Connection") -> None:
         self._database = database
 
     def dispute(self) -> Dispute | None:
@@ -55,6 +57,12 @@ class Claims:
 @contextmanager
 def collect(rows: Iterable[tuple[str, bytes, bytes]]) -> Iterator[Claims]:
     """Store claims, each with its scope, its name and its claimant."""
+    try:
+        import sqlite3  # noqa: PLC0415 - Python can be built without it; other commands must work
+    except ImportError as error:
+        raise InvalidArgument(
+            f"an import needs Python's module sqlite3 ({error}): use a Python that has it"
+        ) from None
     try:
         # Without a name, the database gets a private file as soon as it exceeds its cache.
         with closing(sqlite3.connect("")) as database:
