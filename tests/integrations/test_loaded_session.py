@@ -147,6 +147,16 @@ def test_a_logout_ends_a_session_of_django_whose_key_is_being_replaced(cookie: s
     assert [stored(DjangoRequest, one.finish()) for one in (first, second)] == [{}, {}]
 
 
+def test_deleting_a_replaced_key_of_django_leaves_the_current_session() -> None:
+    """A site with one session for each user deletes the key that it has recorded before."""
+    recorded = create(DjangoRequest, {USER: "ann"})
+    request = DjangoRequest(recorded)
+    request.rotate()
+    SessionStore(recorded).delete()
+    request.session.delete(recorded)
+    assert stored(DjangoRequest, request.finish()) == {USER: "ann"}
+
+
 @seeds(5)
 def test_concurrent_requests_store_their_own_changes(begin: Begin, seed: int) -> None:
     random, model = Random(seed), {"stays": -1}

@@ -113,10 +113,11 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         self._is_login = True  # Django adds the user afterwards, and the middleware saves it.
 
     def delete(self, session_key: str | None = None) -> None:
-        key = (self._session_key or self._ended_key) if session_key is None else session_key
-        if key is not None and not self._cache.delete(self.cache_key_prefix + key):
-            for successor in self._successors(key):
-                self.delete(successor)
+        if session_key is None and self.accessed:  # a logout, such as `flush`
+            self._end(self._session_key or self._ended_key)
+        else:
+            # A program that ends the other sessions of a user may name a replaced key.
+            super().delete(session_key)
 
     adelete = in_thread("delete")
     acycle_key = in_thread("cycle_key")
@@ -128,6 +129,12 @@ class SessionStore(cache.SessionStore):  # type: ignore[misc]  # Django has no t
         """Return a random key without checking that it is free. `create` retries if it is not."""
         key: str = get_random_string(32, VALID_KEY_CHARS)
         return key
+
+    def _end(self, key: str | None) -> None:
+        """Delete the key, or those that have replaced it."""
+        if key is not None and not self._cache.delete(self.cache_key_prefix + key):
+            for successor in self._successors(key):
+                self._end(successor)
 
     def _retire(self, old: str) -> bool:
         """Delete the key that the current one replaces. Return False if the session had ended."""
