@@ -337,6 +337,24 @@ def test_a_function_that_is_defined_again_gets_only_its_own_results(cache: Cache
         assert (scope["read"](), cache.statistics.hits) == (result, hits)
 
 
+@pytest.mark.parametrize("owner", ["if True:\n", "class Site:\n"])
+def test_a_reload_can_define_a_decorated_function_again(cache: Cache[Any], owner: str) -> None:
+    scope: dict[str, Any] = {"__name__": "notebook", "cache": cache, "in_language": in_language}
+    exec(owner + " def page(): ...", scope)
+    for hits, language in enumerate(["de", "de", "fr"], 1):
+        decorators = f" @cache.cached()\n @in_language({language!r})\n"
+        exec(owner + decorators + " def page(): return 'home'", scope)
+        page = scope["Site"].page if "Site" in scope else scope["page"]
+        assert (page(), page(), cache.statistics.hits) == (f"{language} home",) * 2 + (hits,)
+
+
+def test_a_loop_cannot_cache_variants_of_one_function(cache: Cache[Any]) -> None:
+    scope = {"__name__": "views", "cache": cache, "in_language": in_language}
+    source = "for one in 'de', 'fr':\n @cache.cached()\n @in_language(one)\n def page(): ..."
+    with pytest.raises(InvalidArgument, match=re.escape("pass ignore=['language']")):
+        exec(source, scope)
+
+
 def test_the_same_function_can_be_cached_several_times(cache: Cache[Any]) -> None:
     for _ in range(2):
 

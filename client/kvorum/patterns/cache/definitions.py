@@ -7,8 +7,9 @@ and a factory creates any number of functions with it. Rules of this file:
   its variables. It is equal in all processes of one version of Python, wherever the function is in
   its file.
 - The variables of an enclosing function are in no key, so a function that uses them is refused.
-- The same applies to the variables of a decorator, unless its module has only this one function
-  with the name. They are then as fixed as the global variables.
+- The same applies to the variables of a decorator, unless the `def` yields only this one function.
+  They are then as fixed as the global variables, until a reload or a notebook defines the name
+  again. The digest of a decorated function therefore counts the definitions of its name.
 """
 
 import inspect
@@ -26,9 +27,8 @@ _OPTIONS: Final[Any] = {"annotation_format": 3} if sys.version_info >= (3, 14) e
 
 _UNBOUND: Final = object()
 
-_defining: Final["WeakValueDictionary[tuple[int, str], Definition]"] = WeakValueDictionary()
-"""What was cached before its module had its name, by the ID of the globals and by this name.
-A class body or a decorator can create several variants in that time."""
+_latest: Final["WeakValueDictionary[tuple[int, str], Definition]"] = WeakValueDictionary()
+"""The function that has a name, by the ID of its globals and by this name."""
 
 
 class Definition:
@@ -45,7 +45,9 @@ class Definition:
             original if hasattr(original, "__qualname__") else type(original)
         )
         self.has_own_name = inspect.isfunction(original) and original.__name__ != "<lambda>"
-        self._values = list(self._variables())
+        self._number = 0
+        """How many cached functions have had the name before."""
+        self._values = list(self._variables([original] if self._take_name() else self._layers))
         """What the function gets from around it. Several decorators can use the same name."""
         self.variables = {name for name, _ in self._values}
 
@@ -63,10 +65,11 @@ class Definition:
         """The `repr` of the further parts must be equal in all processes."""
         codes = [_describe(getattr(layer, "__code__", None)) for layer in self._layers]
         values = [_describe_variable(value) for _, value in self._values]
-        return sha256(ascii((self.name, codes, values, further)).encode()).hexdigest()[:16]
+        number = self._number if len(self._layers) > 1 else 0
+        return sha256(ascii((self.name, number, codes, values, further)).encode()).hexdigest()[:16]
 
-    def _variables(self) -> Iterator[tuple[str, object]]:
-        for layer in [self.original] if self._is_the_only_one() else self._layers:
+    def _variables(self, layers: list[Any]) -> Iterator[tuple[str, object]]:
+        for layer in layers:
             # A bound method, a partial or another object. A proxy of wrapt would pass `isinstance`.
             if type(layer) is not FunctionType:
                 yield type(layer).__name__, layer
@@ -80,17 +83,21 @@ class Definition:
                 if not is_own and not any(value is one for one in self._layers):
                     yield name, value
 
-    def _is_the_only_one(self) -> bool:
-        """Whether the module is defining the name for the first time, or has this very function."""
+    def _take_name(self) -> bool:
+        """Become the function with this name, unless this is one of several variants of a `def`."""
         if not isinstance(self.original, FunctionType) or "<" in self.original.__qualname__:
             return False
         names, name = self.original.__globals__, self.original.__qualname__
-        if (found := _look_up(names, name)) is not _UNBOUND:
-            return found is self._layers[0]
-        # Another cache can be one of the decorators.
-        earlier = _defining.get((id(names), name), self)._layers[0]  # noqa: SLF001 - the same class
-        if is_only := any(earlier is layer for layer in self._layers):
-            _defining[id(names), name] = self
+        found: Any = _look_up(names, name)
+        earlier = _latest.get((id(names), name), self)
+        is_other_def = earlier.original.__code__ is not self.original.__code__
+        if inspect.unwrap(found) is self.original:
+            is_only = found is self._layers[0]
+        else:  # The name is being defined. Another cache can be one of the decorators.
+            is_only = is_other_def or any(earlier._layers[0] is one for one in self._layers)  # noqa: SLF001 - the same class
+        if is_only:
+            self._number = earlier._number + is_other_def  # noqa: SLF001 - the same class
+            _latest[id(names), name] = self
         return is_only
 
 
