@@ -13,6 +13,7 @@ import flask
 import msgspec
 import pytest
 import typing_extensions
+from django.http import HttpResponse
 from fastapi import Depends, FastAPI, Response
 from httpx import ASGITransport, AsyncClient
 from pydantic import BaseModel, JsonValue
@@ -245,7 +246,9 @@ async def test_a_route_of_fastapi_is_cached_without_its_dependency(memory: KV) -
     assert await read.forget("ann")
 
 
-@pytest.mark.parametrize("annotation", [Response, "Response", Annotated[Response, "its headers"]])
+@pytest.mark.parametrize(
+    "annotation", [Response, "Response", Annotated[Response, "its headers"], HttpResponse]
+)
 @pytest.mark.parametrize("options", [{}, {"ignore": ["response"]}, {"key": lambda **_: "a"}])
 def test_a_route_that_can_change_its_response_is_refused(
     annotation: object, options: dict[str, Any]

@@ -29,6 +29,8 @@ _CALL_ADVICE: Final = (
 )
 _FORGET_ADVICE: Final = "give forget the value that the function has received, as in NAME=..."
 
+_MODULES_OF_RESPONSES: Final = "starlette.responses", "django.http.response"
+
 _PLACEHOLDER: Final = re.compile(r"\{(\w*)[}.:!\[]")
 
 
@@ -214,11 +216,11 @@ def _is_constant_of(function: object, text: str) -> bool:
 
 
 def _is_response(annotation: object, function: object) -> bool:
-    """Whether FastAPI passes the response of the request for a parameter with this annotation."""
+    """Whether FastAPI or Django Ninja passes its response to a parameter with this annotation."""
     if isinstance(annotation, str) and "Response" in annotation:
         with suppress(*UNUSABLE_ANNOTATION):
             annotation = evaluate(annotation, function)
     if get_origin(annotation) is Annotated:
         annotation = get_args(annotation)[0]
     bases = annotation.__mro__ if isinstance(annotation, type) else ()
-    return any(base.__module__ == "starlette.responses" for base in bases)
+    return any(base.__module__ in _MODULES_OF_RESPONSES for base in bases)
