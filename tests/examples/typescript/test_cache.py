@@ -58,6 +58,18 @@ async def test_callers_that_share_a_computation_inherit_its_tags(
         assert await ours.get_many([*"abc"]) == {}
 
 
+async def test_a_long_entry_with_too_many_short_tags_is_returned(
+    example: Path, node: SecuredNode
+) -> None:
+    uses = f"[...Array(515).keys()].map((key) => {cache('pages')}.get(String(key)))"
+    async with both(example, node) as (kv, ts):
+        pages = Cache(kv, "pages", ttl=900)
+        await pages.set_many(dict.fromkeys(range(515), 1), tags=lambda key: [key])
+        compute = f"async () => (await Promise.all({uses})).length"
+        assert await ts(f"{cache('pages', MONTH_MS)}.getOrCompute('all', [], {compute})") == 515
+        assert await pages.get("all") is None
+
+
 async def test_an_entry_that_cannot_have_its_tags_is_not_stored(
     example: Path, node: SecuredNode
 ) -> None:

@@ -195,6 +195,18 @@ async def test_all_who_share_a_computation_inherit_its_tags(memory: KV) -> None:
     assert await pages.get_many(["a", "b"]) == {}
 
 
+async def test_a_long_entry_with_too_many_short_tags_is_returned(memory: KV) -> None:
+    count = 515
+    prices = Cache(memory, "prices", ttl=2 * DAY)
+    await prices.set_many(dict.fromkeys(range(count), 1), tags=lambda key: [key], ttl=60)
+
+    async def total() -> int:
+        return len(await prices.get_many(range(count)))
+
+    assert await prices.get_or_compute("total", total) == count
+    assert await prices.get("total") is None
+
+
 @pytest.mark.parametrize("reason", ["4 KiB", "another store", "partition"])
 async def test_an_entry_that_cannot_have_the_tags_is_not_stored(
     memory: KV, caplog: pytest.LogCaptureFixture, reason: str

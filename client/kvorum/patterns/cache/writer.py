@@ -40,8 +40,11 @@ _CLEARED_KEYS: Final = 1000
 _SET_RECORDS: Final = limits.MAX_TRANSACTION_OPERATIONS // 4
 """How many entries and tags a transaction of `set` has. Each needs up to four operations."""
 
+_MAX_TAGS: Final = 500
+"""How many tags an entry can have. Each needs up to two operations of one transaction."""
+
 _ELSEWHERE: Final = "the cached calls within them use another store, namespace or partition"
-_TOO_MANY: Final = "their tags exceed 4 KiB, with those of the cached calls within them"
+_TOO_MANY: Final = f"they have over {_MAX_TAGS} tags or 4 KiB of them, with the inherited ones"
 
 
 class Writes(Protocol):
@@ -162,7 +165,8 @@ class Writer:
         return dict.fromkeys(absent, Generation(result.revision, result.at))
 
     def _fits(self, metadata: Metadata) -> bool:
-        return len(metadata.encode(self._records.name)) <= limits.MAX_METADATA_BYTES
+        size = len(metadata.encode(self._records.name))
+        return size <= limits.MAX_METADATA_BYTES and len(metadata.captured) <= _MAX_TAGS
 
     def _warn_not_stored(self, reason: str) -> None:
         message = "the cache %r does not store some computed values, because %s"

@@ -47,8 +47,10 @@ const REMEMBERED_TAGS = 10_000;
 const REMEMBERED_ENTRIES = 10_000;
 const POLL_MS = 100;
 const TAGS_PER_TRANSACTION = 512;
+/** Each tag of an entry needs up to two operations of one transaction. */
+const MAX_TAGS = 500;
 const ELSEWHERE = "the cached calls within them use another client or partition";
-const TOO_MANY = "their tags exceed 4 KiB, with those of the cached calls within them";
+const TOO_MANY = `they have over ${MAX_TAGS} tags or 4 KiB of them, with the inherited ones`;
 
 /** All Cache objects of a client share their flights, because each request may create one. */
 const FLIGHTS = new WeakMap<Kvorum, Flights>();
@@ -413,7 +415,8 @@ export class Cache<T> {
       ...(isFenced ? [this.putTag(this.key("t", FENCE))] : []),
       { put: { key: entry, value, metadata, ttlMs } },
     ];
-    return { checks, operations, fits: metadata.length <= MAX_METADATA_BYTES };
+    const fits = metadata.length <= MAX_METADATA_BYTES && all.length <= MAX_TAGS;
+    return { checks, operations, fits };
   }
 
   /** Returns the TTL of one entry. A longer one than `maxTtlMs` could outlive an invalidation. */
