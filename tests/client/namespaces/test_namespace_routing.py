@@ -368,6 +368,7 @@ async def test_a_learner_without_a_leader_still_gives_its_overview(cluster: Node
         assert [one.name for one in (await kv.namespaces.overview()).namespaces][-1] == "shop"
 
 
+@pytest.mark.slow
 async def test_a_node_without_a_leader_gives_no_incomplete_list(cluster: NodeGroup) -> None:
     await cluster.create("shop")
     old, *others = cluster.members.values()
