@@ -301,7 +301,8 @@ async def test_a_cancellation_anywhere_loses_and_repeats_nothing(memory: KV) -> 
     turns = 0
     while (await queue.statistics()).waiting:
         working = asyncio.create_task(work())
-        for _ in range(turns % 40):
+        # On a busy machine, the threads of the store need more iterations for any progress.
+        for _ in range(turns % 40 * (1 + turns // 200)):
             await asyncio.sleep(0)
         working.cancel()
         with suppress(asyncio.CancelledError):
