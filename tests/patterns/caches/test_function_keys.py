@@ -348,11 +348,18 @@ def test_a_reload_can_define_a_decorated_function_again(cache: Cache[Any], owner
         assert (page(), page(), cache.statistics.hits) == (f"{language} home",) * 2 + (hits,)
 
 
-def test_a_loop_cannot_cache_variants_of_one_function(cache: Cache[Any]) -> None:
-    scope = {"__name__": "views", "cache": cache, "in_language": in_language}
-    source = "for one in 'de', 'fr':\n @cache.cached()\n @in_language(one)\n def page(): ..."
+@pytest.mark.parametrize(
+    "body",
+    [
+        " @cache.cached()\n @in_language(one)\n def page(): ...",
+        " @in_language(one)\n def page(): ...\n pages[one] = cache.cached()(page)",
+        " def page(): ...\n pages[one] = cache.cached()(in_language(one)(page))",
+    ],
+)
+def test_a_loop_cannot_cache_variants_of_one_function(cache: Cache[Any], body: str) -> None:
+    scope = {"__name__": "views", "cache": cache, "in_language": in_language, "pages": {}}
     with pytest.raises(InvalidArgument, match=re.escape("pass ignore=['language']")):
-        exec(source, scope)
+        exec("for one in 'de', 'fr':\n" + body, scope)
 
 
 def test_the_same_function_can_be_cached_several_times(cache: Cache[Any]) -> None:

@@ -91,14 +91,14 @@ class Definition:
         found: Any = _look_up(names, name)
         earlier = _latest.get((id(names), name), self)
         is_other_def = earlier.original.__code__ is not self.original.__code__
-        if inspect.unwrap(found) is self.original:
-            is_only = found is self._layers[0]
-        else:  # The name is being defined. Another cache can be one of the decorators.
-            is_only = is_other_def or any(earlier._layers[0] is one for one in self._layers)  # noqa: SLF001 - the same class
-        if is_only:
-            self._number = earlier._number + is_other_def  # noqa: SLF001 - the same class
-            _latest[id(names), name] = self
-        return is_only
+        # Another cache can be one of the decorators.
+        if not is_other_def and not any(earlier._layers[0] is one for one in self._layers):  # noqa: SLF001 - the same class
+            return False
+        if inspect.unwrap(found) is self.original and found is not self._layers[0]:
+            return False
+        self._number = earlier._number + is_other_def  # noqa: SLF001 - the same class
+        _latest[id(names), name] = self
+        return True
 
 
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
