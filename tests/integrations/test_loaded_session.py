@@ -1,9 +1,9 @@
-"""Concurrent requests of Flask and Django undo no logout, and keep the changes of each other."""
+"""Concurrent requests of Flask and Django undo no logout, and mix no related fields."""
 
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
-from random import Random
+from itertools import permutations
 from typing import Any
 
 import flask
@@ -17,7 +17,6 @@ from flask_session import Session
 from kvorum.integrations.cachelib import KvorumCache
 from kvorum.integrations.django_sessions import SessionStore
 from tests.integrations import django_site
-from tests.support.seeds import seeds
 
 django_site.configure()
 
@@ -89,6 +88,7 @@ LOGOUTS: dict[str, Callable[[Any], object]] = {
     "with a message": lambda request: (request.log_out(), request.session.update({"bye": 1})),
     "removal": lambda request: request.session.pop(USER),
     "None": lambda request: request.session.update({USER: None}),
+    "False": lambda request: request.session.update({USER: False}),
 }
 SLOW_VIEWS: dict[str, Callable[[Any], object]] = {
     "reads": lambda _: None,
@@ -105,7 +105,7 @@ def test_a_slow_request_does_not_undo_a_logout(begin: Begin, logout: str) -> Non
         LOGOUTS[logout](leaving)
         leaving.finish()
         view(slow)
-        assert stored(begin, slow.finish()).get(USER) is None
+        assert not stored(begin, slow.finish()).get(USER)
 
 
 def test_a_new_key_does_not_undo_a_logout(begin: Begin) -> None:
@@ -157,25 +157,64 @@ def test_deleting_a_replaced_key_of_django_leaves_the_current_session() -> None:
     assert stored(DjangoRequest, request.finish()) == {USER: "ann"}
 
 
-@seeds(5)
-def test_concurrent_requests_store_their_own_changes(begin: Begin, seed: int) -> None:
-    random, model = Random(seed), {"stays": -1}
-    key, running = create(begin, model), list[tuple[Any, dict[str, int]]]()
-    for step in range(60):
-        if len(running) < random.randint(1, 4):
-            running.append((begin(key), dict(model)))
-            continue
-        request, seen = running.pop(random.randrange(len(running)))
-        for name in random.sample("abcd", random.randint(0, 2)):
-            if name in seen and random.random() < 0.4:
-                del request.session[name]
-                model.pop(name, None)
-            else:
-                request.session[name] = step
-                if name in model or name not in seen:  # A removed field stays removed.
-                    model[name] = step
+def overlap(begin: Begin, seen: dict[str, Any], *results: dict[str, Any]) -> dict[str, Any]:
+    """Let all requests load `seen`, and then end one after the other with their results."""
+    key = create(begin, seen)
+    for request, result in [(begin(key), result) for result in results]:
+        for name in seen.keys() - result.keys():
+            del request.session[name]
+        request.session.update(result)
         request.finish()
-        assert stored(begin, key) == model
+    return stored(begin, key)
+
+
+@pytest.mark.parametrize(
+    ("seen", "one", "other"),
+    [
+        ({"team": 1, "role": "guest"}, {"team": 2, "role": "admin"}, {"team": 3, "role": "guest"}),
+        ({USER: "ann"}, {USER: "ann", "verified": True}, {USER: "bob"}),
+        ({USER: "ann"}, {USER: "ann", "team": 1, "is_admin": True}, {USER: "ann", "team": 2}),
+        ({"cart": 1, "_flashes": ["hello"]}, {"cart": 1}, {"cart": 2, "_flashes": ["hello"]}),
+    ],
+)
+def test_the_last_of_two_requests_wins_with_all_its_fields(
+    begin: Begin, seen: Any, one: Any, other: Any
+) -> None:
+    for first, last in permutations([one, other]):
+        assert overlap(begin, seen, first, last) == last
+
+
+@pytest.mark.parametrize("withdrawn", [{}, {"needs_code": None}, {"needs_code": False}])
+def test_a_withdrawn_field_stays_with_its_user(begin: Begin, withdrawn: Any) -> None:
+    seen, verified = {USER: "ann", "needs_code": True}, {USER: "ann", **withdrawn}
+    for results in permutations([verified, {USER: "bob", "needs_code": True}]):
+        assert overlap(begin, seen, *results) == verified
+    for results in permutations([{**verified, "csrf": 1}, {USER: "bob", "needs_code": True}]):
+        assert overlap(begin, {**seen, "csrf": 1}, *results) == verified
+
+
+@pytest.mark.parametrize(
+    ("seen", "one", "other", "both"),
+    [
+        ({"a": 1}, {"a": 1, "b": 2}, {"a": 1, "c": 3}, {"a": 1, "b": 2, "c": 3}),
+        ({"a": 1, "b": 2}, {"a": 1, USER: "ann"}, {"b": 2, USER: "ann"}, {USER: "ann"}),
+        ({"a": 1, "b": 2}, {"a": 3, "b": 2}, {"a": 1, "b": 2}, {"a": 3, "b": 2}),
+    ],
+)
+def test_requests_that_add_remove_or_only_read_fields_lose_nothing(
+    begin: Begin, seen: Any, one: Any, other: Any, both: Any
+) -> None:
+    for results in permutations([one, other]):
+        assert overlap(begin, seen, *results) == both
+
+
+def test_a_request_that_only_reads_stores_nothing_if_its_pickle_differs(begin: Begin) -> None:
+    key = create(begin, {"a": 1, "b": 2})
+    slow, writing = begin(key), begin(key)
+    writing.session["b"] = 3
+    writing.finish()
+    slow.session["a"] = slow.session.pop("a")
+    assert stored(begin, slow.finish()) == {"a": 1, "b": 3}
 
 
 @pytest.mark.parametrize("config", [{}, {"SESSION_KEY_PREFIX": "s.", "SESSION_ID_LENGTH": 20}])

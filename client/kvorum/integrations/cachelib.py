@@ -68,7 +68,7 @@ class KvorumCache(BaseCache):
     `consistency` is "lease" or "linearizable", as in `KV.get`. With `near_cache`, a `NearCache` in
     this process answers reads. The option is True, or a dict with `max_staleness` and `max_bytes`.
     The sessions of Flask-Session are always read from the store, with `session_consistency`. A
-    request stores only its own changes of its session, and never restores a deleted one.
+    slow request never restores a session that was deleted.
 
     `tls` and `token` are for clusters, and `history` is for the other stores, as for `kvorum.open`.
     The default `history` is one second. `store_namespace` is the `namespace` of `kvorum.open`.

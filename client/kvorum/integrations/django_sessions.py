@@ -7,8 +7,8 @@ middleware then deletes the cookie. This engine distinguishes the two cases. Bot
 same keys and values, so an application can switch between them without losing sessions.
 
 Django's engine reads a session before it saves it, and a logout between these two calls is undone.
-This engine saves a session with one write, which the store refuses if the session has ended. If
-another request has changed the session, the changes of both are kept (loaded_session.py).
+This engine saves a session with one write, which the store refuses if the session has ended.
+loaded_session.py decides what is stored if another request has changed the session.
 
 For a minute after `cycle_key` has replaced the key of a user's session, the cache names the new
 keys. They tell a concurrent `cycle_key` from a logout, and a logout with the old key ends them.

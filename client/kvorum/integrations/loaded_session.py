@@ -1,13 +1,15 @@
-"""Saves the session of a request of Django or Flask without undoing what other requests have done.
+"""Saves the session of a request of Django or Flask without undoing a logout.
 
 Both frameworks read the whole session, and write the whole session at the end of the request.
 
 Rules of this file:
 
 - A session that was deleted is not written again.
-- Only the fields that the request has changed are stored. If two requests set a field, the last
-  one wins.
-- A field that another request has removed or set to None stays so, because this may be a logout.
+- A request that has changed nothing stores nothing.
+- Two concurrent requests may add different fields. Other changes are not mixed, because a field
+  such as `role` or `verified` belongs to the user that its request has seen. The last request wins.
+- A request that withdraws a field wins even if it ends first, because this may be a logout. To
+  withdraw a field is to remove it, or to set it to None or False.
 """
 
 from collections.abc import Callable, Mapping
@@ -17,7 +19,8 @@ from typing import Any, Final
 from kvorum.entry import Entry
 from kvorum.integrations.cache_store import CacheStore
 
-_ABSENT: Final = object()
+_MESSAGES: Final = ("_flashes", "_messages")
+"""Flask and Django remove these fields when a page shows them, which is no logout."""
 
 
 class LoadedSession:
@@ -53,17 +56,28 @@ class LoadedSession:
         return True
 
     def merge(self, fields: Mapping[str, Any], stored: bytes | None) -> dict[str, Any]:
-        """Apply the changes of the request to the stored session. None means that it has ended."""
+        """Return what to store in place of the stored session. None means that it has ended."""
         seen = self._load(self._seen)
-        merged = {} if stored is None else dict(self._load(stored))
-        for name in seen.keys() - fields.keys():
-            merged.pop(name, None)
-        for name, value in fields.items():
-            old = seen.get(name, _ABSENT)
-            is_withdrawn = seen.get(name) is not None and merged.get(name) is None
-            if not is_withdrawn and not self._is_same(old, value):
-                merged[name] = value
-        return merged
+        if stored is None:
+            return {name: value for name, value in fields.items() if seen.get(name) is None}
+        other = dict(self._load(stored))
+        if seen.keys() == fields.keys() == self._equal_fields(seen, fields).keys():
+            return other
+        ours, theirs = _withdrawn(seen, fields), _withdrawn(seen, other)
+        if ours < theirs:
+            return other
+        equal = self._equal_fields(other, fields)
+        if not theirs <= ours:  # Each can be a logout, so neither may win.
+            merged = {name: value for name, value in seen.items() if name not in ours | theirs}
+            merged |= {name: other[name] for name in theirs & other.keys()}
+            return merged | {name: fields[name] for name in ours & fields.keys()} | equal
+        have_only_added = seen.keys() <= equal.keys() == other.keys() & fields.keys()
+        return {**other, **fields} if have_only_added else dict(fields)
+
+    def _equal_fields(self, old: Mapping[str, Any], new: Mapping[str, Any]) -> dict[str, Any]:
+        return {
+            name: new[name] for name in new if name in old and self._is_same(old[name], new[name])
+        }
 
     def _is_same(self, old: Any, new: Any) -> bool:
         """Equal objects can have different pickles, and objects without `__eq__` equal ones."""
@@ -73,3 +87,15 @@ class LoadedSession:
             if old == new:
                 return True
         return self._dump(old) == self._dump(new)
+
+
+def _withdrawn(seen: Mapping[str, Any], now: Mapping[str, Any]) -> set[str]:
+    return {
+        name
+        for name, value in seen.items()
+        if _is_set(value) and not _is_set(now.get(name)) and name not in _MESSAGES
+    }
+
+
+def _is_set(value: object) -> bool:
+    return value is not None and value is not False
