@@ -82,3 +82,19 @@ def test_a_record_whose_time_has_passed_is_skipped() -> None:
 def test_an_unclear_lifetime_is_refused(cell: str, options: dict[str, str], message: str) -> None:
     with pytest.raises(InvalidArgument, match=message):
         list(reader_of(f"key;value;end\na;1;{cell}\n", **options))
+
+
+@pytest.mark.parametrize(
+    "field", ['"ttl": 300', '"expiration_ttl": 300', '"expires_at": "2001-01-01T00:00:00Z"']
+)
+def test_no_ttl_is_not_ignored_in_a_format_with_lifetimes(field: str) -> None:
+    text = f'[{{"key": "a", "value": "1", {field}}}]'
+    with pytest.raises(InvalidArgument, match=r"--no-ttl does not remove.* --key key"):
+        list(reader_of(text, has_no_ttl=True))
+    assert [one.ttl for one in reader_of(text, key="key", has_no_ttl=True)] == [None]
+
+
+def test_the_field_that_the_user_names_replaces_a_time_of_expiry() -> None:
+    text = '{"key": "a", "value": 1, "expires_at": "2090-01-01T00:00:00Z", "ttl": 60}'
+    [record] = reader_of(text, ttl_field="ttl")
+    assert record.ttl_at(0) == 60

@@ -41,8 +41,10 @@ class Lifetimes:
 
     def convert(self, content: Any, parse: Callable[[Any], Record | None]) -> Record | None:
         """Return the record that `parse` makes of an item, or None if it has expired."""
+        if self._has_no_ttl:
+            return _permanent(parse(content))
         name = self._find(content, self._field or "ttl")
-        if name is None or self._has_no_ttl:
+        if name is None:
             return parse(content)
         if not self._field:
             return self._convert_unasked(content, name, parse)
@@ -52,7 +54,7 @@ class Lifetimes:
             return record
         if not self._is_expiry:
             self._refuse_thousands(content[name])
-            return replace(record, ttl=fields.read_ttl(content, name))
+            return replace(record, ttl=fields.read_ttl(content, name), expires_at=None)
         return record.until(_expiry(content, name))
 
     def check_field(self) -> None:
@@ -104,6 +106,16 @@ class Lifetimes:
                 f"the TTL {ttl} is ambiguous: write {ttl.replace('.', '')} if the point separates"
                 f" thousands, or {float(ttl):g}s if it is a decimal point"
             )
+
+
+def _permanent(record: Record | None) -> Record:
+    """Refuse a record whose format gives it a lifetime in spite of --no-ttl."""
+    if record is None or record.ttl is not None:
+        raise InvalidArgument(
+            "the record has an expiry, which --no-ttl does not remove: omit the option, or add"
+            " --key key to store all fields as a value that does not expire"
+        )
+    return record
 
 
 def _expiry(content: dict[str, Any], name: str) -> float:
