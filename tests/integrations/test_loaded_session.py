@@ -208,6 +208,16 @@ def test_requests_that_add_remove_or_only_read_fields_lose_nothing(
         assert overlap(begin, seen, *results) == both
 
 
+def test_of_two_logins_that_use_up_their_states_the_last_is_stored_whole(begin: Begin) -> None:
+    """The callbacks of OAuth in two tabs. Without `code`, the user would need no second factor."""
+    seen = {"state 1": "a", "state 2": "b"}
+    one, other = {"state 2": "b", USER: "ann", "code": 1}, {"state 1": "a", USER: "ann", "code": 2}
+    for first, last in permutations([one, other]):
+        assert overlap(begin, seen, first, last) == {USER: "ann", "code": last["code"]}
+    for results in permutations([one, {"state 1": "a", USER: "ann"}]):
+        assert overlap(begin, seen, *results) == {}
+
+
 def test_a_request_that_only_reads_stores_nothing_if_its_pickle_differs(begin: Begin) -> None:
     key = create(begin, {"a": 1, "b": 2})
     slow, writing = begin(key), begin(key)
