@@ -12,7 +12,7 @@ import pytest
 from pydantic import BaseModel, Field
 
 import kvorum
-from kvorum import UniqueViolation
+from kvorum import IndexEntry, UniqueViolation
 from kvorum.patterns import (
     Collection,
     FeatureFlags,
@@ -335,18 +335,37 @@ async def test_an_index_of_an_earlier_release_never_hides_null_in_a_later_field(
         await kv.put("collection:a", {"indexes": {"i": index}})
         await ts(f"{theirs}.put('1', {{n: 1, m: 1}})")
         assert await ts(ids, bounds={"prefix": [1]}) == ["1"]
-        for write in (kv.put("a:2", {"n": 1}), ts(f"{theirs}.put('2', {{n: 1}})")):
-            await write
-            assert await ts(ids, bounds={"start": [1], "end": [1, 5]}) == ["1"]
-            with pytest.raises(Thrown, match=r"null in a later field.*reindex"):
-                await ts(ids, bounds={"prefix": [1]})
+        await ts(f"{theirs}.put('2', {{n: 1}})")
+        assert await ts(ids, bounds={"start": [1], "end": [1, 5]}) == ["1"]
+        assert await ts(ids, bounds={"prefix": [2]}) == []
+        ours = Collection(kv, "a", indexes={"i": Index(("n", "m"))})
+        assert await ours.count("i", prefix=(2,)) == 0  # It accepts the witness of TypeScript.
         assert (await kv.get_value("collection:a"))["indexes"]["i"] == index | {"gaps": True}
-        await Collection(kv, "a", indexes={"i": Index(("n", "m"))}).reindex()
+        for _ in range(2):
+            with pytest.raises(Thrown, match=r"can lack .* null in a later field.*reindex"):
+                await ts(ids, bounds={"prefix": [1]})
+            await kv.put("collection:a", {"indexes": {"i": index}})
+        await ours.reindex()
         assert await ts(ids, bounds={"prefix": [1]}) == ["2", "1"]
 
         await kv.put("collection:a", {"indexes": {"i": index}})
-        await Collection(kv, "a").put_many({n: {"n": 2, "m": n} for n in range(2, 1002)})
-        with pytest.raises(Thrown, match=r"null in a later field.*reindex"):
+        await ours.put_many({n: {"n": 2, "m": n} for n in range(2, 4100)})
+        assert await ts(ids, bounds={"prefix": [1]}) == ["1"]
+        await kv.put("collection:a", {"indexes": {"i": index}})
+        await kv.put("a:z", {"n": 1}, index_entries=[])
+        with pytest.raises(Thrown, match="can lack"):
             await ts(ids, bounds={"prefix": [1]})
+
+        # TypeScript uses the witness of Python, and continues at its cursor.
+        await kv.put("collection:a", {"indexes": {"i": index}})
+        await kv.put(lease := "collection:a:check:i:lease", None)
+        with pytest.raises(kvorum.IndexIncomplete, match="repeat"):
+            await ours.find("i", prefix=(1,), timeout=2)
+        await kv.put("a:zz", {"n": 2, "m": 0}, index_entries=[IndexEntry("a:i", "\0cb2cb0")])
+        cursor = (await kv.list("a:", limit=4100, keys_only=True)).cursor
+        version = str((await kv.list("collection:a", limit=1)).entries[0].revision)
+        await kv.put("collection:a:check:i", {"version": version, "cursor": cursor})
+        await kv.delete(lease)
+        assert await ts(ids, bounds={"prefix": [1]}) == ["1"]
         await kv.put("collection:a", {"indexes": {"i": index | {"not_null": True}}})
         assert await ts(ids, bounds={"prefix": [1]}) == ["1"]

@@ -1,5 +1,6 @@
 """Whichever program has created an index, a search is right or raises, and `reindex` repairs it."""
 
+import asyncio
 import random
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, timezone
@@ -12,7 +13,7 @@ from pydantic import BaseModel, Field, create_model, model_validator
 
 from kvorum import KV, IndexIncomplete, IndexRequired, UniqueViolation, limits
 from kvorum.patterns import Collection, Index, Paginator, Unique
-from kvorum.patterns.collection import Catalogs, reindexing
+from kvorum.patterns.collection import Catalogs, gaps, reindexing
 from tests.support.client.round_trips import counting
 from tests.support.seeds import seeds
 
@@ -229,20 +230,36 @@ async def test_none_is_the_lowest_value_and_is_not_unique(memory: KV) -> None:
     assert await chores.delete_all("i", prefix=(7,)) == 4
 
 
-async def test_a_small_older_index_needs_no_step_until_it_has_none(memory: KV) -> None:
+async def test_an_older_index_needs_no_step_until_it_has_none(memory: KV, is_large: bool) -> None:
     await without_nulls(memory)
-    await (chores := app(memory, PAIR)).put_many({1: {"user": 7, "due": 1}, 2: {"due": 1}})
-    assert await ids(chores, prefix=(7,)) == "1"
-    await memory.put("c:3", {"user": 7}, index_entries=[])  # as version 0.12.0 writes it
-    with pytest.raises(IndexIncomplete, match="reindex"):
-        await chores.count("i", prefix=(7,))
+    records = {n: {"user": 7 + n % 2, "due": n} for n in range(9)} | {9: {"due": 1}}
+    await (chores := app(memory, PAIR)).put_many(records)
+    found = await asyncio.gather(*(ids(app(memory, PAIR), prefix=(7,)) for _ in range(3)))
+    assert found == ["02468"] * 3
+    assert len(await Paginator(memory, index="c:i").page()) == 9
+    assert [one.key for one in await memory.list("collection:")] == ["collection:c"]
+
+    await chores.put("x", {"user": 8})
+    assert [one async for one in chores.verify()] == []
+    with pytest.raises(IndexIncomplete, match="can lack"):
+        await chores.count("i", prefix=(8,))
+    with counting(memory) as trips:
+        assert await ids(chores, prefix=(7,)) == "02468"
+    assert trips.requests == ["list"] * 3  # the page, the catalog and the witness
+
+    async def search(_: object) -> None:
+        assert await ids(chores, prefix=(7,)) == "02468"
+
+    await chores.reindex(progress=search)
+    assert await ids(chores, prefix=(8,)) == "x1357"
+    assert [*(await memory.get_value("collection:c"))["indexes"]] == ["i"]
+    assert not await memory.list(index="c:i@witness")
 
 
-async def test_a_gap_beyond_the_first_page_is_not_overlooked(memory: KV) -> None:
+async def test_a_gap_beyond_the_first_page_is_not_overlooked(memory: KV, is_large: bool) -> None:
     await without_nulls(memory)
-    chores, size = app(memory, PAIR), limits.DEFAULT_PAGE_RECORDS
-    await chores.put_many({n: {"user": n, "due": 1} for n in range(size)})
-    await memory.put("c:x", {"user": 7}, index_entries=[])
+    await (chores := app(memory, PAIR)).put_many({n: {"user": n, "due": 1} for n in range(9)})
+    await memory.put("c:x", {"user": 7}, index_entries=[])  # as version 0.12.0 writes it
     for search in (chores.find, chores.count):
         with pytest.raises(IndexIncomplete, match="reindex"):
             await search("i", prefix=(7,))
@@ -251,6 +268,49 @@ async def test_a_gap_beyond_the_first_page_is_not_overlooked(memory: KV) -> None
     assert await ids(chores, prefix=(7,), start=(7, 0)) == "7"
     await chores.reindex()
     assert await ids(chores, prefix=(7,)) == "x7"
+
+
+async def test_a_search_continues_the_check_of_another_one(memory: KV) -> None:
+    await without_nulls(memory)
+    await (chores := app(memory, PAIR)).put(1, {"user": 7, "due": 1})
+    await memory.put(lease := "collection:c:check:i:lease", None)
+    with pytest.raises(IndexIncomplete, match="repeat the search"):
+        await chores.find("i", prefix=(7,), timeout=0.5)
+    await memory.put("c:0", {"user": 8}, index_entries=[])  # It shows where the check begins.
+    cursor, version = (await memory.list("c:", limit=1)).cursor, await memory.get("collection:c")
+    assert version is not None
+    await memory.put("collection:c:check:i", {"version": str(version.revision), "cursor": cursor})
+    await memory.delete(lease)
+    assert await ids(chores, prefix=(7,)) == "1"
+
+
+async def test_a_gap_that_is_closed_after_the_page_is_not_overlooked(
+    memory: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await without_nulls(memory)
+    chores = app(memory, PAIR)
+    assert await ids(chores, prefix=(7,)) == ""
+    await chores.put(1, {"user": 7})
+    look = gaps.Gaps.look
+
+    async def late(self: gaps.Gaps) -> int | None:
+        await chores.put(1, {"user": 7, "due": 1})
+        return await look(self)
+
+    monkeypatch.setattr(gaps.Gaps, "look", late)
+    assert await ids(app(memory, PAIR), prefix=(7,)) == "1"
+
+
+async def test_a_witness_of_another_definition_is_replaced(memory: KV) -> None:
+    await without_nulls(memory)
+    await (chores := app(memory, PAIR)).put(1, {"user": 7, "due": 1})
+    assert await ids(chores, prefix=(7,)) == "1"
+    catalog = await memory.get_value("collection:c")
+    catalog["indexes"]["i"]["json"][0]["default"] = 7
+    await memory.put("collection:c", catalog)
+    await memory.put("c:2", {}, index_entries=[])
+    with pytest.raises(IndexIncomplete, match="can lack"):
+        await chores.find("i", prefix=(7,))
 
 
 @pytest.mark.parametrize("is_old", [False, True])

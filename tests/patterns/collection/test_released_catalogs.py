@@ -1,9 +1,11 @@
 """Catalogs that earlier releases have written, and the previous release beside this one."""
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, nullcontext
 from pathlib import Path
 from typing import Any
+from uuid import UUID
 
 import pytest
 from pydantic import BaseModel, model_validator
@@ -11,7 +13,7 @@ from pydantic import BaseModel, model_validator
 import kvorum
 from kvorum import KV, IndexIncomplete, IndexRequired, UniqueViolation
 from kvorum.local_cluster.processes import free_ports
-from kvorum.patterns import Collection, Index
+from kvorum.patterns import Collection, Index, Paginator
 from tests.support.node.served import config_at, serving
 from tests.support.releases import PREVIOUS
 from tests.support.workers import worker
@@ -180,6 +182,38 @@ async def test_the_previous_release_never_leaves_out_a_record_with_none(tmp_path
         await typed.reindex()
         await old("chores('b', Chore).put(1, Chore(user=7, due=1))")
         assert await typed.count("i", prefix=(7,)) == 1
+
+
+@pytest.mark.parametrize(("kind", "user"), [("int", 7), ("str", "7"), ("UUID", str(UUID(int=7)))])
+async def test_a_large_index_of_the_previous_release_needs_no_step_without_none(
+    tmp_path: Path, kind: str, user: Any
+) -> None:
+    async with beside(PREVIOUS, tmp_path) as (kv, old):
+        source = "from uuid import UUID\n" + PAIRS.replace("(int, int)", f"({kind}, int)")
+        program: dict[str, Any] = {"kv": kv, "Collection": Collection}
+        exec(PROGRAM + source, program)
+        await old(f"exec({source!r})")
+        other, size = type(user)(str(user).replace("7", "8")), 4100 if kind == "int" else 10
+        await old(f"(a := chores('a')).put('first', dict(user={user!r}, due=0))")
+        await old(f"a.put_many({{n: dict(user={other!r}, due=n) for n in range({size})}})")
+        app = program["chores"]("a")
+
+        writes = old(f"for n in range(9): a.update(n, dict(user={user!r}))")
+        await asyncio.gather(writes, app.find("i", prefix=(user,), timeout=60))
+        await old(f"assert a.count('i', prefix=({user!r},)) == 10")
+        assert await app.count("i", prefix=(user,)) == 10
+        assert (await Paginator(kv, index="a:i").page(count=True)).count == size + 1
+
+        await old(f"a.put('z', dict(user={other!r}, due=None))")
+        assert await app.delete_all("i", prefix=(user,)) == 10
+        for _ in range(2):
+            with pytest.raises(IndexIncomplete, match="can lack"):
+                await app.find("i", prefix=(other,), timeout=60)
+            with pytest.raises(IndexIncomplete, match="can lack"):
+                await Paginator(kv, index="a:i").page()
+            await old("a.drop_index('i@witness')")  # The None is then older than the witness.
+        await app.reindex()
+        assert await app.count("i", prefix=(other,)) == size - 8
 
 
 async def test_the_previous_release_cannot_omit_a_required_key(tmp_path: Path) -> None:

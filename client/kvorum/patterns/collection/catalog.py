@@ -7,7 +7,8 @@ A program remembers the version that it has read last (versions.py). Rules of th
 - A call is refused only because of a version that it has read itself.
 - A write is refused while a unique index that the program declares is not enforced.
 - Only `reindex` and `drop_index` change what is complete, or which entries a stored record needs.
-  Other calls can add to a definition what only their program knows (amendments.py).
+  Other calls can add to a definition what only their program knows (amendments.py), and a
+  search can add a witness (gaps.py).
 """
 
 from collections.abc import Container, Iterable, Iterator
@@ -26,7 +27,7 @@ from kvorum.patterns.collection.indexes import IndexedValue, Schema, check_limit
 from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.patterns.collection.samples import resolved, sample_of
-from kvorum.patterns.collection.versions import Version
+from kvorum.patterns.collection.versions import WITNESS, Version
 from kvorum.toolkit import Deadline, has_hash_tag, partition_count, take_turn
 
 _ATTEMPTS: Final = 4
@@ -94,7 +95,7 @@ class Catalog:
             atomic.check_range(self.schema.prefix, unchanged_since=seen_at)
         data = JSON.encode(new.dump())
         result = await atomic.put(self.key, data, type="bytes").commit(timeout=deadline.left())
-        self.version, self._data = replace(new, revision=result.revision), data
+        self.version, self._data = replace(new, revision=result.revision).fitted(), data
         return self.version
 
     async def open(self, deadline: Deadline, written: Any = None) -> Version:
@@ -181,6 +182,9 @@ class Catalog:
                 raise rule.incomplete("is not enforced as unique, so nothing was written")
             try:
                 entries = rule.index_entries(value, kept, trusted)
+                if not entries and (witness := version.witnesses.get(rule.name)):
+                    follower = Rule(self.schema, rule.name + WITNESS, witness, None)
+                    computed += follower.index_entries(value)
             except (IndexRequired, InvalidArgument) as error:
                 is_foreign = isinstance(error, IndexRequired) or rule.is_dispensable
                 if not is_fresh or (

@@ -3,20 +3,16 @@
 the stored index                                refuses
 sorts a field differently than the model        everything but the stored text of this field
 lacks the default of the model                  a search that can select one of the defaults
-can lack records with None in a later field     a search that can select None
+can lack records with None in a later field     a search that can select one (gaps.py)
 """
 
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Any, Final
 
-from kvorum.codecs import Codec
-from kvorum.errors import DecodeError, IndexRequired, InvalidArgument, PermissionDenied
-from kvorum.patterns.collection.records import Records
-from kvorum.patterns.collection.rules import Rule, Value
+from kvorum.errors import InvalidArgument
+from kvorum.patterns.collection.rules import Rule
 from kvorum.patterns.collection.values import PLAIN, parts_of
-from kvorum.toolkit import Deadline
 
 _OTHER_ORDER: Final = {
     *((own, stored) for own in ("decimal", "float", "time") for stored in (None, "text")),
@@ -47,25 +43,6 @@ def problem_of(rule: Rule, bounds: Mapping[str, Any], *, is_count: bool) -> str 
         if at >= len(exact) or _is_among(rule, at, exact[at], defaults):
             return "does not have the default of the model"
     return None
-
-
-async def refuse_gaps(
-    records: Records, rule: Rule, codec: Codec[Any], revision: int, deadline: Deadline
-) -> None:
-    """Raise unless the records show that none lacked its entry for None at this revision.
-
-    Each search must look again, because version 0.12.0 adds such records without a trace.
-    """
-    with suppress(DecodeError, IndexRequired, InvalidArgument, PermissionDenied):
-        read = partial(records.first_page, deadline, revision=revision if revision > 0 else None)
-        page = await read(keys_only=True)
-        if page.complete and not all(rule.entries_in(one.index_entries) for one in page):
-            page = await read()
-        without = (one for one in page if not rule.entries_in(one.index_entries))
-        values = (Value(one.key, one.value, codec) for one in without)
-        if page.complete and not any(map(rule.with_nulls.index_entries, values)):
-            return
-    raise rule.incomplete("can lack records with None in a later field")
 
 
 def can_select_none(bounds: Mapping[str, Any], last: int) -> bool:

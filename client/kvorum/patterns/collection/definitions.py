@@ -105,6 +105,8 @@ class Definition:
     """Whether such a record without an entry may exist."""
     not_null: bool = False
     """Whether a model allows no None in the later fields, so that they need no such entries."""
+    is_checked: bool = False
+    """In a witness: whether each such record without an entry has one in the witness."""
     complete: bool = False
     was_complete: bool = False
     """It is being repaired or rebuilt, and programs still rely on its unique values."""
@@ -145,6 +147,7 @@ class Definition:
             has_nulls=has_nulls,
             has_gaps=bool(body.get("gaps")),
             not_null=bool(body.get("not_null")),
+            is_checked=bool(body.get("checked")),
             complete=bool(stored.get("complete")),
             was_complete=bool(stored.get("was_complete")),
         )
@@ -164,6 +167,7 @@ class Definition:
             ignore_case=self.ignore_case or None,
             gaps=self.has_gaps or None,
             not_null=self.not_null or None,
+            checked=self.is_checked or None,
         )
         if self.has_nulls:
             body = {"fields": [_WRAPPER_OF_NULLS], "codec": body}
@@ -193,6 +197,10 @@ class Definition:
     @property
     def omits_nulls(self) -> bool:
         return not self.has_nulls and len(self.fields or ()) > 1
+
+    @property
+    def may_have_gaps(self) -> bool:
+        return self.has_gaps or (self.omits_nulls and not self.not_null)
 
     @property
     def has_dot(self) -> bool:

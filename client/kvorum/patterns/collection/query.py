@@ -7,6 +7,7 @@ the catalog is read at the same time.
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -15,7 +16,8 @@ from kvorum.entry import Entry, Page
 from kvorum.errors import IndexIncomplete, InvalidArgument, PermissionDenied
 from kvorum.patterns.collection.bounds import Bounds, in_other_class
 from kvorum.patterns.collection.catalog import Catalog
-from kvorum.patterns.collection.coverage import can_select_none, problem_of, refuse_gaps
+from kvorum.patterns.collection.coverage import can_select_none, problem_of
+from kvorum.patterns.collection.gaps import Gaps
 from kvorum.patterns.collection.rules import Rule
 from kvorum.patterns.collection.values import TYPED, encode, parts_of, time_mismatch
 from kvorum.patterns.collection.versions import Version
@@ -73,19 +75,25 @@ async def search(
         except InvalidArgument as error:
             raise InvalidArgument(error.message + rule.contradiction) from None
 
+    def gaps_in(version: Version) -> Gaps | None:
+        if not ((stored := version.indexes.get(name)) and stored.may_have_gaps):
+            return None
+        rule = rule_in(version)
+        if not (rule.may_have_gaps and can_select_none(bounds, len(stored.types) - 1)):
+            return None
+        codec = codec_of(catalog.type)
+        return Gaps(catalog, version, rule, select(version), codec=codec, deadline=deadline)
+
     with catalog.naming_prefixes("--read"):
         while True:
             try:
-                page, version = await _read(catalog, select, deadline, options)
+                page, version = await _read_whole(catalog, select, gaps_in, deadline, options)
                 rule = rule_in(version)
             except _Unplanned:
                 await catalog.plan(None, codec_of(catalog.type), deadline)
                 continue
             if version.revision:
                 _check_fit(rule, bounds, page.entries, checks_all=checks_all)
-                if rule.may_have_gaps and can_select_none(bounds, len(rule.stored.types) - 1):
-                    codec = codec_of(catalog.type)
-                    await refuse_gaps(catalog.records, rule, codec, page.revision, deadline)
                 classes = (name, *(type(p) for one in bounds.values() for p in parts_of(one)))
                 if page.entries:
                     fitting.add(classes)
@@ -117,16 +125,57 @@ async def list_index(
         converted = Bounds(Rule(catalog.schema, name, stored, None), texts).converted
         return bounds | {side: encode(bound, name) for side, bound in converted.items()}
 
-    page, version = await _read(catalog, select, deadline, options)
+    def gaps_in(version: Version) -> Gaps | None:
+        stored = version.indexes.get(name)
+        if not (stored and stored.may_have_gaps and bounds.get("value") is None):
+            return None
+        rule = Rule(catalog.schema, name, stored, None)
+        return Gaps(
+            catalog, version, rule, select(version), codec=options["type"], deadline=deadline
+        )
+
+    page, version = await _read_whole(catalog, select, gaps_in, deadline, options)
     stored = version.indexes.get(name)
-    rule = stored and Rule(catalog.schema, name, stored, None)
-    if rule and rule.may_have_gaps and bounds.get("value") is None:
-        await refuse_gaps(catalog.records, rule, options["type"], page.revision, deadline)
     # Another name can be an index that the program maintains itself, on other keys.
     has_records = any(entry.key.startswith(catalog.schema.prefix) for entry in page)
     if version.revision and not stored and has_records:
         raise _incomplete(catalog, name)
     return page
+
+
+async def _read_whole(
+    catalog: Catalog,
+    select: Callable[[Version], Arguments],
+    gaps_in: Callable[[Version], Gaps | None],
+    deadline: Deadline,
+    options: Arguments,
+) -> tuple[Page[Any], Version]:
+    """Like `_read`, but raise if the page can lack a gap.
+
+    An index has no earlier revisions. So the witness is read at the same time, and if that gives
+    another revision, it must have no gap both before and after the page.
+    """
+    looked: Version | None = None
+    while True:
+        known, gaps, early = catalog.version, None, None
+        with suppress(IndexIncomplete, InvalidArgument, _Unplanned):
+            gaps = known and gaps_in(known)
+        read = _read(catalog, select, deadline, options)
+        if gaps and gaps.is_checked and looked is not known:
+            early, (page, version) = await asyncio.gather(gaps.try_look(), read)
+        else:
+            page, version = await read
+        if version is not known or not gaps:
+            gaps, early = gaps_in(version), None
+        if not gaps or early == page.revision:
+            return page, version
+        if gaps.is_checked:
+            has_looked = looked is version or (early is not None and early < page.revision)
+            if await gaps.look() == page.revision or has_looked:
+                return page, version
+            looked = version
+        elif not await gaps.check(page.revision):
+            return page, version
 
 
 async def _read(

@@ -47,10 +47,9 @@ class Records:
                 return replace(page, entries=tuple(found))
             cursor, size = page.cursor, min(size * _GROWTH, limits.MAX_PAGE_RECORDS)
 
-    async def first_page(self, deadline: Deadline, **options: Any) -> Page[bytes]:
+    async def first_page(self, deadline: Deadline) -> Page[bytes]:
         """As many records as a call can afford to look at, at one revision."""
-        limit = limits.DEFAULT_PAGE_RECORDS
-        return await self.page(limit, None, deadline.left, snapshot=True, **options)
+        return await self.page(limits.DEFAULT_PAGE_RECORDS, None, deadline.left, snapshot=True)
 
     def scan(self, size: int, *, reverse: bool = False) -> AsyncIterator[Entry[bytes]]:
         entries = self._kv.scan(self._schema.prefix, page_size=size, reverse=reverse, type="bytes")

@@ -46,7 +46,7 @@ from kvorum.patterns.collection.factories import with_generated_fields
 from kvorum.patterns.collection.indexes import IndexedValue, Schema
 from kvorum.patterns.collection.redefinition import TWIN, Redefinition, TwinsNeeded, naming_record
 from kvorum.patterns.collection.rules import Value
-from kvorum.patterns.collection.versions import Version
+from kvorum.patterns.collection.versions import WITNESS, Version
 from kvorum.toolkit import Deadline, check_timeout
 
 PAGE_RECORDS: Final = 256
@@ -206,7 +206,7 @@ class Reindexing:
                 left = stored.value
         self._cursor, self._seen, self._changed = left["cursor"], left["seen"], left["changed"]
         binding = frozenset(own) | {name for name, one in others.items() if not one.complete}
-        begun = Version(0, others | own, binding, {"run": self._id})
+        begun = Version(0, others | own, binding, {"run": self._id}, version.witnesses)
         return (await self._save(begun)).put(self._catalog.key, begun.dump(), type="json")
 
     async def _save(self, version: Version) -> Atomic:
@@ -227,16 +227,17 @@ class Reindexing:
                 was_complete=not (is_right or index.is_new),
                 has_gaps=index.has_gaps and not (index.has_nulls and name in self._own),
             )
-        return self._ending(indexes)
+        return self._ending(version, indexes)
 
     async def _withdraw(self, version: Version) -> Atomic:
         """Remove the new indexes of a run that has failed."""
         self._require_own(version)
-        return self._ending({name: one for name, one in version.indexes.items() if not one.is_new})
+        kept = {name: one for name, one in version.indexes.items() if not one.is_new}
+        return self._ending(version, kept)
 
-    def _ending(self, indexes: dict[str, Definition]) -> Atomic:
+    def _ending(self, version: Version, indexes: dict[str, Definition]) -> Atomic:
         damaged = frozenset(name for name, one in indexes.items() if one.was_complete)
-        ended = Version(0, indexes, damaged, {} if damaged else None)
+        ended = Version(0, indexes, damaged, {} if damaged else None, version.witnesses)
         atomic = self._kv.atomic().delete(self._progress_key)
         return atomic.put(self._catalog.key, ended.dump(), type="json")
 
@@ -389,7 +390,11 @@ async def differences(known: Catalog, codec: Codec[Any]) -> AsyncIterator[Differ
     async for entry in catalog.records.scan(PAGE_RECORDS):
         _, computed = await _index_entries(catalog, entry, codec, None)
         wanted = schema.entries_of(computed, entry.index_entries)
-        missing = [indexed for indexed in wanted if indexed not in entry.index_entries]
-        surplus = [indexed for indexed in entry.index_entries if indexed not in wanted]
+        wanted, stored = (
+            [one for one in entries if not one.index.endswith(WITNESS)]
+            for entries in (wanted, entry.index_entries)
+        )
+        missing = [indexed for indexed in wanted if indexed not in stored]
+        surplus = [indexed for indexed in stored if indexed not in wanted]
         if missing or surplus:
             yield Difference(schema.id_of(entry.key), schema.own(missing), schema.own(surplus))

@@ -85,9 +85,10 @@ class Rule:
         self.role = self._role()
         self.is_defined = self.role in (Role.OWNER, Role.OTHER_MODEL)
         self.definition = stored.with_checks_of(own) if own and self.is_defined else stored
-        allows_null = not (stored.not_null or (own and own.not_null))
-        self.may_have_gaps = stored.has_gaps or (stored.omits_nulls and allows_null)
-        """Whether a record with None in a later field may lack its entry (coverage.py)."""
+        self.may_have_gaps = stored.has_gaps or (
+            stored.may_have_gaps and not (own and own.not_null)
+        )
+        """Whether a record with None in a later field may lack its entry (gaps.py)."""
         self.probed = set[int]()
         """The positions of the fields whose validators amendments.py has tried."""
         self._sources = stored.json or tuple(map(Source, stored.fields or ()))
@@ -167,8 +168,10 @@ class Rule:
         is_same = self.is_defined or (has_alias and given.encodes_like(stored))
         return is_same and given.unique == stored.unique
 
-    def incomplete(self, problem: str = "does not have all records") -> IndexIncomplete:
-        name, advice = self.schema.name, self.contradiction or ": call reindex first"
+    def incomplete(
+        self, problem: str = "does not have all records", other_way: str = ""
+    ) -> IndexIncomplete:
+        name, advice = self.schema.name, self.contradiction or f": {other_way}call reindex first"
         message = f"the index {self.name!r} of {name!r} {problem}{advice}"
         return IndexIncomplete(message, collection=name, index=self.name)
 

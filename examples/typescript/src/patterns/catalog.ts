@@ -13,11 +13,15 @@ import {
   describe,
   fits,
   type Indexes,
+  isWitnessOf,
   leavesOut,
   parse,
   type StoredDefinition,
   valuesOf,
+  WITNESS,
+  witnessFor,
 } from "./index-definitions.js";
+import { Gaps } from "./index-gaps.js";
 import { maySelectNull, type Selection, selection } from "./index-search.js";
 import type { IndexType } from "./index-types.js";
 import { type IndexRange, type IndexValue, NULL, partsOf } from "./index-values.js";
@@ -43,6 +47,8 @@ type Rule<T> = {
   resolved?: Definition;
   /** Whether the program declares unique values, but other records may have the same. */
   isUnenforced?: boolean;
+  /** The index that has the records which this one leaves out (index-gaps.ts). */
+  witness?: Definition;
 };
 
 /** The catalog has changed, so the write must read it again. */
@@ -65,8 +71,12 @@ export class Catalog<T> {
     this.revision = record?.revision ?? 0n;
     this.content = record ? entryOf<Content>(record).value : {};
     if (typeOf(this.content) !== "Object") throw new TypeError(`${record!.key} is not a catalog`);
-    for (const [index, one] of binding(this.content)) {
-      this.rules.set(index, { definition: parse(one) });
+    const stored = binding(this.content);
+    for (const [index, one] of stored) {
+      if (index.endsWith(WITNESS)) continue;
+      const [definition, witness] = [parse(one), parse(stored.get(index + WITNESS) ?? {})];
+      const fitting = isWitnessOf(definition, witness) ? witness : undefined;
+      this.rules.set(index, { definition, witness: fitting });
     }
     for (const [index, own] of Object.entries(indexes)) {
       const declared = { ...parse(declare(own)), complete: false, isNew: true };
@@ -118,37 +128,76 @@ export class Catalog<T> {
     }
   }
 
-  /** Throws if the search can select null in a later field, and such records can lack entries. */
-  async checkGaps(index: string, selected: Selection, revision: bigint): Promise<void> {
+  /** Whether the search can select null in a later field, and such records can lack entries. */
+  maySelectGap(index: string, selected: Selection): boolean {
+    const { definition } = this.rules.get(index)!;
+    return definition.mayHaveGaps && maySelectNull(definition, selected);
+  }
+
+  /** Whether the witness of the index has all of its gaps. */
+  isChecked(index: string): boolean {
+    return Boolean(this.rules.get(index)!.witness?.isChecked);
+  }
+
+  /** Throws if the checked witness has a gap. Returns the revision of this read, if it has one. */
+  async lookForGaps(index: string, selected: Selection): Promise<bigint | undefined> {
+    const found = await this.gaps(index).inWitness(this.rules.get(index)!.witness!, selected);
+    if (found.hasGaps) throw gapError(index, "can lack");
+    return found.revision;
+  }
+
+  /**
+   * Takes one step of the check, and returns true. A program that cannot store the check looks at
+   * one page instead, and returns false if it had no gap at this revision.
+   */
+  async checkGaps(index: string, revision: bigint, isLate: boolean): Promise<boolean> {
+    const [{ definition, witness }, gaps] = [this.rules.get(index)!, this.gaps(index)];
+    if (!witness?.hasGaps) {
+      if (isLate) throw gapError(index, "is still being checked for", "repeat the search, or ");
+      if (await this.advanceCheck(index, gaps)) return true;
+      const page = await gaps.inPage(revision > 0n ? { revision } : {}).catch(ignoreDenial);
+      if (page && !page.hasGaps && !page.cursor) return false;
+      if (page && !page.hasGaps && witnessFor(definition)) {
+        const otherWay = `search it once as a user who may write ${catalogKey(this.name)}, or `;
+        throw gapError(index, "has not been checked for", otherWay);
+      }
+    }
+    throw gapError(index, "can lack");
+  }
+
+  private gaps(index: string): Gaps {
     const { definition, own } = this.rules.get(index)!;
-    const { hasGaps, omitsNulls, notNull } = definition;
-    if (!(hasGaps || (omitsNulls && !notNull)) || !maySelectNull(definition, selected)) return;
-    // Version 0.12.0 adds such records without a trace, so each search must look at all records.
-    const request = { prefix: utf8(`${this.name}:`), revision: revision > 0n ? revision : 0n };
-    const withoutEntry = async (keysOnly: boolean) => {
-      const page = await this.kv.list({ ...request, keysOnly }).catch(ignoreDenial);
-      if (!page || page.nextPageToken.length) return undefined;
-      return page.records.filter(
-        (record) =>
-          isRecord(this.name, record) &&
-          !record.indexEntries.some((one) => one.index === `${this.name}:${index}`),
-      );
-    };
-    let records = await withoutEntry(true);
-    if (records?.length) records = await withoutEntry(false);
     const reading = definition.isOpen ? readings(definition)[0] : definition;
-    const needsEntry = ({ value }: StoredRecord) => {
+    return new Gaps(this.kv, this.name, index, (record) => {
+      if (!isRecord(this.name, record)) return false;
       try {
-        return valuesOf({ ...reading, omitsNulls: false }, fromJson(value), own).length > 0;
+        return valuesOf({ ...reading, omitsNulls: false }, fromJson(record.value), own).length > 0;
       } catch {
         return true;
       }
-    };
-    if (!records || records.some(needsEntry)) {
-      throw new Error(
-        `the index "${index}" can lack records with null in a later field: call Python's reindex`,
-      );
+    });
+  }
+
+  /** Returns false if this program cannot store the check. */
+  private async advanceCheck(index: string, gaps: Gaps): Promise<boolean> {
+    const { witness } = this.rules.get(index)!;
+    const created = witnessFor(parse(this.stored(index))); // without the types of this program
+    if (!created || !this.mayWrite) return false;
+    const store = (result = {}) => this.store(index + WITNESS, { ...created, ...result });
+    try {
+      if (witness) {
+        await gaps.step(this.revision, (found) => store({ gaps: found, checked: !found }));
+      } else {
+        await store();
+      }
+    } catch (error) {
+      if (error instanceof CatalogChanged) return true;
+      // A store that is full must still answer searches.
+      if (!(error instanceof KvorumError)) throw error;
+      this.mayWrite = error.reason !== "PERMISSION_DENIED";
+      return false;
     }
+    return this.mayWrite;
   }
 
   /** Returns the entries of a record that was read back from JSON. Usually needs no call. */
@@ -166,7 +215,11 @@ export class Catalog<T> {
       if (own?.values) await this.checkValues(index, rule, record);
       const reading = rule.resolved ?? definition;
       try {
-        for (const value of valuesOf(reading, record, own)) {
+        const values = valuesOf(reading, record, own);
+        for (const value of rule.witness && !values.length ? valuesOf(rule.witness, record) : []) {
+          entries.push({ index: `${this.name}:${index}${WITNESS}`, value, unique: false });
+        }
+        for (const value of values) {
           const unique = definition.unique && !(value[0] === 0 && partsOf(value).includes(NULL));
           entries.push({ index: `${this.name}:${index}`, value, unique });
         }
@@ -265,6 +318,12 @@ export class Catalog<T> {
 }
 
 export const catalogKey = (collection: string) => utf8(`collection:${collection}`);
+
+const gapError = (index: string, problem: string, otherWay = "") =>
+  new Error(
+    `the index "${index}" ${problem} records with null in a later field: ${otherWay}call ` +
+      "Python's reindex",
+  );
 
 /** A key such as `user:1:profile` is no record of the collection, unless it is in an index. */
 export function isRecord(name: string, { key, indexEntries }: StoredRecord): boolean {

@@ -20,6 +20,7 @@ import {
 import type { IndexEntry } from "../generated/kvorumpb/v1/command.js";
 import { typeOf } from "../json.js";
 import { checkArguments } from "../signatures.js";
+import { performance } from "../timers.js";
 import { Catalog, CatalogChanged, catalogKey, isRecord } from "./catalog.js";
 import { checkReserved, RESERVED } from "./collection-names.js";
 import { type FieldIndex, hasNull, type Index, type Indexes } from "./index-definitions.js";
@@ -38,6 +39,8 @@ export { type FieldIndex, type Index, type IndexRange, type IndexValue, indexVal
 const TIME = /\d{4}-?\d\d-?\d\dT\d\d/;
 
 const MAX_PAGE_RECORDS = 10_000;
+/** How long a search takes part in the check of an older index (index-gaps.ts). */
+const CHECK_MS = 10_000;
 
 /**
  * Text is a cursor. A call with neither a limit nor the option `cursor` asks for all records.
@@ -196,6 +199,8 @@ export class Collection<T> {
   ) {
     const start = catalogKey(this.name);
     const range = { start, end: Buffer.concat([start, utf8("\0")]) };
+    const end = performance.now() + CHECK_MS;
+    let looked: bigint | undefined;
     for (;;) {
       let index;
       try {
@@ -205,7 +210,11 @@ export class Collection<T> {
         this.catalog = await Catalog.read(this.kv, this.name, this.indexes);
         index = this.catalog.select(name, wanted);
       }
-      const known = this.catalog.revision;
+      const [before, known] = [this.catalog, this.catalog.revision];
+      // An index has no earlier revisions. So its witness is read at the same time, and if that
+      // gives another revision, it must have no gap both before and after the page.
+      const looks = before.maySelectGap(name, index) && before.isChecked(name) && looked !== known;
+      const look = looks ? before.lookForGaps(name, index).catch(() => undefined) : undefined;
       const read = this.kv.list({ index: { ...index, distinct: !index.value }, ...options });
       let [page, listed] = await Promise.all([read, this.kv.list({ range })]);
       if (listed.revision < page.revision) listed = await this.kv.list({ range });
@@ -216,12 +225,20 @@ export class Collection<T> {
           : await Catalog.read(this.kv, this.name, this.indexes);
       }
       // A page that was merged from partitions has the revision -1.
-      const { revision } = this.catalog;
+      const catalog = this.catalog;
+      const { revision } = catalog;
       if (page.revision < 0 ? revision !== known : revision > page.revision) continue;
       const isCurrent = isDeepStrictEqual(index, this.catalog.select(name, wanted));
       if (!isCurrent) continue;
-      await this.catalog.checkGaps(name, index, page.revision);
-      return [page, index] as const;
+      const [found, early] = [[page, index] as const, revision === known ? await look : undefined];
+      if (!catalog.maySelectGap(name, index) || early === page.revision) return found;
+      if (catalog.isChecked(name)) {
+        const hasLooked = looked === revision || (early !== undefined && early < page.revision);
+        if ((await catalog.lookForGaps(name, index)) === page.revision || hasLooked) return found;
+        looked = revision;
+      } else if (!(await catalog.checkGaps(name, page.revision, performance.now() > end))) {
+        return found;
+      }
     }
   }
 
