@@ -26,6 +26,7 @@ Modules:
     bulk.py         writes and deletes many records
     reindexing.py   updates the index entries of all records
     redefinition.py chooses the definitions that `reindex` stores
+    gaps.py         finds the records that an older index leaves out for None
     amendments.py   the changes of a definition that need no `reindex`
     coverage.py     refuses a search that an index of an older form could answer wrongly
     samples.py      looks at one record if a definition does not say how to read the fields
