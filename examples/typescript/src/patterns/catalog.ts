@@ -6,6 +6,7 @@ import { KvorumError } from "../connection.js";
 import { checkName, entryOf, fromJson, prefixRange, toJson, utf8 } from "../encoding.js";
 import type { IndexEntry, Record as StoredRecord } from "../generated/kvorumpb/v1/command.js";
 import { typeOf } from "../json.js";
+import { performance } from "../timers.js";
 import {
   amended,
   declare,
@@ -147,14 +148,18 @@ export class Catalog<T> {
   }
 
   /**
-   * Takes one step of the check, and returns true. A program that cannot store the check looks at
-   * one page instead, and returns false if it had no gap at this revision.
+   * Takes part in the check, and returns true once the catalog has changed. A program that cannot
+   * store the check looks at one page instead, and returns false if this revision had no gap.
    */
-  async checkGaps(index: string, revision: bigint, isLate: boolean): Promise<boolean> {
+  async checkGaps(index: string, revision: bigint, end: number): Promise<boolean> {
     const [{ definition, witness }, gaps] = [this.rules.get(index)!, this.gaps(index)];
     if (!witness?.hasGaps) {
-      if (isLate) throw gapError(index, "is still being checked for", "repeat the search, or ");
-      if (await this.advanceCheck(index, gaps)) return true;
+      while (await this.advanceCheck(index, gaps)) {
+        if (performance.now() > end) {
+          throw gapError(index, "is still being checked for", "repeat the search, or ");
+        }
+        if ((await this.kv.get(catalogKey(this.name)))?.revision !== this.revision) return true;
+      }
       const page = await gaps.inPage(revision > 0n ? { revision } : {}).catch(ignoreDenial);
       if (page && !page.hasGaps && !page.cursor) return false;
       if (page && !page.hasGaps && witnessFor(definition)) {

@@ -236,7 +236,7 @@ export class Collection<T> {
         const hasLooked = looked === revision || (early !== undefined && early < page.revision);
         if ((await catalog.lookForGaps(name, index)) === page.revision || hasLooked) return found;
         looked = revision;
-      } else if (!(await catalog.checkGaps(name, page.revision, performance.now() > end))) {
+      } else if (!(await catalog.checkGaps(name, page.revision, end))) {
         return found;
       }
     }
