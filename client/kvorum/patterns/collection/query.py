@@ -76,13 +76,15 @@ async def search(
             raise InvalidArgument(error.message + rule.contradiction) from None
 
     def gaps_in(version: Version) -> Gaps | None:
-        if not ((stored := version.indexes.get(name)) and stored.may_have_gaps):
+        stored = version.indexes.get(name)
+        rule = rule_in(version) if stored and stored.may_have_gaps else None
+        if not (
+            rule and rule.may_have_gaps and can_select_none(bounds, len(rule.stored.types) - 1)
+        ):
             return None
-        rule = rule_in(version)
-        if not (rule.may_have_gaps and can_select_none(bounds, len(stored.types) - 1)):
-            return None
-        codec = codec_of(catalog.type)
-        return Gaps(catalog, version, rule, select(version), codec=codec, deadline=deadline)
+        return Gaps(
+            catalog, version, rule, select(version), codec=codec_of(catalog.type), deadline=deadline
+        )
 
     with catalog.naming_prefixes("--read"):
         while True:
