@@ -354,12 +354,24 @@ def test_a_reload_can_define_a_decorated_function_again(cache: Cache[Any], owner
         " @cache.cached()\n @in_language(one)\n def page(): ...",
         " @in_language(one)\n def page(): ...\n pages[one] = cache.cached()(page)",
         " def page(): ...\n pages[one] = cache.cached()(in_language(one)(page))",
+        " @in_language(one)\n def page(): ...\n pages[one] = cache.cached()(page)()",
     ],
 )
 def test_a_loop_cannot_cache_variants_of_one_function(cache: Cache[Any], body: str) -> None:
     scope = {"__name__": "views", "cache": cache, "in_language": in_language, "pages": {}}
     with pytest.raises(InvalidArgument, match=re.escape("pass ignore=['language']")):
         exec("for one in 'de', 'fr':\n" + body, scope)
+
+
+def test_a_request_cannot_cache_its_own_variant_of_a_function(cache: Cache[Any]) -> None:
+    def translated(page: Callable[[], str]) -> Callable[[str], str]:
+        return lambda language: cache.cached()(in_language(language)(page))()
+
+    scope: dict[str, Any] = {"__name__": "views", "translated": translated}
+    exec("@translated\ndef page(): return 'home'", scope)
+    assert scope["page"]("de") == "de home"
+    with pytest.raises(InvalidArgument, match=re.escape("pass ignore=['language']")):
+        scope["page"]("fr")
 
 
 def test_the_same_function_can_be_cached_several_times(cache: Cache[Any]) -> None:

@@ -20,15 +20,14 @@ from hashlib import sha256
 from pathlib import Path
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, Final
-from weakref import WeakValueDictionary
 
 _OPTIONS: Final[Any] = {"annotation_format": 3} if sys.version_info >= (3, 14) else {}
 """3 is `annotationlib.Format.FORWARDREF`. An annotation can name a class that is defined later."""
 
 _UNBOUND: Final = object()
 
-_latest: Final["WeakValueDictionary[tuple[int, str], Definition]"] = WeakValueDictionary()
-"""The function that has a name, by the ID of its globals and by this name."""
+_latest: Final[dict[str, "Definition"]] = {}
+"""The last function that has taken each name. It stays, because its entries outlive it."""
 
 
 class Definition:
@@ -87,17 +86,19 @@ class Definition:
         """Become the function with this name, unless this is one of several variants of a `def`."""
         if not isinstance(self.original, FunctionType) or "<" in self.original.__qualname__:
             return False
-        names, name = self.original.__globals__, self.original.__qualname__
-        found: Any = _look_up(names, name)
-        earlier = _latest.get((id(names), name), self)
+        names = self.original.__globals__
+        found: Any = _look_up(names, self.original.__qualname__)
+        earlier = _latest.get(self.name, self)
+        if earlier.original.__globals__ is not names:  # The module runs anew, as in a new process.
+            earlier = self
         is_other_def = earlier.original.__code__ is not self.original.__code__
         # Another cache can be one of the decorators.
-        if not is_other_def and not any(earlier._layers[0] is one for one in self._layers):  # noqa: SLF001 - the same class
+        if not is_other_def and not any(earlier._layers[0] is one for one in self._layers):
             return False
         if inspect.unwrap(found) is self.original and found is not self._layers[0]:
             return False
-        self._number = earlier._number + is_other_def  # noqa: SLF001 - the same class
-        _latest[id(names), name] = self
+        self._number = earlier._number + is_other_def
+        _latest[self.name] = self
         return True
 
 
