@@ -190,7 +190,16 @@ def test_a_withdrawn_field_stays_with_its_user(begin: Begin, withdrawn: Any) -> 
     for results in permutations([verified, {USER: "bob", "needs_code": True}]):
         assert overlap(begin, seen, *results) == verified
     for results in permutations([{**verified, "csrf": 1}, {USER: "bob", "needs_code": True}]):
-        assert overlap(begin, {**seen, "csrf": 1}, *results) == verified
+        assert overlap(begin, {**seen, "csrf": 1}, *results) == {}
+
+
+@pytest.mark.parametrize("team", [1, 3])
+def test_a_withdrawal_is_not_stored_without_its_change(begin: Begin, team: int) -> None:
+    """The user may write only in team 2, and the other request can be a logout."""
+    seen = {"team": 1, "read_only": True, "toast": "hi"}
+    switched = {"team": 2, "read_only": False, "toast": "hi"}
+    for results in permutations([switched, {"team": team, "read_only": True}]):
+        assert overlap(begin, seen, *results) == {}
 
 
 @pytest.mark.parametrize(

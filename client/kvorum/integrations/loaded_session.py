@@ -10,8 +10,9 @@ Rules of this file:
   such as `role` or `verified` belongs to the user that its request has seen. The last request wins.
 - A request that withdraws a field wins even if it ends first, because this may be a logout. To
   withdraw a field is to remove it, or to set it to None or False.
-- If each request withdraws another field, both fields stay so. The other changes of the last
-  request are stored only if both have set the same fields, like two logins, and never in part.
+- If each request withdraws another field, either can be a logout, so both fields stay withdrawn.
+  The requests may also add the same fields, like two logins. After any other change, the session
+  becomes empty, because a withdrawal without the change that belongs to it could give rights.
 """
 
 from collections.abc import Callable, Mapping
@@ -69,13 +70,12 @@ class LoadedSession:
         if ours < theirs:
             return other
         if not theirs <= ours:  # Each can be a logout, so neither may win.
-            merged = {name: value for name, value in seen.items() if name not in ours | theirs}
-            merged |= {name: other[name] for name in theirs & other.keys()}
-            merged |= {name: fields[name] for name in ours & fields.keys()}
             changed = fields.keys() - self._equal_fields(seen, fields) - ours
-            if changed == other.keys() - self._equal_fields(seen, other) - theirs:
-                merged |= {name: fields[name] for name in changed}
-            return merged
+            their_changes = other.keys() - self._equal_fields(seen, other) - theirs
+            if changed != their_changes or any(_is_set(seen.get(name)) for name in changed):
+                return {}
+            kept = {name: value for name, value in fields.items() if name not in theirs}
+            return kept | {name: other[name] for name in theirs & other.keys()}
         equal = self._equal_fields(other, fields)
         have_only_added = seen.keys() <= equal.keys() == other.keys() & fields.keys()
         return {**other, **fields} if have_only_added else dict(fields)
