@@ -11,9 +11,10 @@ import msgspec
 import pytest
 from pydantic import BaseModel, Field, create_model, model_validator
 
-from kvorum import KV, IndexIncomplete, IndexRequired, UniqueViolation, limits
+from kvorum import KV, IndexEntry, IndexIncomplete, IndexRequired, UniqueViolation, limits
 from kvorum.patterns import Collection, Index, Paginator, Unique
 from kvorum.patterns.collection import Catalogs, gaps, reindexing
+from kvorum.patterns.indexes import encode
 from tests.support.client.round_trips import counting
 from tests.support.seeds import seeds
 
@@ -311,6 +312,29 @@ async def test_a_witness_of_another_definition_is_replaced(memory: KV) -> None:
     await memory.put("c:2", {}, index_entries=[])
     with pytest.raises(IndexIncomplete, match="can lack"):
         await chores.find("i", prefix=(7,))
+
+
+@pytest.mark.parametrize("kind", [str, float])
+async def test_a_model_with_another_type_than_the_index_hides_no_gap(memory: KV, kind: Any) -> None:
+    await without_nulls(memory)
+    model = create_model("Chore", user=kind, due=(int | None, None))
+    chores, script = app(memory, Index(("user", "due")), model), app(memory, PAIR)
+    assert await ids(script, prefix=(7,)) == ""
+    await chores.put(1, model(user=kind(7)))
+    with pytest.raises(IndexIncomplete, match="can lack"):
+        await script.find("i", prefix=(7,))
+    assert await ids(script, prefix=(8,)) == ""
+
+
+async def test_a_model_with_another_type_notices_the_gap_of_an_earlier_version(memory: KV) -> None:
+    await without_nulls(memory)
+    model = create_model("Chore", user=str, due=(int | None, None))
+    chores = app(memory, Index(("user", "due")), model)
+    assert await ids(chores, prefix=("7",)) == ""
+    as_text = IndexEntry("c:i@witness", encode(("7", "7"), "i"))
+    await memory.put("c:1", {"user": "7"}, index_entries=[as_text])
+    with pytest.raises(IndexIncomplete, match="can lack"):
+        await chores.find("i", prefix=("7",))
 
 
 @pytest.mark.parametrize("is_old", [False, True])

@@ -27,7 +27,7 @@ from kvorum.patterns.collection.indexes import IndexedValue, Schema, check_limit
 from kvorum.patterns.collection.records import Records
 from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.patterns.collection.samples import resolved, sample_of
-from kvorum.patterns.collection.versions import WITNESS, Version
+from kvorum.patterns.collection.versions import Version
 from kvorum.toolkit import Deadline, has_hash_tag, partition_count, take_turn
 
 _ATTEMPTS: Final = 4
@@ -183,8 +183,7 @@ class Catalog:
             try:
                 entries = rule.index_entries(value, kept, trusted)
                 if not entries and (witness := version.witnesses.get(rule.name)):
-                    follower = Rule(self.schema, rule.name + WITNESS, witness, None)
-                    computed += follower.index_entries(value)
+                    computed += rule.witness_entries(witness, value)
             except (IndexRequired, InvalidArgument) as error:
                 is_foreign = isinstance(error, IndexRequired) or rule.is_dispensable
                 if not is_fresh or (

@@ -49,7 +49,8 @@ class Gaps:
         deadline: Deadline,
     ) -> None:
         self._catalog, self._kv, self._deadline = catalog, catalog.kv, deadline
-        self._version, self._selection = version, selection
+        # Version 0.12.0 converts the field of such a model for the index, but not for the witness.
+        self._version, self._selection = version, {} if rule.first_annotated else selection
         self._rule, self._codec = (rule.follower, JSON) if rule.stored.json else (rule, codec)
         self._witness = version.witnesses.get(rule.name)
         self.is_checked = bool(self._witness and self._witness.is_checked)

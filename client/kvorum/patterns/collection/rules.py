@@ -19,6 +19,7 @@ from kvorum.patterns.collection.definitions import REQUIRED, Definition, Source,
 from kvorum.patterns.collection.flat_keys import is_hidden
 from kvorum.patterns.collection.indexes import IndexedValue, Schema, field_of, values_of
 from kvorum.patterns.collection.values import has_none
+from kvorum.patterns.collection.versions import WITNESS
 
 _SCALARS: Final = frozenset((str, int, bool, float, type(None)))
 
@@ -222,6 +223,19 @@ class Rule:
             return bool(self.with_nulls.index_entries(value))
         except (IndexRequired, InvalidArgument):  # Its other fields have another type.
             return self.stored.json is not None
+
+    @property
+    def first_annotated(self) -> str | None:
+        """The type of the first field in the model, if the index converts it to another one."""
+        kind = self.unchecked.get(0) if self.role is Role.OTHER_MODEL else None
+        return kind if kind and self.stored.types[0] not in (None, kind) else None
+
+    def witness_entries(self, witness: Definition, value: Value) -> list[IndexedValue]:
+        """They begin like the entries that the record lacks in this index (gaps.py)."""
+        rule = Rule(self.schema, self.name + WITNESS, witness, None)
+        if kind := self.first_annotated:
+            return rule._encode(values_of(rule._fields(value.document)), {0: kind, 1: kind})
+        return rule.index_entries(value)
 
     @cached_property
     def with_nulls(self) -> "Rule":
