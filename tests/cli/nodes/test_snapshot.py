@@ -89,6 +89,24 @@ def test_force_keeps_a_backup_with_later_writes_in_any_namespace(
     assert kvorum(*save, str(store)).status == 0
 
 
+def test_force_keeps_a_backup_of_one_namespace_that_was_created_again(
+    store: Path, file: Path
+) -> None:
+    save = ("snapshot", "save", str(file), "--force", "--namespace", "shop", "--target", str(store))
+    with open_sync(str(store)) as kv:
+        kv.namespaces.create("shop")
+        kv.namespace("shop").put("k", 1)
+    assert kvorum(*save).status == 0
+    assert kvorum(*save).status == 0
+    before = file.read_bytes()
+
+    with open_sync(str(store)) as kv:  # As in a new cluster, the name gets another group.
+        kv.namespaces.drop("shop")
+        kv.namespaces.create("shop")
+    assert "has later writes" in kvorum(*save).err
+    assert file.read_bytes() == before
+
+
 def test_a_store_of_a_program_becomes_a_file_and_a_cluster(file: Path, tmp_path: Path) -> None:
     path = tmp_path / "n1"
     ran = kvorum(

@@ -167,12 +167,18 @@ def _find_gap(old: Iterable["Section"], new: Sequence["Section"]) -> str | None:
     """Compare all groups that both backups have, because `default` can be almost unused."""
     from kvorum._shared.network.cluster_identity import are_related  # noqa: PLC0415 - slow
 
-    cluster, remaining = new[0].header.cluster_id, {one.group: one.header for one in new}
+    has_default = any(one.group == namespaces.DEFAULT_GROUP for one in new)
+
+    def identify(section: "Section") -> object:
+        """A new cluster numbers its groups anew. Only `default` shows that it is still the same."""
+        return section.group if has_default else (section.namespace.name, section.partition)
+
+    cluster, remaining = new[0].header.cluster_id, {identify(one): one.header for one in new}
     for section in old:
         before = section.header
         if not are_related(before.cluster_id, cluster):
             return f"is a backup of the cluster {before.cluster_id}, not of {cluster}"
-        if (now := remaining.pop(section.group, None)) is not None:
+        if (now := remaining.pop(identify(section), None)) is not None:
             # `namespace recover` can shorten the log of another group, but skips its revisions.
             is_same_log = section.group == namespaces.DEFAULT_GROUP and before.cluster_id == cluster
             if now.revision < before.revision or (is_same_log and now.index < before.index):
