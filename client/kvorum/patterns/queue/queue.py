@@ -414,9 +414,11 @@ class Queue(Generic[T]):
 
         Other text is no mistake, because it can come from the URL of a request.
         """
-        if is_id(id) or not 0 < len(id.encode()) <= limits.MAX_INDEX_VALUE_BYTES:
-            return
-        if entry := await self._find(None, id, deadline):
+        entry = None
+        with suppress(UnicodeEncodeError):  # Only valid text can be the key of a job.
+            if not is_id(id) and 0 < len(id.encode()) <= limits.MAX_INDEX_VALUE_BYTES:
+                entry = await self._find(None, id, deadline)
+        if entry:
             job = entry.key.removeprefix(self._keys.jobs)
             raise InvalidArgument(f"the given ID is the key of the job {job}: give this ID instead")
 
