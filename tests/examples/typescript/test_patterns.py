@@ -403,7 +403,7 @@ async def test_the_sessions_of_a_user(example: Path, node: SecuredNode) -> None:
         ours = SessionStore(kv, ttl=900, lifetime=1800, name="{session}")
         await asyncio.gather(*(ours.create(TEXT, data={"n": n}) for n in range(102)))
         other, _ = await ours.create(f"{TEXT}:2")
-        ended, *alive = await ours.of_user(TEXT)
+        ended, *alive = await ours.of_user(TEXT, limit=100)
         await kv.delete(f"{{session}}:{ended.id}:end")
         call = partial(ts, user=TEXT)
         first = await call(f"{SESSIONS}.ofUser(user)")
