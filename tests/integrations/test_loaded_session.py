@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from contextlib import suppress
 from contextvars import Context
+from functools import partial
 from itertools import permutations
 from typing import Any
 
@@ -114,7 +115,22 @@ def test_a_new_key_does_not_undo_a_logout(begin: Begin) -> None:
     leaving.log_out()
     leaving.finish()
     slow.rotate()
-    assert USER not in stored(begin, slow.finish())
+    slow.session["is_admin"] = True  # The next user of the browser must not get it.
+    assert stored(begin, slow.finish()) == {}
+
+
+@pytest.mark.parametrize("many", [False, True], ids=["clear and delete", "delete_many"])
+def test_a_login_of_flask_can_end_the_recorded_session_if_it_is_its_own(many: bool) -> None:
+    app = flask_app()
+    cache, begin = app.config["SESSION_CACHELIB"], partial(FlaskRequest, app)
+    key = create(begin, {"csrf": 1})
+    login = begin(key)
+    if not many:
+        login.session.clear()
+    login._run(cache.delete_many if many else cache.delete, f"session:{key}")
+    login.session[USER] = "ann"
+    login.rotate()
+    assert stored(begin, login.finish()) == {USER: "ann"} | ({"csrf": 1} if many else {})
 
 
 def test_both_requests_of_a_double_click_log_in(begin: Begin) -> None:

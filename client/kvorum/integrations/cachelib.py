@@ -180,6 +180,9 @@ class KvorumCache(BaseCache):
         If errors are ignored and the store is away, return nothing, or raise RuntimeError if
         `ignore_delete_many_errors` is false.
         """
+        for key in keys:
+            if (session := self._session_of_request(key)) and key == session.loaded.key:
+                session.before_delete_many()
         deleted = self._store.delete(keys)
         failed = [key for key in keys if key not in deleted]
         if failed and not self.ignore_delete_many_errors:

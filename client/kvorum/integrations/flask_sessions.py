@@ -72,11 +72,18 @@ class CookieSession:
             return
         store, record = self.loaded.store, f"replaced:{self.loaded.key}"
         self.is_replaced = True
+        if self.last_stored is not None:  # This request has already deleted the key.
+            return
         self.last_stored = store.get_one(self.loaded.key, is_session=True)
         if self.last_stored is None:
             self.last_stored = store.get_one(record, is_session=True)
         else:
             store.set({record: self.last_stored}, RETIRED_SECONDS)
+
+    def before_delete_many(self) -> None:
+        """This is no `regenerate`, so only this request may continue the session with a new key."""
+        if self.last_stored is None:
+            self.last_stored = self.loaded.store.get_one(self.loaded.key, is_session=True)
 
     def is_successor(self, key: str) -> bool:
         """Whether `regenerate` has given this key to the session."""

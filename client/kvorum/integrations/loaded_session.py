@@ -4,7 +4,8 @@ Both frameworks read the whole session, and write the whole session at the end o
 
 Rules of this file:
 
-- A session that was deleted is not written again.
+- A session that was deleted is not written again. A new key gets no part of it either, and no
+  added field, unless the request has replaced all fields, like a login after `clear`.
 - A request that has changed nothing stores nothing.
 - Two concurrent requests may add different fields. Other changes are not mixed, because a field
   such as `role` or `verified` belongs to the user that its request has seen. The last request wins.
@@ -24,6 +25,8 @@ from kvorum.integrations.cache_store import CacheStore
 
 _MESSAGES: Final = ("_flashes", "_messages")
 """Flask and Django remove these fields when a page shows them, which is no logout."""
+_PERMANENT: Final = "_permanent"
+"""Flask-Session keeps this field when a session is cleared."""
 
 
 class LoadedSession:
@@ -62,7 +65,8 @@ class LoadedSession:
         """Return what to store in place of the stored session. None means that it has ended."""
         seen = self._load(self._seen)
         if stored is None:
-            return {name: value for name, value in fields.items() if seen.get(name) is None}
+            continued = (seen.keys() & fields.keys()) - {_PERMANENT}
+            return {} if any(_is_set(seen[name]) for name in continued) else dict(fields)
         other = dict(self._load(stored))
         if seen.keys() == fields.keys() == self._equal_fields(seen, fields).keys():
             return other
