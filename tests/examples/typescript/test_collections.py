@@ -334,6 +334,13 @@ async def test_an_index_of_an_earlier_release_never_hides_null_in_a_later_field(
     async with both(example, node) as (kv, ts):
         await kv.put("collection:a", {"indexes": {"i": index}})
         await ts(f"{theirs}.put('1', {{n: 1, m: 1}})")
+        writes_of_searches = """await (async (a, txn, writes = 0) => {
+            kv.txn = (...given) => (writes++, txn.apply(kv, given));
+            await Promise.all(Array.from({length: 20}, () => a.find('i', {prefix: [1]})));
+            kv.txn = txn;
+            return writes;
+        })"""
+        assert await ts(f"{writes_of_searches}({theirs}, kv.txn)") == 4  # They share the check.
         assert await ts(ids, bounds={"prefix": [1]}) == ["1"]
         await ts(f"{theirs}.put('2', {{n: 1}})")
         assert await ts(ids, bounds={"start": [1], "end": [1, 5]}) == ["1"]

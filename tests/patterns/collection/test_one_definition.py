@@ -271,6 +271,16 @@ async def test_a_gap_beyond_the_first_page_is_not_overlooked(memory: KV, is_larg
     assert await ids(chores, prefix=(7,)) == "x7"
 
 
+async def test_concurrent_searches_do_not_compete_for_the_check(memory: KV) -> None:
+    await without_nulls(memory)
+    await (chores := app(memory, PAIR)).put(1, {"user": 7, "due": 1})
+    with counting(memory) as trips:
+        found = await asyncio.gather(*(chores.count("i", prefix=(7,)) for _ in range(20)))
+    assert found == [1] * 20
+    assert trips.requests.count("txn") == 4  # the witness, the lease, the result and the clean-up
+    assert trips.requests.count("get") < 20
+
+
 async def test_a_search_continues_the_check_of_another_one(memory: KV) -> None:
     await without_nulls(memory)
     await (chores := app(memory, PAIR)).put(1, {"user": 7, "due": 1})

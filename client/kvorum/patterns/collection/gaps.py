@@ -27,7 +27,7 @@ from kvorum.patterns.collection.catalog import Catalog
 from kvorum.patterns.collection.rules import Rule, Value
 from kvorum.patterns.collection.values import TYPED, stored_parts
 from kvorum.patterns.collection.versions import WITNESS, Version
-from kvorum.toolkit import Deadline
+from kvorum.toolkit import Deadline, take_turn
 
 _RECORDS: Final = "records with None in a later field"
 _PAGES_PER_STEP: Final = 4
@@ -52,6 +52,7 @@ class Gaps:
         # Version 0.12.0 converts the field of such a model for the index, but not for the witness.
         self._version, self._selection = version, {} if rule.first_annotated else selection
         self._rule, self._codec = (rule.follower, JSON) if rule.stored.json else (rule, codec)
+        self._key = f"{catalog.key}:check:{rule.name}"
         self._witness = version.witnesses.get(rule.name)
         self.is_checked = bool(self._witness and self._witness.is_checked)
 
@@ -88,15 +89,16 @@ class Gaps:
         A program that cannot store the check looks at one page, for each search.
         """
         rule = self._rule
+        can_have_witness = self._version.witness_for(rule.name) is not None
         try:
             if not (self._witness and self._witness.has_gaps):
-                if await self._take_part():
+                if can_have_witness and await self._in_turn():
                     return True
                 at = revision if revision > 0 else None
                 has_gaps, cursor = await self._in_page(limits.DEFAULT_PAGE_RECORDS, None, at)
                 if not (has_gaps or cursor):
                     return False
-                if not has_gaps and self._version.witness_for(rule.name):
+                if not has_gaps and can_have_witness:
                     other_way = f"search it once as a user who may write {self._catalog.key}, or "
                     raise rule.incomplete(f"has not been checked for {_RECORDS}", other_way)
         except DeadlineExceeded as error:
@@ -105,6 +107,11 @@ class Gaps:
         except PermissionDenied:  # A role can cover only some of the records.
             pass
         raise rule.incomplete(f"can lack {_RECORDS}")
+
+    async def _in_turn(self) -> bool:
+        """Searches pile up while they wait, so only the first one of a process polls the store."""
+        async with take_turn(self._kv, self._key, self._deadline.left()):
+            return self._catalog.version is not self._version or await self._take_part()
 
     async def _take_part(self) -> bool:
         """Take part in the check until it has a result. False if this program cannot store it."""
@@ -132,8 +139,7 @@ class Gaps:
 
     async def _step(self, version: Version) -> None:
         """Check the next records, or wait while another search does. The lease only saves work."""
-        kv, left, name = self._kv, self._deadline.left, self._rule.name
-        key = f"{self._catalog.key}:check:{name}"
+        kv, key, left, name = self._kv, self._key, self._deadline.left, self._rule.name
         if await kv.exists(lease := f"{key}:lease", timeout=left()):
             return await asyncio.sleep(min(_POLL_SECONDS, left()))
         await kv.put(lease, None, type="json", exists=False, ttl=_LEASE_SECONDS, timeout=left())

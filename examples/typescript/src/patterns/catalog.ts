@@ -61,6 +61,7 @@ export class Catalog<T> {
   readonly revision: bigint;
   private readonly content: Content;
   private readonly rules = new Map<string, Rule<T>>();
+  private readonly steps = new Map<string, Promise<boolean | undefined>>();
   private mayWrite = true;
 
   constructor(
@@ -154,11 +155,11 @@ export class Catalog<T> {
   async checkGaps(index: string, revision: bigint, end: number): Promise<boolean> {
     const [{ definition, witness }, gaps] = [this.rules.get(index)!, this.gaps(index)];
     if (!witness?.hasGaps) {
-      while (await this.advanceCheck(index, gaps)) {
+      for (let hasChanged; (hasChanged = await this.sharedStep(index, gaps)) !== undefined; ) {
         if (performance.now() > end) {
           throw gapError(index, "is still being checked for", "repeat the search, or ");
         }
-        if ((await this.kv.get(catalogKey(this.name)))?.revision !== this.revision) return true;
+        if (hasChanged) return true;
       }
       const page = await gaps.inPage(revision > 0n ? { revision } : {}).catch(ignoreDenial);
       if (page && !page.hasGaps && !page.cursor) return false;
@@ -181,6 +182,20 @@ export class Catalog<T> {
         return true;
       }
     });
+  }
+
+  /**
+   * Returns whether the catalog has changed, or undefined if this program cannot store the check.
+   * Searches pile up while they wait, so they share each step.
+   */
+  private sharedStep(index: string, gaps: Gaps): Promise<boolean | undefined> {
+    const run = async () => {
+      if (!(await this.advanceCheck(index, gaps))) return undefined;
+      return (await this.kv.get(catalogKey(this.name)))?.revision !== this.revision;
+    };
+    const step = this.steps.get(index) ?? run().finally(() => this.steps.delete(index));
+    this.steps.set(index, step);
+    return step;
   }
 
   /** Returns false if this program cannot store the check. */
