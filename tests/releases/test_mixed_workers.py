@@ -16,10 +16,9 @@ import pytest
 
 from kvorum import errors
 from kvorum.local_cluster.cluster import LocalCluster
-from kvorum.patterns.collection.names import OWNERS
 from tests.releases import pattern_calls
 from tests.releases.pattern_calls import CALLS
-from tests.support.releases import VERSIONS
+from tests.support.releases import PATTERNS, VERSIONS
 from tests.support.workers import CURRENT, Worker, worker
 
 pytestmark = [pytest.mark.slow, pytest.mark.cluster]
@@ -111,4 +110,4 @@ def test_a_changed_key_prefix_is_found(old: Worker, new: Worker) -> None:
 
 
 def test_every_pattern_has_calls() -> None:
-    assert set(OWNERS.values()) <= CALLS.keys()
+    assert CALLS.keys() >= PATTERNS

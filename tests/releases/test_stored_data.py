@@ -15,12 +15,11 @@ from kvorum import KV, UniqueViolation, patterns
 from kvorum.access import AccessAdmin
 from kvorum.local_cluster.cluster import LocalCluster
 from kvorum.local_cluster.processes import free_ports
-from kvorum.patterns.collection.names import OWNERS
 from kvorum_node.bootstrap.addresses import set_addresses
 from kvorum_node.config import NodeConfig
 from tests.support.eventually import DEADLINE_SECONDS
 from tests.support.node.served import serving
-from tests.support.releases import PREVIOUS, VERSIONS
+from tests.support.releases import PATTERNS, PREVIOUS, VERSIONS
 from tools.releases import sample_program as sample
 from tools.releases.history import RELEASES
 from tools.releases.stored_data import ARCHIVE
@@ -156,7 +155,7 @@ async def test_a_changed_hash_is_found(tmp_path: Path, monkeypatch: pytest.Monke
 def test_the_sample_has_every_pattern() -> None:
     """A new pattern must be added to the sample before its release."""
     source = Path(sample.__file__).read_text()
-    assert [name for name in set(OWNERS.values()) if f"patterns.{name}" not in source] == []
+    assert [name for name in PATTERNS if f"patterns.{name}" not in source] == []
 
 
 def test_the_data_is_there_and_stays_small() -> None:

@@ -112,7 +112,7 @@ def test_an_intended_break_needs_its_step_in_the_changelog(copy: Path) -> None:
     replace(copy, "client/kvorum/cli/nodes/top.py", '"--once"', '"--single"')
     replace(copy, "client/kvorum/units.py", r"(?<=def parse_size\()", "base: int, /, ")
     step = "Write `--single`, and pass the base."
-    steps = f"{promises.upgrade_steps(copy)} {step}"
+    steps = f"{step} {promises.upgrade_steps(copy)}"
     (copy / "CHANGELOG.md").write_text(f"## Unreleased\n\n### Upgrade from 1.0.0\n\n{steps}\n")
     *faults, _ = run_in(copy)[1]
     assert {fault.partition(":")[0] for fault in faults} == {"missing", "newly required"}

@@ -11,12 +11,19 @@ from pathlib import Path
 
 import pytest
 
+from kvorum.patterns.permissions import KINDS
 from tools.releases import history
 
 VERSIONS = tuple(history.COMMITS)
 """All releases, from the oldest to the newest."""
 
 PREVIOUS = VERSIONS[-1]
+
+_NAMES = {"chunked": "chunked", "flags": "FeatureFlags", "sessions": "SessionStore"}
+PATTERNS = {
+    _NAMES.get(kind, kind.title().replace("_", "")) for kind in KINDS if kind != "django_tasks"
+}
+"""The classes and modules of `kvorum.patterns` that store keys."""
 
 
 def since(version: str) -> tuple[str, ...]:

@@ -84,7 +84,11 @@ async def test_the_advice_of_a_refused_removal_keeps_the_other_partitions(
 
         target = ("--target", "kvorum://" + ",".join(one.address for one in running(nodes)))
         refusal = await run("member", "remove", f"n{dead.id}", *target, status=1)
-        await run(*recommended(r"`kvorum (namespace [^`]*)`", refusal), "--yes", *target)
+        # The refusal has no proof of the loss, so it leaves the command to the manual.
+        assert "--empty" not in refusal.err
+        assert "recovering-a-lost-quorum.md#if-no-replica-is-left" in refusal.err
+        [partition] = recommended(r"has the only copy of (\S+),", refusal)
+        await run("namespace", "recover", partition, "--empty", "--yes", *target)
 
         assert dead.id not in (await nodes.leader()).members
         found = {group: await get(nodes, f"@{group}") for group in groups}
