@@ -133,6 +133,26 @@ def test_a_login_of_flask_can_end_the_recorded_session_if_it_is_its_own(many: bo
     assert stored(begin, login.finish()) == {USER: "ann"} | ({"csrf": 1} if many else {})
 
 
+@pytest.mark.parametrize("method", ["delete", "delete_many"])
+@pytest.mark.parametrize("clears", [False, True])
+def test_a_request_of_flask_that_ends_its_own_session_can_begin_anew(
+    method: str, clears: bool
+) -> None:
+    """The user logs out everywhere, and the next page shows a message."""
+    app = flask_app()
+    cache, begin = app.config["SESSION_CACHELIB"], partial(FlaskRequest, app)
+    key = create(begin, {USER: "ann"})
+    slow, leaving = begin(key), begin(key)
+    leaving._run(getattr(cache, method), f"session:{key}")
+    if clears:
+        leaving.session.clear()
+    leaving.session["bye"] = 1
+    leaving.finish()
+    slow.session["is_admin"] = True
+    assert stored(begin, slow.finish()) == ({"bye": 1} if clears else {})
+    assert cache.has(f"session:{key}") is clears
+
+
 def test_both_requests_of_a_double_click_log_in(begin: Begin) -> None:
     key = create(begin, {"cart": [1]})
     for request in [begin(key), begin(key)]:

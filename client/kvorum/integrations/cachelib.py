@@ -149,8 +149,10 @@ class KvorumCache(BaseCache):
         """Store a value. Return False if an error was ignored, or if it is an ended session."""
         if isinstance(value, dict) and (session := self._session_of_request(key)):
             if key == session.loaded.key:
-                return session.loaded.save(value, self._ttl(timeout))
-            if session.is_successor(key):
+                # After deleting its own session, a request can begin another one with this key.
+                if not (session.is_deleted and session.loaded.merge(value, None)):
+                    return session.loaded.save(value, self._ttl(timeout))
+            elif session.is_successor(key):
                 value = session.loaded.merge(value, session.last_stored)
         return bool(self.set_many({key: value}, timeout))
 

@@ -62,12 +62,15 @@ class CookieSession:
     """The session that the current request has loaded for its cookie."""
 
     loaded: LoadedSession
+    is_deleted: bool = False
+    """This request has deleted the key."""
     is_replaced: bool = False
     last_stored: bytes | None = None
     """The session as `regenerate` has found it. None if it had ended."""
 
     def before_delete(self) -> None:
         """Note what the next key may inherit, unless the session is empty, as in a logout."""
+        self.is_deleted = True
         if not _flask().session:
             return
         store, record = self.loaded.store, f"replaced:{self.loaded.key}"
@@ -82,6 +85,7 @@ class CookieSession:
 
     def before_delete_many(self) -> None:
         """This is no `regenerate`, so only this request may continue the session with a new key."""
+        self.is_deleted = True
         if self.last_stored is None:
             self.last_stored = self.loaded.store.get_one(self.loaded.key, is_session=True)
 
