@@ -312,6 +312,15 @@ async def test_a_gap_that_is_closed_after_the_page_is_not_overlooked(
     assert await ids(app(memory, PAIR), prefix=(7,)) == "1"
 
 
+async def test_index_entries_for_an_own_put_hide_no_gap(memory: KV) -> None:
+    await without_nulls(memory)
+    chores, record = app(memory, PAIR), {"user": 7}
+    assert await ids(chores, prefix=(7,)) == ""
+    await memory.put(chores.key(1), record, index_entries=chores.index_entries(record))
+    with pytest.raises(IndexIncomplete, match="can lack"):
+        await chores.find("i", prefix=(7,))
+
+
 async def test_a_witness_of_another_definition_is_replaced(memory: KV) -> None:
     await without_nulls(memory)
     await (chores := app(memory, PAIR)).put(1, {"user": 7, "due": 1})

@@ -182,8 +182,7 @@ class Catalog:
                 raise rule.incomplete("is not enforced as unique, so nothing was written")
             try:
                 entries = rule.index_entries(value, kept, trusted)
-                if not entries and (witness := version.witnesses.get(rule.name)):
-                    computed += rule.witness_entries(witness, value)
+                computed += entries or rule.witness_entries(version, value)
             except (IndexRequired, InvalidArgument) as error:
                 is_foreign = isinstance(error, IndexRequired) or rule.is_dispensable
                 if not is_fresh or (
@@ -191,7 +190,6 @@ class Catalog:
                 ):
                     return None
                 raise
-            computed += entries
             stored = version.binding.get(rule.name)
             if stored and (needed := amendments.for_write(rule, stored, value, entries)):
                 if await self._try_store(version.with_index(rule.name, needed), deadline):

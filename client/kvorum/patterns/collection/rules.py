@@ -19,7 +19,7 @@ from kvorum.patterns.collection.definitions import REQUIRED, Definition, Source,
 from kvorum.patterns.collection.flat_keys import is_hidden
 from kvorum.patterns.collection.indexes import IndexedValue, Schema, field_of, values_of
 from kvorum.patterns.collection.values import has_none
-from kvorum.patterns.collection.versions import WITNESS
+from kvorum.patterns.collection.versions import WITNESS, Version
 
 _SCALARS: Final = frozenset((str, int, bool, float, type(None)))
 
@@ -230,8 +230,10 @@ class Rule:
         kind = self.unchecked.get(0) if self.role is Role.OTHER_MODEL else None
         return kind if kind and self.stored.types[0] not in (None, kind) else None
 
-    def witness_entries(self, witness: Definition, value: Value) -> list[IndexedValue]:
+    def witness_entries(self, version: Version, value: Value) -> list[IndexedValue]:
         """They begin like the entries that the record lacks in this index (gaps.py)."""
+        if (witness := version.witnesses.get(self.name)) is None:
+            return []
         rule = Rule(self.schema, self.name + WITNESS, witness, None)
         if kind := self.first_annotated:
             return rule._encode(values_of(rule._fields(value.document)), {0: kind, 1: kind})
