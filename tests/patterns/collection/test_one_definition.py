@@ -295,6 +295,20 @@ async def test_a_search_continues_the_check_of_another_one(memory: KV) -> None:
     assert await ids(chores, prefix=(7,)) == "1"
 
 
+async def test_the_check_stores_its_progress_among_keys_that_are_no_records(
+    memory: KV, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(limits, "DEFAULT_PAGE_RECORDS", 1)  # A step has four keys.
+    await without_nulls(memory)
+    chores = app(memory, PAIR)
+    await chores.put_many({1: {"user": 7, "due": 1}, 2: {}})
+    for n in range(9):
+        await memory.put(f"c:1:note:{n}", {"user": 7})
+    with counting(memory) as trips:
+        assert await ids(chores, prefix=(7,)) == "1"
+    assert trips.requests.count("txn") == 2 + 3 * 2  # the witness, the result, and three steps
+
+
 async def test_a_gap_that_is_closed_after_the_page_is_not_overlooked(
     memory: KV, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -6,7 +6,7 @@ all records, and store its result in the witness. From then on, they read only t
 """
 
 import asyncio
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from kvorum import limits
 from kvorum.codecs import JSON, Codec
+from kvorum.entry import Page
 from kvorum.errors import (
     Conflict,
     DeadlineExceeded,
@@ -88,14 +89,15 @@ class Gaps:
 
         A program that cannot store the check looks at one page, for each search.
         """
-        rule = self._rule
+        rule, left = self._rule, self._deadline.left
         can_have_witness = self._version.witness_for(rule.name) is not None
         try:
             if not (self._witness and self._witness.has_gaps):
                 if can_have_witness and await self._in_turn():
                     return True
                 at = revision if revision > 0 else None
-                has_gaps, cursor = await self._in_page(limits.DEFAULT_PAGE_RECORDS, None, at)
+                page = partial(self._catalog.records.page, limits.DEFAULT_PAGE_RECORDS, None)
+                has_gaps, cursor = await self._in_page(partial(page, left, revision=at))
                 if not (has_gaps or cursor):
                     return False
                 if not has_gaps and can_have_witness:
@@ -146,9 +148,10 @@ class Gaps:
         stored = await kv.get(key, type="json", timeout=left())
         is_current = stored and stored.value["version"] == str(version.revision)
         cursor = stored.value["cursor"] if stored and is_current else None
-        has_gaps, cursor = await self._in_page(
-            _PAGES_PER_STEP * limits.DEFAULT_PAGE_RECORDS, cursor, None
-        )
+        # Keys that are no records count too, or a step could outlast every search.
+        size, prefix = _PAGES_PER_STEP * limits.DEFAULT_PAGE_RECORDS, self._rule.schema.prefix
+        read = partial(kv.list, prefix, limit=size, cursor=cursor, type="bytes")
+        has_gaps, cursor = await self._in_page(lambda **more: read(timeout=left(), **more))
         atomic = kv.atomic().delete(lease)
         if cursor and not has_gaps:
             atomic.put(key, {"version": str(version.revision), "cursor": cursor}, type="json")
@@ -159,17 +162,14 @@ class Gaps:
             atomic.delete(key)
         await atomic.commit(timeout=left())
 
-    async def _in_page(
-        self, size: int, cursor: str | None, revision: int | None
-    ) -> tuple[bool, str | None]:
-        """Return whether a page of records has a gap, and the cursor unless it is the last one."""
-        rule, records = self._rule, self._catalog.records
-        read = partial(records.page, size, cursor, self._deadline.left, revision=revision)
+    async def _in_page(self, read: Callable[..., Awaitable[Page[Any]]]) -> tuple[bool, str | None]:
+        """Return whether a page has a gap, and the cursor unless it is the last one."""
+        rule, is_record = self._rule, self._rule.schema.is_record
         page = await read(keys_only=True)
-        if not all(rule.entries_in(one.index_entries) for one in page):
+        if not all(rule.entries_in(one.index_entries) for one in filter(is_record, page)):
             page = await read()
         without = (one for one in page if not rule.entries_in(one.index_entries))
-        values = (Value(one.key, one.value, self._codec) for one in without)
+        values = (Value(one.key, one.value, self._codec) for one in filter(is_record, without))
         with suppress(DecodeError, IndexRequired, InvalidArgument):
             has_gap = any(map(rule.with_nulls.index_entries, values))
             return has_gap, None if page.complete else page.cursor
