@@ -271,7 +271,7 @@ def test_a_coroutine_that_was_submitted_before_the_stop_ends() -> None:
         assert result.result(10) == "done"
 
 
-@pytest.mark.parametrize("target", ["memory:", "data", "kvorum://127.0.0.1:1"])
+@pytest.mark.parametrize("target", ["memory:", "./data", "kvorum://127.0.0.1:1"])
 def test_a_program_that_forgets_to_close_ends_quietly(target: str, tmp_path: Path) -> None:
     code = f"import kvorum; kv = kvorum.open_sync({target!r})"
     if "//" not in target:

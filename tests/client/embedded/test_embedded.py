@@ -78,7 +78,7 @@ async def test_a_directory_stays_where_it_was(
         assert await kv.exists("a")
 
 
-@pytest.mark.parametrize("name", ["memory:", "data"])
+@pytest.mark.parametrize("name", ["memory:", "./data"])
 @pytest.mark.slow
 async def test_the_duration_of_the_history(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch

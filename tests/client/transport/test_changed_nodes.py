@@ -12,6 +12,7 @@ import kvorum
 from kvorum import Compacted, NamespaceNotFound
 from kvorum.admin import ClusterAdmin
 from kvorum.patterns import NearCache
+from kvorum_node.peers.first_contacts import FirstContacts
 from kvorumpb.v1.kv_pb2 import Leadership, SessionResponse
 from tests.support.client.fake_server import FakeNode, first, not_leader, silent, target_of
 from tests.support.client.fake_watches import WatchingNode
@@ -123,7 +124,14 @@ async def test_a_store_continues_with_a_cluster_that_was_created_again() -> None
             assert await near.get("k") is None
 
 
-async def test_a_store_refuses_empty_nodes_until_all_nodes_are_empty() -> None:
+async def test_a_store_refuses_empty_nodes_until_all_nodes_are_empty(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """The client must not rely on the nodes, so these elect a leader without waiting for n1."""
+    add = FirstContacts.add
+    monkeypatch.setattr(
+        FirstContacts, "add", lambda contacts, *peer: add(contacts, *peer) or contacts.end_wait()
+    )
     async with NodeGroup(3) as group:
         await group.leader()
         await group.connected()

@@ -254,7 +254,7 @@ def test_the_documented_commands_install_a_store_with_a_disk(
         # Older versions of pip only accept file URLs with a host.
         words = shlex.split(command.replace("URL", f"file://localhost{ROOT}"))
         pip_install(client_alone, *words, cwd=ROOT)
-    stored = MEMORY.replace("memory:", "data")
+    stored = MEMORY.replace("memory:", "./data")
     assert run(python, "-c", stored, cwd=tmp_path) == "{'hello': 'world'}\n"
     assert (tmp_path / "data/kvorum.json").exists()
 

@@ -106,11 +106,13 @@ async def test_an_embedded_store_warns_and_its_remedy_works(
     async def has_warned() -> bool:
         return report in caplog.text
 
-    monkeypatch.setattr(time, "time_ns", lambda: real_ns() + hours * (HOUR + 1) * 10**9)
+    monkeypatch.setattr(
+        "kvorum._platform.clocks.time_ns", lambda: real_ns() + hours * (HOUR + 1) * 10**9
+    )
     async with kvorum.open(directory) as kv:
         await kv.put("ttl", 1, ttl=HOUR)
         assert "log time" not in caplog.text
-        monkeypatch.setattr(time, "time_ns", real_ns)
+        monkeypatch.setattr("kvorum._platform.clocks.time_ns", real_ns)
         await until(has_warned)
     async with kvorum.open(directory):
         [_, at_opening] = [message for message in caplog.messages if report in message]
