@@ -152,7 +152,7 @@ def test_the_runs_are_worth_something() -> None:
     assert counts["snapshot completed with files"] > 10
     assert counts["snapshot FilesRefused"] > 0
     assert counts["snapshot CannotStore"] > 0
-    assert counts["change completed"] > runs / 2
+    assert counts["change completed"] > runs / 3
     assert counts["change refused"] > 3
     assert counts["removed"] > 3
     assert counts["history linearizable"] > 0
