@@ -288,8 +288,11 @@ async def test_snapshots_are_received_together_as_far_as_they_fit_together(
     """Each transfer stays open after a part of its data, which the disk has then stored."""
     random, stream = Random(seed), await files_at(NEW, tmp_path / "n2")
     part, disk = stream[:3], SimpleNamespace(free=0)
-    sizes = [random.randint(1, 9) * 100_000 for _ in range(6)]
-    room = disk.free = 2 * sum(sizes) if seed == 0 else random.randint(max(sizes), 2 * sum(sizes))
+    # The free space of this disk stays the same, so the stored parts must be less than a unit.
+    unit = 10 * sum(map(len, part))
+    units = [random.randint(1, 9) for _ in range(6)]
+    sizes, most = [unit * count for count in units], 2 * sum(units)
+    room = disk.free = unit * (most if seed == 0 else random.randint(max(units), most))
     monkeypatch.setattr("kvorum_node.storage.state_folders.disk_usage", lambda _: disk)
     accepted = set[int]()
 

@@ -77,7 +77,10 @@ async def test_a_node_without_peers_is_alive() -> None:
         await eventually(lambda: node.replica.group.ticked_at != counted)  # noqa: B023 - it is awaited here
         probes.check()
     assert probes.why_not_alive() == []
-    assert probes.why_not_ready() == ["n1 hears no leader"]
+    assert probes.why_not_ready() == [
+        "a new cluster needs all its members, and n2, n3 must start",
+        "n1 hears no leader",
+    ]
     await node.stop()
 
 
