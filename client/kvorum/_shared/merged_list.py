@@ -8,7 +8,8 @@
 
 Each partition is first asked for a little more than its share of the page. A partition is asked
 again if it can have more records before the end of the page. Records beyond the page are discarded,
-so nothing is kept between two pages.
+so nothing is kept between two pages. The page begins again if the companion of a list by index has
+changed between two reads of its partition.
 
 The page token has the position of the last record, and nothing about single partitions:
 
@@ -71,7 +72,13 @@ class MergedList:
             expected = min(expected, 2 * previous_records)
         share = -(-expected // partitions)
         self._share = min(self._limit, share + 3 * isqrt(share))
-        self._unfinished: dict[int, _Position | None] = dict.fromkeys(range(partitions), start)
+        self._begin(start)
+
+    def _begin(self, start: _Position | None) -> None:
+        self._start = start
+        self._has_other_companion = False
+        self._unfinished: dict[int, _Position | None]
+        self._unfinished = dict.fromkeys(range(self._partitions), start)
         """For each partition that may have more records: the position up to which it was read."""
         self._asked = False
         self._rows: list[_Row] = []
@@ -85,6 +92,9 @@ class MergedList:
 
         Pass all responses to `add` before the next call. Empty: the page is complete.
         """
+        if self._has_other_companion:
+            self._begin(self._start)
+        companion = self._request.index.companion_key
         is_first, self._asked = not self._asked, True
         requests: dict[int, ListRequest] = {}
         for partition, position in self._unfinished.items():
@@ -97,6 +107,8 @@ class MergedList:
             if 0 <= part.page_size <= limits.MAX_PAGE_RECORDS:  # Else the partition refuses it.
                 part.page_size = size
             part.count = self._request.count and is_first
+            if companion and partition != partition_of(companion, self._partitions):
+                part.index.companion_key = b""
             if position is not None:
                 part.after.index_value, part.after.key = position
         return requests
@@ -108,6 +120,10 @@ class MergedList:
         merged.now_ms = max(merged.now_ms, response.now_ms)
         if response.HasField("count"):
             merged.count += response.count
+        if response.HasField("companion"):
+            if merged.HasField("companion"):
+                self._has_other_companion = merged.companion != response.companion
+            merged.companion.CopyFrom(response.companion)
         values = response.index_values or [b""] * len(response.records)
         rows = [
             _Row(_Position(value, record.key), partition, record.ByteSize() + len(value), record)
@@ -149,7 +165,7 @@ class MergedList:
         return self._limit - sum(not self._precedes(position, row.position) for row in self._rows)
 
     def _trim(self) -> None:
-        size_bytes = _PAGE_FRAME_BYTES
+        size_bytes = _PAGE_FRAME_BYTES + self._response.companion.ByteSize()
         for count, row in enumerate(self._rows):
             size_bytes += row.size_bytes + _RECORD_FRAME_BYTES
             if count and (count == self._limit or size_bytes > limits.MAX_PAGE_BYTES):

@@ -120,6 +120,8 @@ def _partition_of_list(request: ListRequest, partitions: int) -> int | None:
             "the listed keys can be in several partitions, and each partition has its own"
             f" revisions: leave out revision and snapshot, or {_USE_A_TAG}"
         )
+    if request.count_collection:
+        raise CrossPartition(f"a collection has all its keys in one partition: {_USE_A_TAG}")
     if request.sizes:
         raise CrossPartition("each partition lists its own sizes: name one, as in cache/3")
     if request.HasField("touched_after"):

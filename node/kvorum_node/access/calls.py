@@ -88,6 +88,8 @@ def _require_list(allowed: Permissions, request: ListRequest) -> None:
         case "index":
             # The state machine leaves out records that the user may not read.
             _require_read(allowed, request.index.index.encode())
+            if companion := request.index.companion_key:
+                _require_read(allowed, companion)
         case _:
             _require_read_range(allowed, b"", None)
 

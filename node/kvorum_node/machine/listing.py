@@ -18,10 +18,10 @@ of the first page, so that no record expires between two pages.
 from collections.abc import Callable, Container, Iterator
 from functools import partial
 from itertools import islice
-from typing import Final, Protocol, TypeAlias, assert_never
+from typing import Final, TypeAlias, assert_never
 
 from kvorum import limits
-from kvorum.errors import InvalidCursor
+from kvorum.errors import InvalidCursor, ResultTooLarge
 from kvorum_node.machine import cursor, history, records
 from kvorum_node.machine.counting import Counts, View
 from kvorum_node.machine.cursor import Cursor, Position, ReadPoint, Selection
@@ -34,15 +34,17 @@ from kvorum_node.storage.engine import REPLACE_NODE, damage_error
 from kvorumpb.v1.command_pb2 import Record
 from kvorumpb.v1.kv_pb2 import IndexSelection, ListRequest, ListResponse
 
+_clear: Final = Record.ClearField  # Looking up a method of a message is slow.
+_size_of: Final = Record.ByteSize
+
 _RECORD_FRAME_BYTES: Final = 16
 """The overhead of a record in a page: tags and lengths, including those of its index value."""
 _PAGE_FRAME_BYTES: Final = 32 * limits.KIB
 """The overhead of a page: the cursor, which contains a key and an index value."""
 
-_Rows: TypeAlias = Iterator[tuple[Position, Record] | None]
-"""None stands for a skipped key, after which the caller can pause."""
-_Shows: TypeAlias = Callable[[Position, Record], bool]
-"""Whether an entry of an index belongs to the result."""
+_Rows: TypeAlias = Iterator[tuple[bytes, bytes, Record] | None]
+"""A key, its value in the index, and its record. None stands for a skipped key, after which the
+caller can pause."""
 
 
 class Listing:
@@ -78,15 +80,16 @@ class Listing:
         view = current_view()
         self._read_point, last = _begin(request, selection, view)
         self._overdue = () if overdue is None else _overdue_keys(request, selection, overdue)
-        shows = partial(_shows, selection, may_read, request.index.distinct)
-        self._page = _walk(view, selection, self._read_point, last, shows)
+        index = partial(_Index, view, selection, self._read_point, may_read, request.index.distinct)
+        self._page = index(last) if selection.index else _Keys(selection, self._read_point, last)
         self._page_is_complete = request.HasField("touched_after")  # It returns no records.
         self._page_bytes = _PAGE_FRAME_BYTES
+        self._page_records, self._last = 0, (b"", b"")
         self._is_first_page = last is None
         self._counting: Steps[int] | _Index | None = None
         self._counted = 0
         if request.count and selection.index:
-            self._counting = _Index(view, selection, self._read_point, None, shows)
+            self._counting = index(None)
         elif request.count:
             span = Span(selection.start, selection.end)
             self._counting = counts.count(current_view, span, self._read_point)
@@ -96,6 +99,21 @@ class Listing:
         response.log_time_ms = self._read_point.log_time_ms
         if request.revision:
             response.log_time_ms = view.last_time_ms(request.revision)
+        if companion := request.index.companion_key:
+            self._add_companion(view, companion)
+
+    def _add_companion(self, view: View, key: bytes) -> None:
+        if key in self._overdue:
+            raise NeedsLogTime
+        companion = self._response.companion
+        records.load(companion, key, view.tables.data.get(key) or b"")
+        if 0 < companion.expire_time_ms <= self._read_point.log_time_ms:
+            companion.Clear()
+        companion.key = key
+        size = _size_of(records.load_value(companion, key, view.tables.values))
+        if size > limits.MAX_PAGE_BYTES:  # Beside a large record, it would not fit into a message.
+            raise ResultTooLarge(f"{key[:48]!r} is too large to be the companion of a list")
+        self._page_bytes += size
 
     @property
     def is_of_newest(self) -> bool:
@@ -111,7 +129,8 @@ class Listing:
         view = self._current_view()
         history.require_readable(self._read_point.revision, view.oldest_revision, view.revision)
         if not self._page_is_complete:
-            self._page_is_complete = self._fill(view, must_pause)
+            fill = self._count_collection if self._request.count_collection else self._fill
+            self._page_is_complete = fill(view, must_pause)
             if not self._page_is_complete:
                 return False
         if self._counting is None:
@@ -129,48 +148,65 @@ class Listing:
         """The count, or None after a pause."""
         if not isinstance(counting, _Index):
             return advance(counting, must_pause)
-        for row in counting.rows(view):  # Only the records tell which entries have expired.
-            self._counted += row is not None
+        for counts in counting.shown(view):
+            self._counted += counts
             if must_pause():
                 return None
         return self._counted
 
     def _fill(self, view: View, must_pause: Callable[[], bool]) -> bool:
         """Add records to the page. Returns False if the step ends before the page is complete."""
-        request, response = self._request, self._response
-        page, values = response.records, response.index_values
-        maximum_records = request.page_size or limits.DEFAULT_PAGE_RECORDS
+        add, add_value = self._response.records.append, self._response.index_values.append
+        keys_only, has_index = self._request.keys_only, self._selection.index
+        maximum = self._request.page_size or limits.DEFAULT_PAGE_RECORDS
         for row in self._page.rows(view):
-            if row is None:
-                if must_pause():
-                    return False
-                continue
-            position, record = row
-            if position.key in self._overdue:
-                raise NeedsLogTime
-            if request.keys_only:
-                added = records.without_value(record)
-            else:
-                added = records.load_value(record, record.key, view.tables.values)
-            self._page_bytes += added.ByteSize() + len(position.value) + _RECORD_FRAME_BYTES
-            if page and (len(page) == maximum_records or self._page_bytes > limits.MAX_PAGE_BYTES):
-                read_point = self._read_point if self._selection.snapshot else None
-                last = Position(page[-1].key, values[-1] if values else b"")
-                response.next_page_token = cursor.encode(Cursor(last, read_point), self._selection)
-                return True
-            page.append(added)
-            if self._selection.index:
-                values.append(position.value)
+            if row is not None:
+                key, value, record = row
+                if key in self._overdue:
+                    raise NeedsLogTime
+                if keys_only:
+                    _clear(record, "value_apart" if record.value_apart else "value")
+                    _clear(record, "metadata")
+                elif record.value_apart:
+                    records.load_value(record, key, view.tables.values)
+                record.key = key
+                self._page_bytes += _size_of(record) + len(value) + _RECORD_FRAME_BYTES
+                count = self._page_records
+                if count == maximum or (count and self._page_bytes > limits.MAX_PAGE_BYTES):
+                    return self._end_page()
+                add(record)
+                if has_index:
+                    add_value(value)
+                self._page_records, self._last = count + 1, (key, value)
             if must_pause():
                 return False
         return True
 
+    def _count_collection(self, view: View, must_pause: Callable[[], bool]) -> bool:
+        """Like `_fill`, but only count. Other keys take room too, which bounds the work."""
+        prefix = self._request.prefix
+        maximum = self._request.page_size or limits.DEFAULT_PAGE_RECORDS
+        for row in self._page.rows(view):
+            if row is not None:
+                key, value, record = row
+                if key in self._overdue:
+                    raise NeedsLogTime
+                if self._page_records == maximum:
+                    self._end_page()
+                    break
+                self._counted += key.rfind(b":") < len(prefix) or any(
+                    entry.index.encode().startswith(prefix) for entry in record.index_entries
+                )
+                self._page_records, self._last = self._page_records + 1, (key, value)
+            if must_pause():
+                return False
+        self._response.count = self._counted
+        return True
 
-class _Walk(Protocol):
-    """The records of a selection, read in steps."""
-
-    def rows(self, view: View) -> _Rows:
-        """Continue after the last returned row."""
+    def _end_page(self) -> bool:
+        last = Cursor(Position(*self._last), self._read_point if self._selection.snapshot else None)
+        self._response.next_page_token = cursor.encode(last, self._selection)
+        return True
 
 
 class _Keys:
@@ -183,64 +219,67 @@ class _Keys:
         self._last = None if last is None else last.key
 
     def rows(self, view: View) -> _Rows:
+        """Continue after the last returned row."""
+        now_ms = self._read_point.log_time_ms
         for key, data in self._scan.resume(view.tables, view.revision, self._last):
             self._last = key
-            record = records.read(key, data) if data else None
-            if record is None or _has_expired(record, self._read_point):
-                yield None
+            if data and not 0 < (record := records.parse(key, data)).expire_time_ms <= now_ms:
+                yield key, b"", record
             else:
-                yield Position(key), record
+                yield None
 
 
 class _Index:
     """Reads a range of an index, with the entries that exist at the start."""
 
-    def __init__(
+    def __init__(  # noqa: PLR0917 - the page and the count differ only in the last argument
         self,
         view: View,
         selection: Selection,
         read_point: ReadPoint,
+        may_read: Callable[[bytes], bool],
+        is_distinct: bool,
         last: Position | None,
-        shows: _Shows,
     ) -> None:
-        self._shows = shows
-        self._name = selection.index
-        self._read_point = read_point
+        self._selection, self._read_point = selection, read_point
+        self._may_read, self._is_distinct = may_read, is_distinct
         self._entries = _index_entries(view, selection, last)
+        first_expiry = view.tables.expiry.horizon.first_row
+        self._may_have_expired = first_expiry < layout.expiry_bound(read_point.log_time_ms + 1)
 
     def rows(self, view: View) -> _Rows:
-        for stored, _ in self._entries:
-            value, key = layout.split_index_key(stored, self._name)
-            record = history.record_at(
-                view.tables, key, self._read_point.revision, newest=view.revision
-            )
+        """Continue after the last returned row."""
+        read_point = self._read_point
+        for value, key in self._entries:
+            record = history.record_at(view.tables, key, read_point.revision, newest=view.revision)
             if record is None:
                 raise damage_error(
-                    f"an entry of the index {self._name!r} leads to the key {key[:48]!r}, which"
-                    f" has no record: the disk has altered it; {REPLACE_NODE}"
+                    f"an entry of the index {self._selection.index!r} leads to the key"
+                    f" {key[:48]!r}, which has no record: the disk has altered it; {REPLACE_NODE}"
                 )
-            position = Position(key, value)
-            if self._shows(position, record) and not _has_expired(record, self._read_point):
-                yield position, record
-            else:
-                yield None
+            is_hidden = (
+                0 < record.expire_time_ms <= read_point.log_time_ms
+                or (self._is_distinct and self._is_repeated(key, value, record))
+                or not self._may_read(key)
+            )
+            yield None if is_hidden else (key, value, record)
 
+    def shown(self, view: View) -> Iterator[bool]:
+        """Like `rows`, but only whether each entry belongs to the result."""
+        if self._is_distinct or self._may_have_expired:
+            return (row is not None for row in self.rows(view))
+        return (self._may_read(key) for _, key in self._entries)
 
-def _shows(
-    selection: Selection,
-    may_read: Callable[[bytes], bool],
-    is_distinct: bool,
-    position: Position,
-    record: Record,
-) -> bool:
-    """The record has all its entries, so `distinct` needs no state between pages."""
-    if is_distinct and len(entries := record.index_entries) > 1:
-        for entry in entries[:]:  # Iterating over a repeated field ends with a slow IndexError.
-            if entry.index == selection.index and (value := entry.value) != position.value:
-                is_earlier = (value > position.value) == selection.reverse
-                if is_earlier and selection.contains(Position(position.key, value)):
-                    return False
-    return may_read(position.key)
+    def _is_repeated(self, key: bytes, value: bytes, record: Record) -> bool:
+        """The record has all its entries, so `distinct` needs no state between pages."""
+        selection = self._selection
+        if len(entries := record.index_entries) > 1:
+            for entry in entries[:]:  # Iterating over a repeated field ends with a slow IndexError.
+                if entry.index == selection.index and (other := entry.value) != value:
+                    is_earlier = (other > value) == selection.reverse
+                    if is_earlier and selection.contains(Position(key, other)):
+                        return True
+        return False
 
 
 def keys_of_index_page(request: ListRequest, group: GroupId, view: View) -> Iterator[bytes]:
@@ -248,18 +287,20 @@ def keys_of_index_page(request: ListRequest, group: GroupId, view: View) -> Iter
     selection = select(group, request)
     _, last = _begin(request, selection, view)
     count = (request.page_size or limits.DEFAULT_PAGE_RECORDS) + 1
-    for stored, _ in islice(_index_entries(view, selection, last), count):
-        yield layout.split_index_key(stored, selection.index)[1]
+    for _, key in islice(_index_entries(view, selection, last), count):
+        yield key
 
 
 def _index_entries(
     view: View, selection: Selection, last: Position | None
 ) -> Iterator[tuple[bytes, bytes]]:
+    """The value and the key of each entry."""
     start, end = layout.index_range(selection.index, selection.start, selection.end)
     if last is not None:
         position = layout.index_key(selection.index, last.value, last.key)
         start, end = (start, position) if selection.reverse else (position + b"\0", end)
-    return view.tables.index.scan(start, end, reverse=selection.reverse)
+    rows = view.tables.index.scan(start, end, reverse=selection.reverse)
+    return layout.split_index_keys(rows, selection.index)
 
 
 def _begin(
@@ -300,22 +341,6 @@ def _overdue_keys(request: ListRequest, selection: Selection, overdue: Overdue) 
     if is_about_all and overdue.affects_selection(selection):
         raise NeedsLogTime
     return overdue.keys
-
-
-def _walk(
-    view: View,
-    selection: Selection,
-    read_point: ReadPoint,
-    last: Position | None,
-    shows: _Shows,
-) -> _Walk:
-    if selection.index:
-        return _Index(view, selection, read_point, last, shows)
-    return _Keys(selection, read_point, last)
-
-
-def _has_expired(record: Record, read_point: ReadPoint) -> bool:
-    return 0 < record.expire_time_ms <= read_point.log_time_ms
 
 
 def select(group: GroupId, request: ListRequest) -> Selection:

@@ -76,6 +76,7 @@ altered, or is stored under the wrong key, is refused with StorageError.
 
 import math
 import struct
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from enum import Enum, IntEnum
 from typing import Final, NamedTuple
@@ -259,11 +260,14 @@ def index_range(index: str, start: bytes, end: bytes | None) -> tuple[bytes, byt
     )
 
 
-def split_index_key(stored: bytes, index: str) -> tuple[bytes, bytes]:
-    """The value and the user key of an index entry."""
-    rest = stored[len(index_prefix(index)) :]
-    end = rest.index(_END)  # a zero byte of the value is followed by 0xff
-    return rest[:end].replace(b"\0\xff", b"\0"), rest[end + len(_END) :]
+def split_index_keys(
+    rows: Iterable[tuple[bytes, bytes]], index: str
+) -> Iterator[tuple[bytes, bytes]]:
+    """The value and the user key of each entry of an index."""
+    start = len(index_prefix(index))
+    for stored, _ in rows:
+        value, _, key = stored[start:].partition(_END)  # a zero byte of a value is followed by 0xff
+        yield value.replace(b"\0\xff", b"\0"), key
 
 
 def unique_key(index: str, value: bytes) -> bytes:

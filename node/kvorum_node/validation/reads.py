@@ -47,6 +47,10 @@ def validate_list(request: ListRequest) -> None:
         not request.HasField("prefix") or request.revision or request.page_token or request.count
     ):
         raise InvalidArgument("touched_after needs a prefix, and no revision, page_token or count")
+    if request.count_collection and (
+        not request.HasField("prefix") or request.count or request.HasField("touched_after")
+    ):
+        raise InvalidArgument("count_collection needs a prefix, and no count or touched_after")
     if request.sizes:
         _validate_sizes(request)
     if request.HasField("after"):
@@ -108,6 +112,8 @@ def _validate_sizes(request: ListRequest) -> None:
 
 def _validate_index_selection(selected: IndexSelection) -> None:
     validate_index_name(selected.index)
+    if companion := selected.companion_key:
+        validate_key(companion)
     match selected.WhichOneof("values"):
         case "value":
             validate_index_value(selected.value)

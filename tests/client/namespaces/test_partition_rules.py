@@ -84,7 +84,7 @@ class Partitions:
         merged = MergedList(request, len(self.records))
         while requests := merged.requests():
             for number, part in requests.items():
-                merged.add(number, self._answer(self.records[number], part))
+                merged.add(number, self.answer(self.records[number], part))
         return merged.response()
 
     def pages(self, request: ListRequest) -> list[ListResponse]:
@@ -94,7 +94,7 @@ class Partitions:
             pages.append(self.page(request))
         return pages
 
-    def _answer(self, records: list[Record], request: ListRequest) -> ListResponse:
+    def answer(self, records: list[Record], request: ListRequest) -> ListResponse:
         response = ListResponse(count=len(records) if request.count else None)
         after, size = request.after.key, 0
         for record in reversed(records) if request.reverse else records:
@@ -159,3 +159,20 @@ def test_a_foreign_key_is_never_skipped(size: int, foreign_partition: int) -> No
     store.records[foreign_partition].append(Record(key=b"a"))
     with pytest.raises(CrossPartition, match=f"'a' was written .* partition {foreign_partition}"):
         store.pages(ListRequest(page_size=size))
+
+
+def test_all_records_from_the_partition_of_a_companion_are_read_under_one_version_of_it() -> None:
+    values = {b"{a}%03d" % number: b"" for number in range(200)}
+    partitions, versions = Partitions(values, 8), iter([1, 2, 2, 2])
+    merged = MergedList(ListRequest(index={"companion_key": b"{a}"}, page_size=100), 8)
+    while requests := merged.requests():
+        for number, part in requests.items():
+            response = partitions.answer(partitions.records[number], part)
+            assert bool(part.index.companion_key) == (number == partition_of(b"{a}", 8))
+            if part.index.companion_key:
+                version = next(versions)
+                for record in (response.companion, *response.records):
+                    record.revision = version
+            merged.add(number, response)
+    page = merged.response()
+    assert [record.revision for record in (page.companion, *page.records)] == [2] * 101

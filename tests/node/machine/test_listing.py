@@ -9,8 +9,9 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 import pytest
 
 from kvorum import limits
-from kvorum.errors import Compacted, InvalidCursor
+from kvorum.errors import Compacted, InvalidCursor, ResultTooLarge
 from kvorum_node.machine import Machine
+from kvorum_node.machine.overdue import NeedsLogTime
 from kvorum_node.machine.steps import after
 from kvorum_node.raft.types import GroupId
 from kvorumpb.v1.command_pb2 import KeyRange, Operation, Record
@@ -392,6 +393,50 @@ def test_an_index_follows_its_records(machine: Machine) -> None:
     assert found() == ([(b"0", b"b"), (b"3", b"a")], 2)
     run_one(machine, delete(b"b"), delete(b"a"))
     assert found() == ([], 0)
+
+
+def test_the_companion_has_the_revision_and_the_time_of_the_page(machine: Machine) -> None:
+    request = ListRequest(index=IndexSelection(index="i", companion_key=b"c"), keys_only=True)
+    _fill_index(machine, "i", INDEXED)
+    assert machine.list(request).companion == Record(key=b"c")
+
+    run_one(machine, put(b"c", large := b"old" * 100_000))
+    listing = machine.begin_list(request, page := ListResponse())
+    while not listing.step(after(1)):
+        run_one(machine, put(b"c", b"new", ttl_ms=5))
+    assert (page.companion.value, page.companion.revision) == (large, page.revision)
+
+    with pytest.raises(NeedsLogTime):
+        machine.begin_list(request, ListResponse(), now_ms=5)
+    run(machine, log_time_ms=5)
+    assert machine.list(request).companion == Record(key=b"c")
+
+
+def test_the_companion_takes_room_in_the_page(machine: Machine) -> None:
+    request = ListRequest(index=IndexSelection(index="i", companion_key=b"c"))
+    for key in (b"a", b"b", b"c", b"d"):
+        run_one(machine, put(key, bytes(limits.MIB), entries=[indexed("i", key)]))
+    assert [_keys(page) for page in _pages(machine, request)] == [[b"a", b"b"], [b"c", b"d"]]
+    run_one(machine, put(b"c", bytes(limits.MAX_PAGE_BYTES)))
+    with pytest.raises(ResultTooLarge):
+        machine.list(request)
+
+
+@pytest.mark.parametrize("page_size", [1, 2, 100])
+def test_the_count_of_a_collection_leaves_out_other_keys(machine: Machine, page_size: int) -> None:
+    _fill(machine, [b"u:", b"u:1", b"u:1:profile", b"u:2", b"u::", b"v:1"])
+    _fill_index(machine, "u:city", {b"u:3:old": [b"Rome"]})
+    _fill_index(machine, "other", {b"u:4:note": [b"Rome"]})
+    run_one(machine, put(b"u:5", ttl_ms=5))
+    run(machine, log_time_ms=5)
+    request = ListRequest(prefix=b"u:", count_collection=True, page_size=page_size, snapshot=True)
+    pages = []
+    for page in _pages(machine, request):
+        pages.append(page)
+        run_one(machine, delete(b"u:2"), put(b"u:9"))
+    assert sum(page.count for page in pages) == 4
+    assert len(pages) == -(-7 // page_size)
+    assert not any(page.records for page in pages)
 
 
 def test_a_token_of_another_index_is_refused(machine: Machine) -> None:

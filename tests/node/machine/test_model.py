@@ -457,10 +457,11 @@ class Comparison(RuleBasedStateMachine):
         )
         rows = self._rows(Family.INDEX)
         entries = {
-            (index, *layout.split_index_key(key, index))
-            for key, _ in rows
+            (index, *entry)
+            for row in rows
             for index in ("i", "i\0")
-            if key.startswith(layout.index_prefix(index))
+            if row[0].startswith(layout.index_prefix(index))
+            for entry in layout.split_index_keys([row], index)
         }
         assert entries == self.model.index()
         assert {(key, owner) for key, owner in rows if key.startswith(b"u")} == {

@@ -316,6 +316,7 @@ class IndexSelection(_message.Message):
     PREFIX_FIELD_NUMBER: _builtins.int
     RANGE_FIELD_NUMBER: _builtins.int
     DISTINCT_FIELD_NUMBER: _builtins.int
+    COMPANION_KEY_FIELD_NUMBER: _builtins.int
     index: _builtins.str
     """The name of the index."""
     value: _builtins.bytes
@@ -326,6 +327,11 @@ class IndexSelection(_message.Message):
     """Return and count a record only at the first of its selected values, in the direction of the
     list. Otherwise it appears once for each of them. Versions up to 0.12.0 refuse this field with
     INVALID_ARGUMENT.
+    """
+    companion_key: _builtins.bytes
+    """Also return the record of this key as `companion`, such as the description of the index. It
+    needs the permission to read the key. The error is RESULT_TOO_LARGE if the record is larger than
+    4 MiB. Versions up to 0.12.0 refuse this field with INVALID_ARGUMENT.
     """
     @_builtins.property
     def range(self) -> _command_pb2.KeyRange:
@@ -339,10 +345,11 @@ class IndexSelection(_message.Message):
         prefix: _builtins.bytes = ...,
         range: _command_pb2.KeyRange | None = ...,
         distinct: _builtins.bool = ...,
+        companion_key: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["prefix", b"prefix", "range", b"range", "value", b"value", "values", b"values"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["distinct", b"distinct", "index", b"index", "prefix", b"prefix", "range", b"range", "value", b"value", "values", b"values"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["companion_key", b"companion_key", "distinct", b"distinct", "index", b"index", "prefix", b"prefix", "range", b"range", "value", b"value", "values", b"values"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType_values: _TypeAlias = _typing.Literal["value", "prefix", "range"]  # noqa: Y015
     _WhichOneofArgType_values: _TypeAlias = _typing.Literal["values", b"values"]  # noqa: Y015
@@ -370,6 +377,7 @@ class ListRequest(_message.Message):
     TOUCHED_AFTER_FIELD_NUMBER: _builtins.int
     AFTER_FIELD_NUMBER: _builtins.int
     SIZES_FIELD_NUMBER: _builtins.int
+    COUNT_COLLECTION_FIELD_NUMBER: _builtins.int
     namespace: _builtins.str
     prefix: _builtins.bytes
     """Keys that begin with these bytes."""
@@ -412,6 +420,12 @@ class ListRequest(_message.Message):
     namespace, page_token and the consistency also apply. Versions up to 0.5.0 refuse this field
     with INVALID_ARGUMENT.
     """
+    count_collection: _builtins.bool
+    """Return no records. `count` is then the number of records in this page that belong to the
+    collection with the prefix: their keys have no colon after the prefix, or they are in an index
+    whose name has the prefix. It needs a prefix within one partition, and not `count`. Versions up
+    to 0.12.0 refuse this field with INVALID_ARGUMENT.
+    """
     @_builtins.property
     def range(self) -> _command_pb2.KeyRange:
         """Keys from start (included) to end (excluded). To read only the revision, set both to the
@@ -445,10 +459,11 @@ class ListRequest(_message.Message):
         touched_after: _builtins.int | None = ...,
         after: Global___ListPosition | None = ...,
         sizes: Global___KeySize.Kind.ValueType = ...,
+        count_collection: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_touched_after", b"_touched_after", "after", b"after", "index", b"index", "prefix", b"prefix", "range", b"range", "selection", b"selection", "touched_after", b"touched_after"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_touched_after", b"_touched_after", "after", b"after", "consistency", b"consistency", "count", b"count", "index", b"index", "keys_only", b"keys_only", "max_staleness_ms", b"max_staleness_ms", "namespace", b"namespace", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "range", b"range", "reverse", b"reverse", "revision", b"revision", "selection", b"selection", "sizes", b"sizes", "snapshot", b"snapshot", "touched_after", b"touched_after"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_touched_after", b"_touched_after", "after", b"after", "consistency", b"consistency", "count", b"count", "count_collection", b"count_collection", "index", b"index", "keys_only", b"keys_only", "max_staleness_ms", b"max_staleness_ms", "namespace", b"namespace", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "range", b"range", "reverse", b"reverse", "revision", b"revision", "selection", b"selection", "sizes", b"sizes", "snapshot", b"snapshot", "touched_after", b"touched_after"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__touched_after: _TypeAlias = _typing.Literal["touched_after"]  # noqa: Y015
     _WhichOneofArgType__touched_after: _TypeAlias = _typing.Literal["_touched_after", b"_touched_after"]  # noqa: Y015
@@ -547,6 +562,7 @@ class ListResponse(_message.Message):
     TOUCHES_FIELD_NUMBER: _builtins.int
     NEWEST_REVISION_FIELD_NUMBER: _builtins.int
     SIZES_FIELD_NUMBER: _builtins.int
+    COMPANION_FIELD_NUMBER: _builtins.int
     next_page_token: _builtins.str
     """Empty if this is the last page."""
     revision: _builtins.int
@@ -555,7 +571,7 @@ class ListResponse(_message.Message):
     page. -1 if the page was merged from several partitions, which have no common revision.
     """
     count: _builtins.int
-    """The number of records in the selection. Only if `count` was requested."""
+    """The number of records in the selection. Only with `count` or `count_collection`."""
     log_time_ms: _builtins.int
     """As in GetResponse."""
     now_ms: _builtins.int
@@ -580,6 +596,13 @@ class ListResponse(_message.Message):
         than next_page_token.
         """
 
+    @_builtins.property
+    def companion(self) -> _command_pb2.Record:
+        """For a request with a `companion_key`: its record at the revision of the page, also with
+        `keys_only`. If the key is absent, only `key` is set. In a merged page, the record is that of the
+        moment at which the partition of the key was listed.
+        """
+
     def __init__(
         self,
         *,
@@ -593,10 +616,11 @@ class ListResponse(_message.Message):
         touches: Global___Touches | None = ...,
         newest_revision: _builtins.int | None = ...,
         sizes: _abc.Iterable[Global___KeySize] | None = ...,
+        companion: _command_pb2.Record | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_newest_revision", b"_newest_revision", "count", b"count", "newest_revision", b"newest_revision", "touches", b"touches"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_newest_revision", b"_newest_revision", "companion", b"companion", "count", b"count", "newest_revision", b"newest_revision", "touches", b"touches"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_newest_revision", b"_newest_revision", "count", b"count", "index_values", b"index_values", "log_time_ms", b"log_time_ms", "newest_revision", b"newest_revision", "next_page_token", b"next_page_token", "now_ms", b"now_ms", "records", b"records", "revision", b"revision", "sizes", b"sizes", "touches", b"touches"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_count", b"_count", "_newest_revision", b"_newest_revision", "companion", b"companion", "count", b"count", "index_values", b"index_values", "log_time_ms", b"log_time_ms", "newest_revision", b"newest_revision", "next_page_token", b"next_page_token", "now_ms", b"now_ms", "records", b"records", "revision", b"revision", "sizes", b"sizes", "touches", b"touches"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__count: _TypeAlias = _typing.Literal["count"]  # noqa: Y015
     _WhichOneofArgType__count: _TypeAlias = _typing.Literal["_count", b"_count"]  # noqa: Y015
